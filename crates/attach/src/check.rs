@@ -38,6 +38,10 @@ fn group_key_for_recorded_netns(record: &AttachmentRecord) -> impl PartialEq {
     (target, &record.boot_id, cookies)
 }
 
+fn has_same_netns(a: &AttachmentRecord, b: &AttachmentRecord) -> bool {
+    group_key_for_recorded_netns(a) == group_key_for_recorded_netns(b)
+}
+
 struct TargetSnapshot {
     netns_state: NetnsSnapshot,
     dns_reject_table: DockerDnsRejectTableState,
@@ -136,26 +140,24 @@ impl<'a> DriftChecker<'a> {
     /// Compares one attachment with the kernel. A target that cannot be read is reported as drift
     /// instead of an error, so that the other attachments are still checked.
     pub fn find_drift(&mut self, record: &AttachmentRecord) -> Result<Vec<Drift>> {
-        Ok(match self.compare_with_kernel(record) {
-            Err(error) if matches!(error.kind(), ErrorKind::Interrupted(_)) => return Err(error),
-            Err(error) => vec![Drift::TargetUnreadable(error.to_string())],
-            // A missing DHCP renewer is reported only if the link and its lease are intact.
-            Ok(drift)
-                if drift.is_empty() && renewer_process::is_renewer_missing(self.ctx, record) =>
-            {
-                vec![Drift::NoRenewer]
-            }
+        let drift = match self.compare_with_kernel(record) {
             Ok(drift) => drift,
-        })
+            Err(error) if matches!(error.kind(), ErrorKind::Interrupted(_)) => return Err(error),
+            Err(error) => return Ok(vec![Drift::TargetUnreadable(error.to_string())]),
+        };
+
+        // A missing DHCP renewer is reported only if the link and its lease are intact.
+        if drift.is_empty() && renewer_process::is_renewer_missing(self.ctx, record) {
+            return Ok(vec![Drift::NoRenewer]);
+        }
+        Ok(drift)
     }
 
     fn compare_with_kernel(&mut self, record: &AttachmentRecord) -> Result<Vec<Drift>> {
+        // Reuse the last snapshot if it shows this attachment's namespace.
         let cached = match self.target.take() {
-            Some(cached)
-                if group_key_for_recorded_netns(&cached.0)
-                    == group_key_for_recorded_netns(record) =>
-            {
-                cached
+            Some((cached_record, snapshot)) if has_same_netns(&cached_record, record) => {
+                (cached_record, snapshot)
             }
             _ => (record.clone(), self.resolve_and_read_target(record)?),
         };
@@ -177,6 +179,7 @@ impl<'a> DriftChecker<'a> {
                 .insert(HostLinkSnapshot::read(self.ctx)?)
                 .read_host_side(record)?,
             None => {
+                // Skip the firewall rules, which are shared with other attachments.
                 let mut record = record.clone();
                 record.firewall = false;
                 crate::inspect::read_host_side(
@@ -229,20 +232,10 @@ impl<'a> DriftChecker<'a> {
         record: &AttachmentRecord,
     ) -> Result<TargetSnapshotResult> {
         let target = &record.owner.target;
-        let is_container = matches!(target, Target::Container(_));
-        let mut unreachable_engines = self.unreachable_engines.iter().filter(|_| is_container);
-        if let Some((_, reason)) = unreachable_engines.find(|(engine, _)| *engine == record.engine)
-        {
-            return Ok(Err(Drift::TargetUnreadable(reason.clone())));
-        }
-
-        let target_state =
-            target_state::query_for_record(self.ctx, record).inspect_err(|error| {
-                if is_container && error.kind() == ErrorKind::Unreachable {
-                    self.unreachable_engines
-                        .push((record.engine.clone(), error.to_string()));
-                }
-            })?;
+        let target_state = match self.find_unreachable_engine_reason(record) {
+            Some(reason) => return Ok(Err(Drift::TargetUnreadable(reason.clone()))),
+            None => self.query_target_state(record)?,
+        };
         if matches!(target_state, TargetState::Stopped) {
             let name = (!record.awaits_engine_move()).then(|| target.to_string());
             return Ok(Err(Drift::Stopped(name)));
@@ -253,20 +246,45 @@ impl<'a> DriftChecker<'a> {
             Err(reason) => return Ok(Err(Drift::TargetGone(reason))),
         };
 
-        let is_of_target = |attachment: &&AttachmentRecord| attachment.owner.target == *target;
-        match &self.records {
-            Some(all_records) => read_target_snapshot(
-                &resolved_target,
-                all_records.iter().filter(is_of_target).cloned().collect(),
-            ),
-            None => read_target_snapshot(
-                &resolved_target,
+        let records = match &self.records {
+            Some(all_records) => all_records
+                .iter()
+                .filter(|attachment| attachment.owner.target == *target)
+                .cloned()
+                .collect(),
+            None => {
                 self.ctx
                     .registry()?
                     .attachment_list_of_target(target)?
-                    .records,
-            ),
+                    .records
+            }
+        };
+        read_target_snapshot(&resolved_target, records)
+    }
+
+    /// Returns the error message of the record's container engine, if it was unreachable earlier.
+    fn find_unreachable_engine_reason(&self, record: &AttachmentRecord) -> Option<&String> {
+        if !matches!(record.owner.target, Target::Container(_)) {
+            return None;
         }
+        let (_, reason) = self
+            .unreachable_engines
+            .iter()
+            .find(|(engine, _)| *engine == record.engine)?;
+        Some(reason)
+    }
+
+    /// Queries the state of the record's target, and remembers an engine that is unreachable.
+    fn query_target_state(&mut self, record: &AttachmentRecord) -> Result<TargetState> {
+        let result = target_state::query_for_record(self.ctx, record);
+        if let Err(error) = &result
+            && error.kind() == ErrorKind::Unreachable
+            && matches!(record.owner.target, Target::Container(_))
+        {
+            self.unreachable_engines
+                .push((record.engine.clone(), error.to_string()));
+        }
+        result
     }
 }
 
@@ -305,37 +323,44 @@ pub fn list_attachments_with_drift(
     }
 
     if records.is_empty() {
-        let ifname_suffix = ifname.map(|name| format!(" `{name}`")).unwrap_or_default();
-        let error = Error::not_found(format!("nothing is attached to `{target}`{ifname_suffix}"));
-        let target_exists = ctx.resolve_target(target, None).is_ok();
-        let network = target.to_string().parse().ok().filter(|_| !target_exists);
-        let is_network = network.is_some_and(|name| {
+        return Err(nothing_attached_error(ctx, target, ifname));
+    }
+
+    renamed::warn_of_renamed_containers(ctx, &records);
+    let mut checker = DriftChecker::new(ctx);
+    let mut attachments = Vec::new();
+    for record in records {
+        let drift = checker.find_drift(&record)?;
+        attachments.push(AttachmentDrift { record, drift });
+    }
+    Ok(attachments)
+}
+
+/// Returns the error for a target without attachments. If the target does not exist, the hint
+/// points to a network with that name, or to a target with a similar name.
+fn nothing_attached_error(ctx: &Context, target: &Target, ifname: Option<&IfName>) -> Error {
+    let ifname_suffix = ifname.map(|name| format!(" `{name}`")).unwrap_or_default();
+    let error = Error::not_found(format!("nothing is attached to `{target}`{ifname_suffix}"));
+
+    let is_unknown = ctx.resolve_target(target, None).is_err();
+    let is_network = is_unknown
+        && target.to_string().parse().is_ok_and(|name| {
             matches!(
                 ctx.registry().and_then(|registry| registry.network(&name)),
                 Ok(Some(_))
             )
         });
-        return Err(
-            match spelling::find_similar_target(ctx, target).filter(|_| !target_exists) {
-                _ if is_network => error.with_hint(format!(
-                    "to show the network: netpipe network show {target}"
-                )),
-                Some(similar) => {
-                    error.with_hint(format!("did you mean `{}`?", escape_and_truncate(&similar)))
-                }
-                None => error.with_hint("`netpipe list` shows all attachments"),
-            },
-        );
-    }
+    let similar_target = spelling::find_similar_target(ctx, target);
 
-    renamed::warn_of_renamed_containers(ctx, &records);
-    let mut checker = DriftChecker::new(ctx);
-    let check = |record| {
-        checker
-            .find_drift(&record)
-            .map(|drift| AttachmentDrift { record, drift })
-    };
-    records.into_iter().map(check).collect()
+    if is_network {
+        error.with_hint(format!(
+            "to show the network: netpipe network show {target}"
+        ))
+    } else if is_unknown && let Some(similar) = similar_target {
+        error.with_hint(format!("did you mean `{}`?", escape_and_truncate(&similar)))
+    } else {
+        error.with_hint("`netpipe list` shows all attachments")
+    }
 }
 
 /// Returns whether a record's target is a running container with the `NET_ADMIN` capability.

@@ -36,25 +36,15 @@ pub fn create_or_extend_network(
     gateways: &[IpNetwork],
 ) -> Result<()> {
     let existing = ctx.registry()?.network_record(name)?;
-    let new_spec = || NetworkSpec {
-        bridge: Some(bridge.clone()),
-        nat: true,
-        ..NetworkSpec::default()
+    let mut spec = match &existing {
+        Some(record) => record.spec.clone(),
+        None => NetworkSpec {
+            bridge: Some(bridge.clone()),
+            nat: true,
+            ..NetworkSpec::default()
+        },
     };
-    let mut spec = existing
-        .as_ref()
-        .map_or_else(new_spec, |record| record.spec.clone());
-    for gateway in gateways {
-        if !spec
-            .subnets
-            .iter()
-            .any(|subnet| subnet.contains(gateway.ip()))
-        {
-            let subnet = IpNetwork::new(gateway.network(), gateway.prefix());
-            spec.subnets.extend(subnet.ok());
-            spec.gateways.push(gateway.ip());
-        }
-    }
+    add_missing_subnets(&mut spec, gateways);
 
     let Some(existing) = existing else {
         if ctx.records.has_other_hosts_records() {
@@ -87,6 +77,23 @@ pub fn create_or_extend_network(
     network_update::replace_network_and_update_members(ctx, name, &existing, &updated, &[], &|_| {
         Ok(())
     })
+}
+
+/// Adds each gateway, with its subnet, that is outside the network's subnets.
+fn add_missing_subnets(spec: &mut NetworkSpec, gateways: &[IpNetwork]) {
+    for gateway in gateways {
+        if spec
+            .subnets
+            .iter()
+            .any(|subnet| subnet.contains(gateway.ip()))
+        {
+            continue;
+        }
+        if let Ok(subnet) = IpNetwork::new(gateway.network(), gateway.prefix()) {
+            spec.subnets.push(subnet);
+        }
+        spec.gateways.push(gateway.ip());
+    }
 }
 
 /// Deletes the `ipMasq` networks that have no allocated address and no other user.

@@ -48,28 +48,12 @@ pub(crate) fn write_eviction_marker(
         return Ok(());
     };
 
-    let network_engine = record
-        .engine_network
-        .as_ref()
-        .and_then(|membership| membership.engine_and_name());
-    let is_podman = record
-        .engine
-        .as_ref()
-        .is_some_and(|engine| engine.contains("podman"));
-    let hook_engine = record
-        .at_start
-        .as_ref()
-        .map(|_| if is_podman { "podman" } else { "docker" });
-
     let marker = TargetMissingItsNetwork {
         target: record.owner.target.clone(),
         network,
         reason,
         netns_cookie: record.netns_cookie,
-        engine: network_engine
-            .map(|(engine, _)| engine)
-            .or(hook_engine)
-            .map(str::to_owned),
+        engine: find_connecting_engine(record).map(str::to_owned),
     };
 
     let directory = eviction_markers_dir_path(ctx);
@@ -79,16 +63,39 @@ pub(crate) fn write_eviction_marker(
     file::write_atomically(&path, &text, FileMode::Private, Durability::Unsynced)
 }
 
+/// Returns the engine that connects the container at each start, by a network plugin or by the
+/// hook.
+fn find_connecting_engine(record: &AttachmentRecord) -> Option<&str> {
+    if let Some(membership) = &record.engine_network
+        && let Some((engine, _)) = membership.engine_and_name()
+    {
+        return Some(engine);
+    }
+
+    let is_podman = record
+        .engine
+        .as_ref()
+        .is_some_and(|engine| engine.contains("podman"));
+    let hook_engine = if is_podman { "podman" } else { "docker" };
+    record.at_start.is_some().then_some(hook_engine)
+}
+
+/// Returns the readable markers, each with the path of its file.
 fn read_eviction_markers(ctx: &Context) -> Vec<(PathBuf, TargetMissingItsNetwork)> {
-    let entries = fs::read_dir(eviction_markers_dir_path(ctx))
-        .into_iter()
-        .flatten()
-        .flatten();
-    let read = |path: PathBuf| {
-        let marker = serde_json::from_slice(&fs::read(&path).ok()?).ok()?;
-        Some((path, marker))
+    let Ok(entries) = fs::read_dir(eviction_markers_dir_path(ctx)) else {
+        return Vec::new();
     };
-    entries.filter_map(|entry| read(entry.path())).collect()
+
+    let mut markers = Vec::new();
+    for entry in entries.flatten() {
+        let path = entry.path();
+        if let Ok(bytes) = fs::read(&path)
+            && let Ok(marker) = serde_json::from_slice(&bytes)
+        {
+            markers.push((path, marker));
+        }
+    }
+    markers
 }
 
 /// Returns the markers whose network namespace still exists and still has no link in the marker's

@@ -56,7 +56,8 @@ fn check_not_connected(ctx: &Context, target: &Target, ifname: &IfName) -> Resul
 /// Reads the links, addresses and routes that the container currently has.
 pub fn read_container_netns_snapshot(ctx: &Context, target: &Target) -> Result<NetnsSnapshot> {
     let resolved_target = ctx.resolve_target(target, None)?;
-    Ok(NetnsSnapshot::read(&resolved_target.netns, |_| Vec::new())?.0)
+    let (netns_state, _) = NetnsSnapshot::read(&resolved_target.netns, |_| Vec::new())?;
+    Ok(netns_state)
 }
 
 /// Adds the addresses and routes of `request` to a link that was connected without addresses. The
@@ -66,6 +67,7 @@ pub fn add_addresses_and_routes(
     request: &AttachRequest,
 ) -> Result<AttachmentRecord> {
     let _lock = ctx.lock_target(&request.target)?;
+    // Add the addresses first. `attach` would reject new routes or aliases as a conflict.
     let mut address_request = request.clone();
     address_request.gateways.clear();
     address_request.default_route = false;
@@ -74,6 +76,7 @@ pub fn add_addresses_and_routes(
     address_request.aliases.clear();
     let record = attach::attach_target(ctx, &address_request, None)?.record;
 
+    // Then store the routes and aliases in the record, and let a repair apply them.
     let record_with_routes = AttachmentRecord {
         gateways: request.gateways.clone(),
         default_route: request.default_route,
@@ -129,39 +132,47 @@ pub fn attach_for_plugin_call(ctx: &Context, request: &AttachRequest) -> Result<
     check_not_connected(ctx, &request.target, ifname)?;
 
     let owner = ctx.attachment_id(&request.target, ifname);
-    let previous = match ctx.registry()?.attachment(&owner)? {
-        Some(record) if is_record_of_plugin_call_container(ctx, &record) => Some(record),
-        Some(other_container_record) => match (
-            find_record_of_renamed_container(ctx, ifname)?,
-            rename_record_to_id_if_running(ctx, &other_container_record)?,
-        ) {
-            (None, false) => Some(other_container_record),
-            (own_record, true) => own_record,
-            (own_record, false) => {
-                // Both containers were renamed before a reboot. Move the other container's record
-                // to its id, so that each container finds its own record.
-                match record_to_container_id_target(&other_container_record)? {
-                    Some(target) => {
-                        move_record_to_container_name(ctx, &other_container_record, target)
-                            .map(drop)?;
-                    }
-                    None => detach_by_record(ctx, &other_container_record)?,
-                }
-                own_record
-            }
-        },
-        None => find_record_of_renamed_container(ctx, ifname)?,
+    if let Some(previous) = take_over_previous_record(ctx, &owner)? {
+        return reattach_restarted_container(ctx, request, &previous);
+    }
+    if let Some(previous) = find_pre_outage_record(ctx, &owner)? {
+        return attach_with_previous_addresses(ctx, request, &previous, PreviousLeases::Released);
+    }
+    attach::attach_target(ctx, request, None)
+}
+
+/// Returns the record that the plugin call's container succeeds, if any. If another container's
+/// record has the name `owner` and is still needed, moves that record to the other container's id.
+fn take_over_previous_record(
+    ctx: &Context,
+    owner: &AttachmentId,
+) -> Result<Option<AttachmentRecord>> {
+    let record_with_name = match ctx.registry()?.attachment(owner)? {
+        Some(record) if is_record_of_plugin_call_container(ctx, &record) => {
+            return Ok(Some(record));
+        }
+        Some(record) => record,
+        None => return find_record_of_renamed_container(ctx, &owner.ifname),
     };
 
-    match previous {
-        Some(previous) => reattach_restarted_container(ctx, request, &previous),
-        None => match find_pre_outage_record(ctx, &owner)? {
-            Some(previous) => {
-                attach_with_previous_addresses(ctx, request, &previous, PreviousLeases::Released)
-            }
-            None => attach::attach_target(ctx, request, None),
-        },
+    // Another container's record has this name.
+    let own_record = find_record_of_renamed_container(ctx, &owner.ifname)?;
+    if rename_record_to_id_if_running(ctx, &record_with_name)? {
+        return Ok(own_record);
     }
+    if own_record.is_none() {
+        return Ok(Some(record_with_name));
+    }
+
+    // Both containers were renamed before a reboot. Move the other container's record to its id, so
+    // that each container finds its own record.
+    match record_to_container_id_target(&record_with_name)? {
+        Some(target) => {
+            move_record_to_container_name(ctx, &record_with_name, target)?;
+        }
+        None => detach_by_record(ctx, &record_with_name)?,
+    }
+    Ok(own_record)
 }
 
 /// Returns a container's record from before the current outage of the shared store, for a container
@@ -198,20 +209,17 @@ fn find_record_of_renamed_container(
 /// renames its record to its id and returns `true`. Fails if the container is stopped, or if it is
 /// running and the record has no container id.
 fn rename_record_to_id_if_running(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
-    match (
-        target_state::query_for_record(ctx, record)?,
-        &record.engine_network,
-    ) {
-        (TargetState::Here(resolved_target), Some(_))
-            if let Some(target) = record_to_container_id_target(record)? =>
-        {
-            rekey_record_and_update_link_mark(ctx, record, &resolved_target, target).map(|()| true)
-        }
-        (TargetState::Here(_) | TargetState::Stopped, _) => {
-            Err(name_taken_by_container_error(&record.owner))
-        }
-        _ => Ok(false),
-    }
+    let resolved_target = match target_state::query_for_record(ctx, record)? {
+        TargetState::Here(resolved_target) => resolved_target,
+        TargetState::Stopped => return Err(name_taken_by_container_error(&record.owner)),
+        _ => return Ok(false),
+    };
+    let Some(target) = record_to_container_id_target(record)? else {
+        return Err(name_taken_by_container_error(&record.owner));
+    };
+
+    rekey_record_and_update_link_mark(ctx, record, &resolved_target, target)?;
+    Ok(true)
 }
 
 /// Renames a running container's record to its id, because a Docker container has the same name.
@@ -225,10 +233,11 @@ pub fn rename_record_to_id_with_alias(
     let target = target.ok_or_else(|| name_taken_by_container_error(&record.owner))?;
 
     let mut aliased = record.clone();
-    let name = record.owner.target.to_string().parse().ok();
-    aliased
-        .aliases
-        .extend(name.filter(|name| !record.aliases.contains(name)));
+    if let Ok(name) = record.owner.target.to_string().parse()
+        && !record.aliases.contains(&name)
+    {
+        aliased.aliases.push(name);
+    }
 
     ctx.registry()?.update_attachment(record, &aliased)?;
     rekey_record_and_update_link_mark(ctx, &aliased, resolved_target, target)
@@ -236,14 +245,16 @@ pub fn rename_record_to_id_with_alias(
 
 /// Returns the record's container as a target named by its id, shortened if it is a full id.
 fn record_to_container_id_target(record: &AttachmentRecord) -> Result<Option<Target>> {
-    let network = record.engine_network.as_ref();
-    let id = network.map(|network| {
-        let id = network.container.as_str();
-        id.get(..SHORT_ID_LEN)
-            .filter(|_| id.len() == FULL_CONTAINER_ID_LEN)
-            .unwrap_or(id)
-    });
-    id.map(str::parse).transpose()
+    let Some(membership) = &record.engine_network else {
+        return Ok(None);
+    };
+
+    let id = membership.container.as_str();
+    let short_id = match id.get(..SHORT_ID_LEN) {
+        Some(prefix) if id.len() == FULL_CONTAINER_ID_LEN => prefix,
+        _ => id,
+    };
+    short_id.parse().map(Some)
 }
 
 /// The length of a full container id.
@@ -494,7 +505,9 @@ pub fn detach_containers_gone_from_engine(
             network: membership.clone(),
             binds_ports: false,
         }));
-        errors.extend(detach_for_plugin_call(ctx, target, ifname).err());
+        if let Err(error) = detach_for_plugin_call(ctx, target, ifname) {
+            errors.push(error);
+        }
     }
 
     if errors.is_empty() {

@@ -64,42 +64,51 @@ pub fn check_ports_against_other_hosts(
             .iter()
             .filter(|mapping| mapping.fabric || claims.overlaps(mapping)),
     );
-    let Some(first) = possible_conflicts
-        .first()
-        .filter(|_| ctx.fabric_overlay().is_some())
-    else {
+    if ctx.fabric_overlay().is_none() {
+        return Ok(new_ports);
+    }
+    let Some(first) = possible_conflicts.first() else {
         return Ok(new_ports);
     };
     if let Some(outage) = ctx.records.outage_error() {
         return Err(outage.with_prefix(&format!("cannot publish port {first}")));
     }
-
-    let publishers = ctx.registry()?.port_publishers_on_all_hosts()?.records;
-    for record in publishers
-        .iter()
-        .filter(|record| record.owner.host != ctx.host)
-    {
-        let other_service = record.published_ports_service_id();
-        for (mapping, other) in record.publish.iter().flat_map(|other| {
-            let candidates = possible_conflicts.iter();
-            candidates.map(move |mapping| (*mapping, other))
-        }) {
-            let is_exclusive = (mapping.fabric || other.fabric)
-                && !may_share_host_port(mapping, service, other, other_service.as_ref());
-            if is_exclusive && let Some(port) = mapping.conflicting_host_port(other) {
-                return Err(port_claims::published_port_taken_error(
-                    mapping.protocol,
-                    port,
-                    record,
-                ));
-            }
-        }
-    }
+    reject_ports_published_elsewhere(ctx, &possible_conflicts, service)?;
 
     let mut all_claims = missing_claims(&new_ports);
     all_claims.add_unclaimed(claims);
     port_claims::check_fabric_port_limit(&all_claims)?;
     Ok(new_ports)
+}
+
+/// Fails if an attachment on another host publishes one of `ports`, and either side uses a fabric
+/// port. Backends of one service may share a port.
+fn reject_ports_published_elsewhere(
+    ctx: &Context,
+    ports: &[&PortMapping],
+    service: Option<&ServiceId>,
+) -> Result<()> {
+    for record in &ctx.registry()?.port_publishers_on_all_hosts()?.records {
+        if record.owner.host == ctx.host {
+            continue;
+        }
+
+        let other_service = record.published_ports_service_id();
+        for other in &record.publish {
+            for mapping in ports {
+                let is_exclusive = (mapping.fabric || other.fabric)
+                    && !may_share_host_port(mapping, service, other, other_service.as_ref());
+                if is_exclusive && let Some(port) = mapping.conflicting_host_port(other) {
+                    return Err(port_claims::published_port_taken_error(
+                        mapping.protocol,
+                        port,
+                        record,
+                    ));
+                }
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Rejects fabric ports that netpipe itself uses. Checking this host's sockets is not enough: only
@@ -109,31 +118,7 @@ fn reject_ports_used_by_netpipe(ctx: &Context, ports: &[PortMapping]) -> Result<
         return Ok(());
     }
 
-    let dns = |protocol| {
-        (
-            protocol,
-            port_redirect::NETPIPE_DNS_PORT,
-            "netpipe's DNS server",
-        )
-    };
-    let mut reserved = Vec::from(PortProtocol::ALL.map(dns));
-    if let Some(membership) = &ctx.membership {
-        let fabric = &membership.fabric;
-        reserved.push((
-            PortProtocol::Tcp,
-            fabric.control_port,
-            "the fabric's managers",
-        ));
-        if membership.etcd.is_none() {
-            let store = [fabric.client_port(), fabric.peer_port()];
-            reserved.extend(store.map(|port| (PortProtocol::Tcp, port, "the fabric's store")));
-        }
-        let hosts = mesh::read_fabric_hosts(ctx)?.0.into_values();
-        let tunnels = hosts.filter_map(|(_, vtep)| vtep.port).chain(fabric.port);
-        reserved.extend(tunnels.map(|port| (PortProtocol::Udp, port, "the fabric's tunnels")));
-    }
-
-    for (protocol, port, user) in reserved {
+    for (protocol, port, user) in list_ports_used_by_netpipe(ctx)? {
         let covers_port = |mapping: &PortMapping| {
             mapping.fabric && mapping.protocol == protocol && mapping.host_ports().contains(&port)
         };
@@ -143,6 +128,40 @@ fn reject_ports_used_by_netpipe(ctx: &Context, ports: &[PortMapping]) -> Result<
         }
     }
     Ok(())
+}
+
+/// Returns the protocol, the number and a description of each port that netpipe may listen on.
+fn list_ports_used_by_netpipe(ctx: &Context) -> Result<Vec<(PortProtocol, u16, &'static str)>> {
+    let mut ports = Vec::new();
+    for protocol in PortProtocol::ALL {
+        ports.push((
+            protocol,
+            port_redirect::NETPIPE_DNS_PORT,
+            "netpipe's DNS server",
+        ));
+    }
+    let Some(membership) = &ctx.membership else {
+        return Ok(ports);
+    };
+
+    let fabric = &membership.fabric;
+    ports.push((
+        PortProtocol::Tcp,
+        fabric.control_port,
+        "the fabric's managers",
+    ));
+    if membership.etcd.is_none() {
+        for port in [fabric.client_port(), fabric.peer_port()] {
+            ports.push((PortProtocol::Tcp, port, "the fabric's store"));
+        }
+    }
+
+    let hosts = mesh::read_fabric_hosts(ctx)?.0;
+    let host_tunnel_ports = hosts.into_values().filter_map(|(_, vtep)| vtep.port);
+    for port in host_tunnel_ports.chain(fabric.port) {
+        ports.push((PortProtocol::Udp, port, "the fabric's tunnels"));
+    }
+    Ok(ports)
 }
 
 /// Updates the fabric port claims in the store after an attachment was changed in place. The caller
@@ -234,10 +253,14 @@ mod tests {
             ("80:80 a/api", "80:80 a/web", false),
             ("80:80 -", "80:80 -", false),
         ] {
-            let left = parse_side(left_text);
-            let right = parse_side(right_text);
-            let may_share =
-                may_share_host_port(&left.0, left.1.as_ref(), &right.0, right.1.as_ref());
+            let (left_port, left_service) = parse_side(left_text);
+            let (right_port, right_service) = parse_side(right_text);
+            let may_share = may_share_host_port(
+                &left_port,
+                left_service.as_ref(),
+                &right_port,
+                right_service.as_ref(),
+            );
             assert_eq!(may_share, expected, "{left_text} and {right_text}");
         }
     }

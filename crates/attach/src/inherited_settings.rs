@@ -72,19 +72,9 @@ fn plan_updated_record_with_new_ips(
 
     let mut updated =
         member_settings::build_updated_attachment_record(record, &inherited, spec, added);
-    if record.has_port_security() && !updated.has_port_security() {
-        // Keep port security if another network on the same bridge and VLAN still requires it.
-        let networks = ctx.registry()?.readable_networks()?;
-        let mut others = networks
-            .iter()
-            .filter(|(name, _)| Some(name) != record.network.as_ref());
-        if others.any(|(_, other)| {
-            ctx.records
-                .link_names
-                .is_on_port_security_network(record, other)
-        }) {
-            updated.port_security = record.port_security;
-        }
+    let loses_port_security = record.has_port_security() && !updated.has_port_security();
+    if loses_port_security && other_network_requires_port_security(ctx, record)? {
+        updated.port_security = record.port_security;
     }
 
     // Even with an unchanged record, a gateway change matters: a member without routes still uses
@@ -95,36 +85,55 @@ fn plan_updated_record_with_new_ips(
         return Ok(None);
     }
 
-    if updated.gateways.is_empty() {
-        updated
-            .metric
-            .take_if(|metric| *metric == multihomed::BACKUP_DEFAULT_ROUTE_METRIC);
-    } else if record.gateways.is_empty() {
-        let others = ctx
-            .registry()?
-            .attachments_of_target(&record.owner.target)?;
-        // Use a backup metric: taking the default route from another interface would break that
-        // interface's connections.
-        if others
-            .iter()
-            .any(|other| other.default_route || !other.gateways.is_empty())
-        {
-            updated
-                .metric
-                .get_or_insert(multihomed::BACKUP_DEFAULT_ROUTE_METRIC);
-        }
-    } else if !added.is_empty() {
-        let others = ctx
-            .registry()?
-            .attachments_of_target(&record.owner.target)?;
-        updated
-            .gateways
-            .retain(|gateway| !gateway_displaces_default_route(record, *gateway, &others));
-    }
-
+    avoid_default_route_clashes(ctx, record, &mut updated, added)?;
     inherited.settings = settings;
     updated.inherited = Some(Box::new(inherited));
     Ok(Some(updated))
+}
+
+/// Returns whether another network on the record's bridge and VLAN requires port security.
+fn other_network_requires_port_security(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
+    let networks = ctx.registry()?.readable_networks()?;
+    let link_names = &ctx.records.link_names;
+    Ok(networks
+        .iter()
+        .filter(|(name, _)| Some(name) != record.network.as_ref())
+        .any(|(_, other)| link_names.is_on_port_security_network(record, other)))
+}
+
+/// Adjusts the metric and gateways of `updated`, so that a new default route does not displace the
+/// default route of another interface. That would break the other interface's connections.
+fn avoid_default_route_clashes(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    updated: &mut AttachmentRecord,
+    added: &[IpNetwork],
+) -> Result<()> {
+    let backup_metric = multihomed::BACKUP_DEFAULT_ROUTE_METRIC;
+    if updated.gateways.is_empty() {
+        updated.metric.take_if(|metric| *metric == backup_metric);
+        return Ok(());
+    }
+
+    let gains_default_route = record.gateways.is_empty();
+    if !gains_default_route && added.is_empty() {
+        return Ok(());
+    }
+
+    let others = ctx
+        .registry()?
+        .attachments_of_target(&record.owner.target)?;
+    if !gains_default_route {
+        updated
+            .gateways
+            .retain(|gateway| !gateway_displaces_default_route(record, *gateway, &others));
+    } else if others
+        .iter()
+        .any(|other| other.default_route || !other.gateways.is_empty())
+    {
+        updated.metric.get_or_insert(backup_metric);
+    }
+    Ok(())
 }
 
 /// Returns whether the gateway of a newly added address family would replace another interface's
@@ -210,6 +219,7 @@ fn choose_free_ip_per_new_subnet(
         return Ok(Vec::new());
     }
 
+    // On the first attempt, prefer the member's former addresses.
     let mut former = choice.former_addresses.to_vec();
     former.retain(|address| {
         network
@@ -231,6 +241,7 @@ fn choose_free_ip_per_new_subnet(
     )?;
     other_spaces.retain(|space| space != name);
 
+    // Collect the addresses that are taken although no address space records them.
     let mut host = ctx.open_host_netlink()?;
     let mut used = record.gateways.clone();
     used.extend(ctx.probes.addresses_in_use());
@@ -294,16 +305,12 @@ pub(crate) fn describe_inherited_changes(
     after: &AttachmentRecord,
 ) -> String {
     let mut parts = Vec::new();
-    for address in after
-        .addresses
-        .iter()
-        .filter(|candidate| !before.addresses.contains(candidate))
-    {
-        if before
-            .addresses
-            .iter()
-            .any(|candidate| candidate.ip() == address.ip())
-        {
+    let had_ip = |ip| before.addresses.iter().any(|address| address.ip() == ip);
+    for address in &after.addresses {
+        if before.addresses.contains(address) {
+            continue;
+        }
+        if had_ip(address.ip()) {
             parts.push(format!("the address {address}"));
         } else {
             parts.push(format!("an address in {address}"));

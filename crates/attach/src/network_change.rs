@@ -186,12 +186,15 @@ fn apply_network_settings_to_member(
         };
 
         // Retry on a conflict, because the agents of all hosts choose addresses at the same moment.
-        if error.kind() == ErrorKind::Conflict
-            && choice.lost_races < MAX_CAS_ATTEMPTS
-            && is_any_ip_taken_by_other(ctx, member, &chosen)?
-        {
+        let may_retry = error.kind() == ErrorKind::Conflict && choice.lost_races < MAX_CAS_ATTEMPTS;
+        if may_retry && is_any_ip_taken_by_other(ctx, member, &chosen)? {
             choice.lost_races += 1;
-        } else if !neighbour_probe::send_queued_address_probes(ctx)? {
+            continue;
+        }
+
+        // Also retry if the attempt may only have lacked the results of address probes.
+        let probes_were_sent = neighbour_probe::send_queued_address_probes(ctx)?;
+        if !probes_were_sent {
             return Err(error);
         }
     }
@@ -280,6 +283,65 @@ fn warn_of_outdated_members(ctx: &Context, name: &NetworkName, before: &NetworkR
     }
 }
 
+/// The names to mention in each warning after a network change.
+#[derive(Default)]
+struct OutdatedMembers {
+    /// The hosts whose members do not match the network yet.
+    hosts: BTreeSet<String>,
+    /// The targets whose prefix length differs from that of a new subnet.
+    other_prefix: BTreeSet<String>,
+    /// The targets that get no address in a new subnet's IP family.
+    missing_family: BTreeSet<String>,
+    /// The containers whose DNS server has changed.
+    new_resolver: BTreeSet<String>,
+}
+
+/// Finds the members of `network` that need a warning after its change from `before`.
+fn find_outdated_members(
+    ctx: &Context,
+    name: &NetworkName,
+    before: &NetworkRecord,
+    network: &NetworkRecord,
+) -> Result<OutdatedMembers> {
+    let mut new_subnets = network.spec.subnets.clone();
+    new_subnets.retain(|subnet| !before.spec.subnets.contains(subnet));
+    let old_settings = (&before.spec).into();
+
+    let mut outdated = OutdatedMembers::default();
+    for member in network_update::list_affected_members(ctx, name, before, &network.spec)? {
+        let target = member.owner.target.to_string();
+        let obsolete_gateway =
+            member_settings::find_obsolete_gateway(&member, &old_settings, &network.spec);
+        if member.container.is_some() && obsolete_gateway.is_some() {
+            outdated.new_resolver.insert(target.clone());
+        }
+
+        let updated = plan_record_matching_network(ctx, &member, network)?;
+        if updated.is_some() {
+            outdated
+                .hosts
+                .insert(escape_and_truncate(&member.owner.host));
+        }
+
+        // Compare the new subnets with the addresses that the member has once it is updated.
+        let member = updated.unwrap_or(member);
+        for subnet in &new_subnets {
+            let has_other_prefix = |address: &IpNetwork| {
+                subnet.contains(address.ip()) && subnet.prefix() != address.prefix()
+            };
+            if member.addresses.iter().any(has_other_prefix) {
+                outdated.other_prefix.insert(target.clone());
+            }
+            if member.auto
+                && !member_settings::includes_ip_family_of(&member.addresses, subnet.ip())
+            {
+                outdated.missing_family.insert(target.clone());
+            }
+        }
+    }
+    Ok(outdated)
+}
+
 fn try_warn_of_outdated_members(
     ctx: &Context,
     name: &NetworkName,
@@ -289,60 +351,26 @@ fn try_warn_of_outdated_members(
     let Some(network) = registry.network_record(name)? else {
         return Ok(());
     };
-    let mut new_subnets = network.spec.subnets.clone();
-    new_subnets.retain(|subnet| !before.spec.subnets.contains(subnet));
-
-    let mut outdated_hosts = BTreeSet::new();
-    let mut other_prefix = BTreeSet::new();
-    let mut missing_family = BTreeSet::new();
-    let mut new_resolver = BTreeSet::new();
-    let old_settings = (&before.spec).into();
-    for member in network_update::list_affected_members(ctx, name, before, &network.spec)? {
-        if member.container.is_some()
-            && member_settings::find_obsolete_gateway(&member, &old_settings, &network.spec)
-                .is_some()
-        {
-            new_resolver.insert(member.owner.target.to_string());
-        }
-
-        let updated = plan_record_matching_network(ctx, &member, &network)?;
-        if updated.is_some() {
-            outdated_hosts.insert(escape_and_truncate(&member.owner.host));
-        }
-
-        let member = updated.unwrap_or(member);
-        let addresses = &member.addresses;
-        for subnet in &new_subnets {
-            if addresses
-                .iter()
-                .any(|address| subnet.contains(address.ip()) && subnet.prefix() != address.prefix())
-            {
-                other_prefix.insert(member.owner.target.to_string());
-            }
-            if member.auto && !member_settings::includes_ip_family_of(addresses, subnet.ip()) {
-                missing_family.insert(member.owner.target.to_string());
-            }
-        }
-    }
+    let outdated = find_outdated_members(ctx, name, before, &network)?;
 
     for (names, message) in [
         (
-            outdated_hosts,
+            outdated.hosts,
             "follow through their host's agent, or at `netpipe check --repair` (releases up to \
              0.5.0 do not), on",
         ),
         (
-            other_prefix,
+            outdated.other_prefix,
             "keep the prefix length that they specify, until `netpipe attach --exact` or their \
              file changes it:",
         ),
         (
-            missing_family,
+            outdated.missing_family,
             "get no address in the new subnet, because their options exclude it, an earlier \
              release attached them, or their engine must restart them:",
         ),
         (
-            new_resolver,
+            outdated.new_resolver,
             "have a new DNS server, so restart programs that read resolv.conf only once, such \
              as nginx, in",
         ),

@@ -3,6 +3,7 @@
 //! service share their ports.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
@@ -21,6 +22,7 @@ use netpipe_spec::{
 };
 use netpipe_sys::listeners;
 use netpipe_sys::lock::FileLock;
+use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::route::route_get;
 use netpipe_tenants::mesh::port_claims;
 use netpipe_tenants::{ConvergeScope, host_member};
@@ -158,30 +160,32 @@ pub(super) fn find_attachment_with_clashing_port<'r>(
     service: Option<&ServiceId>,
     records: impl IntoIterator<Item = &'r AttachmentRecord>,
 ) -> Option<(&'r AttachmentRecord, u16, PortProtocol)> {
-    records.into_iter().find_map(|record| {
+    for record in records {
         let other_service = record.published_ports_service_id();
-        let may_clash = |mapping: &&PortMapping| {
-            mapping.address.is_none()
-                || record
-                    .addresses
-                    .iter()
-                    .any(|address| mapping.covers_ip_family(address.is_ipv6()))
-        };
-        let mut pairs = ports
+        for mapping in ports
             .iter()
-            .filter(may_clash)
-            .flat_map(|mapping| record.publish.iter().map(move |other| (mapping, other)))
-            .filter(|&(mapping, other)| {
-                !may_share_host_port(mapping, service, other, other_service.as_ref())
-            });
-        pairs.find_map(|(mapping, other)| {
-            Some((
-                record,
-                mapping.conflicting_host_port(other)?,
-                mapping.protocol,
-            ))
-        })
-    })
+            .filter(|mapping| has_family_of_port(record, mapping))
+        {
+            for other in &record.publish {
+                if !may_share_host_port(mapping, service, other, other_service.as_ref())
+                    && let Some(port) = mapping.conflicting_host_port(other)
+                {
+                    return Some((record, port, mapping.protocol));
+                }
+            }
+        }
+    }
+    None
+}
+
+/// Returns whether the attachment has an address of the mapping's IP family. A mapping without a
+/// host address matches every attachment.
+fn has_family_of_port(record: &AttachmentRecord, mapping: &PortMapping) -> bool {
+    mapping.address.is_none()
+        || record
+            .addresses
+            .iter()
+            .any(|address| mapping.covers_ip_family(address.is_ipv6()))
 }
 
 fn port_in_use_error(port: u16, protocol: PortProtocol, user: &str) -> Error {
@@ -260,7 +264,7 @@ pub fn reject_ports_of_other_attachments<'r>(
 
 /// Returns whether programs may bind an address that the host does not have yet, as on a standby
 /// host.
-fn allows_nonlocal_bind(ip: std::net::IpAddr) -> bool {
+fn allows_nonlocal_bind(ip: IpAddr) -> bool {
     let family = if ip.is_ipv4() { "ipv4" } else { "ipv6" };
     netpipe_sys::sysctl::get(&format!("net/{family}/ip_nonlocal_bind"))
         .is_some_and(|value| value != "0")
@@ -276,51 +280,63 @@ pub fn check_host_ip_and_port_available(ctx: &Context, ports: &[PortMapping]) ->
     let mut host = ctx.open_host_netlink()?;
 
     for mapping in ports {
-        let specific_ip = mapping
-            .address
-            .filter(|ip| !ip.is_unspecified() && !ip.is_loopback());
-        if let Some(ip) = specific_ip
-            && !route_get::lookup_route_to_ip(&mut host, ip, None).is_ok_and(|route| route.is_local)
-            && !allows_nonlocal_bind(ip)
+        if let Some(ip) = mapping.address
+            && !ip.is_unspecified()
+            && !ip.is_loopback()
         {
-            return Err(Error::usage(format!(
-                "port {mapping} cannot be published: {ip} is not an address of this host"
-            ))
-            .with_hint("see `ip address`, or omit the address")
-            .with_hint("for a floating address, set the sysctl `ip_nonlocal_bind`"));
+            check_can_publish_on_ip(ctx, &mut host, mapping, ip)?;
         }
-
-        if let Some(ip) = specific_ip
-            && host_member::compare::list_host_attachments(ctx)?
-                .iter()
-                .any(|record| record.has_address(record.network.as_ref(), ip))
-        {
-            return Err(Error::usage(format!(
-                "port {mapping} cannot be published: {ip} is the host's address in a tenant's \
-                 network"
-            ))
-            .with_hint("specify another address of the host, or none"));
-        }
-
-        let transport = netpipe_tenants::ports::desired::to_l4_protocol(mapping.protocol);
-        if (mapping.fabric || !engine_binds_ports)
-            && let Some((port, process)) = listeners::find_first_used_port_and_process(
-                transport,
-                mapping.address,
-                mapping.host_ports(),
-            )
-        {
-            let host_suffix = mapping
-                .fabric
-                .then(|| format!(" on host `{}`", escape_and_truncate(&ctx.host)));
-            return Err(port_in_use_error(
-                port,
-                mapping.protocol,
-                &(process + &host_suffix.unwrap_or_default()),
-            ));
+        if mapping.fabric || !engine_binds_ports {
+            reject_port_bound_by_socket(ctx, mapping)?;
         }
     }
     Ok(())
+}
+
+/// Rejects `ip` as the mapping's host address if the host does not have it, or has it in a tenant.
+fn check_can_publish_on_ip(
+    ctx: &Context,
+    host: &mut NetlinkSocket,
+    mapping: &PortMapping,
+    ip: IpAddr,
+) -> Result<()> {
+    let is_local = route_get::lookup_route_to_ip(host, ip, None).is_ok_and(|route| route.is_local);
+    if !is_local && !allows_nonlocal_bind(ip) {
+        return Err(Error::usage(format!(
+            "port {mapping} cannot be published: {ip} is not an address of this host"
+        ))
+        .with_hint("see `ip address`, or omit the address")
+        .with_hint("for a floating address, set the sysctl `ip_nonlocal_bind`"));
+    }
+
+    let host_attachments = host_member::compare::list_host_attachments(ctx)?;
+    if host_attachments
+        .iter()
+        .any(|record| record.has_address(record.network.as_ref(), ip))
+    {
+        return Err(Error::usage(format!(
+            "port {mapping} cannot be published: {ip} is the host's address in a tenant's network"
+        ))
+        .with_hint("specify another address of the host, or none"));
+    }
+    Ok(())
+}
+
+/// Fails if a socket on this host is bound to one of the mapping's host ports.
+fn reject_port_bound_by_socket(ctx: &Context, mapping: &PortMapping) -> Result<()> {
+    let transport = netpipe_tenants::ports::desired::to_l4_protocol(mapping.protocol);
+    let Some((port, mut user)) = listeners::find_first_used_port_and_process(
+        transport,
+        mapping.address,
+        mapping.host_ports(),
+    ) else {
+        return Ok(());
+    };
+
+    if mapping.fabric {
+        user += &format!(" on host `{}`", escape_and_truncate(&ctx.host));
+    }
+    Err(port_in_use_error(port, mapping.protocol, &user))
 }
 
 /// Checks the ports of a record that is about to replace `existing` in the store. Returns the lock
@@ -371,8 +387,10 @@ pub fn dry_run_port_checks(ctx: &Context, request: &netpipe_spec::AttachRequest)
 
     let target = ctx.recorded_target_name(&request.target)?;
     let registry = ctx.registry()?;
-    let network = request.network.as_ref().map(|name| registry.network(name));
-    let tenant = network.transpose()?.flatten().and_then(|spec| spec.tenant);
+    let tenant = match &request.network {
+        Some(name) => registry.network(name)?.and_then(|spec| spec.tenant),
+        None => None,
+    };
     let target_records = registry.attachments_of_target(&target)?;
     let existing = target_records
         .iter()
@@ -380,6 +398,7 @@ pub fn dry_run_port_checks(ctx: &Context, request: &netpipe_spec::AttachRequest)
     let service = choose_service_owning_ports(request, tenant, existing);
     fabric_port::validate_fabric_ports(&ports, service.as_ref())?;
 
+    // Leave out the ports that a real run would release first.
     for record in registry.attachments_publishing_ports()? {
         let is_published_by_record =
             |port: &PortMapping| find_port_owner(&[*port], [&record]).is_some();
@@ -404,8 +423,11 @@ pub fn choose_service_owning_ports(
     tenant: Option<TenantName>,
     record: Option<&AttachmentRecord>,
 ) -> Option<ServiceId> {
-    let kept = record.filter(|_| !request.no_service);
-    let kept = kept.and_then(AttachmentRecord::published_ports_service);
+    let kept = if request.no_service {
+        None
+    } else {
+        record.and_then(AttachmentRecord::published_ports_service)
+    };
     tenant.zip(request.services.first().or(kept).cloned())
 }
 
@@ -453,13 +475,13 @@ impl HostPortAllocator {
                 host_port,
                 ..requested
             };
-            if already_chosen
+            let is_taken = already_chosen
                 .iter()
-                .all(|other| other.conflicting_host_port(&mapping).is_none())
-                && find_port_owner(&[mapping], &self.published).is_none()
-                && !self.fabric_claims.overlaps(&mapping)
-                && !sockets.contains(&host_port)
-            {
+                .any(|other| other.conflicting_host_port(&mapping).is_some())
+                || find_port_owner(&[mapping], &self.published).is_some()
+                || self.fabric_claims.overlaps(&mapping)
+                || sockets.contains(&host_port);
+            if !is_taken {
                 return Ok(mapping);
             }
         }
@@ -496,11 +518,15 @@ pub fn replace_published_ports(
     let apply_to_host = |ctx: &Context, before: &AttachmentRecord, after: &AttachmentRecord| {
         fabric_port::update_port_claims(ctx, before, after)?;
         netpipe_tenants::converge(ctx, ConvergeScope::Attachments(&[before, after]))?;
+
+        let mut steps = Vec::new();
         let gains_hairpin = after.bridge_flags.len() > before.bridge_flags.len();
-        let port = after.host_ifname.iter().filter(|_| gains_hairpin);
-        let steps = Vec::from_iter(
-            port.map(|port| Step::new_enable_bridge_flag(port, BridgeOrPortFlag::Hairpin)),
-        );
+        if gains_hairpin && let Some(port) = &after.host_ifname {
+            steps.push(Step::new_enable_bridge_flag(
+                port,
+                BridgeOrPortFlag::Hairpin,
+            ));
+        }
         run_steps_or_roll_back(ctx, &mut ctx.open_host_netlink()?, &steps)
     };
 

@@ -65,21 +65,19 @@ fn find_attachment_or_veth_peer(
         let peer = record.peer.as_ref();
         peer.is_some_and(|peer| peer.ifname == *ifname)
     };
-    let veth = registry
-        .attachments_with_peer_in(&name)?
-        .into_iter()
-        .find(has_peer_ifname);
-    veth.map(|record| AttachmentEnd {
-        record,
-        is_peer: true,
-    })
-    .ok_or_else(|| {
-        let message = format!("`{target}` has no netpipe attachment `{ifname}`");
-        Error::not_found(message).with_hint(format!(
-            "`netpipe list` shows all attachments; to shape another link: netpipe tc {target} \
-             qdisc add dev {ifname} …"
-        ))
-    })
+    let veths = registry.attachments_with_peer_in(&name)?;
+    if let Some(record) = veths.into_iter().find(has_peer_ifname) {
+        return Ok(AttachmentEnd {
+            record,
+            is_peer: true,
+        });
+    }
+
+    let message = format!("`{target}` has no netpipe attachment `{ifname}`");
+    Err(Error::not_found(message).with_hint(format!(
+        "`netpipe list` shows all attachments; to shape another link: netpipe tc {target} \
+         qdisc add dev {ifname} …"
+    )))
 }
 
 /// The result of setting or clearing an attachment's traffic shaping.
@@ -185,13 +183,19 @@ fn plan_qdisc_change<'p>(
     let view = after.to_record()?;
     let desired = desired_qdiscs(&view)?;
 
-    let peer = open_target.peer.as_ref().filter(|_| end.is_peer);
+    // Find the link in the namespace of the end that is being shaped.
+    let peer = if end.is_peer {
+        open_target.peer.as_ref()
+    } else {
+        None
+    };
     let netns_state = peer.map_or(&open_target.netns_state, |peer| &peer.netns_state);
     let dev = &view.owner.ifname;
     let is_same_netns = view.is_in_netns(ctx.boot_id()?, netns_state.cookie);
-    let link = netns_state.link(dev);
-    let link = link.filter(|link| is_same_netns && inspect::is_attachment_link(&view, link));
-    let link = link.ok_or_else(|| missing_link_error(&view.owner))?;
+    let link = match netns_state.link(dev) {
+        Some(link) if is_same_netns && inspect::is_attachment_link(&view, link) => link,
+        _ => return Err(missing_link_error(&view.owner)),
+    };
 
     let root = netns_state.root_qdisc(link.index);
     if matches!(root, RootQdiscOwnership::Foreign(..)) && !desired.is_empty() {
@@ -224,15 +228,15 @@ fn write_record_and_set_qdiscs(
     change: PlannedChange,
 ) -> Result<ShapingOutcome> {
     let PlannedChange {
-        before: end,
+        before,
         after,
         steps,
     } = change;
     let registry = ctx.registry()?;
-    let record_changed = after.record != end.record;
+    let record_changed = after.record != before.record;
     if record_changed {
         ctx.interrupt.fail_if_interrupted()?;
-        registry.update_attachment(&end.record, &after.record)?;
+        registry.update_attachment(&before.record, &after.record)?;
     }
 
     let mut executor = open_target.executor(ctx);
@@ -240,7 +244,7 @@ fn write_record_and_set_qdiscs(
         fault_injection::inject_if_due("the record").and_then(|()| executor.run_steps(&steps));
     keep_or_roll_back_steps(executor, outcome, || {
         if record_changed {
-            registry.update_attachment(&after.record, &end.record)
+            registry.update_attachment(&after.record, &before.record)
         } else {
             Ok(())
         }

@@ -70,35 +70,36 @@ pub fn is_address_in_use(
     ip: std::net::IpAddr,
 ) -> Result<bool> {
     let spec = ctx.registry()?.network(network)?.unwrap_or_default();
-    let gateway_netns = match spec.tenant.as_ref().filter(|_| spec.bridge.is_none()) {
-        Some(tenant) => open_tenant_router(ctx, tenant)?.map(|router| router.netns),
-        None => Some(Netns::current()?),
+    let gateway_netns = match &spec.tenant {
+        Some(tenant) if spec.bridge.is_none() => {
+            open_tenant_router(ctx, tenant)?.map(|router| router.netns)
+        }
+        _ => Some(Netns::current()?),
     };
     let Some(gateway_netns) = gateway_netns else {
         return Ok(false);
     };
 
-    let container_addresses =
-        read_in_each_netns(&other_netns::list_netns_paths_except_current(), |netlink| {
-            let addresses = addr::list(netlink).ok()?.into_iter();
-            addresses
-                .filter(|address| address.ip.ip() == ip)
-                .find(|address| {
-                    let link = link::get_by_index(netlink, address.link).ok().flatten();
-                    link.is_some_and(|link| {
-                        let is_nic = link.kind.is_none() && !link.is_loopback();
-                        is_nic
-                            || other_netns::is_peer_or_parent_in_netns(
-                                netlink,
-                                &link,
-                                gateway_netns.as_fd(),
-                            )
-                    })
-                })
-        });
+    let paths = other_netns::list_netns_paths_except_current();
+    let container_addresses = read_in_each_netns(&paths, |netlink| {
+        let mut addresses = addr::list(netlink).ok()?.into_iter();
+        addresses.find(|address| {
+            address.ip.ip() == ip && may_reach_gateway(netlink, address.link, &gateway_netns)
+        })
+    });
     let host_addresses = links::list_non_tenant_addresses(&mut ctx.open_host_netlink()?)?;
     Ok(!container_addresses.is_empty()
         || host_addresses.iter().any(|address| address.ip.ip() == ip))
+}
+
+/// Returns whether the link with this index is a real NIC, or has its peer or parent in
+/// `gateway_netns`.
+fn may_reach_gateway(netlink: &mut NetlinkSocket, index: u32, gateway_netns: &Netns) -> bool {
+    let Ok(Some(link)) = link::get_by_index(netlink, index) else {
+        return false;
+    };
+    let is_nic = link.kind.is_none() && !link.is_loopback();
+    is_nic || other_netns::is_peer_or_parent_in_netns(netlink, &link, gateway_netns.as_fd())
 }
 
 /// Rejects an address that an engine has reserved on this host, if a container is using it right
@@ -145,23 +146,11 @@ fn find_links_with_our_owner_mark(ctx: &Context, paths: &[PathBuf]) -> Result<Ve
                 continue;
             };
 
-            let owner_path = owner_path
-                .rsplit_once(OLD_NAME_SEPARATOR)
-                .map_or(owner_path, |(owner, _)| owner);
-            let parts = owner_path
-                .rsplit_once('/')
-                .filter(|_| !mark_may_be_truncated(&mark));
-            let owner = parts.and_then(|(target, ifname)| {
-                let is_host_member = cookie.is_none()
-                    && netpipe_plan::router::names::is_host_member_ifname(&link.name)
-                    && link.name == ifname;
-                let target = if is_host_member {
-                    Target::Host
-                } else {
-                    target.parse().ok()?
-                };
-                Some(ctx.attachment_id(&target, &ifname.parse().ok()?))
-            });
+            let owner = if mark_may_be_truncated(&mark) {
+                None
+            } else {
+                parse_owner(ctx, owner_path, &link, cookie)
+            };
 
             let stray = StrayLink {
                 mark: mark.clone(),
@@ -173,6 +162,30 @@ fn find_links_with_our_owner_mark(ctx: &Context, paths: &[PathBuf]) -> Result<Ve
         }
     }
     Ok(strays.into_values().collect())
+}
+
+/// Parses the `TARGET/IFNAME` part of a link's owner mark. `cookie` is `None` for a link on the
+/// host.
+fn parse_owner(
+    ctx: &Context,
+    owner_path: &str,
+    link: &Link,
+    cookie: Option<u64>,
+) -> Option<AttachmentId> {
+    let owner_path = owner_path
+        .rsplit_once(OLD_NAME_SEPARATOR)
+        .map_or(owner_path, |(owner, _)| owner);
+    let (target, ifname) = owner_path.rsplit_once('/')?;
+
+    let is_host_member = cookie.is_none()
+        && netpipe_plan::router::names::is_host_member_ifname(&link.name)
+        && link.name == ifname;
+    let target = if is_host_member {
+        Target::Host
+    } else {
+        target.parse().ok()?
+    };
+    Some(ctx.attachment_id(&target, &ifname.parse().ok()?))
 }
 
 /// Returns the links that no record describes.
@@ -250,20 +263,19 @@ pub fn delete_link_returned_by_docker(ctx: &Context, name: IfName) -> Result<boo
     let mut host = ctx.open_host_netlink()?;
     let id = name.as_str().strip_prefix("npi").unwrap_or_default();
     let is_endpoint = id.len() == 12 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
-    let Some(link) = links::find(&mut host, &name)?.filter(|_| is_endpoint) else {
-        return Ok(false);
+    let link = match links::find(&mut host, &name)? {
+        Some(link) if is_endpoint => link,
+        _ => return Ok(false),
     };
 
-    let side = NetnsSide::Host;
-    let mac = link.mac;
-    let mark = link.alias;
     let step = Step::DelLink {
-        side,
+        side: NetnsSide::Host,
         name,
-        mac,
-        mark,
+        mac: link.mac,
+        mark: link.alias,
     };
-    run_steps_or_roll_back(ctx, &mut host, &[step]).map(|()| true)
+    run_steps_or_roll_back(ctx, &mut host, &[step])?;
+    Ok(true)
 }
 
 /// Refuses to remove a routed network that has a stray link, because that link would be cut off.
@@ -273,17 +285,17 @@ pub fn refuse_network_removal_if_strays(
     is_being_removed: impl Fn(&NetworkName, &NetworkSpec) -> bool,
 ) -> Result<()> {
     for (name, spec) in lookup::read_managed_networks(ctx)?.networks {
-        let Some(tenant) = spec
-            .tenant
-            .as_ref()
-            .filter(|_| is_being_removed(&name, &spec))
-        else {
+        let Some(tenant) = &spec.tenant else {
             continue;
         };
+        if !is_being_removed(&name, &spec) {
+            continue;
+        }
         let Some(mut router) = open_tenant_router(ctx, tenant)? else {
             continue;
         };
 
+        // Find the router's ports that lead into this network.
         let router_state = router.read_snapshot()?;
         let ports: HashSet<_> = router_state
             .routes
@@ -326,7 +338,10 @@ fn open_tenant_router(ctx: &Context, tenant: &TenantName) -> Result<Option<Route
 impl StrayLink {
     /// Returns the name that this link's veth peer would have in a tenant's router.
     fn router_port_name(&self) -> Option<IfName> {
-        let cookie = self.cookie.filter(|_| is_cross_netns_veth(&self.link))?;
+        if !is_cross_netns_veth(&self.link) {
+            return None;
+        }
+        let cookie = self.cookie?;
         names::derive_host_ifname(self.owner.as_ref()?, cookie).ok()
     }
 
@@ -378,6 +393,7 @@ impl StrayLink {
     }
 
     fn build_record_from_kernel(&self, ctx: &Context) -> Result<AttachmentRecord> {
+        // Find the link in the target that its mark names.
         let owner = self.owner.as_ref();
         let owner =
             owner.ok_or_else(|| self.cannot_adopt_error("its alias does not name its owner"))?;
@@ -395,6 +411,7 @@ impl StrayLink {
             self.cannot_adopt_error("it is not in the namespace that its alias names")
         })?;
 
+        // Read the link's addresses, gateways and attach point.
         let addresses: Vec<IpNetwork> = netns_state
             .addresses_on_link(link.index)
             .filter(|address| !address.temporary)
@@ -446,17 +463,7 @@ impl StrayLink {
         record.port_security = table
             .is_some_and(|table| table.is_present())
             .then_some(true);
-        let spec = ctx.registry()?.network(&network)?;
-        if let Some(spec) = spec.filter(|spec| {
-            spec.tenant.is_some() && managed_network::is_on_gateway_link(&record, spec)
-        }) {
-            managed_network::fill_tenant_and_router_port(&mut record, Some(&spec))?;
-            managed_network::fill_routes_and_check_ports(
-                &mut record,
-                Some(&spec),
-                managed_network::NetworkDefaultRouteMode::Add,
-            )?;
-        }
+        add_tenant_settings(ctx, &mut record, &network)?;
         Ok(record)
     }
 
@@ -471,9 +478,10 @@ impl StrayLink {
         };
 
         for tenant in lookup::list_tenants_with_router(ctx)? {
-            let router_port = open_tenant_router(ctx, &tenant)?
-                .map(|mut router| links::find(&mut router.netlink, &port));
-            if router_port.transpose()?.flatten().is_none() {
+            let Some(mut router) = open_tenant_router(ctx, &tenant)? else {
+                continue;
+            };
+            if links::find(&mut router.netlink, &port)?.is_none() {
                 continue;
             }
 
@@ -493,9 +501,10 @@ impl StrayLink {
                 return Err(self.cannot_adopt_error(&reason));
             };
 
+            let (link, _) = lookup::require_router_attach_point(ctx, Some(name))?;
             let attach_point = DetectedAttachPoint {
                 kind: LinkKind::Routed,
-                link: lookup::require_router_attach_point(ctx, Some(name))?.0,
+                link,
                 vlan: None,
                 nic: None,
             };
@@ -511,49 +520,51 @@ impl StrayLink {
     ) -> Result<DetectedAttachPoint> {
         let mut netlink = ctx.open_host_netlink()?;
         let links = links::list(&mut netlink)?;
-        let link_by_index =
-            |index: Option<u32>| links.iter().find(|link| Some(link.index) == index);
-        let build = |kind, name: &str, vlan, nic| -> Result<DetectedAttachPoint> {
-            let link = name.parse()?;
-            Ok(DetectedAttachPoint {
-                kind,
-                link,
-                vlan,
-                nic,
-            })
-        };
-
         if self.cookie.is_none() {
-            if let Some(bridge) = link_by_index(self.link.master).filter(|link| link.is_bridge()) {
-                let vlans =
-                    bridge_vlan::get_port_vlans(&mut netlink, self.link.index).unwrap_or_default();
-                if !vlans.tagged.is_empty() {
-                    return Err(self.cannot_adopt_error("it is a trunk"));
-                }
-                let vlan = vlans.pvid.filter(|id| Some(*id) != bridge.default_pvid);
-                return build(LinkKind::Bridge, &bridge.name, vlan, None);
-            }
-
-            let ovs_bridges = ctx
-                .has_ovs()
-                .then(|| ovsdb::list_bridges(&mut ctx.connect_ovsdb()?));
-            for bridge in ovs_bridges.transpose()?.unwrap_or_default() {
-                if let Some(port) = bridge.ports.iter().find(|port| port.name == self.link.name) {
-                    return build(
-                        LinkKind::Ovs,
-                        &bridge.name,
-                        port.tag.and_then(VlanId::new),
-                        None,
-                    );
-                }
-            }
-            return Err(self.cannot_adopt_error("it is not a port of a bridge"));
+            return self.detect_bridge_of_port(ctx, &mut netlink, &links);
         }
-
         if self.link.kind.as_deref() == Some("dummy") {
-            return build(LinkKind::Dummy, owner.ifname.as_str(), None, None);
+            return DetectedAttachPoint::new(LinkKind::Dummy, owner.ifname.as_str(), None);
         }
-        let (Some(mode), Some(parent)) = (self.link.nic_mode, link_by_index(self.link.peer)) else {
+        self.detect_parent_nic(ctx, &links)
+    }
+
+    /// Returns the Linux or Open vSwitch bridge that this host end of a veth pair is a port of.
+    fn detect_bridge_of_port(
+        &self,
+        ctx: &Context,
+        netlink: &mut NetlinkSocket,
+        host_links: &[Link],
+    ) -> Result<DetectedAttachPoint> {
+        if let Some(bridge) = find_link_by_index(host_links, self.link.master)
+            && bridge.is_bridge()
+        {
+            let vlans = bridge_vlan::get_port_vlans(netlink, self.link.index).unwrap_or_default();
+            if !vlans.tagged.is_empty() {
+                return Err(self.cannot_adopt_error("it is a trunk"));
+            }
+            let vlan = vlans.pvid.filter(|id| Some(*id) != bridge.default_pvid);
+            return DetectedAttachPoint::new(LinkKind::Bridge, &bridge.name, vlan);
+        }
+
+        if ctx.has_ovs() {
+            let bridges = ovsdb::list_bridges(&mut ctx.connect_ovsdb()?)?;
+            for bridge in bridges {
+                if let Some(port) = bridge.ports.iter().find(|port| port.name == self.link.name) {
+                    let vlan = port.tag.and_then(VlanId::new);
+                    return DetectedAttachPoint::new(LinkKind::Ovs, &bridge.name, vlan);
+                }
+            }
+        }
+        Err(self.cannot_adopt_error("it is not a port of a bridge"))
+    }
+
+    /// Returns the NIC, and the VLAN on it, that this macvlan or ipvlan is stacked on.
+    fn detect_parent_nic(&self, ctx: &Context, host_links: &[Link]) -> Result<DetectedAttachPoint> {
+        let (Some(mode), Some(parent)) = (
+            self.link.nic_mode,
+            find_link_by_index(host_links, self.link.peer),
+        ) else {
             return Err(self
                 .cannot_adopt_error("the kernel does not report enough about this kind of link"));
         };
@@ -565,16 +576,40 @@ impl StrayLink {
             parent: parent.name.parse()?,
             host_shim: false,
         };
-        let kind = mode.link_kind();
+
+        // If netpipe created the parent for `--vlan`, record the NIC below it and the VLAN id.
         let is_auto_vlan = parent.alias == Some(auto_vlan_owner_mark(Some(ctx.store_id()?)));
-        match (
-            parent.vlan,
-            link_by_index(parent.peer).filter(|_| is_auto_vlan),
-        ) {
-            (Some((id, _)), Some(lower_link)) => build(kind, &lower_link.name, Some(id), Some(nic)),
-            _ => build(kind, &parent.name, None, Some(nic)),
-        }
+        let (name, vlan) = match (parent.vlan, find_link_by_index(host_links, parent.peer)) {
+            (Some((id, _)), Some(lower_link)) if is_auto_vlan => (&lower_link.name, Some(id)),
+            _ => (&parent.name, None),
+        };
+        Ok(DetectedAttachPoint {
+            nic: Some(nic),
+            ..DetectedAttachPoint::new(mode.link_kind(), name, vlan)?
+        })
     }
+}
+
+fn find_link_by_index(links: &[Link], index: Option<u32>) -> Option<&Link> {
+    links.iter().find(|link| Some(link.index) == index)
+}
+
+/// Fills in the tenant, the router port and the routes if the record is in a tenant's network.
+fn add_tenant_settings(
+    ctx: &Context,
+    record: &mut AttachmentRecord,
+    network: &NetworkName,
+) -> Result<()> {
+    let Some(spec) = ctx.registry()?.network(network)? else {
+        return Ok(());
+    };
+    if spec.tenant.is_none() || !managed_network::is_on_gateway_link(record, &spec) {
+        return Ok(());
+    }
+
+    managed_network::fill_tenant_and_router_port(record, Some(&spec))?;
+    let default_route = managed_network::NetworkDefaultRouteMode::Add;
+    managed_network::fill_routes_and_check_ports(record, Some(&spec), default_route)
 }
 
 /// The attach point of a stray link, as detected from the kernel.
@@ -583,6 +618,17 @@ struct DetectedAttachPoint {
     link: IfName,
     vlan: Option<VlanId>,
     nic: Option<MacvlanOrIpvlanRecord>,
+}
+
+impl DetectedAttachPoint {
+    fn new(kind: LinkKind, link_name: &str, vlan: Option<VlanId>) -> Result<Self> {
+        Ok(Self {
+            kind,
+            link: link_name.parse()?,
+            vlan,
+            nic: None,
+        })
+    }
 }
 
 /// Returns the network of a stray link: the network in which the link's first address is still

@@ -52,12 +52,11 @@ pub fn merge_option_and_label_lists(
     let label_lists = read_access_lists(ctx, resolved_target)?;
     let lists = option_lists.with_defaults(label_lists.clone());
 
-    if !ctx.origin.is_from_engine()
-        && label_lists
-            .without_image_lists()
-            .with_defaults(lists.clone())
-            != lists
-    {
+    let labels_first = label_lists
+        .without_image_lists()
+        .with_defaults(lists.clone());
+    let overrides_label = labels_first != lists;
+    if overrides_label && !ctx.origin.is_from_engine() {
         ctx.warn_once(format!(
             "the specified access list replaces the label of `{}` on this link, but the label may \
              apply again at the container's next start",
@@ -94,96 +93,129 @@ pub fn find_ineffective_label_warnings(
     let mut containers = engine.list_containers(by_id.as_slice(), &ctx.interrupt)?;
     containers.retain(|container| container.state == "running");
 
-    let mut records = Vec::new();
+    let records = read_attachments_for_containers(ctx, &containers)?;
     let mut networks = NetworksByName::new();
-    if !containers.is_empty() && ctx.records.store_exists() {
-        records = match &containers[..] {
-            [only] => ctx
-                .registry()?
-                .find_attachments(&container_to_record_id_filters(only))?,
-            _ => ctx.registry()?.attachments()?.records,
-        };
-    }
     if !records.is_empty() {
         networks.extend(ctx.registry()?.readable_networks()?);
     }
 
     for container in &containers {
-        let mut own_labels = container.labels.clone();
         let ids = container_to_record_id_filters(container);
         let belongs_to_container = |link: &&AttachmentRecord| ids.iter().any(|id| id.matches(link));
         let links = Vec::from_iter(records.iter().filter(belongs_to_container).cloned());
 
-        let mut mistakes = Vec::new();
-        let mut notices = Vec::new();
-        if own_labels
-            .keys()
-            .any(|name| is_netpipe_label_any_case(name))
-        {
-            engine.remove_image_labels(&mut own_labels, &ctx.interrupt)?;
-            (mistakes, notices) = find_label_mistakes(container, &own_labels, &links);
-            mistakes.extend(labels_not_in_force_warnings(
-                &networks,
-                container,
-                own_labels.parse(),
-                &links,
-            ));
+        let findings = check_container(ctx, &mut engine, &networks, container, &links)?;
+        let is_clean = findings.mistakes.is_empty() && findings.notices.is_empty();
+        if !is_clean && is_still_running(ctx, &mut engine, container) {
+            warnings.extend(findings.into_warnings(container));
         }
+    }
+    Ok(warnings)
+}
 
-        let has_labelled_lists = own_labels
-            .parse()
-            .lists
-            .is_ok_and(|lists| !lists.is_empty());
-        if has_labelled_lists || links.iter().any(|link| !link.own_access_lists().is_empty()) {
-            mistakes.extend(format_bypass_warnings(&container.endpoints, &links));
-        } else if links
-            .iter()
-            .any(|link| network_has_default_lists(&networks, link))
-        {
-            // Only a notice, not a mistake: a reverse proxy is deliberately on both a netpipe
-            // network and an engine network.
-            notices.extend(format_bypass_warnings(&container.endpoints, &links));
-        }
-        notices.extend(docker_mac_option_ignored_warning(container, &links));
+/// The messages about one container's labels and access lists.
+#[derive(Default)]
+struct LabelFindings {
+    /// Mistakes that leave the container exposed or cut off its clients.
+    mistakes: Vec<String>,
+    /// Settings that merely have no effect.
+    notices: Vec<String>,
+}
 
-        // Docker still lists a container as running while it removes the container's links.
-        // Inspecting the container waits for that removal, so check again before warning.
-        let mut is_running = || {
-            engine
-                .find_container(&container.id, &ctx.interrupt)
-                .map_or_else(
-                    |error| error.kind() != ErrorKind::NotFound,
-                    |details| details.pid.is_some(),
-                )
-        };
-        if mistakes.is_empty() && notices.is_empty() || !is_running() {
-            continue;
-        }
-
+impl LabelFindings {
+    fn into_warnings(self, container: &ListedContainer) -> Vec<LabelOrAccessListWarning> {
         let name = escape_and_truncate(&container.name);
-        for (messages, is_mistake) in [(mistakes, true), (notices, false)] {
+        let mut warnings = Vec::new();
+        for (messages, is_mistake) in [(self.mistakes, true), (self.notices, false)] {
             warnings.extend(messages.iter().map(|message| LabelOrAccessListWarning {
                 subject: container.name.clone(),
                 text: format!("container `{name}`: {message}"),
                 is_mistake,
             }));
         }
+        warnings
     }
-    Ok(warnings)
+}
+
+/// Reads the attachments of a single container by its ids, or else all attachments of this host.
+fn read_attachments_for_containers(
+    ctx: &Context,
+    containers: &[ListedContainer],
+) -> Result<Vec<AttachmentRecord>> {
+    if containers.is_empty() || !ctx.records.store_exists() {
+        return Ok(Vec::new());
+    }
+
+    let registry = ctx.registry()?;
+    match containers {
+        [only] => registry.find_attachments(&container_to_record_id_filters(only)),
+        _ => Ok(registry.attachments()?.records),
+    }
+}
+
+/// Compares a container's labels with its `links`, and checks for networks that bypass its lists.
+fn check_container(
+    ctx: &Context,
+    engine: &mut EngineClient,
+    networks: &NetworksByName,
+    container: &ListedContainer,
+    links: &[AttachmentRecord],
+) -> Result<LabelFindings> {
+    let mut findings = LabelFindings::default();
+    let mut own_labels = container.labels.clone();
+    if own_labels
+        .keys()
+        .any(|name| is_netpipe_label_any_case(name))
+    {
+        engine.remove_image_labels(&mut own_labels, &ctx.interrupt)?;
+        findings = find_label_mistakes(container, &own_labels, links);
+        let not_in_force =
+            labels_not_in_force_warnings(networks, container, own_labels.parse(), links);
+        findings.mistakes.extend(not_in_force);
+    }
+
+    let has_labelled_lists = own_labels
+        .parse()
+        .lists
+        .is_ok_and(|lists| !lists.is_empty());
+    let bypasses = format_bypass_warnings(&container.endpoints, links);
+    if has_labelled_lists || links.iter().any(|link| !link.own_access_lists().is_empty()) {
+        findings.mistakes.extend(bypasses);
+    } else if links
+        .iter()
+        .any(|link| network_has_default_lists(networks, link))
+    {
+        // Only a notice, not a mistake: a reverse proxy is deliberately on both a netpipe network
+        // and an engine network.
+        findings.notices.extend(bypasses);
+    }
+
+    if let Some(warning) = docker_mac_option_ignored_warning(container, links) {
+        findings.notices.push(warning);
+    }
+    Ok(findings)
+}
+
+/// Asks the engine again whether a container is running. Docker still lists a container as running
+/// while it removes the container's links, but inspecting the container waits for that removal.
+fn is_still_running(ctx: &Context, engine: &mut EngineClient, container: &ListedContainer) -> bool {
+    match engine.find_container(&container.id, &ctx.interrupt) {
+        Ok(details) => details.pid.is_some(),
+        Err(error) => error.kind() != ErrorKind::NotFound,
+    }
 }
 
 fn is_netpipe_label_any_case(label: &str) -> bool {
     is_netpipe_label(&label.to_ascii_lowercase())
 }
 
-/// Returns two lists of messages: label mistakes that leave the container exposed or cut off its
-/// clients, and labels that merely have no effect. `own_labels` are the container's labels without
-/// the labels inherited from its image.
+/// Checks each of a container's netpipe labels. `own_labels` are the container's labels without the
+/// labels inherited from its image.
 fn find_label_mistakes(
     container: &ListedContainer,
     own_labels: &EngineLabels,
     links: &[AttachmentRecord],
-) -> (Vec<String>, Vec<String>) {
+) -> LabelFindings {
     let entry_points = Vec::from_iter(links.iter().map(classify_how_attached));
     let may_lack_links = own_labels.contains_key(OPTIONAL_LABEL)
         && (links.is_empty() || own_labels.contains_key(ATTACH_LABEL));
@@ -211,15 +243,14 @@ fn find_label_mistakes(
             &mut notices
         };
 
-        if let Some(error) = check_known_name_and_bool_value(name, value)
-            .err()
-            .filter(|_| !is_access_list_label(name))
+        let is_own_label = own_labels
+            .keys()
+            .any(|key| key == name || (is_marked_as_image_label(key) && key.ends_with(name)));
+        if !is_access_list_label(name)
+            && let Err(error) = check_known_name_and_bool_value(name, value)
         {
             messages.push(format_error_with_hints(&error));
-        } else if !own_labels
-            .keys()
-            .any(|key| key == name || is_marked_as_image_label(key) && key.ends_with(name))
-        {
+        } else if !is_own_label {
             let suffix = if is_access_list_label(name) {
                 "comma"
             } else {
@@ -236,7 +267,7 @@ fn find_label_mistakes(
             );
         }
     }
-    (mistakes, notices)
+    LabelFindings { mistakes, notices }
 }
 
 /// Returns a warning if the container's MAC option has no effect. Docker applies `--mac-address`
@@ -353,14 +384,15 @@ fn unenforced_list_warnings(
     for link in links {
         let lacks_in = lists.inbound.is_some() && link.inbound.is_none();
         let lacks_out = lists.outbound.is_some() && link.outbound.is_none();
-        let labels = [(IN_LABEL, lacks_in), (OUT_LABEL, lacks_out)].into_iter();
-        warnings.extend(labels.filter(|(_, lacks)| *lacks).map(|(label, _)| {
-            let ifname = &link.owner.ifname;
-            format!(
-                "its label {label} is not enforced on `{ifname}`; restart it on a routed \
-                 network of a tenant"
-            )
-        }));
+        for (label, is_lacking) in [(IN_LABEL, lacks_in), (OUT_LABEL, lacks_out)] {
+            if is_lacking {
+                let ifname = &link.owner.ifname;
+                warnings.push(format!(
+                    "its label {label} is not enforced on `{ifname}`; restart it on a routed \
+                     network of a tenant"
+                ));
+            }
+        }
     }
     warnings
 }

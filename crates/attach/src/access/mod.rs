@@ -10,6 +10,7 @@ use crate::record_update;
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_host::dns::bypass_guard;
+use netpipe_registry::Registry;
 use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::reservation_note::ReservationNote;
@@ -119,9 +120,9 @@ fn load_network_for_access_lists(
     lists: &AccessLists,
     name: Option<&NetworkName>,
 ) -> Result<Option<NetworkSpec>> {
-    match name.filter(|_| !lists.is_empty()) {
-        Some(name) => ctx.registry()?.network(name),
-        None => Ok(None),
+    match name {
+        Some(name) if !lists.is_empty() => ctx.registry()?.network(name),
+        _ => Ok(None),
     }
 }
 
@@ -147,76 +148,84 @@ pub fn unknown_client_warnings(
     let mut records = registry.find_attachments(&[AttachmentFilter::InboundList])?;
     records.retain(|record| target.is_none_or(|target| record.owner.target == *target));
 
-    let network_lists = networks.iter().filter(|_| target.is_none());
-    let network_lists = network_lists.filter_map(|(name, spec)| {
-        let subject = format!("network `{name}`");
-        Some((subject, spec.tenant.as_ref()?, spec.inbound.as_ref()?))
-    });
-    let attachment_lists = records.iter().filter_map(|record| {
-        let subject = format!("`{}`", record.owner.target);
-        Some((subject, record.tenant.as_ref()?, record.inbound.as_ref()?))
-    });
-
     // Group the tenants by list: a label's list applies in all tenants of its container, and a
     // client needs to exist in only one of them.
     let mut lists = BTreeMap::<_, BTreeSet<_>>::new();
-    for (subject, tenant, list) in network_lists.chain(attachment_lists) {
-        lists.entry((subject, list)).or_default().insert(tenant);
+    if target.is_none() {
+        for (name, spec) in &networks {
+            if let (Some(tenant), Some(list)) = (&spec.tenant, &spec.inbound) {
+                let subject = format!("network `{name}`");
+                lists.entry((subject, list)).or_default().insert(tenant);
+            }
+        }
+    }
+    for record in &records {
+        if let (Some(tenant), Some(list)) = (&record.tenant, &record.inbound) {
+            let subject = format!("`{}`", record.owner.target);
+            lists.entry((subject, list)).or_default().insert(tenant);
+        }
     }
     if lists.is_empty() {
         return Ok(Vec::new());
     }
 
-    let mut names: BTreeMap<TenantName, BTreeSet<String>> = BTreeMap::new();
+    let names = read_client_names_by_tenant(&registry)?;
+    let mut warnings = Vec::new();
+    for ((subject, list), tenants) in lists {
+        let names = Vec::from_iter(tenants.iter().filter_map(|tenant| names.get(*tenant)));
+        for warning in unknown_client_warnings_for_list(list, &tenants, &names, &networks) {
+            let client = warning.subject;
+            warnings.push(LabelOrAccessListWarning {
+                // Do not report a stopped container's name, such as `app`, as a misspelling of
+                // `api`.
+                is_mistake: warning.is_mistake && !is_stopped_container(&registry, &client),
+                subject: format!("{}.{}", client, netpipe_spec::join_with_commas(&tenants)),
+                text: format!("the list `in` of {subject} names {}", warning.text),
+            });
+        }
+        for lint in list.lint_warnings() {
+            warnings.push(LabelOrAccessListWarning {
+                subject: subject.replace('`', ""),
+                text: format!("in the list `in` of {subject}, {lint}"),
+                is_mistake: false,
+            });
+        }
+    }
+    Ok(warnings)
+}
+
+/// Returns the names by which access lists can refer to the attachments of all hosts.
+fn read_client_names_by_tenant(
+    registry: &Registry<'_>,
+) -> Result<BTreeMap<TenantName, BTreeSet<String>>> {
     let local = registry.attachments()?;
     let remote = registry.remote_attachments()?;
+
+    let mut names: BTreeMap<TenantName, BTreeSet<String>> = BTreeMap::new();
     for record in local.records.iter().chain(&remote.records) {
         if let Some(tenant) = &record.tenant {
             let tenant_names = names.entry(tenant.clone()).or_default();
             tenant_names.extend(record.access_list_names());
         }
     }
+    Ok(names)
+}
 
-    // A stopped container has no attachment but keeps its address. Do not report a stopped
-    // container's name, such as `app`, as a misspelling of `api`.
-    let is_stopped = |name: &str| {
-        let addresses = registry.used_addresses(None).unwrap_or_default();
-        let service = format!("-{name}-");
-        let mut notes = addresses
-            .iter()
-            .filter_map(|(_, _, address)| address.note.as_deref())
-            .map(ReservationNote::from);
-        notes.any(|note| match note {
+/// Returns whether `name` is a stopped Docker container or Compose service. A stopped container has
+/// no attachment, but keeps the reservation of its address.
+fn is_stopped_container(registry: &Registry<'_>, name: &str) -> bool {
+    let addresses = registry.used_addresses(None).unwrap_or_default();
+    let service = format!("-{name}-");
+    addresses
+        .iter()
+        .filter_map(|(_, _, address)| address.note.as_deref())
+        .any(|note| match ReservationNote::from(note) {
             ReservationNote::Docker(_, reservation) => {
                 !reservation.in_use
                     && (reservation.name == name || reservation.name.contains(&service))
             }
             _ => false,
         })
-    };
-
-    let mut warnings = Vec::new();
-    for ((subject, list), tenants) in lists {
-        let names = Vec::from_iter(tenants.iter().filter_map(|tenant| names.get(*tenant)));
-        let unknown_clients =
-            unknown_client_warnings_for_list(list, &tenants, &names, &networks).into_iter();
-        warnings.extend(unknown_clients.map(|warning| LabelOrAccessListWarning {
-            is_mistake: warning.is_mistake && !is_stopped(&warning.subject),
-            subject: format!(
-                "{}.{}",
-                warning.subject,
-                netpipe_spec::join_with_commas(&tenants)
-            ),
-            text: format!("the list `in` of {subject} names {}", warning.text),
-        }));
-        let lints = list.lint_warnings().into_iter();
-        warnings.extend(lints.map(|lint| LabelOrAccessListWarning {
-            subject: subject.replace('`', ""),
-            text: format!("in the list `in` of {subject}, {lint}"),
-            is_mistake: false,
-        }));
-    }
-    Ok(warnings)
 }
 
 fn unknown_client_warnings_for_list(
@@ -225,11 +234,12 @@ fn unknown_client_warnings_for_list(
     names: &[&BTreeSet<String>],
     networks: &[(NetworkName, NetworkSpec)],
 ) -> Vec<LabelOrAccessListWarning> {
-    let networks = networks.iter();
-    let networks =
-        networks.filter(|(_, spec)| spec.tenant.iter().any(|tenant| tenants.contains(tenant)));
+    let networks: BTreeSet<_> = networks
+        .iter()
+        .filter(|(_, spec)| spec.tenant.iter().any(|tenant| tenants.contains(tenant)))
+        .map(|(name, _)| format!("net:{name}"))
+        .collect();
     let tenant = Vec::from_iter(tenants.iter().map(|tenant| tenant.as_str())).join("` or `");
-    let networks: BTreeSet<_> = networks.map(|(name, _)| format!("net:{name}")).collect();
     let clients = BTreeSet::from_iter(list.entries.iter().flat_map(|entry| &entry.from));
 
     let describe = |client: &InboundSource| {

@@ -27,30 +27,7 @@ use netpipe_tenants::ipam::network;
 /// from a DHCP lease.
 pub fn check_gateways_and_mtu(record: &AttachmentRecord) -> Result<()> {
     for gateway in &record.gateways {
-        let subnet_checks: Vec<_> = record
-            .addresses
-            .iter()
-            .filter(|ip| ip.is_ipv4() == gateway.is_ipv4())
-            .map(|ip| check_gateway_in_subnet(*ip, *gateway))
-            .collect();
-        let is_leased = record
-            .leasing
-            .requested_kinds
-            .iter()
-            .any(|kind| kind.is_v4() == gateway.is_ipv4());
-        if is_leased
-            || has_onlink_route_to(&record.routes, *gateway)
-            || subnet_checks.iter().any(Result::is_ok)
-        {
-            continue;
-        }
-        let first_error = subnet_checks.into_iter().find_map(Result::err);
-        return Err(first_error.unwrap_or_else(|| {
-            Error::usage(format!(
-                "gateway `{gateway}` is outside the subnets of this link"
-            ))
-            .with_hint("specify an address of its subnet as well")
-        }));
+        check_gateway_is_reachable(record, *gateway)?;
     }
 
     if record.mtu < IPV6_MIN_MTU && record.all_addresses().any(IpNetwork::is_ipv6) {
@@ -61,6 +38,36 @@ pub fn check_gateways_and_mtu(record: &AttachmentRecord) -> Result<()> {
         .with_hint("pass --mtu, or use a host link with a larger MTU"));
     }
     Ok(())
+}
+
+/// Checks that the gateway is in one of the record's subnets, unless a DHCP lease or an on-link
+/// route can make the gateway reachable.
+fn check_gateway_is_reachable(record: &AttachmentRecord, gateway: IpAddr) -> Result<()> {
+    let lease_kinds = &record.leasing.requested_kinds;
+    let is_leased = lease_kinds
+        .iter()
+        .any(|kind| kind.is_v4() == gateway.is_ipv4());
+    if is_leased || has_onlink_route_to(&record.routes, gateway) {
+        return Ok(());
+    }
+
+    let mut first_error = None;
+    for address in &record.addresses {
+        if address.is_ipv4() != gateway.is_ipv4() {
+            continue;
+        }
+        let Err(error) = check_gateway_in_subnet(*address, gateway) else {
+            return Ok(());
+        };
+        first_error.get_or_insert(error);
+    }
+
+    Err(first_error.unwrap_or_else(|| {
+        Error::usage(format!(
+            "gateway `{gateway}` is outside the subnets of this link"
+        ))
+        .with_hint("specify an address of its subnet as well")
+    }))
 }
 
 /// Returns the requested addresses that the attachment still lacks, after checking them for
@@ -90,14 +97,20 @@ pub fn choose_and_validate_ips(
         ..AddressConflictQuery::new(AddressRequesterKind::Attachment(&reserved), &[], &spaces)
     };
 
+    // Add the addresses for `auto` to the static ones.
     let mut addresses = missing.addresses.clone();
     if missing.needs_auto_address
         && let Some(name) = network
     {
-        let is_unprobed = record.kind == LinkKind::Ovs
-            || record.vlan.is_some()
-                && ip_and_mac_in_use::find_host_link_on_segment(request, attach_point).is_none();
-        let unprobed_segment = Segment::from_attachment(record).filter(|_| is_unprobed);
+        let is_vlan_without_host_link = || {
+            record.vlan.is_some()
+                && ip_and_mac_in_use::find_host_link_on_segment(request, attach_point).is_none()
+        };
+        let unprobed_segment = if record.kind == LinkKind::Ovs || is_vlan_without_host_link() {
+            Segment::from_attachment(record)
+        } else {
+            None
+        };
         addresses.extend(choose_auto_ips_from_pool(
             ctx,
             open_target,
@@ -109,17 +122,8 @@ pub fn choose_and_validate_ips(
         )?);
     }
 
-    let previous_ips: Vec<IpAddr> = record
-        .replaces
-        .iter()
-        .flat_map(|previous| previous.all_addresses())
-        .map(|address| address.ip())
-        .collect();
-    let ips: Vec<IpAddr> = addresses
-        .iter()
-        .map(|address| address.ip())
-        .filter(|ip| !previous_ips.contains(ip))
-        .collect();
+    // Check that nothing else on the segment uses the new addresses.
+    let ips = list_ips_new_to_attachment(record, &addresses);
     let probe_link = if request.no_probe || ips.is_empty() {
         None
     } else {
@@ -132,10 +136,14 @@ pub fn choose_and_validate_ips(
             attach_point,
         )?
     };
+    let segment_link = if request.no_probe {
+        None
+    } else {
+        ip_and_mac_in_use::find_host_link_on_segment(request, attach_point)
+    };
     let query = AddressConflictQuery {
         ips: &ips,
-        segment_link: ip_and_mac_in_use::find_host_link_on_segment(request, attach_point)
-            .filter(|_| !request.no_probe),
+        segment_link,
         probe_links: probe_link.map_or(&[], |(link, _)| std::slice::from_ref(link)),
         ..query
     };
@@ -147,6 +155,7 @@ pub fn choose_and_validate_ips(
         return Ok(addresses);
     }
 
+    // Check that the addresses do not overlap those of the target's other links.
     let dev = request
         .ifname
         .clone()
@@ -159,6 +168,23 @@ pub fn choose_and_validate_ips(
     Ok(addresses)
 }
 
+/// Returns the IPs of `addresses`, except those of the attachment that `record` replaces.
+fn list_ips_new_to_attachment(record: &AttachmentRecord, addresses: &[IpNetwork]) -> Vec<IpAddr> {
+    let previous_ips: Vec<IpAddr> = record
+        .replaces
+        .iter()
+        .flat_map(|previous| previous.all_addresses())
+        .map(|address| address.ip())
+        .collect();
+    addresses
+        .iter()
+        .map(|address| address.ip())
+        .filter(|ip| !previous_ips.contains(ip))
+        .collect()
+}
+
+/// Chooses the addresses for `auto` from the network `name`, in the order of its subnets.
+/// `unprobed_segment` is the link's segment, if the host cannot probe addresses there.
 fn choose_auto_ips_from_pool(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
@@ -195,37 +221,33 @@ fn choose_auto_ips_from_pool(
         used: &used,
         reusing_owner: replaced_owner,
     };
-    let chosen = pool
-        .find_free_addresses(&registry, open_target.auto_address_retries)
-        .map(|allocated| {
-            let mut addresses = [kept, allocated].concat();
-            addresses.sort_by_key(|address| {
-                subnets
-                    .iter()
-                    .position(|subnet| subnet.contains(address.ip()))
-            });
-            addresses
-        });
-
-    if chosen.is_ok()
-        && let Some(segment) = unprobed_segment
-    {
-        ipam_warning::warn_if_tunnel_peers_may_reuse_ip(ctx, &segment, &network);
-    }
-    chosen.map_err(|error| match error.kind() {
-        ErrorKind::Conflict => {
+    let allocated = match pool.find_free_addresses(&registry, open_target.auto_address_retries) {
+        Ok(allocated) => allocated,
+        Err(error) if error.kind() == ErrorKind::Conflict => {
+            // The pool is full. Record its networks, so that the caller can reclaim addresses
+            // there.
             open_target.exhausted_networks = other_spaces;
             open_target.exhausted_networks.push(name.clone());
-            registry.add_offline_host_hints(
-                name,
-                add_full_pool_hint(ctx, &open_target.exhausted_networks, error),
-            )
+            let error = add_full_pool_hint(ctx, &open_target.exhausted_networks, error);
+            return Err(registry.add_offline_host_hints(name, error));
         }
-        ErrorKind::Usage if network.subnets.is_empty() => {
-            add_missing_subnet_hint(open_target, request, name, error)
+        Err(error) if error.kind() == ErrorKind::Usage && network.subnets.is_empty() => {
+            return Err(add_missing_subnet_hint(open_target, request, name, error));
         }
-        _ => error,
-    })
+        Err(error) => return Err(error),
+    };
+
+    if let Some(segment) = unprobed_segment {
+        ipam_warning::warn_if_tunnel_peers_may_reuse_ip(ctx, &segment, &network);
+    }
+
+    let mut addresses = [kept, allocated].concat();
+    addresses.sort_by_key(|address| {
+        subnets
+            .iter()
+            .position(|subnet| subnet.contains(address.ip()))
+    });
+    Ok(addresses)
 }
 
 /// Returns the addresses that `auto` keeps from the replaced attachment, and removes their subnets
@@ -241,15 +263,17 @@ fn take_previous_auto_ips(
         .filter(|previous| previous.network == record.network);
 
     let mut kept = Vec::new();
-    pool.subnets.retain(|subnet| {
-        let address = previous
-            .and_then(|previous| find_previous_auto_ip(request, previous, *subnet))
+    for subnet in std::mem::take(&mut pool.subnets) {
+        let reusable_address = previous
+            .and_then(|previous| find_previous_auto_ip(request, previous, subnet))
             .filter(|ip| !pool.gateways.contains(ip))
             .and_then(|ip| IpNetwork::new(ip, subnet.prefix()).ok())
             .filter(|address| check_assignable_address(*address).is_ok());
-        kept.extend(address);
-        address.is_none()
-    });
+        match reusable_address {
+            Some(address) => kept.push(address),
+            None => pool.subnets.push(subnet),
+        }
+    }
     kept
 }
 

@@ -38,31 +38,38 @@ pub fn attach_all(
 
         let mut batch_results = batch_results.map(Vec::into_iter);
         for (indices, job) in indices.into_iter().zip(&jobs) {
-            match batch_results.as_mut().and_then(Iterator::next) {
-                Some(Ok(mut job_outcomes)) => {
-                    for outcome in &mut job_outcomes {
-                        resolv_conf::add_netpipe_nameserver(ctx, &mut outcome.record);
-                    }
-                    outcomes.extend(indices.into_iter().zip(job_outcomes.into_iter().map(Ok)));
-                }
-                Some(Err(error)) if indices.len() == 1 => {
-                    outcomes.extend(indices.into_iter().zip([Err(error)]));
-                }
-                // The requests were not batched, or one request of the job failed. Run the requests
-                // one by one, so that each request gets a separate result.
-                _ => {
-                    let results = job
-                        .requests
-                        .iter()
-                        .map(|request| attach::attach_target(ctx, request, None));
-                    outcomes.extend(indices.into_iter().zip(results));
-                }
-            }
+            let batch_result = batch_results.as_mut().and_then(Iterator::next);
+            outcomes.extend(indices.into_iter().zip(finish_job(ctx, job, batch_result)));
             progress(outcomes.len());
         }
     }
 
     outcomes.into_values().collect()
+}
+
+/// Returns one result for each request of the job. `batch_result` is the job's result in the shared
+/// transaction, or `None` if the job did not run in one.
+fn finish_job(
+    ctx: &Context,
+    job: &TargetAttachJob<'_>,
+    batch_result: Option<Result<Vec<AttachOutcome>>>,
+) -> Vec<Result<AttachOutcome>> {
+    match batch_result {
+        Some(Ok(mut outcomes)) => {
+            for outcome in &mut outcomes {
+                resolv_conf::add_netpipe_nameserver(ctx, &mut outcome.record);
+            }
+            outcomes.into_iter().map(Ok).collect()
+        }
+        Some(Err(error)) if job.requests.len() == 1 => vec![Err(error)],
+        // The requests were not batched, or one request of the job failed. Run the requests one by
+        // one, so that each request gets a separate result.
+        _ => job
+            .requests
+            .iter()
+            .map(|request| attach::attach_target(ctx, request, None))
+            .collect(),
+    }
 }
 
 fn can_share_transaction(jobs: &[TargetAttachJob<'_>]) -> bool {
@@ -120,16 +127,7 @@ fn dequeue_jobs_for_one_transaction<'r>(
         }
 
         let resolved_target = match ctx.resolve_target(target, None) {
-            Ok(resolved_target)
-                if lock_buckets.insert(lock::hash_name_to_lock_bucket(
-                    &resolved_target.target.to_string(),
-                )) =>
-            {
-                resolved_target
-            }
-            // This target's lock file is already used by a target in the batch, so defer it to a
-            // later batch.
-            Ok(_) => continue,
+            Ok(resolved_target) => resolved_target,
             Err(error) => {
                 if let Some(index) = queue.pop_front() {
                     let prefix =
@@ -139,6 +137,12 @@ fn dequeue_jobs_for_one_transaction<'r>(
                 continue;
             }
         };
+
+        // Defer the target to a later batch if a target in this batch uses the same lock file.
+        let lock_bucket = lock::hash_name_to_lock_bucket(&resolved_target.target.to_string());
+        if !lock_buckets.insert(lock_bucket) {
+            continue;
+        }
 
         let indices = dequeue_batchable_requests(requests, queue, &mut remaining_ops);
         let requests = indices.iter().map(|index| &requests[*index]).collect();

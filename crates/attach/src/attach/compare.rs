@@ -8,7 +8,8 @@ use netpipe_lookup::target::canonicalize_netns_path;
 use netpipe_registry::lease::LeaseKind;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{
-    AccessLists, AttachRequest, AttachmentDiff, LinkKind, ServiceName, subnets_overlap,
+    AccessLists, AttachLinkOptions, AttachRequest, AttachmentDiff, LinkKind, ServiceName,
+    subnets_overlap,
 };
 
 /// The differences between a request and a record.
@@ -89,24 +90,7 @@ pub fn diff_request_against_record(
     request: &AttachRequest,
     record: &AttachmentRecord,
 ) -> AttachRequestDiff {
-    let mut recorded_config = record.to_link_config();
-    // Compare with the originally requested MTU: a tunnel on the bridge may have lowered the actual
-    // MTU since.
-    if request
-        .mtu
-        .is_some_and(|mtu| record.asked_mtu == Some(mtu.0))
-    {
-        recorded_config.mtu = request.mtu;
-    }
-    // An attachment without a lease adopts the request's DHCP options, so they cannot conflict.
-    if record.leasing.requested_kinds.is_empty() {
-        recorded_config
-            .dhcp_client_id
-            .clone_from(&request.dhcp_client_id);
-        recorded_config
-            .dhcp_hostname
-            .clone_from(&request.dhcp_hostname);
-    }
+    let recorded_config = build_config_for_comparison(request, record);
 
     let static_ips: Vec<_> = request
         .static_addresses()
@@ -136,17 +120,20 @@ pub fn diff_request_against_record(
     let lists = request
         .access_lists()
         .with_defaults(record.own_access_lists());
+    let lists = (lists != record.own_access_lists()).then_some(lists);
+    let services = compute_desired_services(request, record);
+    let services = (services != record.service_names()).then_some(services);
+
     // `net:NAME` alone implies `auto`, but a request that changes an access list or a service is
     // not meant to add an address.
     let is_update = specifies_lists_or_services(request, record) || record.is_host_target();
-    let has_address = record.auto || is_update && !record.addresses.is_empty();
+    let has_address = record.auto || (is_update && !record.addresses.is_empty());
     let mut request_diff = AttachRequestDiff {
         conflicts: diff.conflicts,
         extras: diff.extras,
         needs_auto_address: request.wants_auto_address() && !has_address,
-        lists: Some(lists).filter(|lists| *lists != record.own_access_lists()),
-        services: Some(compute_desired_services(request, record))
-            .filter(|services| *services != record.service_names()),
+        lists,
+        services,
         missing_leases: lease_kinds,
         ..AttachRequestDiff::default()
     };
@@ -155,6 +142,30 @@ pub fn diff_request_against_record(
         request_diff.add_address_diff(ip, record);
     }
     request_diff
+}
+
+/// Returns the record's link options, without the differences from the request that do not count.
+fn build_config_for_comparison(
+    request: &AttachRequest,
+    record: &AttachmentRecord,
+) -> AttachLinkOptions {
+    let mut config = record.to_link_config();
+
+    // Compare with the originally requested MTU: a tunnel on the bridge may have lowered the actual
+    // MTU since.
+    if request
+        .mtu
+        .is_some_and(|mtu| record.asked_mtu == Some(mtu.0))
+    {
+        config.mtu = request.mtu;
+    }
+
+    // An attachment without a lease adopts the request's DHCP options, so they cannot conflict.
+    if record.leasing.requested_kinds.is_empty() {
+        config.dhcp_client_id.clone_from(&request.dhcp_client_id);
+        config.dhcp_hostname.clone_from(&request.dhcp_hostname);
+    }
+    config
 }
 
 /// Returns the services that the attachment should have. A request without services keeps the
@@ -217,56 +228,84 @@ pub fn find_matching_attachment<'r>(
     request: &AttachRequest,
     records: &'r [AttachmentRecord],
 ) -> Option<(&'r AttachmentRecord, AttachRequestDiff)> {
-    let records_with_diffs = || {
-        records
-            .iter()
-            .map(|record| (record, diff_request_against_record(request, record)))
+    let find = |is_match: &dyn Fn(&AttachmentRecord, &AttachRequestDiff) -> bool| {
+        with_diffs(request, records).find(|(record, difference)| is_match(record, difference))
     };
     if let Some(ifname) = &request.ifname {
-        return records_with_diffs().find(|(record, _)| record.owner.ifname == *ifname);
+        return find(&|record, _| record.owner.ifname == *ifname);
     }
 
-    let find_by_prefix_length =
-        || records_with_diffs().find(|(_, difference)| difference.only_prefix_lengths_conflict());
-    let is_extended_by_request = |(record, difference): &(&AttachmentRecord, AttachRequestDiff)| {
-        let exposes_ports_or_names = !request.publish.is_empty()
-            || !request.aliases.is_empty()
-            || specifies_lists_or_services(request, record);
-        let is_same_network = request.network.is_some() && record.network == request.network;
-        exposes_ports_or_names
-            && is_same_network
-            && !request.same_subnet
-            && difference.addresses.is_empty()
-    };
-    let find_by_network = || records_with_diffs().find(is_extended_by_request);
-    let satisfying = records_with_diffs()
+    // Among the satisfying records, prefer one whose access lists and services also match.
+    with_diffs(request, records)
         .filter(|(record, _)| link_satisfies_request(request, record))
-        .min_by_key(|(_, difference)| difference.changes_lists_or_services());
-    let find_by_port_security = || {
-        request.wants_port_security()?;
-        let mut unsecured_request = request.clone();
-        unsecured_request.config.port_security = false;
-        unsecured_request.config.no_port_security = false;
-        records_with_diffs().find(|(record, _)| link_satisfies_request(&unsecured_request, record))
-    };
-
-    satisfying
-        .or_else(find_by_prefix_length)
-        .or_else(find_by_port_security)
-        .or_else(find_by_network)
+        .min_by_key(|(_, difference)| difference.changes_lists_or_services())
+        .or_else(|| find(&|_, difference| difference.only_prefix_lengths_conflict()))
+        .or_else(|| find(&|record, _| satisfies_except_port_security(request, record)))
         .or_else(|| {
-            let may_replace = request.replace && request.at_start.is_none();
-            let mut overlapping = records
-                .iter()
-                .filter(|record| may_replace && subnet_overlaps_attachment(request, record));
-            let only_record = overlapping
-                .next()
-                .filter(|_| overlapping.next().is_none())?;
-            Some((
-                only_record,
-                diff_request_against_record(request, only_record),
-            ))
+            find(&|record, difference| only_adds_ports_or_names(request, record, difference))
         })
+        .or_else(|| {
+            let record = find_only_replaceable_record(request, records)?;
+            Some((record, diff_request_against_record(request, record)))
+        })
+}
+
+/// Pairs each record with its differences from the request.
+fn with_diffs<'r>(
+    request: &AttachRequest,
+    records: &'r [AttachmentRecord],
+) -> impl Iterator<Item = (&'r AttachmentRecord, AttachRequestDiff)> {
+    records
+        .iter()
+        .map(move |record| (record, diff_request_against_record(request, record)))
+}
+
+/// Returns whether the request sets port security, and the record satisfies the rest of the
+/// request.
+fn satisfies_except_port_security(request: &AttachRequest, record: &AttachmentRecord) -> bool {
+    if request.wants_port_security().is_none() {
+        return false;
+    }
+
+    let mut rest_of_request = request.clone();
+    rest_of_request.config.port_security = false;
+    rest_of_request.config.no_port_security = false;
+    link_satisfies_request(&rest_of_request, record)
+}
+
+/// Returns whether the request adds ports, aliases, access lists or services, but no static
+/// address, to the record's network.
+fn only_adds_ports_or_names(
+    request: &AttachRequest,
+    record: &AttachmentRecord,
+    difference: &AttachRequestDiff,
+) -> bool {
+    let exposes_ports_or_names = !request.publish.is_empty()
+        || !request.aliases.is_empty()
+        || specifies_lists_or_services(request, record);
+    let is_same_network = request.network.is_some() && record.network == request.network;
+    exposes_ports_or_names
+        && is_same_network
+        && !request.same_subnet
+        && difference.addresses.is_empty()
+}
+
+/// Returns the record that `--replace` replaces: the only one whose subnet overlaps the request.
+fn find_only_replaceable_record<'r>(
+    request: &AttachRequest,
+    records: &'r [AttachmentRecord],
+) -> Option<&'r AttachmentRecord> {
+    if !request.replace || request.at_start.is_some() {
+        return None;
+    }
+
+    let mut overlapping = records
+        .iter()
+        .filter(|record| subnet_overlaps_attachment(request, record));
+    match (overlapping.next(), overlapping.next()) {
+        (Some(only_record), None) => Some(only_record),
+        _ => None,
+    }
 }
 
 /// Returns whether the requested addresses overlap this attachment's, which rules out adding a

@@ -34,7 +34,8 @@ use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_registry::segment::NamedNetworkSpecs;
 use netpipe_spec::{
-    AttachRequest, IPV6_MIN_MTU, IfName, LinkKind, Mac, NetworkSpec, NicSubinterfaceMode,
+    AttachRequest, DhcpHostname, IPV6_MIN_MTU, IfName, LinkKind, Mac, NetworkSpec,
+    NicSubinterfaceMode,
 };
 use netpipe_sys::firewall::BridgeAcceptRule;
 use netpipe_tenants::ipam::network;
@@ -117,9 +118,9 @@ fn find_mtu_floor_for_bridge_ipv6(
     Ok(None)
 }
 
-/// Lowers a new IPv4 attachment's MTU to the lowest container MTU on a bridge that
-/// [`find_mtu_floor_for_bridge_ipv6`] keeps at 1280. That container would otherwise drop the new
-/// attachment's larger frames.
+/// Lowers a new IPv4 attachment's MTU from 1280 to the lowest MTU of the containers on its bridge.
+/// [`find_mtu_floor_for_bridge_ipv6`] keeps the bridge at 1280 even if a container has less. Such a
+/// container would drop the new attachment's larger frames.
 fn inherit_lowest_neighbour_mtu(
     ctx: &Context,
     request: &AttachRequest,
@@ -159,6 +160,7 @@ impl AttachmentDraft {
         let subinterface = validate_link_options(request, &attach_point)?;
         reject_isolation_on_mesh(ctx, request)?;
 
+        // Gather the parts that only some kinds of link have.
         let original_nic =
             snapshot_nic_if_moved_to_target(ctx, open_target, request, &attach_point, &owner)?;
         let peer = match request.peer {
@@ -183,15 +185,20 @@ impl AttachmentDraft {
         )?;
         inherit_lowest_neighbour_mtu(ctx, request, &mut record)?;
 
+        // Add what is known about the target, the host and the request's origin.
+        let resolved_target = open_target.resolved_target;
+        let pipework_for = request
+            .is_from_pipework
+            .then(|| resolved_target.container.clone().unwrap_or_default());
         let mut record = AttachmentRecord {
             boot_id: ctx.boot_id()?.to_owned(),
-            container: open_target.resolved_target.container.clone(),
-            engine: open_target.resolved_target.engine.clone(),
-            sandbox: open_target.resolved_target.sandbox.clone(),
+            container: resolved_target.container.clone(),
+            engine: resolved_target.engine.clone(),
+            sandbox: resolved_target.sandbox.clone(),
             engine_network: ctx.origin.engine_network().cloned(),
-            described_in: open_target.resolved_target.described_in.clone(),
-            service: open_target.resolved_target.service.clone(),
-            compose: open_target.resolved_target.compose.clone(),
+            described_in: resolved_target.described_in.clone(),
+            service: resolved_target.service.clone(),
+            compose: resolved_target.compose.clone(),
             host_cookie: ctx.host_cookie,
             store: Some(ctx.store_id()?),
             host_ifname: choose_host_ifname(open_target, request, &record)?,
@@ -204,29 +211,14 @@ impl AttachmentDraft {
             original_nic_state: original_nic.map(Box::new),
             rules: rules.clone(),
             topology: ctx.origin.topology_name().cloned(),
-            pipework_for: (request.is_from_pipework).then(|| {
-                open_target
-                    .resolved_target
-                    .container
-                    .clone()
-                    .unwrap_or_default()
-            }),
+            pipework_for,
             ..record
         };
 
         // In pipework mode, keep the container's name as the DHCP hostname: pipework always sends
         // that name, and the LAN's DNS uses it.
         if !record.leasing.requested_kinds.is_empty() && !request.is_from_pipework {
-            let hostname = open_target
-                .resolved_target
-                .hostname
-                .as_deref()
-                .filter(|name| *name != ctx.host);
-            record.leasing.hostname = hostname.and_then(|name| {
-                name.parse()
-                    .ok()
-                    .or_else(|| netpipe_spec::DhcpHostname::from_text_lossy(name))
-            });
+            record.leasing.hostname = derive_dhcp_hostname(ctx, resolved_target);
         }
         if request.mac.is_none() && !record.shares_parent_mac() {
             record.mac =
@@ -239,7 +231,8 @@ impl AttachmentDraft {
             &mut attach_point,
             &record,
         )?;
-        health::set_initial_status(ctx, open_target.resolved_target, &mut record);
+        health::set_initial_status(ctx, resolved_target, &mut record);
+
         let draft = Self::with_network_settings(
             ctx,
             open_target,
@@ -295,7 +288,12 @@ impl AttachmentDraft {
 
         // The link keeps its router port, and its priority among the target's default routes.
         draft.record.router_port.clone_from(&previous.router_port);
-        draft.needs_backup_metric &= previous.metric.is_some() || previous.gateways.is_empty();
+        let had_unweighted_default_route =
+            previous.metric.is_none() && !previous.gateways.is_empty();
+        if had_unweighted_default_route {
+            draft.needs_backup_metric = false;
+        }
+
         draft.choose_addresses(ctx, open_target, request)?;
         draft.record.replaces = None;
 
@@ -330,6 +328,7 @@ impl AttachmentDraft {
         attach_point: AttachPoint,
         host_snapshot: &HostLinksAndNetworks,
     ) -> Result<Self> {
+        // Turn port security on if the network requires it.
         let network = host_snapshot.network_by_name(record.network.as_ref())?;
         let network_specs = host_snapshot.networks.iter().map(|(_, spec)| spec);
         if managed_network::requires_port_security(ctx, &record, network.as_ref(), network_specs) {
@@ -341,6 +340,7 @@ impl AttachmentDraft {
                 .check_port_security(Some(record.kind))?;
         }
 
+        // Copy the network's settings and the access lists from container labels.
         managed_network::fill_tenant_and_router_port(&mut record, network.as_ref())?;
         record.inherited = network
             .as_ref()
@@ -353,6 +353,7 @@ impl AttachmentDraft {
         .applicable_to_network(network.as_ref());
         (record.inbound, record.outbound) = (lists.inbound, lists.outbound);
 
+        // Check that the network allows what the record asks for.
         let named_network = record.network.as_ref().zip(network.as_ref());
         if record.is_host_target() {
             if let Some((name, spec)) = named_network {
@@ -550,6 +551,18 @@ impl AttachmentDraft {
     }
 }
 
+/// Returns the target's hostname for DHCP requests. Returns `None` if the target has no hostname,
+/// or shares the host's.
+fn derive_dhcp_hostname(ctx: &Context, resolved_target: &ResolvedTarget) -> Option<DhcpHostname> {
+    let name = resolved_target.hostname.as_deref()?;
+    if name == ctx.host {
+        return None;
+    }
+    name.parse()
+        .ok()
+        .or_else(|| DhcpHostname::from_text_lossy(name))
+}
+
 /// Copies the record with the request's values for all settings that can change in place. The copy
 /// has no addresses yet.
 fn copy_record_with_new_settings(
@@ -739,8 +752,11 @@ fn choose_host_ifname(
                     .with_hint("specify another name with --host-ifname, or omit it"),
             );
         }
-    } else if record.kind.has_host_end()
-        && request.pid_names
+        return Ok(record.host_ifname.clone());
+    }
+
+    let wants_pid_name = record.kind.has_host_end() && request.pid_names;
+    if wants_pid_name
         && let Some(pid) = open_target.resolved_target.pid()
         && let Ok(name) = format!("v{}pl{pid}", record.owner.ifname).parse()
         && is_free(&name).unwrap_or(false)

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use super::build_replacement_request;
-use super::compare::{already_attached_error, find_matching_attachment};
+use super::compare::{AttachRequestDiff, already_attached_error, find_matching_attachment};
 use super::draft::{AttachPointAndMissingRules, AttachmentDraft, HostLinksAndNetworks};
 use super::extend::plan_address_additions;
 use super::open::open_target_for_requests;
@@ -67,17 +67,7 @@ pub fn dry_run_with_given_networks(
     let recreate = existing == ExistingAttachmentPolicy::Recreate;
     let steps = match find_matching_attachment(request, &records) {
         Some((record, difference)) if difference.conflicts.is_empty() && !recreate => {
-            if let Some(lists) = &difference.lists {
-                ctx.origin.reject_engine_managed_link(record)?;
-                access::validate_access_lists(ctx, lists, record.network.as_ref())?;
-            }
-            if let Some(services) = &difference.services {
-                ctx.origin.reject_engine_managed_link(record)?;
-                let network = host_snapshot.network_by_name(record.network.as_ref())?;
-                let network = record.network.as_ref().zip(network.as_ref());
-                services::allocate::check_services_can_be_allocated(ctx, services, network, &[])?;
-            }
-
+            check_list_and_service_changes(ctx, &host_snapshot, record, &difference)?;
             if difference.leaves_link_unchanged() {
                 return Ok(Vec::new());
             }
@@ -103,42 +93,58 @@ pub fn dry_run_with_given_networks(
                 &records,
             )?
         }
-        None => {
-            let segment =
-                host_snapshot.resolve_link_cached(ctx, &mut open_target.host_netlink, request)?;
-            let draft = AttachmentDraft::new(
-                ctx,
-                &mut open_target,
-                request,
-                &records,
-                segment,
-                &host_snapshot,
-            )?;
-            let mut planned = draft.choose_addresses_and_plan(ctx, &mut open_target, request)?;
-
-            address::check_attachment_ips_for_dry_run(
-                ctx,
-                &planned.record,
-                &host_snapshot.networks,
-                |_| false,
-            )?;
-            services::allocate::check_record_services_allocatable(
-                ctx,
-                &planned.record,
-                &host_snapshot.networks,
-            )?;
-
-            let lease_route_steps =
-                lease::dry_run_user_route_steps(&planned.record, &open_target.netns_state)?;
-            planned.steps.extend(lease_route_steps);
-            planned.steps
-        }
+        None => plan_new_attachment(ctx, &mut open_target, &mut host_snapshot, request, &records)?,
     };
 
     Ok(steps_to_shell_commands(
         &steps,
         &resolved_target.nsenter_command(),
     ))
+}
+
+/// Checks that the record's access lists and services may be changed as `difference` describes.
+fn check_list_and_service_changes(
+    ctx: &Context,
+    host_snapshot: &HostLinksAndNetworks,
+    record: &AttachmentRecord,
+    difference: &AttachRequestDiff,
+) -> Result<()> {
+    if let Some(lists) = &difference.lists {
+        ctx.origin.reject_engine_managed_link(record)?;
+        access::validate_access_lists(ctx, lists, record.network.as_ref())?;
+    }
+
+    if let Some(services) = &difference.services {
+        ctx.origin.reject_engine_managed_link(record)?;
+        let spec = host_snapshot.network_by_name(record.network.as_ref())?;
+        let network = record.network.as_ref().zip(spec.as_ref());
+        services::allocate::check_services_can_be_allocated(ctx, services, network, &[])?;
+    }
+    Ok(())
+}
+
+/// Plans the steps of a new attachment, and checks that its addresses and services are available.
+fn plan_new_attachment(
+    ctx: &Context,
+    open_target: &mut OpenTarget<'_>,
+    host_snapshot: &mut HostLinksAndNetworks,
+    request: &AttachRequest,
+    records: &[AttachmentRecord],
+) -> Result<Vec<Step>> {
+    let segment = host_snapshot.resolve_link_cached(ctx, &mut open_target.host_netlink, request)?;
+    let draft = AttachmentDraft::new(ctx, open_target, request, records, segment, host_snapshot)?;
+    let planned = draft.choose_addresses_and_plan(ctx, open_target, request)?;
+
+    let networks = &host_snapshot.networks;
+    address::check_attachment_ips_for_dry_run(ctx, &planned.record, networks, |_| false)?;
+    services::allocate::check_record_services_allocatable(ctx, &planned.record, networks)?;
+
+    let mut steps = planned.steps;
+    steps.extend(lease::dry_run_user_route_steps(
+        &planned.record,
+        &open_target.netns_state,
+    )?);
+    Ok(steps)
 }
 
 /// Plans the teardown of an attachment that is being replaced. Leases that the replacement keeps
@@ -167,6 +173,7 @@ fn plan_replacement(
     record: &AttachmentRecord,
     records: &[AttachmentRecord],
 ) -> Result<Vec<Step>> {
+    // Plan the teardown, and apply it to the snapshots.
     let mut steps = plan_teardown_for_replacement(ctx, open_target, record, request)?;
     open_target.netns_state.remove_link(&record.owner.ifname);
     steps::simulate_steps_on_snapshot(&mut open_target.netns_state, &steps);
@@ -206,6 +213,7 @@ fn plan_replacement(
         }
     };
 
+    // Plan the new attachment.
     let mut draft = AttachmentDraft::new(
         ctx,
         open_target,

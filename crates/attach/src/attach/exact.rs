@@ -93,18 +93,14 @@ fn create_or_update_attachment(
     };
     ctx.origin.reject_engine_managed_link(record)?;
 
+    // Keep the link if possible: repair it first, then change its settings.
     let mut record = record.clone();
     let mut host_snapshot = HostLinksAndNetworks::read(ctx, HostLinksByName::new())?;
     if can_change_in_place(request, &record, &host_snapshot.networks)
         && update::is_link_in_target(ctx, &open_target, &record)?
     {
-        match repair::repair_attachment(
-            ctx,
-            &mut open_target,
-            &record,
-            records,
-            repair::NetAdminRepairMode::Skip,
-        ) {
+        let skip = repair::NetAdminRepairMode::Skip;
+        match repair::repair_attachment(ctx, &mut open_target, &record, records, skip) {
             Ok(repaired) => {
                 record = ctx.registry()?.attachment(&record.owner)?.unwrap_or(record);
                 let input = ExactChangeInput {
@@ -112,13 +108,13 @@ fn create_or_update_attachment(
                     before: &record,
                     records,
                 };
-                if let Some(mut outcome) =
-                    change_in_place(ctx, &mut open_target, &mut host_snapshot, input)?
-                {
-                    if repaired.is_some() && outcome.change == AttachChangeKind::Unchanged {
-                        outcome.change = AttachChangeKind::Repaired;
-                    }
-                    return Ok(outcome);
+                let outcome = change_in_place(ctx, &mut open_target, &mut host_snapshot, input)?;
+                if let Some(outcome) = outcome {
+                    return Ok(if repaired.is_some() {
+                        mark_as_repaired(outcome)
+                    } else {
+                        outcome
+                    });
                 }
             }
             Err(error) if matches!(error.kind(), ErrorKind::Interrupted(_)) => return Err(error),
@@ -130,6 +126,14 @@ fn create_or_update_attachment(
 
     remove::free_nic_if_gone_target_holds_it(ctx, &mut open_target, request)?;
     recreate_link(ctx, open_target, request, &record)
+}
+
+/// Reports a repair in the outcome, unless the outcome already reports another change.
+fn mark_as_repaired(mut outcome: AttachOutcome) -> AttachOutcome {
+    if outcome.change == AttachChangeKind::Unchanged {
+        outcome.change = AttachChangeKind::Repaired;
+    }
+    outcome
 }
 
 /// Replaces the attachment. For a request typed on the command line, the new link still belongs to
@@ -236,6 +240,7 @@ fn plan_in_place_change(
         return Ok(None);
     }
 
+    // Draft the new record. Only the draft needs to know whether the target manages its own routes.
     let mut others = records.to_vec();
     others.retain(|other| other.owner != before.owner);
     open_target.netns_state.is_self_managed = is_target_self_managed(ctx, open_target, before)?;
@@ -259,6 +264,7 @@ fn plan_in_place_change(
         return Ok(None);
     }
 
+    // Plan the steps from the old record to the new one.
     let mut warnings = draft.in_place_change_warnings(before);
     let mut record = draft.record;
     record.saved = routes_and_sysctls_still_displaced(before, &record);
@@ -306,13 +312,13 @@ fn must_reclaim_default_route(
     after: &AttachmentRecord,
     others: &[AttachmentRecord],
 ) -> bool {
-    let [needed_route, needs_route] = [before, after].map(|record| {
+    let needs_default_route = |record| {
         multihomed::port_publishers_without_reply_table(from_ref(record))
             .next()
             .is_some()
-    });
-    needs_route
-        && !needed_route
+    };
+    let is_newly_needed = needs_default_route(after) && !needs_default_route(before);
+    is_newly_needed
         && default_routes::list_not_displaced_by_other_attachment(before, others)
             != default_routes::list_in_attachment_record(before)
 }
@@ -338,43 +344,57 @@ pub fn dry_run_exact_attach(
         .map(|update| update.to_dry_run_commands())
         .unwrap_or_default();
 
-    if let Some((record, _)) = find_matching_attachment(request, &records)
-        && can_change_in_place(request, record, &host_snapshot.networks)
-        && update::is_link_in_target(ctx, &open_target, record)?
-        && let Some(planned) = plan_in_place_change(
-            ctx,
-            &mut open_target,
-            &mut host_snapshot,
-            ExactChangeInput {
-                request,
-                before: &record.to_active(),
-                records: &records,
-            },
-        )?
-    {
-        netpipe_host::address::check_attachment_ips_for_dry_run(
-            ctx,
-            &planned.record,
-            &host_snapshot.networks,
-            may_leave,
-        )?;
-        services::allocate::check_record_services_allocatable(
-            ctx,
-            &planned.record,
-            &host_snapshot.networks,
-        )?;
-        lines.extend(steps_to_shell_commands(
-            &planned.steps,
-            &resolved_target.nsenter_command(),
-        ));
-    } else {
+    let in_place_plan =
+        try_plan_in_place(ctx, &mut open_target, &mut host_snapshot, request, &records)?;
+    let Some(planned) = in_place_plan else {
+        let policy = ExistingAttachmentPolicy::Recreate;
         lines.extend(dry_run_with_given_networks(
             ctx,
             request,
             None,
-            ExistingAttachmentPolicy::Recreate,
+            policy,
             host_snapshot,
         )?);
-    }
+        return Ok(lines);
+    };
+
+    let networks = &host_snapshot.networks;
+    netpipe_host::address::check_attachment_ips_for_dry_run(
+        ctx,
+        &planned.record,
+        networks,
+        may_leave,
+    )?;
+    services::allocate::check_record_services_allocatable(ctx, &planned.record, networks)?;
+
+    lines.extend(steps_to_shell_commands(
+        &planned.steps,
+        &resolved_target.nsenter_command(),
+    ));
     Ok(lines)
+}
+
+/// Plans the request as a change to an existing link. Returns `None` if it needs a new link.
+fn try_plan_in_place(
+    ctx: &Context,
+    open_target: &mut OpenTarget<'_>,
+    host_snapshot: &mut HostLinksAndNetworks,
+    request: &AttachRequest,
+    records: &[AttachmentRecord],
+) -> Result<Option<PlannedAttachment>> {
+    let Some((record, _)) = find_matching_attachment(request, records) else {
+        return Ok(None);
+    };
+    if !can_change_in_place(request, record, &host_snapshot.networks)
+        || !update::is_link_in_target(ctx, open_target, record)?
+    {
+        return Ok(None);
+    }
+
+    let input = ExactChangeInput {
+        request,
+        before: &record.to_active(),
+        records,
+    };
+    plan_in_place_change(ctx, open_target, host_snapshot, input)
 }

@@ -33,17 +33,16 @@ fn copy_record_with_added_addresses(
     pending.state = RecordState::Pending;
     pending.addresses.extend(added);
 
-    if record.auto
-        && let Some(inherited) = &mut pending.inherited
-    {
-        inherited
-            .own_addresses
-            .extend(added.iter().map(IpNetwork::ip));
-    }
-    if difference.needs_auto_address
-        && let Some(inherited) = &mut pending.inherited
-    {
-        inherited.own_subnets = !request.subnets.is_empty();
+    if let Some(inherited) = &mut pending.inherited {
+        // Mark the added addresses as explicitly requested, so that `auto` does not claim them.
+        if record.auto {
+            inherited
+                .own_addresses
+                .extend(added.iter().map(IpNetwork::ip));
+        }
+        if difference.needs_auto_address {
+            inherited.own_subnets = !request.subnets.is_empty();
+        }
     }
 
     pending.auto |= difference.needs_auto_address;
@@ -53,19 +52,32 @@ fn copy_record_with_added_addresses(
         .retain(|ip| record.has_address(record.network.as_ref(), *ip));
     pending.reserved.extend(request.requested_reserved_ips());
 
-    if pending.leasing.requested_kinds.is_empty() {
-        pending.leasing.options = request.dhcp_options();
+    let leasing = &mut pending.leasing;
+    if leasing.requested_kinds.is_empty() {
+        leasing.options = request.dhcp_options();
     }
-    pending.leasing.no_probe |= request.no_probe;
+    leasing.no_probe |= request.no_probe;
+    leasing.requested_kinds.extend(&difference.missing_leases);
+    leasing.adding.clone_from(&difference.missing_leases);
     pending
-        .leasing
-        .requested_kinds
-        .extend(&difference.missing_leases);
-    pending
-        .leasing
-        .adding
-        .clone_from(&difference.missing_leases);
-    pending
+}
+
+/// Fails if an added address is outside the subnets that a routed attachment has routes for.
+fn reject_addresses_in_new_subnets(record: &AttachmentRecord, added: &[IpNetwork]) -> Result<()> {
+    for ip in added {
+        let is_in_known_subnet = record
+            .addresses
+            .iter()
+            .any(|existing| existing.contains(ip.ip()));
+        if !is_in_known_subnet {
+            return Err(Error::conflict(format!(
+                "`{}` has no routes for the subnet of {ip}",
+                record.owner.ifname
+            ))
+            .with_hint("repeat the command with all its addresses and options, and --exact"));
+        }
+    }
+    Ok(())
 }
 
 /// Plans the addresses and leases that a request adds to an attachment.
@@ -89,6 +101,7 @@ pub fn plan_address_additions(
         AttachPoint::Nothing
     };
 
+    // Choose the new addresses.
     let mut named_request = request.clone();
     named_request.ifname = Some(record.owner.ifname.clone());
     let added = choose_and_validate_ips(
@@ -102,6 +115,7 @@ pub fn plan_address_additions(
     )?;
     let mut pending = copy_record_with_added_addresses(record, request, difference, &added);
 
+    // Check the record as it will be with them.
     check_gateways_and_mtu(&pending)?;
     let network = record.network.as_ref().zip(spec.as_ref());
     managed_network::check_addresses_fit_network(&pending, network)?;
@@ -119,19 +133,7 @@ pub fn plan_address_additions(
     )?);
 
     if let AttachPoint::Router(router) = &attach_point {
-        let is_in_new_subnet = |ip: &&IpNetwork| {
-            !record
-                .addresses
-                .iter()
-                .any(|existing| existing.contains(ip.ip()))
-        };
-        if let Some(ip) = added.iter().find(is_in_new_subnet) {
-            return Err(Error::conflict(format!(
-                "`{}` has no routes for the subnet of {ip}",
-                record.owner.ifname
-            ))
-            .with_hint("repeat the command with all its addresses and options, and --exact"));
-        }
+        reject_addresses_in_new_subnets(record, &added)?;
         steps.splice(
             ..0,
             link_kind::routed::router_to_container_config_steps(&pending, router, &added)?,

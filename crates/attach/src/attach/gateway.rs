@@ -29,29 +29,13 @@ pub fn find_for_default_route(
         return Ok(Vec::new());
     }
 
-    let has_leased_gateway = |ip: &&IpNetwork| {
-        if ip.is_ipv4() {
-            record.leasing.requests_ipv4()
-        } else {
-            record.leasing.requests_ipv6()
-        }
-    };
-    let has_recorded_gateway = |ip: &&IpNetwork| {
-        record
-            .gateways
-            .iter()
-            .any(|gateway| gateway.is_ipv4() == ip.is_ipv4())
-    };
-    let ips_without_gateway: Vec<IpNetwork> = record
-        .addresses
-        .iter()
-        .filter(|ip| !has_leased_gateway(ip) && !has_recorded_gateway(ip))
-        .copied()
-        .collect();
+    let mut ips_without_gateway = record.addresses.clone();
+    ips_without_gateway.retain(|ip| !has_gateway_for_family(record, *ip));
     let Some(first_ip) = ips_without_gateway.first() else {
         return Ok(Vec::new());
     };
 
+    // For each IP family, use the bridge's first address in one of those subnets.
     let mut gateways: Vec<IpAddr> = Vec::new();
     for bridge_ip in list_bridge_addresses(host, attach_point, record.vlan.as_ref())? {
         let is_new_family = !gateways
@@ -67,6 +51,20 @@ pub fn find_for_default_route(
     } else {
         Ok(gateways)
     }
+}
+
+/// Returns whether the record has a gateway for the family of `ip`, or will get one from a lease.
+fn has_gateway_for_family(record: &AttachmentRecord, ip: IpNetwork) -> bool {
+    let is_leased = if ip.is_ipv4() {
+        record.leasing.requests_ipv4()
+    } else {
+        record.leasing.requests_ipv6()
+    };
+    is_leased
+        || record
+            .gateways
+            .iter()
+            .any(|gateway| gateway.is_ipv4() == ip.is_ipv4())
 }
 
 /// Returns whether the link is on a shared segment, and so needs a gateway. A point-to-point, dummy

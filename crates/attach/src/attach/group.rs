@@ -59,13 +59,16 @@ pub fn try_attach_targets(
     ctx: &Context,
     jobs: &[TargetAttachJob<'_>],
 ) -> Option<Vec<Result<Vec<AttachOutcome>>>> {
-    match lock_targets_and_attach_batch(ctx, jobs) {
-        None if neighbour_probe::send_queued_address_probes(ctx)
-            .is_ok_and(|probes_sent| probes_sent) =>
-        {
-            lock_targets_and_attach_batch(ctx, jobs)
-        }
-        results => results,
+    if let Some(results) = lock_targets_and_attach_batch(ctx, jobs) {
+        return Some(results);
+    }
+
+    // The first attempt may only have lacked the results of address probes.
+    let probes_were_sent = neighbour_probe::send_queued_address_probes(ctx).ok()?;
+    if probes_were_sent {
+        lock_targets_and_attach_batch(ctx, jobs)
+    } else {
+        None
     }
 }
 
@@ -112,20 +115,22 @@ fn lock_targets_and_attach_batch(
         return None;
     };
 
-    let prefixed_results = results.targets.into_iter().zip(jobs).map(|(result, job)| {
-        let target = &job.resolved_target.target;
-        result.map_err(|error| match job.requests.as_slice() {
-            [request] => error.with_prefix(&format!(
-                "cannot attach `{target}` to `{}`",
-                request.link.name
-            )),
-            requests => error.with_prefix(&format!(
-                "cannot attach the {} links of `{target}`",
-                requests.len()
-            )),
-        })
-    });
-    Some(prefixed_results.collect())
+    let results_with_jobs = results.targets.into_iter().zip(jobs);
+    Some(
+        results_with_jobs
+            .map(|(result, job)| result.map_err(|error| add_job_prefix(error, job)))
+            .collect(),
+    )
+}
+
+/// Prefixes the error with the job's target and its link, or its number of links.
+fn add_job_prefix(error: Error, job: &TargetAttachJob<'_>) -> Error {
+    let target = &job.resolved_target.target;
+    let prefix = match job.requests.as_slice() {
+        [request] => format!("cannot attach `{target}` to `{}`", request.link.name),
+        requests => format!("cannot attach the {} links of `{target}`", requests.len()),
+    };
+    error.with_prefix(&prefix)
 }
 
 /// The record of a replaced attachment, before and after its link was torn down.
@@ -184,14 +189,7 @@ pub fn create_attachments(
     }
 
     let mut created_services = CreatedServiceIds::default();
-    let services_result = plans
-        .iter_mut()
-        .flat_map(|plan| &mut plan.records)
-        .try_for_each(|record| {
-            services::allocate::ensure_backend_services(ctx, record)
-                .map(|ids| created_services.merge(ids))
-        });
-    let result = services_result
+    let result = ensure_planned_services(ctx, &mut plans, &mut created_services)
         .and_then(|()| reserve_apply_and_commit_plans(ctx, targets, plans, link_locks));
 
     let all_attached =
@@ -200,6 +198,19 @@ pub fn create_attachments(
         created_services.remove_if_unused(ctx);
     }
     result
+}
+
+/// Creates the missing services of the planned backends. Adds them to `created_services`, so that
+/// the caller can remove them after a failure.
+fn ensure_planned_services(
+    ctx: &Context,
+    plans: &mut [TargetAttachPlan],
+    created_services: &mut CreatedServiceIds,
+) -> Result<()> {
+    for record in plans.iter_mut().flat_map(|plan| &mut plan.records) {
+        created_services.merge(services::allocate::ensure_backend_services(ctx, record)?);
+    }
+    Ok(())
 }
 
 /// Reserves and creates the planned attachments, and releases the host links' `locks`.
@@ -324,22 +335,15 @@ impl OpenTargetWithRequests<'_, '_> {
             let mut draft =
                 AttachmentDraft::new(ctx, open_target, request, &records, segment, host_snapshot)?;
             let previous = self.replaced.map(|replaced| replaced.original);
-            draft.record.replaces = previous.cloned().map(Box::new);
-            let boot_id = &draft.record.boot_id;
-            let cookie = draft.record.netns_cookie;
-            let previous_in_same_netns =
-                previous.filter(|record| record.is_in_netns(boot_id, cookie));
-            if let Some(health) = previous_in_same_netns.and_then(AttachmentRecord::backend_health)
-            {
-                draft.record.set_health(health);
-            }
+            inherit_from_replaced_record(&mut draft.record, previous);
 
-            let had_renewer = previous.is_some_and(|previous| previous.leasing.keep_renewed);
             // When an engine connects a container there is no foreground process, so a background
             // renewer must renew the leases.
+            let had_renewer = previous.is_some_and(|previous| previous.leasing.keep_renewed);
             let needs_renewer = had_renewer || ctx.origin.engine_network().is_some();
-            draft.record.leasing.keep_renewed |=
-                needs_renewer && !draft.record.leasing.requested_kinds.is_empty();
+            if needs_renewer && !draft.record.leasing.requested_kinds.is_empty() {
+                draft.record.leasing.keep_renewed = true;
+            }
 
             let planned = draft.choose_addresses_and_plan(ctx, open_target, request);
             let mut planned =
@@ -352,6 +356,7 @@ impl OpenTargetWithRequests<'_, '_> {
                 planned.record.saved = SavedRoutesAndSysctls::default();
             }
 
+            // Let the batch's next plan see this attachment.
             if batch_mode == AttachBatchMode::Batched {
                 if planned.steps.iter().any(step_prevents_batching) {
                     return Err(not_batchable_error());
@@ -379,6 +384,21 @@ impl OpenTargetWithRequests<'_, '_> {
             plan.steps.extend(planned.steps);
         }
         Ok(plan)
+    }
+}
+
+/// Stores the replaced record in the new one. The backend's health carries over if the namespace is
+/// still the same.
+fn inherit_from_replaced_record(
+    record: &mut AttachmentRecord,
+    previous: Option<&AttachmentRecord>,
+) {
+    record.replaces = previous.cloned().map(Box::new);
+    if let Some(previous) = previous
+        && previous.is_in_netns(&record.boot_id, record.netns_cookie)
+        && let Some(health) = previous.backend_health()
+    {
+        record.set_health(health);
     }
 }
 

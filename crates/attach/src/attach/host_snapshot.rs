@@ -72,17 +72,28 @@ pub struct HostLinksAndNetworks {
     unreadable: Vec<NetworkName>,
     /// The host links that have already been looked up by name.
     links: HostLinksByName,
-    /// The resolved attach points, keyed by link and by `request_to_link_cache_key`.
-    attach_points: Vec<(LinkSpec, [bool; 3], AttachPointAndMissingRules)>,
+    /// The attach points that have already been resolved.
+    attach_points: Vec<(AttachPointKey, AttachPointAndMissingRules)>,
 }
 
-/// Returns the request's options that affect how its link is resolved.
-fn request_to_link_cache_key(request: &AttachRequest) -> [bool; 3] {
-    [
-        request.no_firewall,
-        request.port_vlan().is_some(),
-        request.vlan_filtering,
-    ]
+/// The parts of a request that affect how its link is resolved.
+#[derive(PartialEq)]
+struct AttachPointKey {
+    link: LinkSpec,
+    no_firewall: bool,
+    has_vlan: bool,
+    vlan_filtering: bool,
+}
+
+impl AttachPointKey {
+    fn new(request: &AttachRequest) -> Self {
+        Self {
+            link: request.link.clone(),
+            no_firewall: request.no_firewall,
+            has_vlan: request.port_vlan().is_some(),
+            vlan_filtering: request.vlan_filtering,
+        }
+    }
 }
 
 impl HostLinksAndNetworks {
@@ -126,11 +137,8 @@ impl HostLinksAndNetworks {
         request: &AttachRequest,
         segment: AttachPointAndMissingRules,
     ) {
-        self.attach_points.push((
-            request.link.clone(),
-            request_to_link_cache_key(request),
-            segment,
-        ));
+        self.attach_points
+            .push((AttachPointKey::new(request), segment));
     }
 
     /// Resolves a request's link like `AttachPointAndMissingRules::resolve`, and caches the result.
@@ -140,20 +148,16 @@ impl HostLinksAndNetworks {
         host: &mut NetlinkSocket,
         request: &AttachRequest,
     ) -> Result<AttachPointAndMissingRules> {
-        let cache_key = request_to_link_cache_key(request);
-        let cached = self
-            .attach_points
-            .iter()
-            .find(|(link, key, _)| *link == request.link && *key == cache_key);
-        if let Some((.., segment)) = cached {
+        let cache_key = AttachPointKey::new(request);
+        let cached = self.attach_points.iter().find(|(key, _)| *key == cache_key);
+        if let Some((_, segment)) = cached {
             return Ok(segment.clone());
         }
 
         let cached_link = self.links.get(&request.link.name).cloned();
         let segment = AttachPointAndMissingRules::resolve(ctx, host, request, cached_link)?;
         self.warn_if_firewall_blocks(ctx, request, &segment);
-        self.attach_points
-            .push((request.link.clone(), cache_key, segment.clone()));
+        self.attach_points.push((cache_key, segment.clone()));
         Ok(segment)
     }
 

@@ -48,23 +48,14 @@ pub fn validate_and_adapt_request(request: &mut AttachRequest) -> Result<()> {
         ));
     };
 
+    // `--ifname` is unsupported, but may repeat the name that the interface gets anyway.
     let name = names::host_member_ifname(network);
     request
         .config
         .ifname
         .take_if(|requested_name| *requested_name == name);
     if let Some(option) = find_unsupported_option(&request.config)? {
-        let hint = match option.as_str() {
-            "out" => "omit it: the host reaches external networks through its own routes",
-            "publish" => "omit it; --in opens the host's ports to the tenant",
-            "service" => "omit it: only containers can be backends of a service",
-            "ifname" => "omit it: the firewall's rules depend on the interface's name",
-            _ => "omit it: the host gets only an address and the routes to the tenant",
-        };
-        return Err(Error::usage(format!(
-            "--{option} cannot be used when the target is the host"
-        ))
-        .with_hint(hint));
+        return Err(unsupported_option_error(&option));
     }
 
     let is_plain = |address: &AddressSpec| match address {
@@ -81,6 +72,20 @@ pub fn validate_and_adapt_request(request: &mut AttachRequest) -> Result<()> {
     request.ifname = Some(name);
     request.engine_sets_routes = true;
     Ok(())
+}
+
+fn unsupported_option_error(option: &str) -> Error {
+    let hint = match option {
+        "out" => "omit it: the host reaches external networks through its own routes",
+        "publish" => "omit it; --in opens the host's ports to the tenant",
+        "service" => "omit it: only containers can be backends of a service",
+        "ifname" => "omit it: the firewall's rules depend on the interface's name",
+        _ => "omit it: the host gets only an address and the routes to the tenant",
+    };
+    Error::usage(format!(
+        "--{option} cannot be used when the target is the host"
+    ))
+    .with_hint(hint)
 }
 
 /// Returns the first option that is set and is not in [`ALLOWED_OPTIONS`].

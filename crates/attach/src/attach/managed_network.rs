@@ -72,13 +72,15 @@ fn check_link_fits_network(
         )));
     }
 
-    match lease.filter(|_| spec.is_routed()) {
-        Some(kind) => Err(Error::usage(format!(
+    if let Some(kind) = lease
+        && spec.is_routed()
+    {
+        return Err(Error::usage(format!(
             "`{kind}` needs broadcasts, and network `{name}` is routed"
         ))
-        .with_hint("omit the address, or specify a fixed one")),
-        None => Ok(()),
+        .with_hint("omit the address, or specify a fixed one"));
     }
+    Ok(())
 }
 
 /// Checks that the record's link fits its network, and fills in the tenant and the router port.
@@ -120,16 +122,16 @@ pub fn check_request_fits_network(
     let vlan = request.vlan;
     check_link_fits_network(&HostSideLink { kind, name, vlan }, lease, network)?;
 
-    // For `auto`, check each subnet in place of the address that will be allocated from it.
-    let auto_subnets = network
-        .filter(|_| request.wants_auto_address())
-        .into_iter()
-        .flat_map(|(_, spec)| spec.subnets.iter().copied());
-    let addresses: Vec<_> = request
+    let mut addresses: Vec<_> = request
         .static_addresses()
         .map(|address| address.ip)
-        .chain(auto_subnets)
         .collect();
+    // For `auto`, check each subnet in place of the address that will be allocated from it.
+    if request.wants_auto_address()
+        && let Some((_, spec)) = network
+    {
+        addresses.extend(&spec.subnets);
+    }
     check_routed_network_ips_and_gateway(
         &addresses,
         &request.all_gateways(),
@@ -164,23 +166,25 @@ fn check_routed_network_ips_and_gateway(
         return Ok(());
     };
 
-    let is_in_network = |address: &&IpNetwork| {
+    let is_in_network = |address: &IpNetwork| {
         spec.subnets
             .iter()
             .any(|subnet| subnet.contains(address.ip()) && subnet.prefix() == address.prefix())
     };
+    let outside_address = addresses.iter().find(|address| !is_in_network(address));
+    let gateway_as_address = addresses
+        .iter()
+        .find(|address| spec.gateways.contains(&address.ip()));
+    let foreign_gateway = gateways
+        .iter()
+        .find(|gateway| !spec.gateways.contains(gateway));
+
     let subnets = netpipe_spec::join_with_commas(&spec.subnets);
-    let message = if let Some(address) = addresses.iter().find(|address| !is_in_network(address)) {
+    let message = if let Some(address) = outside_address {
         format!("{address} is not an address of network `{name}`, which has {subnets}")
-    } else if let Some(address) = addresses
-        .iter()
-        .find(|address| spec.gateways.contains(&address.ip()))
-    {
+    } else if let Some(address) = gateway_as_address {
         format!("{} is the gateway of network `{name}`", address.ip())
-    } else if let Some(foreign_gateway) = gateways
-        .iter()
-        .find(|gateway| !spec.gateways.contains(gateway))
-    {
+    } else if let Some(foreign_gateway) = foreign_gateway {
         format!(
             "{foreign_gateway} is not the gateway of network `{name}`, which is routed and has \
              no other"
@@ -221,12 +225,14 @@ pub fn fill_routes_and_check_ports(
     publish::check_ports_and_set_hairpin_flag(record, spec)?;
 
     // On an unmanaged network that Docker routes, Docker's gateway provides the default route.
-    let is_routed_by_docker = record.is_routed_by_docker();
-    let Some(spec) =
-        spec.filter(|spec| spec.is_managed() || spec.default_route && !is_routed_by_docker)
-    else {
+    let Some(spec) = spec else {
         return Ok(());
     };
+    let provides_routes =
+        spec.is_managed() || (spec.default_route && !record.is_routed_by_docker());
+    if !provides_routes {
+        return Ok(());
+    }
 
     if default_route == NetworkDefaultRouteMode::Add {
         add_network_gateways_to_record(record, spec);

@@ -218,12 +218,9 @@ fn create_update_or_replace(
     };
 
     if !difference.is_satisfied() {
-        let allowed = ctx.origin.reject_engine_managed_link(record);
-        allowed.map_err(|error| match difference.lists {
-            Some(_) => error.replace_hints(ACCESS_LABEL_HINT),
-            None if difference.services.is_some() => error.replace_hints(SERVICE_LABEL_HINT),
-            None => error,
-        })?;
+        ctx.origin
+            .reject_engine_managed_link(record)
+            .map_err(|error| add_container_label_hint(error, &difference))?;
     }
 
     if difference.conflicts.is_empty() {
@@ -248,6 +245,17 @@ fn create_update_or_replace(
         &build_replacement_request(request, record),
         record,
     )
+}
+
+/// Points to the container label that sets the access lists or services which the request changes.
+fn add_container_label_hint(error: Error, difference: &AttachRequestDiff) -> Error {
+    if difference.lists.is_some() {
+        error.replace_hints(ACCESS_LABEL_HINT)
+    } else if difference.services.is_some() {
+        error.replace_hints(SERVICE_LABEL_HINT)
+    } else {
+        error
+    }
 }
 
 /// Builds the request that replaces `record`. It keeps the interface name and the settings that
@@ -356,16 +364,19 @@ fn retry_on_address_conflict<T>(
             Ok(ReservationOutcome::AddressInUse(conflict)) => {
                 free_conflicting_ip_or_fail(ctx, request, *conflict)?;
             }
-            Err(_) if neighbour_probe::send_queued_address_probes(ctx)? => continue,
-            Err(_)
-                if recover::reclaim_abandoned_addresses(
-                    ctx,
-                    &std::mem::take(&mut open_target.exhausted_networks),
-                )? =>
-            {
-                continue;
+            Err(error) => {
+                // The attempt may only have lacked the result of a probe.
+                if neighbour_probe::send_queued_address_probes(ctx)? {
+                    continue;
+                }
+
+                // A full pool may contain addresses that a crashed process left behind.
+                let exhausted_networks = std::mem::take(&mut open_target.exhausted_networks);
+                if recover::reclaim_abandoned_addresses(ctx, &exhausted_networks)? {
+                    continue;
+                }
+                return Err(error);
             }
-            Err(error) => return Err(error),
         }
         open_target.auto_address_retries += 1;
     }
@@ -407,9 +418,11 @@ fn free_conflicting_ip_or_fail(
         return Ok(());
     }
 
-    if conflict.existing.host_link.is_some()
-        || conflict.existing.service_name().is_some()
-        || (conflict.existing.is_engine_reservation() && ctx.origin.engine_network().is_none())
+    let existing = &conflict.existing;
+    let belongs_to_host_or_service =
+        existing.host_link.is_some() || existing.service_name().is_some();
+    if belongs_to_host_or_service
+        || (existing.is_engine_reservation() && ctx.origin.engine_network().is_none())
     {
         return Err(conflict.into());
     }
@@ -439,13 +452,8 @@ fn write_request_flags_to_store(
         updated.named = Some(true);
     }
     if request.is_from_pipework && updated.pipework_for.is_some() {
-        updated.pipework_for = Some(
-            open_target
-                .resolved_target
-                .container
-                .clone()
-                .unwrap_or_default(),
-        );
+        let container = open_target.resolved_target.container.clone();
+        updated.pipework_for = Some(container.unwrap_or_default());
     }
     updated.leasing.no_probe |= request.no_probe;
     if let Some(inherited) = &mut updated.inherited {
@@ -507,26 +515,41 @@ fn update_and_repair_in_place(
             ..outcome
         }),
         Ok(outcome) => Ok(outcome),
-        Err(mut error) => {
-            ctx.interrupt.clear_received_signal();
-            if updated.backend != record.backend
-                && let Err(rollback_error) = backend::roll_back_services_and_health(ctx, record)
-            {
-                error = error.with_hint(format!(
-                    "the new services remain in effect: {rollback_error}"
-                ));
-            }
-            if let Err(rollback_error) =
-                access::set_access_lists_and_names(ctx, record, record.own_access_lists(), |_| {})
-            {
-                error = error.with_hint(format!(
-                    "the new access lists remain in effect: {rollback_error}"
-                ));
-            }
+        Err(error) => {
+            let error = roll_back_lists_and_services(ctx, record, &updated, error);
             new_services.remove_if_unused(ctx);
             Err(error)
         }
     }
+}
+
+/// Restores the access lists and services of `original` after a failed update. Returns `error`,
+/// with a hint for each part that could not be restored.
+fn roll_back_lists_and_services(
+    ctx: &Context,
+    original: &AttachmentRecord,
+    updated: &AttachmentRecord,
+    mut error: Error,
+) -> Error {
+    ctx.interrupt.clear_received_signal();
+
+    if updated.backend != original.backend
+        && let Err(rollback_error) = backend::roll_back_services_and_health(ctx, original)
+    {
+        error = error.with_hint(format!(
+            "the new services remain in effect: {rollback_error}"
+        ));
+    }
+
+    let original_lists = original.own_access_lists();
+    if let Err(rollback_error) =
+        access::set_access_lists_and_names(ctx, original, original_lists, |_| {})
+    {
+        error = error.with_hint(format!(
+            "the new access lists remain in effect: {rollback_error}"
+        ));
+    }
+    error
 }
 
 /// Repairs an existing attachment that does not conflict with the request, and adds the requested
@@ -598,26 +621,7 @@ fn replace_attachment(
     request: &AttachRequest,
     record: &AttachmentRecord,
 ) -> Result<AttachOutcome> {
-    access::validate_access_lists(ctx, &request.access_lists(), request.network.as_ref()).map_err(
-        |error| {
-            if record.own_access_lists().is_empty() {
-                return error;
-            }
-            error.with_hint("to drop the access lists, omit them and pass --exact")
-        },
-    )?;
-    services::allocate::check_named_network_allows_backends(
-        ctx,
-        &request.services,
-        request.network.as_ref(),
-    )
-    .map_err(|error| {
-        if request.services == record.service_names() {
-            error.with_hint("a replacement keeps the services; to leave them, pass --no-service")
-        } else {
-            error
-        }
-    })?;
+    validate_replacement_request(ctx, request, record)?;
 
     let keeps_own_default = has_container_moved_default_route(ctx, &open_target, record)?;
     let resolved_target = open_target.resolved_target;
@@ -639,6 +643,7 @@ fn replace_attachment(
         None => remove::tear_down_for_replacement(ctx, resolved_target, record),
     };
 
+    // Create the new attachment in the target as the teardown left it.
     let replaced = teardown.and_then(|leaving| {
         let mut others = ctx
             .registry()?
@@ -657,14 +662,9 @@ fn replace_attachment(
     match replaced {
         Ok(outcome) => {
             crate::change::resolv_conf::remove_netpipe_dns_if_unreachable(ctx, record);
-            let is_kept = |ip: &&IpNetwork| {
-                let mut new_addresses = outcome.record.all_addresses();
-                new_addresses.any(|new_address| new_address.ip() == ip.ip())
-            };
-            let freed = record.all_addresses().filter(|ip| !is_kept(ip));
             Ok(AttachOutcome {
                 change: AttachChangeKind::Replaced,
-                freed: freed.copied().collect(),
+                freed: list_freed_addresses(record, &outcome.record),
                 ..outcome
             })
         }
@@ -677,6 +677,41 @@ fn replace_attachment(
             )),
         }),
     }
+}
+
+/// Checks the access lists and services of the request that replaces `record`. They may have been
+/// copied from `record`, so the error explains how to drop them.
+fn validate_replacement_request(
+    ctx: &Context,
+    request: &AttachRequest,
+    record: &AttachmentRecord,
+) -> Result<()> {
+    let network = request.network.as_ref();
+    if let Err(error) = access::validate_access_lists(ctx, &request.access_lists(), network) {
+        if record.own_access_lists().is_empty() {
+            return Err(error);
+        }
+        return Err(error.with_hint("to drop the access lists, omit them and pass --exact"));
+    }
+
+    services::allocate::check_named_network_allows_backends(ctx, &request.services, network)
+        .map_err(|error| {
+            if request.services == record.service_names() {
+                error
+                    .with_hint("a replacement keeps the services; to leave them, pass --no-service")
+            } else {
+                error
+            }
+        })
+}
+
+/// Returns the addresses of `old` that `new` does not have with any prefix length.
+fn list_freed_addresses(old: &AttachmentRecord, new: &AttachmentRecord) -> Vec<IpNetwork> {
+    let kept_ips: Vec<_> = new.all_addresses().map(IpNetwork::ip).collect();
+    old.all_addresses()
+        .filter(|address| !kept_ips.contains(&address.ip()))
+        .copied()
+        .collect()
 }
 
 /// Restores the old attachment, retrying while the store is unreachable.

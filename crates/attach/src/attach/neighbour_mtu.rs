@@ -5,7 +5,7 @@
 //! inherits that MTU.
 
 use crate::change::update::lock_and_update_attachment;
-use netpipe_base::Result;
+use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_host::bridge::linux_bridge::{self, LinuxBridge};
 use netpipe_host::bridge::mtu::find_default_attachment_mtu;
@@ -26,8 +26,11 @@ impl NeighbourMtuUpdate {
         request: &AttachRequest,
         record: &AttachmentRecord,
     ) -> Result<Option<Self>> {
-        let keeps_link = request.link.name == record.link;
-        let requested = request.mtu.map(|mtu| mtu.0).filter(|_| keeps_link);
+        let requested = if request.link.name == record.link {
+            request.mtu.map(|mtu| mtu.0)
+        } else {
+            None
+        };
         Self::plan_for_mtu(ctx, requested, record)
     }
 
@@ -63,21 +66,22 @@ impl NeighbourMtuUpdate {
             return Ok(None);
         };
 
+        // Find the neighbours that inherited this attachment's MTU.
         let mut neighbours = ctx.registry()?.attachments_on_link(&record.link)?;
         neighbours.retain(|attachment| {
             attachment.kind == LinkKind::Bridge
                 && attachment.own_mtu == Some(false)
                 && attachment.port_mtu() == inherited
         });
-        let changing_ports = Vec::from_iter(
-            neighbours
-                .iter()
-                .chain([record])
-                .flat_map(|attachment| &attachment.host_ifname),
-        );
+
+        // The bridge's remaining ports keep their MTUs, and so limit the new one.
+        let changing_ports: Vec<_> = neighbours
+            .iter()
+            .chain([record])
+            .flat_map(|attachment| &attachment.host_ifname)
+            .collect();
         let mut other_ports = bridge.ports;
         other_ports.retain(|port| changing_ports.iter().all(|name| name.as_str() != port.name));
-
         let other_mtus = other_ports.iter().map(|port| port.mtu);
         let mtu = choose_inherited_mtu(inherited, requested.unwrap_or(default), other_mtus);
         Ok((mtu != inherited && !neighbours.is_empty()).then_some(Self { neighbours, mtu }))
@@ -91,23 +95,31 @@ impl NeighbourMtuUpdate {
         ctx: &Context,
         change: impl FnOnce() -> Result<T>,
     ) -> Result<T> {
-        let resized = self.neighbours.iter().try_for_each(|neighbour| {
-            update_inherited_mtu(ctx, &neighbour.owner, neighbour.mtu, self.mtu)
-        });
+        self.apply(ctx)
+            .and_then(|()| change())
+            .map_err(|error| self.roll_back(ctx, error))
+    }
 
-        resized.and_then(|()| change()).map_err(|mut error| {
-            for AttachmentRecord { owner, mtu, .. } in &self.neighbours {
-                if let Err(rollback_error) =
-                    update_inherited_mtu(&ctx.to_uninterruptible(), owner, self.mtu, *mtu)
-                {
-                    error = error.with_hint(format!(
-                        "{owner} may keep the MTU {}: {rollback_error}",
-                        self.mtu
-                    ));
-                }
+    fn apply(&self, ctx: &Context) -> Result<()> {
+        for neighbour in &self.neighbours {
+            update_inherited_mtu(ctx, &neighbour.owner, neighbour.mtu, self.mtu)?;
+        }
+        Ok(())
+    }
+
+    /// Restores the neighbours' old MTUs. Returns `error`, with a hint for each one that failed.
+    fn roll_back(&self, ctx: &Context, mut error: Error) -> Error {
+        for AttachmentRecord { owner, mtu, .. } in &self.neighbours {
+            if let Err(rollback_error) =
+                update_inherited_mtu(&ctx.to_uninterruptible(), owner, self.mtu, *mtu)
+            {
+                error = error.with_hint(format!(
+                    "{owner} may keep the MTU {}: {rollback_error}",
+                    self.mtu
+                ));
             }
-            error
-        })
+        }
+        error
     }
 
     pub fn to_dry_run_commands(&self) -> Vec<String> {
@@ -115,12 +127,9 @@ impl NeighbourMtuUpdate {
         let mut commands = Vec::new();
         for record in &self.neighbours {
             let AttachmentId { target, ifname, .. } = &record.owner;
-            commands.extend(
-                record
-                    .host_ifname
-                    .iter()
-                    .map(|port| format!("ip link set {port} mtu {mtu}")),
-            );
+            if let Some(port) = &record.host_ifname {
+                commands.push(format!("ip link set {port} mtu {mtu}"));
+            }
             commands.push(format!(
                 "netpipe exec {target} ip link set {ifname} mtu {mtu}"
             ));

@@ -15,7 +15,9 @@ use netpipe_plan::link_kind::{self, DEFAULT_MTU};
 use netpipe_registry::lease::LeaseKind;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::segment::NamedNetworkSpecs;
-use netpipe_spec::{AttachRequest, AttachmentDiff, LinkKind, NetworkName, NicSubinterfaceMode};
+use netpipe_spec::{
+    AttachRequest, AttachmentDiff, LinkKind, NetworkName, NetworkSpec, NicSubinterfaceMode,
+};
 use netpipe_tenants::ipam::network;
 
 /// Describes the attachment's settings that neither the request nor its network asks for. Access
@@ -41,41 +43,12 @@ pub fn describe_unrequested_settings(
         ..AttachmentDiff::default()
     };
 
-    let subnets = match network {
-        Some(spec) if request.subnets.is_empty() => &spec.subnets,
-        _ => &request.subnets,
-    };
-    if request.wants_auto_address() && !subnets.is_empty() {
-        let auto_ips = subnets
-            .iter()
-            .filter_map(|subnet| find_previous_auto_ip(request, record, *subnet));
-        let requested_ips: Vec<IpAddr> =
-            request.static_ips_of_both_ends().chain(auto_ips).collect();
-        let surplus = record
-            .addresses
-            .iter()
-            .filter(|address| !requested_ips.contains(&address.ip()));
+    if request.wants_auto_address() {
         diff.extras
-            .extend(surplus.map(|address| format!("it has the address {address}")));
+            .extend(describe_addresses_beyond_auto(request, record, network));
     }
-
     if request.wants_lease() {
-        if !request.default_route {
-            diff.add_unrequested_as_extras(
-                &request.all_gateways(),
-                &stripped.gateways,
-                "it has a default route via {}",
-            );
-        }
-        let omits_default = !request.default_route && request.metric.is_none();
-        diff.add_extra_if(
-            stripped.default_route && omits_default,
-            "it has a default route",
-        );
-        diff.add_extra_if(
-            stripped.metric.is_some() && request.metric.is_none(),
-            "its default route has a metric",
-        );
+        add_default_route_extras(&mut diff, request, &stripped);
     }
 
     // Ignore a failure to look up the link here: it is reported when the attachment is changed or
@@ -101,6 +74,57 @@ pub fn describe_unrequested_settings(
     diff.extras
         .extend(describe_extras_needing_new_link(request, record, networks));
     diff.extras
+}
+
+/// Describes the record's addresses that are neither requested nor the result of `auto`.
+fn describe_addresses_beyond_auto(
+    request: &AttachRequest,
+    record: &AttachmentRecord,
+    network: Option<&NetworkSpec>,
+) -> Vec<String> {
+    let subnets = match network {
+        Some(spec) if request.subnets.is_empty() => &spec.subnets,
+        _ => &request.subnets,
+    };
+    if subnets.is_empty() {
+        return Vec::new();
+    }
+
+    let auto_ips = subnets
+        .iter()
+        .filter_map(|subnet| find_previous_auto_ip(request, record, *subnet));
+    let requested_ips: Vec<IpAddr> = request.static_ips_of_both_ends().chain(auto_ips).collect();
+    record
+        .addresses
+        .iter()
+        .filter(|address| !requested_ips.contains(&address.ip()))
+        .map(|address| format!("it has the address {address}"))
+        .collect()
+}
+
+/// Adds the record's default route settings that a DHCP request omits to `diff`.
+fn add_default_route_extras(
+    diff: &mut AttachmentDiff,
+    request: &AttachRequest,
+    record: &AttachmentRecord,
+) {
+    if !request.default_route {
+        diff.add_unrequested_as_extras(
+            &request.all_gateways(),
+            &record.gateways,
+            "it has a default route via {}",
+        );
+    }
+
+    let omits_default = !request.default_route && request.metric.is_none();
+    diff.add_extra_if(
+        record.default_route && omits_default,
+        "it has a default route",
+    );
+    diff.add_extra_if(
+        record.metric.is_some() && request.metric.is_none(),
+        "its default route has a metric",
+    );
 }
 
 /// Describes the minor options that the request has and the attachment lacks. `attach` compares
@@ -155,7 +179,12 @@ pub fn describe_unmet_minor_options(
         );
     }
 
-    for subnet in request.subnets.iter().filter(|_| record.auto) {
+    let auto_subnets = if record.auto {
+        request.subnets.as_slice()
+    } else {
+        &[]
+    };
+    for subnet in auto_subnets {
         let is_in_subnet = |address: &IpNetwork| {
             subnet.contains(address.ip()) && subnet.prefix() == address.prefix()
         };
@@ -207,16 +236,7 @@ fn describe_extras_needing_new_link(
     record: &AttachmentRecord,
     networks: &NamedNetworkSpecs,
 ) -> Vec<String> {
-    fn describe_if_unrequested<T: std::fmt::Display, A>(
-        setting: &str,
-        recorded: Option<T>,
-        requested: Option<&A>,
-    ) -> Option<String> {
-        recorded
-            .filter(|_| requested.is_none())
-            .map(|recorded| format!("it has the {setting} {recorded}"))
-    }
-
+    // Collect the recorded settings that differ from their defaults.
     let default_mac = record.original_nic_state.as_ref().map_or_else(
         || names::derive_target_mac(&record.owner),
         |original_nic| original_nic.mac,
@@ -241,20 +261,7 @@ fn describe_extras_needing_new_link(
         .filter(|mode| Some(*mode) != NicSubinterfaceMode::default_for_link_kind(record.kind));
     let dhcp_options = &record.leasing.options;
 
-    // Also try without registered networks: the attachment may have been created before its link's
-    // network was registered.
-    let is_default = |name: &NetworkName| {
-        [networks, &[]].iter().any(|candidates| {
-            network::choose_network_name_by_link_and_vlan(candidates, request, &record.link)
-                .ok()
-                .is_none_or(|default_name| default_name == *name)
-        })
-    };
-    let is_same_vlan = request.port_vlan() == record.vlan && request.link.name == record.link;
-    let network = record
-        .network
-        .as_ref()
-        .filter(|name| is_same_vlan && !is_default(name));
+    let network = find_non_default_network(request, record, networks);
 
     let descriptions = [
         describe_if_unrequested(
@@ -296,6 +303,40 @@ fn describe_extras_needing_new_link(
     descriptions.into_iter().flatten().collect()
 }
 
+/// Describes a setting that the record has and the request omits. Returns `None` in other cases.
+fn describe_if_unrequested<T: std::fmt::Display, A>(
+    setting: &str,
+    recorded: Option<T>,
+    requested: Option<&A>,
+) -> Option<String> {
+    match (recorded, requested) {
+        (Some(recorded), None) => Some(format!("it has the {setting} {recorded}")),
+        _ => None,
+    }
+}
+
+/// Returns the record's network if the request, on the same link and VLAN, would choose another.
+fn find_non_default_network<'r>(
+    request: &AttachRequest,
+    record: &'r AttachmentRecord,
+    networks: &NamedNetworkSpecs,
+) -> Option<&'r NetworkName> {
+    let name = record.network.as_ref()?;
+    if request.port_vlan() != record.vlan || request.link.name != record.link {
+        return None;
+    }
+
+    let is_default_among = |candidates: &NamedNetworkSpecs| {
+        network::choose_network_name_by_link_and_vlan(candidates, request, &record.link)
+            .ok()
+            .is_none_or(|default_name| default_name == *name)
+    };
+    // Also try without registered networks: the attachment may have been created before its link's
+    // network was registered.
+    let is_default = is_default_among(networks) || is_default_among(&[]);
+    (!is_default).then_some(name)
+}
+
 /// Returns whether the attachment can be made to match the request exactly without recreating its
 /// link.
 pub fn can_change_in_place(
@@ -318,25 +359,31 @@ pub fn can_change_in_place(
     diff.add_option_differences(request, &changed.to_link_config());
 
     let (recorded_link, requested_link) = format_old_and_new_link(request, record);
-    let requested_leases = Vec::from_iter(
-        request
-            .addresses
-            .iter()
-            .filter_map(LeaseKind::from_address_spec),
-    );
-    let recorded_leases = &record.leasing.requested_kinds;
-    let network =
-        network::choose_network_name_by_link_and_vlan(networks, request, &record.link).ok();
+    let keeps_link =
+        recorded_link == requested_link && request.link.kind.is_none_or(|kind| kind == record.kind);
 
-    diff == AttachmentDiff::default()
-        && recorded_link == requested_link
-        && request.link.kind.is_none_or(|kind| kind == record.kind)
-        && (request.network.is_some() || request.no_register || network == record.network)
-        && request.no_firewall != record.firewall
-        && requested_leases.len() == recorded_leases.len()
+    let requested_leases: Vec<_> = request
+        .addresses
+        .iter()
+        .filter_map(LeaseKind::from_address_spec)
+        .collect();
+    let recorded_leases = &record.leasing.requested_kinds;
+    let keeps_leases = requested_leases.len() == recorded_leases.len()
         && requested_leases
             .iter()
-            .all(|kind| recorded_leases.contains(kind))
+            .all(|kind| recorded_leases.contains(kind));
+
+    let default_network =
+        network::choose_network_name_by_link_and_vlan(networks, request, &record.link).ok();
+    let keeps_network =
+        request.network.is_some() || request.no_register || default_network == record.network;
+    let keeps_firewall = request.no_firewall != record.firewall;
+
+    diff == AttachmentDiff::default()
+        && keeps_link
+        && keeps_network
+        && keeps_firewall
+        && keeps_leases
         && describe_extras_needing_new_link(request, record, networks).is_empty()
 }
 

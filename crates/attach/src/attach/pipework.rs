@@ -54,31 +54,28 @@ pub fn with_container_or_cgroup<T>(
 ) -> Result<T> {
     let guest = &ctx.resolve_compose_service(guest)?;
     let error = match run(guest, None) {
-        Err(error)
-            if matches!(
-                error.kind(),
-                ErrorKind::NotFound | ErrorKind::Unreachable | ErrorKind::Failed
-            ) =>
-        {
-            error
-        }
-        outcome => return outcome,
+        Ok(value) => return Ok(value),
+        Err(error) => error,
     };
+    if !matches!(
+        error.kind(),
+        ErrorKind::NotFound | ErrorKind::Unreachable | ErrorKind::Failed
+    ) {
+        return Err(error);
+    }
 
     let Target::Container(name) = guest else {
         return Err(error);
     };
+
     // Retry only if `run` failed because the container could not be resolved.
-    match ctx.resolve_target(guest, None) {
-        Err(lookup_error) if lookup_error.kind() == ErrorKind::Failed => {
-            run(guest, Some(CONTAINER_START_TIMEOUT))
-        }
-        Err(lookup_error)
-            if matches!(
-                lookup_error.kind(),
-                ErrorKind::NotFound | ErrorKind::Unreachable
-            ) =>
-        {
+    let Err(lookup_error) = ctx.resolve_target(guest, None) else {
+        return Err(error);
+    };
+    match lookup_error.kind() {
+        // The container exists, but is not running yet.
+        ErrorKind::Failed => run(guest, Some(CONTAINER_START_TIMEOUT)),
+        ErrorKind::NotFound | ErrorKind::Unreachable => {
             match cgroup::find_process_and_netns_by_name(name) {
                 Err(cgroup_error) if cgroup_error.kind() == ErrorKind::NotFound => {
                     Err(error.with_hint(format!("there is no control group `{name}` either")))

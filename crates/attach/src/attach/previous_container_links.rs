@@ -25,21 +25,22 @@ pub(super) fn run_with_inherited_links_removed<T>(
     let remaining =
         remove_inherited_pipework_links(ctx, resolved_target, request, records, &mut removed);
 
-    remaining
-        .and_then(|records| work(&records))
-        .map_err(|mut error| {
-            for record in &removed {
-                if let Err(restore_error) =
-                    restore_removed_link(&ctx.to_uninterruptible(), resolved_target, record)
-                {
-                    let ifname = &record.owner.ifname;
-                    error = error.with_hint(format!(
-                        "`{ifname}` of the earlier container is removed: {restore_error}"
-                    ));
-                }
-            }
-            error
-        })
+    let mut error = match remaining.and_then(|records| work(&records)) {
+        Ok(value) => return Ok(value),
+        Err(error) => error,
+    };
+
+    for record in &removed {
+        if let Err(restore_error) =
+            restore_removed_link(&ctx.to_uninterruptible(), resolved_target, record)
+        {
+            let ifname = &record.owner.ifname;
+            error = error.with_hint(format!(
+                "`{ifname}` of the earlier container is removed: {restore_error}"
+            ));
+        }
+    }
+    Err(error)
 }
 
 fn restore_removed_link(
@@ -80,9 +81,8 @@ fn remove_inherited_pipework_links(
     };
 
     let unchanged = find_matching_attachment(request, &records).filter(|(record, difference)| {
-        difference.is_satisfied()
-            && record.addresses.len() + record.leasing.requested_kinds.len()
-                == request.addresses.len()
+        let address_count = record.addresses.len() + record.leasing.requested_kinds.len();
+        difference.is_satisfied() && address_count == request.addresses.len()
     });
     let unchanged = unchanged.map(|(record, _)| &record.owner);
 

@@ -34,26 +34,33 @@ pub(super) fn build_for_resolved_link(
         }
     }
     request.inherit_network_vlan(resolved_link.vlan)?;
-    request.default_route |= resolved_link.gives_default_route && request.metric.is_some();
-
-    let peer_options = [
-        ("--peer-ifname", request.peer_ifname.is_some()),
-        ("--peer-address", !request.peer_addresses.is_empty()),
-        ("--peer-mac", request.peer_mac.is_some()),
-    ];
-    if let (None, Some((option, _))) = (
-        &request.peer,
-        peer_options.iter().find(|(_, is_set)| *is_set),
-    ) {
-        let link = &request.link;
-        let message = format!("{option} needs the link `veth:TARGET`, not `{link}`");
-        return Err(
-            Error::usage(message).with_hint("specify the other target as the link: `veth:TARGET`")
-        );
+    if resolved_link.gives_default_route && request.metric.is_some() {
+        request.default_route = true;
     }
 
+    reject_peer_options_without_peer(&request)?;
     super::host_target::validate_and_adapt_request(&mut request)?;
     request.validated()
+}
+
+/// Rejects the `--peer-*` options unless the link is a veth pair to another target.
+fn reject_peer_options_without_peer(request: &AttachRequest) -> Result<()> {
+    if request.peer.is_some() {
+        return Ok(());
+    }
+
+    let option = if request.peer_ifname.is_some() {
+        "--peer-ifname"
+    } else if !request.peer_addresses.is_empty() {
+        "--peer-address"
+    } else if request.peer_mac.is_some() {
+        "--peer-mac"
+    } else {
+        return Ok(());
+    };
+    let link = &request.link;
+    let message = format!("{option} needs the link `veth:TARGET`, not `{link}`");
+    Err(Error::usage(message).with_hint("specify the other target as the link: `veth:TARGET`"))
 }
 
 /// Reinterprets a bare `LINK` argument as `net:NAME` if it cannot be used as a link name and a

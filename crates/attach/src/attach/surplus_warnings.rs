@@ -62,7 +62,11 @@ fn old_interface_stays_warning(
     let on_same_link = candidates
         .clone()
         .find(|old| is_segment && old.link == new.link);
-    let old = on_same_link.or_else(|| candidates.next().filter(|_| request.replace))?;
+    let old = match on_same_link {
+        Some(old) => old,
+        None if request.replace => candidates.next()?,
+        None => return None,
+    };
 
     let vlan = old.vlan.as_ref().map(|vlan| format!(", VLAN {vlan},"));
     let ifname = &old.owner.ifname;

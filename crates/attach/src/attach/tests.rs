@@ -115,6 +115,7 @@ fn network_with_subnets(subnets: &str) -> NetworkSpec {
 
 #[test]
 fn what_is_not_requested_comes_from_the_owner_and_the_link() {
+    // A bridge port derives its MAC, host end and network from its owner, link and VLAN.
     let port = draft_record("br0 none --vlan=10").unwrap();
     assert_eq!(
         (port.mac, port.mtu),
@@ -126,11 +127,13 @@ fn what_is_not_requested_comes_from_the_owner_and_the_link() {
     );
     assert_eq!(port.network, "br0.10".parse().ok());
 
+    // An ipvlan takes the MAC and MTU of its parent NIC.
     let ipvlan = draft_record("ipvlan:eth0 none --no-register").unwrap();
     assert_eq!((ipvlan.mac, ipvlan.mtu), (Mac::from_seed(b"NIC"), 9000));
     assert_eq!(ipvlan.nic_mode(), Some(NicSubinterfaceMode::L2));
     assert_eq!((ipvlan.host_ifname, ipvlan.network), (None, None));
 
+    // Addresses are announced, except on InfiniBand.
     assert!(port.announce && !draft_record("ipoib:ib0 none").unwrap().announce);
 }
 
@@ -241,11 +244,9 @@ fn further_addresses_are_no_conflict() {
         "br0 10.0.0.6/24 auto dhcp --dhcp-hostname=web",
         "br0 10.0.0.5/24",
     );
-    assert!(
-        difference.conflicts.is_empty()
-            && difference.needs_auto_address
-            && difference.missing_leases.len() == 1
-    );
+    assert!(difference.conflicts.is_empty());
+    assert!(difference.needs_auto_address);
+    assert_eq!(difference.missing_leases.len(), 1);
     assert_eq!(difference.addresses, ["10.0.0.6/24".parse().unwrap()]);
 
     let extras = diff_command_lines("br0 none", "br0 10.0.0.5/24 dhcp").extras;
@@ -277,13 +278,10 @@ fn a_request_means_the_named_attachment_or_one_that_satisfies_it() {
         describe_match("br0 10.0.0.5/16").unwrap(),
         "a: it has 10.0.0.5 as /24, not /16"
     );
-    assert_eq!(
-        (
-            describe_match("br0 none"),
-            describe_match("br0 10.0.0.6/24")
-        ),
-        (None, None)
-    );
+
+    // Without an interface name, a request for other addresses matches nothing.
+    assert_eq!(describe_match("br0 none"), None);
+    assert_eq!(describe_match("br0 10.0.0.6/24"), None);
 }
 
 #[test]
@@ -319,12 +317,17 @@ fn chosen_addresses_must_fit_gateway_mtu_and_network() {
         check_gateways_and_mtu(&record).is_ok()
     };
 
+    // A gateway must be in the chosen subnet, unless a lease of its family may provide one.
     assert!(check("--gateway=10.0.0.1", "10.0.0.5/24"));
     assert!(!check("--gateway=10.0.0.1", "10.0.1.5/24"));
     assert!(check("dhcp --gateway=10.0.0.1", "10.0.1.5/24"));
     assert!(!check("slaac --gateway=10.0.0.1", "10.0.1.5/24"));
-    assert!(check("--mtu=1280", "fd00::5/64") && !check("--mtu=1279", "fd00::5/64"));
 
+    // IPv6 needs an MTU of at least 1280.
+    assert!(check("--mtu=1280", "fd00::5/64"));
+    assert!(!check("--mtu=1279", "fd00::5/64"));
+
+    // An address outside the network's subnets only causes a warning.
     let name = "lan".parse().unwrap();
     let lan = network_with_subnets("10.0.0.0/24");
     let ips = ["10.0.0.5/24", "10.0.1.5/24"].map(|ip| ip.parse().unwrap());

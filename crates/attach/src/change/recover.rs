@@ -97,26 +97,30 @@ pub fn recover_pending_records(
     let mut active = Vec::new();
     for record in registry.attachments_of_target(&resolved_target.target)? {
         target_state::reject_other_host_netns(ctx, &record)?;
+        let is_in_target_netns = || -> Result<bool> {
+            Ok(record.is_in_netns(ctx.boot_id()?, resolved_target.netns.cookie()?))
+        };
+
         if record.sandbox.is_some() != resolved_target.sandbox.is_some() {
             // Either the record comes from an engine and this command from the user, or the other
             // way round, so do not recover or remove the record.
-            if record.is_in_netns(ctx.boot_id()?, resolved_target.netns.cookie()?) {
+            if is_in_target_netns()? {
                 active.push(record);
             }
         } else if record.container != resolved_target.container {
+            // The record belongs to an earlier container with this name.
             target_state::reject_if_container_exists(ctx, &record)?;
             remove::remove_attachment(ctx, TargetPresence::Gone, &record)?;
-        } else if resolved_target.target.is_pid_based()
-            && !record.is_in_netns(ctx.boot_id()?, resolved_target.netns.cookie()?)
-        {
+        } else if resolved_target.target.is_pid_based() && !is_in_target_netns()? {
             // The process id was reused, so the record belongs to another process.
             remove::remove_attachment(ctx, TargetPresence::Gone, &record)?;
-        } else if !record.is_unfinished() {
-            active.push(record);
+        } else if record.is_unfinished() {
+            let outcome = complete_or_roll_back(ctx, Some(resolved_target), &record)?;
+            if let Some(recovered) = outcome.into_remaining_record() {
+                active.push(recovered);
+            }
         } else {
-            active.extend(
-                complete_or_roll_back(ctx, Some(resolved_target), &record)?.into_remaining_record(),
-            );
+            active.push(record);
         }
     }
     Ok(active)
@@ -160,15 +164,14 @@ pub fn complete_or_roll_back(
         .attachment_list_of_target(&record.owner.target)?
         .records;
 
-    if find_attachment_drift(
+    let drift = find_attachment_drift(
         ctx.boot_id()?,
         record,
         &others,
         &host_side,
         &open_target.netns_state,
-    )
-    .is_empty()
-    {
+    );
+    if drift.is_empty() {
         netpipe_tenants::converge(ctx, ConvergeScope::Attachments(&[record]))?;
         return transaction::activate_record(ctx, record).map(AttachmentRecoveryOutcome::Completed);
     }
@@ -304,6 +307,7 @@ fn run_rollback_and_restore_record(
     });
     first_failed_step_error(failed)?;
 
+    // Restore the record, and then release what only the pending record had.
     ctx.registry()?.update_attachment(record, before)?;
     publish::withdraw_ports_and_access_lists(ctx, &[record])?;
     let mut freed = record.adding.clone();
@@ -326,11 +330,11 @@ pub fn reclaim_abandoned_addresses(ctx: &Context, spaces: &[NetworkName]) -> Res
             ctx.interrupt.fail_if_interrupted()?;
             let conflict = registry.build_address_conflict(address_record, &network, ip);
             match free_address_if_abandoned(ctx, &conflict) {
-                Ok(is_free) => freed |= is_free,
+                Ok(true) => freed = true,
                 // Stop if the engine is unreachable: each further container would wait for the same
                 // timeout.
                 Err(error) if error.kind() == ErrorKind::Unreachable => return Ok(freed),
-                Err(_) => {}
+                Ok(false) | Err(_) => {}
             }
         }
 
@@ -367,6 +371,7 @@ fn free_address_if_abandoned(ctx: &Context, conflict: &AddressConflict) -> Resul
         return Ok(false);
     };
 
+    // Query the target's state before taking its lock.
     let registry = ctx.registry()?;
     let is_locked_by_this_process = ctx.holds_target_lock(&owner.target);
     let unlocked_record = registry.attachment(owner)?;
@@ -375,6 +380,7 @@ fn free_address_if_abandoned(ctx: &Context, conflict: &AddressConflict) -> Resul
         .map(|unlocked_record| target_state::query_both_ends_before_locking(ctx, unlocked_record))
         .transpose()?;
 
+    // Give up if another process holds the lock, or has changed the record meanwhile.
     let Some(_lock) = ctx.try_lock_target(&owner.target)? else {
         return Ok(false);
     };
@@ -394,12 +400,12 @@ fn free_address_if_abandoned(ctx: &Context, conflict: &AddressConflict) -> Resul
         None => None,
     };
 
+    let was_interrupted = record.is_unfinished()
+        && !is_locked_by_this_process
+        && !matches!(target_state, TargetState::Gone(_));
     if target_state::may_reclaim_addresses_and_ports(ctx, &record, &target_state)? {
         remove_orphaned_attachment(ctx, &record)?;
-    } else if record.is_unfinished()
-        && !is_locked_by_this_process
-        && !matches!(target_state, TargetState::Gone(_))
-    {
+    } else if was_interrupted {
         complete_or_roll_back(ctx, target_state.into_resolved().as_deref(), &record)?;
     } else {
         return Ok(false);
@@ -422,9 +428,11 @@ pub fn reclaim_abandoned_published_ports(
     for record in ctx.registry()?.attachments_publishing_ports()? {
         let is_same_service = record.network == request.network
             && record.published_ports_service() == request.services.first();
-        let service = record
-            .published_ports_service_id()
-            .filter(|_| is_same_service);
+        let service = if is_same_service {
+            record.published_ports_service_id()
+        } else {
+            None
+        };
         let has_conflict = record.owner.target != *target
             && publish::find_attachment_with_clashing_port(ports, service.as_ref(), [&record])
                 .is_some();

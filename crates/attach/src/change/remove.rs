@@ -68,12 +68,14 @@ pub fn tear_down_kernel_state(
         release_dhcp_leases_best_effort(ctx, presence, record, &record.leasing.requested_kinds);
     // Remove the port from Open vSwitch before the link, or Open vSwitch would keep looking for the
     // missing link.
-    let mut ovs_failures = run_ovs_removal(ctx, &mut host, plan::delete_port_step(record));
+    let delete_port = plan::delete_port_step(record);
+    let mut ovs_failures = run_ovs_removal(ctx, &mut host, delete_port.as_slice());
     let mut failed = remove_link(ctx, &mut host, &mut link_netns, presence, record)?;
     failed = physical_nic::filter_failures_to_retry(ctx, &mut host, record, failed)?;
 
-    if let Some((_, error)) =
-        failed.pop_if(|_| link_exists_or_lookup_fails(&mut host, &mut link_netns, record))
+    if !failed.is_empty()
+        && link_exists_or_lookup_fails(&mut host, &mut link_netns, record)
+        && let Some((_, error)) = failed.pop()
     {
         // The link was not removed, so clear the `detaching` flag: there is no detach left to
         // finish.
@@ -85,6 +87,7 @@ pub fn tear_down_kernel_state(
         return Err(publish::roll_back_published_ports(ctx, &[&before], error));
     }
 
+    // The link no longer exists. Clean up what it leaves behind, and collect all failures.
     failed.append(&mut ovs_failures);
     failed.extend(delete_engine_returned_links(ctx, &mut host, record)?);
     failed.extend(lease_failures);
@@ -205,26 +208,12 @@ fn delete_unused_host_links_and_rules(
     // still shows what is left to do.
     let is_last_user = || registry.are_only_link_users(&[&record.owner], &record.link);
     if failed.is_empty() && record.kind == LinkKind::Ovs && is_last_user()? {
-        failed.extend(run_ovs_removal(
-            ctx,
-            host,
-            plan::delete_unused_bridge_step(record),
-        ));
+        let delete_bridge = plan::delete_unused_bridge_step(record);
+        failed.extend(run_ovs_removal(ctx, host, delete_bridge.as_slice()));
     }
 
     if failed.is_empty() && record.kind == LinkKind::Bridge && is_last_user()? {
-        let mut rules = firewall::list_own_bridge_accept_rules(Some(record.link.as_str()))?;
-        if !rules.is_empty() && linux_bridge::has_attachment_ports(host, record.link.as_str())? {
-            // Attachments of another host name or store still need the rules.
-            rules.clear();
-        }
-        // Keep the record and VLANs of a bridge that is missing only because of a reboot.
-        let bridge_existed = links::find(host, &record.link)?.is_some();
-        let steps = teardown::unused_bridge_cleanup_steps(record, rules);
-        failed.extend(Executor::new(host, None, &ctx.interrupt).run_steps_best_effort(&steps));
-        if bridge_existed && !record.restoring {
-            bridge_record::delete_if_auto_bridge_gone(ctx, &record.link)?;
-        }
+        failed.extend(clean_up_unused_bridge(ctx, host, record)?);
     }
 
     if record.kind == LinkKind::Bridge {
@@ -236,6 +225,30 @@ fn delete_unused_host_links_and_rules(
     if failed.is_empty() && record.nic.is_some() {
         let steps = shim_and_vlan_deletion_steps(ctx, host, record)?;
         failed.extend(Executor::new(host, None, &ctx.interrupt).run_steps_best_effort(&steps));
+    }
+    Ok(failed)
+}
+
+/// Removes netpipe's rules for a bridge that has lost its last attachment, and the bridge itself if
+/// netpipe created it automatically. Returns the failed steps.
+fn clean_up_unused_bridge(
+    ctx: &Context,
+    host: &mut NetlinkSocket,
+    record: &AttachmentRecord,
+) -> Result<FailedSteps> {
+    let mut rules = firewall::list_own_bridge_accept_rules(Some(record.link.as_str()))?;
+    if !rules.is_empty() && linux_bridge::has_attachment_ports(host, record.link.as_str())? {
+        // Attachments of another host name or store still need the rules.
+        rules.clear();
+    }
+
+    let bridge_existed = links::find(host, &record.link)?.is_some();
+    let steps = teardown::unused_bridge_cleanup_steps(record, rules);
+    let failed = Executor::new(host, None, &ctx.interrupt).run_steps_best_effort(&steps);
+
+    // Keep the record and VLANs of a bridge that is missing only because of a reboot.
+    if bridge_existed && !record.restoring {
+        bridge_record::delete_if_auto_bridge_gone(ctx, &record.link)?;
     }
     Ok(failed)
 }
@@ -256,25 +269,31 @@ pub fn release_dhcp_leases_best_effort(
         return FailedSteps::new();
     }
 
-    let release = || {
-        let mut netlink = resolved_target.open_netlink()?;
-        if !record.is_in_netns(ctx.boot_id()?, netlink.netns_cookie()) {
-            return Ok(FailedSteps::new());
-        }
-        let target = Some((&resolved_target.netns, &mut netlink));
-        let mut host = ctx.open_host_netlink()?;
-        Ok::<_, Error>(
-            Executor::new(&mut host, target, &ctx.interrupt).run_steps_best_effort(&steps),
-        )
-    };
-
-    match release() {
+    match run_steps_if_netns_unchanged(ctx, resolved_target, record, &steps) {
         Ok(failed) => downgrade_failures_to_warnings(ctx, resolved_target, "not done", failed),
         Err(error) => {
             ctx.warn(format!("no lease was released: {error}"));
             FailedSteps::new()
         }
     }
+}
+
+/// Runs `steps` in the target, unless its namespace is no longer the recorded one. Returns the
+/// failed steps.
+fn run_steps_if_netns_unchanged(
+    ctx: &Context,
+    resolved_target: &ResolvedTarget,
+    record: &AttachmentRecord,
+    steps: &[Step],
+) -> Result<FailedSteps> {
+    let mut netlink = resolved_target.open_netlink()?;
+    if !record.is_in_netns(ctx.boot_id()?, netlink.netns_cookie()) {
+        return Ok(FailedSteps::new());
+    }
+
+    let target = Some((&resolved_target.netns, &mut netlink));
+    let mut host = ctx.open_host_netlink()?;
+    Ok(Executor::new(&mut host, target, &ctx.interrupt).run_steps_best_effort(steps))
 }
 
 /// Returns the steps that release DHCP leases. Returns no steps if the container will request the
@@ -324,21 +343,17 @@ fn shim_and_vlan_deletion_steps(
     nic_side::plan_shim_and_vlan_cleanup(ctx, record, &[&record.owner], &links, &addresses)
 }
 
-/// Runs a removal step in Open vSwitch. If Open vSwitch is unreachable, only warns, so that the
+/// Runs removal steps in Open vSwitch. If Open vSwitch is unreachable, only warns, so that the
 /// detach is not blocked: `gc` later finds the leftovers by their owner mark.
-fn run_ovs_removal(ctx: &Context, host: &mut NetlinkSocket, step: Option<Step>) -> FailedSteps {
-    let steps: Vec<_> = step.into_iter().collect();
-    let mut failed = Executor::new(host, None, &ctx.interrupt).run_steps_best_effort(&steps);
-    failed.retain(|(step, error)| {
-        let is_unreachable = error.kind() == ErrorKind::Unreachable;
-        if is_unreachable {
-            ctx.warn(format!(
-                "not done: `{}`: {error}; `netpipe gc` does it once Open vSwitch answers",
-                step.to_shell_command("")
-            ));
-        }
-        !is_unreachable
-    });
+fn run_ovs_removal(ctx: &Context, host: &mut NetlinkSocket, steps: &[Step]) -> FailedSteps {
+    let mut failed = Executor::new(host, None, &ctx.interrupt).run_steps_best_effort(steps);
+    let unreachable = failed.extract_if(.., |(_, error)| error.kind() == ErrorKind::Unreachable);
+    for (step, error) in unreachable {
+        ctx.warn(format!(
+            "not done: `{}`: {error}; `netpipe gc` does it once Open vSwitch answers",
+            step.to_shell_command("")
+        ));
+    }
     failed
 }
 
@@ -398,7 +413,7 @@ fn link_exists_or_lookup_fails(
 
     // For a moved NIC, also check the owner mark: the NIC may already be back on the host, and the
     // failure may have come from another step.
-    let name = record.primary_link().1;
+    let (_, name, ..) = record.primary_link();
     let mark = record.owner_mark();
     match link::find(netlink, name.as_str()) {
         Ok(Some(link)) => record.kind != LinkKind::Phys || link.alias == Some(mark),
@@ -545,19 +560,20 @@ pub fn free_nic_held_by_gone_target(
             .original_nic_state
             .as_ref()
             .is_some_and(|original_nic| original_nic.kind.is_some());
-        match target_state {
-            Ok(TargetState::Renewed(_) | TargetState::Recreated(_)) => {}
-            Ok(ref state @ TargetState::Gone(_))
-                if !is_virtual
-                    || target_state::may_reclaim_addresses_and_ports(ctx, &record, state)? => {}
-            Err(error) if error.kind() == ErrorKind::Unreachable => return Err(error),
-            _ => {
-                let AttachmentId { target, ifname, .. } = &owner;
-                return Err(
-                    Error::conflict(format!("`{name}` is in `{target}`, as `{ifname}`"))
-                        .with_hint(format!("detach it first: netpipe detach {target} {ifname}")),
-                );
+        let has_target_ended = match target_state {
+            Ok(TargetState::Renewed(_) | TargetState::Recreated(_)) => true,
+            Ok(ref state @ TargetState::Gone(_)) => {
+                !is_virtual || target_state::may_reclaim_addresses_and_ports(ctx, &record, state)?
             }
+            Err(error) if error.kind() == ErrorKind::Unreachable => return Err(error),
+            _ => false,
+        };
+        if !has_target_ended {
+            let AttachmentId { target, ifname, .. } = &owner;
+            return Err(
+                Error::conflict(format!("`{name}` is in `{target}`, as `{ifname}`"))
+                    .with_hint(format!("detach it first: netpipe detach {target} {ifname}")),
+            );
         }
 
         physical_nic::wait_for_nic_return_or_fail(ctx, &record)?;

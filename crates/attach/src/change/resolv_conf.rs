@@ -60,13 +60,15 @@ fn point_container_at_netpipe_dns(
     let container = ctx
         .connect_engine_for_record(record)?
         .inspect_container(id, &ctx.interrupt)?;
-    let Some(file) = container
-        .resolv_conf
-        .filter(|_| is_only_server || !is_disabled_by_label(&container.labels))
-    else {
+    if !is_only_server && is_disabled_by_label(&container.labels) {
+        return Ok(());
+    }
+    let Some(file) = container.resolv_conf else {
         return Ok(());
     };
 
+    // With custom DNS servers, edit the file only if netpipe must be the only server and cannot
+    // take the place of Docker's embedded server.
     if !container.dns.is_empty() {
         let uses_docker_dns =
             ResolvConf::read(&file).is_ok_and(|conf| conf.has_only_docker_nameserver());
@@ -96,7 +98,9 @@ fn point_container_at_netpipe_dns(
     edit_or_warn(ctx, &file, |conf| {
         conf.netpipe_server
             .get_or_insert(NetpipeNameserver { server, process });
-        conf.is_only_server |= is_only_server;
+        if is_only_server {
+            conf.is_only_server = true;
+        }
     });
     Ok(())
 }
@@ -163,25 +167,33 @@ pub fn remove_netpipe_dns_if_unreachable(ctx: &Context, former: &AttachmentRecor
         let Some(listed) = conf.netpipe_server else {
             return;
         };
-        let reaches = |record: &AttachmentRecord| {
-            let addresses = record.static_and_leased_addresses();
-            addresses
-                .iter()
-                .any(|address| address.contains(listed.server))
-        };
-        let read_remaining = || ctx.registry()?.attachments_of_target(&former.owner.target);
-        if reaches(former)
-            && let Ok(remaining) = read_remaining()
-            && !remaining.iter().any(reaches)
-        {
-            let next_gateway = remaining
-                .iter()
-                .find_map(|record| server::find_attachment_gateway(ctx, record));
-            conf.netpipe_server = next_gateway.map(|server| NetpipeNameserver { server, ..listed });
+        if !can_reach(former, listed.server) {
+            return;
         }
+        let read_remaining = || ctx.registry()?.attachments_of_target(&former.owner.target);
+        let Ok(remaining) = read_remaining() else {
+            return;
+        };
+        if remaining
+            .iter()
+            .any(|record| can_reach(record, listed.server))
+        {
+            return;
+        }
+
+        let next_gateway = remaining
+            .iter()
+            .find_map(|record| server::find_attachment_gateway(ctx, record));
+        conf.netpipe_server = next_gateway.map(|server| NetpipeNameserver { server, ..listed });
     });
 
     bypass_guard::hide_or_show_resolv_conf_servers(ctx, former);
+}
+
+/// Returns whether `server` is in one of the attachment's subnets.
+fn can_reach(record: &AttachmentRecord, server: IpAddr) -> bool {
+    let addresses = record.static_and_leased_addresses();
+    addresses.iter().any(|address| address.contains(server))
 }
 
 /// Replaces the old gateway of a managed network with the new gateway in the container's
@@ -208,10 +220,8 @@ pub(super) fn update_nameserver_to_new_gateway(
         && let Some(file) = find_resolv_conf_path(ctx, before)
     {
         edit_or_warn(ctx, &file, |conf| {
-            if let Some(listed) = conf
-                .netpipe_server
-                .as_mut()
-                .filter(|listed| old.contains(&listed.server))
+            if let Some(listed) = &mut conf.netpipe_server
+                && old.contains(&listed.server)
             {
                 listed.server = *server;
             }

@@ -202,7 +202,7 @@ fn mark_pending_records_active(
         .iter()
         .flatten()
         .flat_map(|transaction| &transaction.leased)
-        .map(|(record, _)| record)
+        .map(|leased| &leased.record)
         .collect();
     let activation = match finished.as_slice() {
         [] => return Ok(()),
@@ -215,8 +215,8 @@ fn mark_pending_records_active(
             .iter_mut()
             .flatten()
             .flat_map(|transaction| &mut transaction.leased);
-        for ((record, _), active) in leased.zip(active) {
-            *record = active;
+        for (leased, active) in leased.zip(active) {
+            leased.record = active;
         }
         fault_injection::inject_if_due("the commit")
     });
@@ -230,13 +230,18 @@ fn mark_pending_records_active(
     }
 }
 
+/// A record with its DHCP leases added.
+struct LeasedRecord {
+    record: AttachmentRecord,
+    /// The reserved addresses that the record no longer needs. They are freed at the commit.
+    unused_addresses: Vec<IpNetwork>,
+}
+
 /// The steps that have run in one target and can still be rolled back.
 struct OpenTransaction<'a> {
     executor: Executor<'a>,
     reservations: Vec<PendingRecordAndNewIps<'a>>,
-    /// The records with their DHCP leases added, each with the addresses that the record no longer
-    /// needs.
-    leased: Vec<(AttachmentRecord, Vec<IpNetwork>)>,
+    leased: Vec<LeasedRecord>,
     /// The steps that run after the commit: waiting for the bridge port to forward, and announcing
     /// addresses.
     steps_after_commit: &'a [Step],
@@ -270,17 +275,16 @@ impl<'a> OpenTransaction<'a> {
             ..
         } = target_plan.open_target;
         let resolved_target: &ResolvedTarget = resolved_target;
-        let peer = peer.as_mut();
-        let (peer_target, peer_netns) = peer
-            .map(|peer| {
-                (
-                    &peer.resolved_target,
-                    (&peer.resolved_target.netns, &mut peer.netlink),
-                )
-            })
-            .unzip();
+        let (peer_target, peer_netns) = match peer {
+            Some(peer) => (
+                Some(&peer.resolved_target),
+                Some((&peer.resolved_target.netns, &mut peer.netlink)),
+            ),
+            None => (None, None),
+        };
         let target = Some((&resolved_target.netns, target));
 
+        // Split the steps into three phases: links, DHCP leases, and what follows the commit.
         let (steps, steps_after_commit) = split_steps_before(target_plan.steps, |step| {
             matches!(step, Step::AwaitForwarding { .. })
         });
@@ -338,22 +342,27 @@ impl<'a> OpenTransaction<'a> {
             .as_ref()
             .and_then(|spec| record.effective_outbound_list(spec));
         let uses_exit = network.as_ref().is_some_and(NetworkSpec::uses_exit);
-        self.needs_netpipe_dns |= !record.awaits_engine_move()
-            && (uses_exit || list.is_some_and(|list| list.needs_netpipe_dns()));
+        let restricts_dns = uses_exit || list.is_some_and(|list| list.needs_netpipe_dns());
+        if restricts_dns && !record.awaits_engine_move() {
+            self.needs_netpipe_dns = true;
+        }
         bypass_guard::block_docker_dns_for_new_link(record, network.as_ref(), self.netns)
     }
 
     fn apply_leases(&mut self, ctx: &Context, netns_state: &NetnsSnapshot) -> Result<()> {
         for reservation in &mut self.reservations {
             let executor = &mut self.executor;
-            let leased = dhcp::reserve_and_configure_leases(
+            let (record, unused_addresses) = dhcp::reserve_and_configure_leases(
                 ctx,
                 executor,
                 netns_state,
                 reservation.pending,
                 &mut reservation.new_ips,
             )?;
-            self.leased.push(leased);
+            self.leased.push(LeasedRecord {
+                record,
+                unused_addresses,
+            });
         }
         Ok(())
     }
@@ -386,7 +395,11 @@ impl<'a> OpenTransaction<'a> {
     /// Frees unused addresses and runs the steps that follow the commit.
     fn commit_and_announce(mut self, ctx: &Context) -> Result<Vec<AttachmentRecord>> {
         self.executor.commit();
-        for (record, unused_addresses) in &self.leased {
+        for LeasedRecord {
+            record,
+            unused_addresses,
+        } in &self.leased
+        {
             if !unused_addresses.is_empty() {
                 ctx.registry()?.free_addresses(record, unused_addresses)?;
             }
@@ -395,7 +408,7 @@ impl<'a> OpenTransaction<'a> {
         // Make the DNS server reload: the agent may still have cached the address's previous owner,
         // which had another outbound list.
         if self.needs_netpipe_dns
-            && let Some((record, _)) = self.leased.first()
+            && let Some(LeasedRecord { record, .. }) = self.leased.first()
         {
             agent::make_dns_server_reload_container(&ctx.state_dir, record.netns_cookie);
         }
@@ -405,7 +418,11 @@ impl<'a> OpenTransaction<'a> {
         {
             ctx.warn(format!("attached, but not announced: {error}"));
         }
-        Ok(self.leased.into_iter().map(|(record, _)| record).collect())
+        Ok(self
+            .leased
+            .into_iter()
+            .map(|leased| leased.record)
+            .collect())
     }
 }
 
@@ -417,33 +434,40 @@ pub(super) fn check_network_unchanged(
     record: &AttachmentRecord,
 ) -> Result<Option<NetworkSpec>> {
     let needs_managed_network = record.tenant.is_some() || !record.publish.is_empty();
-    let Some(name) = record.network.as_ref().filter(|_| needs_managed_network) else {
+    if !needs_managed_network {
+        return Ok(None);
+    }
+    let Some(name) = &record.network else {
         return Ok(None);
     };
 
-    let is_unchanged = |NetworkRecord { spec, router, .. }: &NetworkRecord| {
-        let is_in_subnet = |address: &IpNetwork| {
-            spec.subnets
-                .iter()
-                .any(|subnet| subnet.contains(address.ip()))
-        };
-        let has_same_link = match &spec.bridge {
-            Some(bridge) => *bridge == record.link && spec.vlan == record.access_vlan(),
-            None => {
-                router.map(names::host_uplink_ifname).as_ref() == Some(&record.link)
-                    && record.addresses.iter().all(is_in_subnet)
-            }
-        };
-        spec.is_managed() && spec.tenant == record.tenant && has_same_link
-    };
-
-    if let Some(network) = ctx.registry()?.network_record(name)?.filter(is_unchanged) {
+    if let Some(network) = ctx.registry()?.network_record(name)?
+        && network_still_fits(&network, record)
+    {
         return Ok(Some(network.spec));
     }
     Err(Error::conflict(format!(
         "another process has removed or changed network `{name}`"
     ))
     .with_hint("see `netpipe network list`"))
+}
+
+/// Returns whether the network is still managed, and still has the record's tenant and link.
+fn network_still_fits(network: &NetworkRecord, record: &AttachmentRecord) -> bool {
+    let spec = &network.spec;
+    let is_in_subnet = |address: &IpNetwork| {
+        spec.subnets
+            .iter()
+            .any(|subnet| subnet.contains(address.ip()))
+    };
+    let has_same_link = match &spec.bridge {
+        Some(bridge) => *bridge == record.link && spec.vlan == record.access_vlan(),
+        None => {
+            let uplink = network.router.map(names::host_uplink_ifname);
+            uplink.as_ref() == Some(&record.link) && record.addresses.iter().all(is_in_subnet)
+        }
+    };
+    spec.is_managed() && spec.tenant == record.tenant && has_same_link
 }
 
 /// Splits `steps` in two, before the first step that matches `predicate`.

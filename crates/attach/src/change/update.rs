@@ -84,6 +84,7 @@ pub fn update_attachment(
     let prepared = PreparedUpdate::plan(ctx, resolved_target, before, &after)?;
     let steps = [&prepared.plan.steps[..], &prepared.plan.optional_steps].concat();
 
+    // Save the routes of other links, and the sysctls, that the steps displace.
     let mut displaced = displaced_config::collect_from_steps(&after, &steps);
     displaced.routes.retain(|route| {
         let is_also_added = steps.contains(&Step::AddRoute(route.clone()));
@@ -161,22 +162,24 @@ pub(super) fn resume_interrupted_update(
         prepared.apply_and_activate(ctx, before, pending)
     };
 
-    match resume() {
-        Err(error)
-            if !matches!(
-                error.kind(),
-                ErrorKind::Interrupted(_) | ErrorKind::Unreachable
-            ) =>
-        {
-            let restored = undo_update(ctx, resolved_target, before, pending)?;
-            ctx.warn(format!(
-                "an interrupted change of {} was undone: {error}",
-                pending.owner
-            ));
-            Ok(restored)
-        }
-        result => result,
+    let error = match resume() {
+        Ok(record) => return Ok(record),
+        Err(error) => error,
+    };
+    // Leave the update for a later attempt if the failure is temporary.
+    if matches!(
+        error.kind(),
+        ErrorKind::Interrupted(_) | ErrorKind::Unreachable
+    ) {
+        return Err(error);
     }
+
+    let restored = undo_update(ctx, resolved_target, before, pending)?;
+    ctx.warn(format!(
+        "an interrupted change of {} was undone: {error}",
+        pending.owner
+    ));
+    Ok(restored)
 }
 
 fn undo_update(
@@ -209,39 +212,54 @@ impl<'p> PreparedUpdate<'p> {
         after: &AttachmentRecord,
     ) -> Result<Self> {
         if let Some(resolved_target) = resolved_target {
-            let mut open_target = OpenTarget::open(ctx, resolved_target, |netns_state| {
+            let open_target = OpenTarget::open(ctx, resolved_target, |netns_state| {
                 update_steps::list_needed_sysctl_keys(before, after, netns_state)
             })?;
             if is_link_in_target(ctx, &open_target, before)? {
-                let attach_point = match after.kind {
-                    LinkKind::Routed | LinkKind::Ovs => nic::resolve_recorded_attach_point(
-                        ctx,
-                        &mut open_target.host_netlink,
-                        after,
-                    )?,
-                    _ => AttachPoint::Nothing,
-                };
-                let plan = update_steps::plan_in_place_link_update(
-                    ctx,
-                    &mut open_target,
-                    &attach_point,
-                    before,
-                    after,
-                )?;
-                return Ok(Self {
-                    open_target: Some(open_target),
-                    plan,
-                });
+                return Self::plan_in_target(ctx, open_target, before, after);
             }
         }
+        Self::plan_on_host_only(ctx, before, after)
+    }
 
-        // The link is not in the target, but its host end may still exist: while an engine is about
-        // to move the link, or if the container has renamed the link.
+    /// Plans the update of a link that is in its target.
+    fn plan_in_target(
+        ctx: &Context,
+        mut open_target: OpenTarget<'p>,
+        before: &AttachmentRecord,
+        after: &AttachmentRecord,
+    ) -> Result<Self> {
+        let attach_point = match after.kind {
+            LinkKind::Routed | LinkKind::Ovs => {
+                nic::resolve_recorded_attach_point(ctx, &mut open_target.host_netlink, after)?
+            }
+            _ => AttachPoint::Nothing,
+        };
+        let plan = update_steps::plan_in_place_link_update(
+            ctx,
+            &mut open_target,
+            &attach_point,
+            before,
+            after,
+        )?;
+        Ok(Self {
+            open_target: Some(open_target),
+            plan,
+        })
+    }
+
+    /// Plans the update of a link that is not in its target. Its host end may still exist: while an
+    /// engine is about to move the link, or if the container has renamed the link.
+    fn plan_on_host_only(
+        ctx: &Context,
+        before: &AttachmentRecord,
+        after: &AttachmentRecord,
+    ) -> Result<Self> {
         let is_host_end_missing = match after.host_end() {
             Ok((name, mac)) => {
-                !links::find(&mut ctx.open_host_netlink()?, name)?.is_some_and(|port| {
-                    port.matches_mac_or_owner_mark(Some(mac), Some(&after.owner_mark()))
-                })
+                let port = links::find(&mut ctx.open_host_netlink()?, name)?;
+                let mark = after.owner_mark();
+                port.is_none_or(|port| !port.matches_mac_or_owner_mark(Some(mac), Some(&mark)))
             }
             Err(_) => false,
         };
@@ -338,15 +356,13 @@ pub(crate) fn is_link_in_target(
         return Ok(true);
     }
 
-    Ok(
-        inspect::self_managed::is_target_self_managed(ctx, open_target, record)?
-            && inspect::find_link_ignoring_name(
-                record,
-                &mut ctx.open_host_netlink()?,
-                &open_target.netns_state,
-            )?
-            .is_some(),
-    )
+    if !inspect::self_managed::is_target_self_managed(ctx, open_target, record)? {
+        return Ok(false);
+    }
+    let mut host = ctx.open_host_netlink()?;
+    let renamed_link =
+        inspect::find_link_ignoring_name(record, &mut host, &open_target.netns_state)?;
+    Ok(renamed_link.is_some())
 }
 
 /// Applies the updated record's access lists, DNS names, services and published ports on the host.

@@ -113,36 +113,46 @@ pub fn plan_in_place_link_update(
         plan.steps.extend(netns_plan.steps);
         plan.sibling_updates = netns_plan.sibling_updates;
     } else if netns_config_differs(before, after) {
-        let is_requested = matches!(
-            ctx.origin,
-            RequestOrigin::Typed(_) | RequestOrigin::Topology(_)
-        );
-        let mut planned = plan_netns_changes(ctx, before, after, &open_target.netns_state);
-        if let Ok(netns_plan) = &mut planned {
-            netns_plan.steps.retain(|step| {
-                !step_would_bypass_vpn(step, before, &open_target.netns_state, is_requested)
-            });
-        }
-        match planned {
-            Ok(netns_plan) if is_requested => {
-                plan.steps.extend(netns_plan.steps);
-                plan.sibling_updates = netns_plan.sibling_updates;
-            }
-            Ok(netns_plan) => {
-                plan.optional_steps = netns_plan.steps;
-                plan.sibling_updates = netns_plan.sibling_updates;
-            }
-            Err(error) if is_requested || error.kind() == ErrorKind::Unreachable => {
-                return Err(error);
-            }
-            Err(error) => warn_settings_need_container_restart(ctx, after, &error),
-        }
+        add_self_managed_netns_changes(ctx, &mut plan, before, after, &open_target.netns_state)?;
     }
 
     let host_routes =
         nic_side::plan_shim_routes(&mut open_target.host_netlink, after, &after.addresses)?;
     plan.steps.extend(host_routes);
     Ok(plan)
+}
+
+/// Adds the steps inside a container that manages its own network, except steps that would bypass
+/// its VPN. The steps are optional unless the user or a topology has requested the change.
+fn add_self_managed_netns_changes(
+    ctx: &Context,
+    plan: &mut LinkUpdatePlan,
+    before: &AttachmentRecord,
+    after: &AttachmentRecord,
+    netns_state: &NetnsSnapshot,
+) -> Result<()> {
+    let is_requested = matches!(
+        ctx.origin,
+        RequestOrigin::Typed(_) | RequestOrigin::Topology(_)
+    );
+    let netns_plan = match plan_netns_changes(ctx, before, after, netns_state) {
+        Ok(netns_plan) => netns_plan,
+        Err(error) if is_requested || error.kind() == ErrorKind::Unreachable => return Err(error),
+        Err(error) => {
+            warn_settings_need_container_restart(ctx, after, &error);
+            return Ok(());
+        }
+    };
+
+    let mut steps = netns_plan.steps;
+    steps.retain(|step| !step_would_bypass_vpn(step, before, netns_state, is_requested));
+    if is_requested {
+        plan.steps.extend(steps);
+    } else {
+        plan.optional_steps = steps;
+    }
+    plan.sibling_updates = netns_plan.sibling_updates;
+    Ok(())
 }
 
 /// Returns whether a step could route the traffic of a container with `NET_ADMIN` around its VPN.
@@ -174,8 +184,9 @@ fn step_would_bypass_vpn(
             let container_removed_default = !recorded_defaults
                 .iter()
                 .all(|old| netns_state.has_route(dev, old));
-            container_removed_default
-                || has_other_default && !replaces_own_default && before.metric.is_none()
+            let competes_with_other_default =
+                has_other_default && !replaces_own_default && before.metric.is_none();
+            container_removed_default || competes_with_other_default
         }
         _ => false,
     }
@@ -240,8 +251,8 @@ fn plan_netns_changes(
     for other in &mut others {
         let updated = recompute_sibling_routes_to_restore(other, &released, after);
         if updated != *other {
-            plan.sibling_updates
-                .push((std::mem::replace(other, updated.clone()), updated));
+            let original = std::mem::replace(other, updated.clone());
+            plan.sibling_updates.push((original, updated));
         }
     }
 
@@ -275,10 +286,10 @@ fn recompute_sibling_routes_to_restore(
 
     for saved in &other.saved.routes {
         let is_saved_route = |route| saved.route.is_same_as(route);
-        if saved.dev != after.owner.ifname
-            || !old.iter().any(is_saved_route)
-            || new.iter().any(is_saved_route)
-        {
+        let is_removed_default = saved.dev == after.owner.ifname
+            && old.iter().any(is_saved_route)
+            && !new.iter().any(is_saved_route);
+        if !is_removed_default {
             updated.saved.routes.push(saved.clone());
             continue;
         }
@@ -369,6 +380,7 @@ fn plan_address_and_route_changes(
     let (mut steps, old_table_steps): (Vec<Step>, Vec<Step>) =
         removals.map(Step::Policy).partition(blocks_new_table);
 
+    // Delete the old routes, restore what they displaced, and plan the rest against that state.
     let stale = update::find_routes_to_delete_first(before, after, netns_state);
     steps.extend(stale.into_iter().map(Step::DelRoute));
     steps.extend(restore_steps);
@@ -381,6 +393,8 @@ fn plan_address_and_route_changes(
         !after.is_routed_by_docker()
             && !route.is_ok_and(|route| simulated_state.has_route(dev, &route))
     });
+    // Plan the link as if it were new, and leave out what is already there. Addresses are planned
+    // below.
     let mut routing_steps = Vec::new();
     for step in steps::plan_addresses_and_routes(after, &defaults, &missing, &simulated_state)? {
         match &step {

@@ -142,10 +142,13 @@ impl<'a> DetachSimulation<'a> {
                 // A detach deletes all links before it restores anything.
                 let boot_id = ctx.boot_id()?;
                 let cookie = netns_state.cookie;
-                let is_in_this_netns =
-                    |record: &&AttachmentRecord| record.is_in_netns(boot_id, cookie);
-                for record in records.iter().filter(is_in_this_netns) {
-                    links_to_delete.extend(netns_state.link(&record.owner.ifname).cloned());
+                for record in records {
+                    if !record.is_in_netns(boot_id, cookie) {
+                        continue;
+                    }
+                    if let Some(link) = netns_state.link(&record.owner.ifname) {
+                        links_to_delete.push(link.clone());
+                    }
                     netns_state.remove_link(&record.owner.ifname);
                 }
                 Some(netns_state)
@@ -209,8 +212,11 @@ impl<'a> DetachSimulation<'a> {
     /// host, or a veth pair's peer end.
     fn orphaned_link_steps(&self, ctx: &Context, record: &AttachmentRecord) -> Result<Vec<Step>> {
         let boot_id = ctx.boot_id()?;
-        let mut netns_states = self.netns_state.iter();
-        if netns_states.any(|netns_state| record.is_in_netns(boot_id, netns_state.cookie)) {
+        let is_in_current_netns = self
+            .netns_state
+            .as_ref()
+            .is_some_and(|netns_state| record.is_in_netns(boot_id, netns_state.cookie));
+        if is_in_current_netns {
             return Ok(Vec::new());
         }
 
@@ -288,6 +294,7 @@ impl<'a> DetachSimulation<'a> {
             )?);
         }
 
+        // Remove the host links that only the attachments detached so far were using.
         let owners: Vec<_> = self.records.iter().map(|record| &record.owner).collect();
         let detached = owners.get(..self.detached_count).unwrap_or_default();
         if record.nic.is_some() {
@@ -308,6 +315,7 @@ impl<'a> DetachSimulation<'a> {
             steps.extend(self.bridge_cleanup_steps(ctx, record)?);
         }
 
+        // The other attachments take over what this one would have restored.
         self.remaining.retain(|other| other.owner != record.owner);
         for sibling in &mut self.remaining {
             sibling.saved = displaced_config::compute_inherited_routes_and_sysctls(sibling, record);
@@ -350,9 +358,10 @@ impl<'a> DetachSimulation<'a> {
     fn bridge_cleanup_steps(&self, ctx: &Context, record: &AttachmentRecord) -> Result<Vec<Step>> {
         if record.kind == LinkKind::Ovs {
             let detached = self.records.get(..self.detached_count).unwrap_or_default();
-            let is_unused = self.ovs_state.is_unused_auto_bridge(record, detached);
-            let deletion = ovs::delete_unused_bridge_step(record).filter(|_| is_unused);
-            return Ok(deletion.into_iter().collect());
+            if !self.ovs_state.is_unused_auto_bridge(record, detached) {
+                return Ok(Vec::new());
+            }
+            return Ok(Vec::from_iter(ovs::delete_unused_bridge_step(record)));
         }
 
         let bridge = self

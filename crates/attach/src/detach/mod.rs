@@ -202,7 +202,9 @@ fn lock_target_and_peers(
             InterfaceSelector::Named(ifname) => record.owner.ifname == *ifname,
             InterfaceSelector::Only | InterfaceSelector::All => true,
         };
-        targets.extend(record.peer.filter(|_| is_selected).map(|peer| peer.target));
+        if is_selected && let Some(peer) = record.peer {
+            targets.push(peer.target);
+        }
     }
     ctx.lock_targets(&targets)
 }
@@ -260,22 +262,23 @@ pub fn target_lookup_to_presence<'p>(
     lookup: &'p Result<ResolvedTarget>,
     records: &[AttachmentRecord],
 ) -> Option<TargetPresence<'p>> {
-    match lookup {
-        Ok(resolved_target) => Some(TargetPresence::Here(resolved_target)),
-        Err(error) if error.kind() == ErrorKind::Unreachable => Some(TargetPresence::Unknown),
-        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Failed) => {
-            Some(TargetPresence::Gone)
-        }
+    let error = match lookup {
+        Ok(resolved_target) => return Some(TargetPresence::Here(resolved_target)),
+        Err(error) => error,
+    };
+    match error.kind() {
+        ErrorKind::Unreachable => Some(TargetPresence::Unknown),
+        ErrorKind::NotFound | ErrorKind::Failed => Some(TargetPresence::Gone),
         // The name no longer resolves to a valid target, so the recorded target no longer exists.
-        Err(error) if error.kind() == ErrorKind::Usage && !records.is_empty() => {
-            Some(TargetPresence::Gone)
-        }
-        Err(_) => None,
+        ErrorKind::Usage if !records.is_empty() => Some(TargetPresence::Gone),
+        _ => None,
     }
 }
 
 /// Resolves the target by its recorded container id. The name may now belong to another container
 /// or to no container, and an id prefix may match several containers.
+///
+/// The inner result replaces `lookup`. An outer error stops the detach.
 fn resolve_target_by_recorded_id(
     ctx: &Context,
     lookup: Result<ResolvedTarget>,
@@ -333,14 +336,12 @@ fn load_selected_interface_records(
     }
 
     let records = registry.attachments_of_target(target)?;
-    match selector {
-        InterfaceSelector::Only if records.len() > 1 => Err(ambiguous_interface_error(
+    if *selector == InterfaceSelector::Only && records.len() > 1 {
+        return Err(ambiguous_interface_error(
             records.iter().map(|record| &record.owner.ifname),
-        )),
-        InterfaceSelector::Named(_) | InterfaceSelector::Only | InterfaceSelector::All => {
-            Ok(records)
-        }
+        ));
     }
+    Ok(records)
 }
 
 /// Plans the steps that remove an attachment from a target whose state is `netns_state`.
@@ -374,7 +375,9 @@ fn remove_attachments(
     let records = if records.len() > 1 {
         let owners: Vec<_> = records.iter().map(|record| &record.owner).collect();
         let marked = ctx.registry()?.mark_detaching(&owners)?;
-        errors.extend(delete_links_in_batch(ctx, &marked).err());
+        if let Err(error) = delete_links_in_batch(ctx, &marked) {
+            errors.push(error);
+        }
         marked
     } else {
         records

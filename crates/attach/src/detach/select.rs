@@ -77,19 +77,9 @@ pub fn select_by_address_or_host_ifname(
 
     // A container often has the same name as its network, tenant or service, and scripts detach a
     // container after removing it. Such a detach must succeed, so it only gets a warning.
-    let as_container = Target::Container(name.to_string());
-    let may_be_removed_container = matches.iter().any(|record| {
-        // Ignore a network that is named after the link: an attachment without a registered network
-        // gets such a name.
-        let mut networks = record.network.iter().map(|network| network.as_str());
-        networks
-            .any(|network| network == name.as_str() && !network.starts_with(record.link.as_str()))
-            || record
-                .tenant
-                .iter()
-                .any(|tenant| tenant.as_str() == name.as_str())
-            || matches_name_or_alias(record, &as_container)
-    });
+    let may_be_removed_container = matches
+        .iter()
+        .any(|record| may_have_named_a_container(record, name));
 
     let error = not_a_container_error(name, first, &matches);
     if let Some(narrowing) = narrowing {
@@ -103,6 +93,21 @@ pub fn select_by_address_or_host_ifname(
         }
         _ => Err(error),
     }
+}
+
+/// Returns whether `name` is the record's network, tenant, name or alias. Containers often have
+/// such names.
+fn may_have_named_a_container(record: &AttachmentRecord, name: &AttachmentSearchTerm) -> bool {
+    // Ignore a network that is named after the link: an attachment without a registered network
+    // gets such a name.
+    let is_network = record.network.as_ref().is_some_and(|network| {
+        network.as_str() == name.as_str() && !network.as_str().starts_with(record.link.as_str())
+    });
+    let is_tenant = record
+        .tenant
+        .as_ref()
+        .is_some_and(|tenant| tenant.as_str() == name.as_str());
+    is_network || is_tenant || matches_name_or_alias(record, &Target::Container(name.to_string()))
 }
 
 fn not_a_container_error(

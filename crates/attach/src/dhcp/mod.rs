@@ -111,28 +111,13 @@ impl LeaseUpdate {
         after.leasing.leases.sort_by_key(|lease| lease.kind);
         steps.splice(..0, update::host_side_update_steps(Some(record), &after)?);
 
-        // The replaced attachment's addresses stay reserved until the replacement is complete, so
-        // do not reserve them again.
-        let replaced = record
-            .replaces
-            .iter()
-            .flat_map(|previous| previous.all_addresses());
-        let old_ips: Vec<IpAddr> = record
-            .all_addresses()
-            .chain(replaced)
-            .map(|ip| ip.ip())
-            .collect();
-        let current_ips: Vec<IpAddr> = after.all_addresses().map(|ip| ip.ip()).collect();
-        let new_ips = current_ips
-            .iter()
-            .filter(|ip| !old_ips.contains(ip))
-            .copied()
-            .collect();
-        let freed = old.iter().map(|lease| lease.address);
+        let new_ips = list_unreserved_ips(record, &after);
+        let mut freed_addresses: Vec<_> = old.iter().map(|lease| lease.address).collect();
+        freed_addresses.retain(|freed| after.all_addresses().all(|kept| kept.ip() != freed.ip()));
 
         Ok(Self {
             new_ips,
-            freed_addresses: freed.filter(|ip| !current_ips.contains(&ip.ip())).collect(),
+            freed_addresses,
             after,
             steps,
             is_lifetime_only,
@@ -166,6 +151,25 @@ impl LeaseUpdate {
             addresses: leased_ips,
         })
     }
+}
+
+/// Returns the addresses of `after` that are not yet reserved for `before`. The addresses of a
+/// replaced attachment stay reserved until the replacement is complete.
+fn list_unreserved_ips(before: &AttachmentRecord, after: &AttachmentRecord) -> Vec<IpAddr> {
+    let replaced = before
+        .replaces
+        .iter()
+        .flat_map(|previous| previous.all_addresses());
+    let reserved_ips: Vec<IpAddr> = before
+        .all_addresses()
+        .chain(replaced)
+        .map(IpNetwork::ip)
+        .collect();
+    after
+        .all_addresses()
+        .map(IpNetwork::ip)
+        .filter(|ip| !reserved_ips.contains(ip))
+        .collect()
 }
 
 /// Returns whether the server now names a different router while the link's default route still
@@ -217,30 +221,32 @@ pub fn reserve_and_configure_leases(
             break;
         }
 
-        let decline_reason = match decline::probe_leased_ipv4_for_conflict(ctx, executor, record)? {
-            Some(decline_reason) => decline_reason,
-            None => {
-                let (change, host_route_steps) = plan_lease_update(
-                    ctx,
-                    executor,
-                    netns_state,
-                    record,
-                    &responses,
-                    &reused_leases,
-                )?;
-                let reserved = ctx.registry()?.reserve_attachment(
-                    &change.after,
-                    Some(record),
-                    &change.new_ips,
-                )?;
-                let ReservationOutcome::AddressInUse(conflict) = reserved else {
-                    new_ips.extend(&change.new_ips);
-                    return change.apply(executor, &host_route_steps);
-                };
-                decline::reason_from_registry_conflict(ctx, *conflict)?
-            }
-        };
-        decline::decline_and_request_another(executor, record, decline_reason, attempt)?;
+        // Decline an address that another machine answers for.
+        if let Some(reason) = decline::probe_leased_ipv4_for_conflict(ctx, executor, record)? {
+            decline::decline_and_request_another(executor, record, reason, attempt)?;
+            continue;
+        }
+
+        // Reserve the addresses, and decline one that the store has for another owner.
+        let (change, host_route_steps) = plan_lease_update(
+            ctx,
+            executor,
+            netns_state,
+            record,
+            &responses,
+            &reused_leases,
+        )?;
+        let reservation =
+            ctx.registry()?
+                .reserve_attachment(&change.after, Some(record), &change.new_ips)?;
+        if let ReservationOutcome::AddressInUse(conflict) = reservation {
+            let reason = decline::reason_from_registry_conflict(ctx, *conflict)?;
+            decline::decline_and_request_another(executor, record, reason, attempt)?;
+            continue;
+        }
+
+        new_ips.extend(&change.new_ips);
+        return change.apply(executor, &host_route_steps);
     }
     Ok((record.clone(), Vec::new()))
 }
@@ -346,20 +352,26 @@ pub fn obtain_and_apply_leases(
     }
 }
 
-/// Removes leases from the link and the record. If `notify_server` is set, also sends a release to
-/// the DHCP servers.
+/// Whether the DHCP servers are sent a release when leases are removed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ServerNotice {
+    SendRelease,
+    None,
+}
+
+/// Removes the leases of the given kinds from the link and the record.
 fn remove_leases_from_link_and_record(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
     record: &AttachmentRecord,
     kinds: &[LeaseKind],
-    notify_server: bool,
+    notice: ServerNotice,
 ) -> Result<AttachmentRecord> {
     let netns_state = &open_target.netns_state;
     let change = LeaseUpdate::plan(record, kinds, Vec::new(), netns_state)?;
 
     let mut steps = Vec::new();
-    if notify_server {
+    if notice == ServerNotice::SendRelease {
         // Send the releases first, while the routes to the servers still exist.
         let release_steps = plan::release_and_delete_address_steps(record, kinds);
         let is_release = |step: &Step| matches!(step, Step::Dhcp(DhcpStep::Release(_)));
@@ -548,7 +560,13 @@ fn release_leases_in_target(
     // SLAAC addresses cannot be released.
     kinds.retain(|kind| *kind != LeaseKind::Slaac);
     let mut open_target = OpenTarget::open(ctx, resolved_target, |_| Vec::new())?;
-    remove_leases_from_link_and_record(ctx, &mut open_target, record, &kinds, true)
+    remove_leases_from_link_and_record(
+        ctx,
+        &mut open_target,
+        record,
+        &kinds,
+        ServerNotice::SendRelease,
+    )
 }
 
 /// Returns the attachments that use DHCP or SLAAC, for one target or for all targets.

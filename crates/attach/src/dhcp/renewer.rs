@@ -7,8 +7,8 @@ use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
 use super::{
-    obtain_and_apply_leases, release_leases_in_target, remove_leases_from_link_and_record,
-    response_to_lease_kind, save_keep_renewed_flag,
+    ServerNotice, obtain_and_apply_leases, release_leases_in_target,
+    remove_leases_from_link_and_record, response_to_lease_kind, save_keep_renewed_flag,
 };
 use crate::inspect::find_attachment_link;
 use netpipe_base::{Error, ErrorKind, Result, ResultExt as _, unix_now_secs};
@@ -29,6 +29,9 @@ use netpipe_sys::dhcp::{Dhcp4Lease, DhcpOrSlaacResult};
 use netpipe_sys::dhcp_renewal::{DhcpClientEvent, DhcpRenewalClient};
 use netpipe_sys::link_monitor::LinkMonitor;
 use netpipe_sys::{link, slaac};
+
+/// How long to wait for the link-local address that DHCPv6 requests are sent from.
+const LINK_LOCAL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long to wait before retrying when the store is unreachable.
 const STORE_RETRY_DELAY: Duration = Duration::from_secs(5);
@@ -90,6 +93,56 @@ pub fn find_link_index(
     Ok(find_attachment_link(record, &netns_state).map(|link| link.index))
 }
 
+/// Starts the DHCPv4 and DHCPv6 clients that the record asks for, with its unexpired leases.
+fn start_dhcp_client(
+    ctx: &Context,
+    resolved_target: &ResolvedTarget,
+    record: &AttachmentRecord,
+    link_index: u32,
+) -> Result<DhcpRenewalClient> {
+    let client = dhcp_client_identity(record);
+    let wants = |kind| record.leasing.requested_kinds.contains(&kind);
+
+    let v4 = wants(LeaseKind::Dhcp).then(|| {
+        let config = build_dhcp4_client_config(&client, &record.owner.ifname, link_index);
+        let binding = unexpired_leases(record, LeaseKind::Dhcp).find_map(lease_to_dhcp4_binding);
+        (config, binding)
+    });
+
+    let interrupt = &ctx.interrupt;
+    resolved_target.netns.run_inside(|| {
+        let mut v6 = None;
+        if wants(LeaseKind::Dhcp6) {
+            let deadline = Instant::now() + LINK_LOCAL_TIMEOUT;
+            let source = slaac::wait_for_link_local_address(link_index, deadline, interrupt)?;
+            let binding =
+                unexpired_leases(record, LeaseKind::Dhcp6).find_map(lease_to_dhcp6_binding);
+            v6 = Some((
+                build_dhcp6_client_config(&client, link_index, source),
+                binding,
+            ));
+        }
+        DhcpRenewalClient::start(v4, v6)
+    })?
+}
+
+fn unexpired_leases(
+    record: &AttachmentRecord,
+    kind: LeaseKind,
+) -> impl Iterator<Item = &AddressLease> {
+    record
+        .leasing
+        .leases_of_kind(kind)
+        .filter(|lease| !lease.is_expired(unix_now_secs()))
+}
+
+/// Returns whether the agent has closed its end of the nonblocking socket `stop`. Any result other
+/// than `WouldBlock` counts.
+fn has_agent_hung_up(stop: &mut UnixStream) -> bool {
+    let result = stop.read(&mut [0]);
+    !result.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
+}
+
 /// The state of a running DHCP renewer.
 pub struct LeaseRenewer {
     mode: RenewerMode,
@@ -121,34 +174,7 @@ impl LeaseRenewer {
         let link_index = find_link_index(&resolved_target, &record)?
             .ok_or_else(|| Error::failed(format!("the link `{dev}` does not exist")))?;
 
-        let client = dhcp_client_identity(&record);
-        let wants = |kind| record.leasing.requested_kinds.contains(&kind);
-        let valid_leases = |kind| {
-            record
-                .leasing
-                .leases_of_kind(kind)
-                .filter(|lease| !lease.is_expired(unix_now_secs()))
-        };
-        let v4 = wants(LeaseKind::Dhcp).then(|| {
-            let binding = valid_leases(LeaseKind::Dhcp).find_map(lease_to_dhcp4_binding);
-            (build_dhcp4_client_config(&client, dev, link_index), binding)
-        });
-
-        let interrupt = &ctx.interrupt;
-        let dhcp_client = resolved_target.netns.run_inside(|| {
-            let v6 = if wants(LeaseKind::Dhcp6) {
-                let deadline = Instant::now() + Duration::from_secs(10);
-                let source = slaac::wait_for_link_local_address(link_index, deadline, interrupt)?;
-                let binding = valid_leases(LeaseKind::Dhcp6).find_map(lease_to_dhcp6_binding);
-                Some((
-                    build_dhcp6_client_config(&client, link_index, source),
-                    binding,
-                ))
-            } else {
-                None
-            };
-            DhcpRenewalClient::start(v4, v6)
-        })??;
+        let dhcp_client = start_dhcp_client(ctx, &resolved_target, &record, link_index)?;
 
         Ok(Self {
             mode,
@@ -219,7 +245,7 @@ impl LeaseRenewer {
         )
     }
 
-    /// Waits for the next event and handles it.
+    /// Waits for the next event and handles it. Returns a reason if the renewer must exit.
     fn handle_next_event(
         &mut self,
         ctx: &Context,
@@ -236,20 +262,18 @@ impl LeaseRenewer {
         let interrupt = &ctx.interrupt;
         let event = netns.run_inside(|| dhcp_client.run_until_event(&watched, interrupt))??;
 
-        let dev = self.record.owner.ifname.clone();
-        match event {
+        let lost_kind = match event {
             DhcpClientEvent::Woken => return self.poll_exit_reason(ctx),
             DhcpClientEvent::Leased4(lease) => return self.apply_dhcp4_lease(ctx, lease, log),
             DhcpClientEvent::Leased6(lease) => {
                 return self.apply_lease(ctx, &DhcpOrSlaacResult::V6(lease), log);
             }
-            DhcpClientEvent::Lost4 => retry_while_store_unreachable(ctx, log, |ctx| {
-                self.drop_lost_lease(ctx, LeaseKind::Dhcp)
-            })?,
-            DhcpClientEvent::Lost6 => retry_while_store_unreachable(ctx, log, |ctx| {
-                self.drop_lost_lease(ctx, LeaseKind::Dhcp6)
-            })?,
-        }
+            DhcpClientEvent::Lost4 => LeaseKind::Dhcp,
+            DhcpClientEvent::Lost6 => LeaseKind::Dhcp6,
+        };
+
+        retry_while_store_unreachable(ctx, log, |ctx| self.drop_lost_lease(ctx, lost_kind))?;
+        let dev = &self.record.owner.ifname;
         log(&format!("{dev}: the lease ended, requesting another one"));
         Ok(None)
     }
@@ -275,18 +299,14 @@ impl LeaseRenewer {
             let Some(resolved_target) = current_target else {
                 return Ok(Some(RenewerExitReason::Gone));
             };
-            (self.exit_watch, self.resolved_target) = (
-                resolved_target
-                    .watch_for_exit()
-                    .or_fail_with(error_message)?,
-                resolved_target,
-            );
+            self.exit_watch = resolved_target
+                .watch_for_exit()
+                .or_fail_with(error_message)?;
+            self.resolved_target = resolved_target;
         }
 
         if let RenewerMode::Agent(stop) = &mut self.mode
-            && !stop
-                .read(&mut [0])
-                .is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
+            && has_agent_hung_up(stop)
         {
             return Ok(Some(RenewerExitReason::Stopped));
         }
@@ -387,44 +407,37 @@ impl LeaseRenewer {
 
     fn drop_lost_lease(&mut self, ctx: &Context, kind: LeaseKind) -> Result<()> {
         let _lock = ctx.lock_target(&self.record.owner.target)?;
-        let recorded_binding = |record: &AttachmentRecord| {
-            record
-                .leasing
-                .leases_of_kind(kind)
-                .find_map(lease_to_dhcp4_binding)
-        };
-        let lost_address = recorded_binding(&self.record).map(|binding| binding.address);
-
-        if self.reload_record(ctx)? {
-            let is_valid = |lease: &&AddressLease| !lease.is_expired(unix_now_secs());
-            let current_binding = self
-                .record
-                .leasing
-                .leases_of_kind(kind)
-                .filter(is_valid)
-                .find_map(lease_to_dhcp4_binding);
-            if let Some(new_binding) =
-                current_binding.filter(|binding| Some(binding.address) != lost_address)
-            {
-                // Another process renewed the lease meanwhile and got a different address.
-                return self.dhcp_client.set_v4_binding(Some(new_binding));
-            }
-
-            if matches!(self.mode, RenewerMode::Agent(_)) && !self.record.leasing.is_released() {
-                // Set `keep_renewed`, or the record would look as if the user had run
-                // `dhcp release`.
-                self.record = save_keep_renewed_flag(ctx, &self.record, true)?;
-            }
-
-            let mut open_target = OpenTarget::open(ctx, &self.resolved_target, |_| Vec::new())?;
-            self.record = remove_leases_from_link_and_record(
-                ctx,
-                &mut open_target,
-                &self.record,
-                &[kind],
-                false,
-            )?;
+        let lost_binding = self
+            .record
+            .leasing
+            .leases_of_kind(kind)
+            .find_map(lease_to_dhcp4_binding);
+        let lost_address = lost_binding.map(|binding| binding.address);
+        if !self.reload_record(ctx)? {
+            return Ok(());
         }
+
+        let current_binding = unexpired_leases(&self.record, kind).find_map(lease_to_dhcp4_binding);
+        if let Some(binding) = current_binding
+            && Some(binding.address) != lost_address
+        {
+            // Another process renewed the lease meanwhile and got a different address.
+            return self.dhcp_client.set_v4_binding(Some(binding));
+        }
+
+        if matches!(self.mode, RenewerMode::Agent(_)) && !self.record.leasing.is_released() {
+            // Set `keep_renewed`, or the record would look as if the user had run `dhcp release`.
+            self.record = save_keep_renewed_flag(ctx, &self.record, true)?;
+        }
+
+        let mut open_target = OpenTarget::open(ctx, &self.resolved_target, |_| Vec::new())?;
+        self.record = remove_leases_from_link_and_record(
+            ctx,
+            &mut open_target,
+            &self.record,
+            &[kind],
+            ServerNotice::None,
+        )?;
         Ok(())
     }
 
@@ -452,11 +465,11 @@ fn with_reopened_store<T>(ctx: &Context, work: impl FnOnce(&Context) -> Result<T
 
     // The host may have joined or left a fabric, and the fabric's Raft voters may have changed.
     let membership = FabricMembership::read(&ctx.state_dir)?;
-    if config.fabric.is_some() != membership.is_some()
-        || membership
-            .as_ref()
-            .is_some_and(|membership| membership.etcd.is_none())
-    {
+    let has_joined_or_left = config.fabric.is_some() != membership.is_some();
+    let uses_fabric_store = membership
+        .as_ref()
+        .is_some_and(|membership| membership.etcd.is_none());
+    if has_joined_or_left || uses_fabric_store {
         let remote = membership.map(|membership| {
             membership.shared_store_config(&ctx.state_dir, FabricFileName::Certificate)
         });

@@ -26,8 +26,10 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Returns the PID of the process that renews an attachment's leases: its dedicated renewer, or
 /// else the agent.
 pub fn find_renewer_or_agent_pid(ctx: &Context, record: &AttachmentRecord) -> Option<u32> {
-    let agent = || agent::running_pid(&ctx.state_dir).filter(|_| record.leasing.needs_renewal());
-    find_renewer_pid(ctx, &record.owner).or_else(agent)
+    match find_renewer_pid(ctx, &record.owner) {
+        None if record.leasing.needs_renewal() => agent::running_pid(&ctx.state_dir),
+        renewer_pid => renewer_pid,
+    }
 }
 
 /// Warns if one of the attachments has a lease that will expire because no process renews it.
@@ -105,9 +107,9 @@ pub fn start_in_background(ctx: &Context, owner: &AttachmentId) -> Result<u32> {
     let keep_renewed = registry
         .attachment(owner)?
         .is_some_and(|record| record.leasing.keep_renewed);
-    let pid = match find_renewer_pid(ctx, owner).filter(|_| keep_renewed) {
-        Some(pid) => pid,
-        None => spawn_renewer(ctx, owner)?,
+    let pid = match find_renewer_pid(ctx, owner) {
+        Some(pid) if keep_renewed => pid,
+        _ => spawn_renewer(ctx, owner)?,
     };
 
     let _lock = ctx.lock_target(&owner.target)?;
@@ -140,15 +142,15 @@ pub fn restart_if_needed(ctx: &Context, owner: &AttachmentId, is_new_link: bool)
     } else {
         find_renewer_pid(ctx, owner).is_none()
     };
-    if is_missing {
-        // Two commands may start a renewer at once. Ignore the error if the other command's renewer
-        // is running.
-        match spawn_renewer(ctx, owner) {
-            Err(error) if find_renewer_pid(ctx, owner).is_none() => Err(error),
-            _ => Ok(()),
-        }
-    } else {
-        Ok(())
+    if !is_missing {
+        return Ok(());
+    }
+
+    // Two commands may start a renewer at once. Ignore the error if the other command's renewer
+    // is running.
+    match spawn_renewer(ctx, owner) {
+        Err(error) if find_renewer_pid(ctx, owner).is_none() => Err(error),
+        _ => Ok(()),
     }
 }
 
@@ -197,6 +199,7 @@ fn spawn_renewer(ctx: &Context, owner: &AttachmentId) -> Result<u32> {
         return Ok(child.id());
     }
 
+    // Report the first line of the renewer's error output.
     let mut stderr_text = String::new();
     if let Some(mut stderr) = child.stderr.take() {
         stderr
@@ -237,10 +240,8 @@ fn build_dhcp_hold_args(ctx: &Context, owner: &AttachmentId) -> Result<Vec<OsStr
 
     // In a fabric, the renewer finds the store by itself, so pass the store's options only outside
     // a fabric.
-    if let Some(remote) = ctx
-        .records
-        .shared_store_config()
-        .filter(|_| ctx.membership.is_none())
+    if ctx.membership.is_none()
+        && let Some(remote) = ctx.records.shared_store_config()
     {
         args.extend(remote.to_cli_args()?);
     } else if ctx.records.config().is_embedded {

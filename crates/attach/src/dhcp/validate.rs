@@ -26,6 +26,10 @@ const MAX_OPTION_ENTRIES: usize = 16;
 /// The minimum MTU accepted from a server: the datagram size that every host must accept (RFC 791
 /// section 3.1).
 const MIN_MTU: u16 = 576;
+/// The maximum length of a DUID in bytes, with its type (RFC 8415 section 11.1).
+const MAX_DUID_LEN: usize = 130;
+/// The type prefix of a DUID that is a UUID (RFC 6355).
+const DUID_TYPE_UUID: [u8; 2] = [0, 4];
 
 /// Validates leases against an attachment and the state of its target.
 pub struct LeaseValidator<'a> {
@@ -95,9 +99,11 @@ fn validate_host_address(lease: &Dhcp4Lease) -> Result<IpNetwork, String> {
 fn parse_unicast_route_destination(destination: Ipv4Addr, length: u8) -> Option<IpNetwork> {
     let is_unicast =
         !destination.is_multicast() && !destination.is_loopback() && destination.octets()[0] != 0;
-    let network = Ipv4Network::new(destination, length)
-        .ok()
-        .filter(|_| is_unicast)?;
+    if !is_unicast {
+        return None;
+    }
+
+    let network = Ipv4Network::new(destination, length).ok()?;
     Ipv4Network::new(network.network(), length)
         .map(IpNetwork::V4)
         .ok()
@@ -142,6 +148,12 @@ impl LeaseValidator<'_> {
             ));
         }
 
+        let (accepts_default_route, _) = self.accepts_default_routes;
+        let gateway = if accepts_default_route {
+            usable_router
+        } else {
+            None
+        };
         let id = dhcp_client_identity(self.record).id;
         Ok(AddressLease {
             kind: LeaseKind::Dhcp,
@@ -156,9 +168,7 @@ impl LeaseValidator<'_> {
             renew: lease.renew,
             rebind: lease.rebind,
             routers: routers.into_iter().map(IpAddr::V4).collect(),
-            default_via: usable_router
-                .filter(|_| self.accepts_default_routes.0)
-                .map(IpAddr::V4),
+            default_via: gateway.map(IpAddr::V4),
             mtu: self.usable_mtu(lease.mtu, &mut warn),
             dns: filter_valid_nameservers(lease.dns.iter().map(|ip| IpAddr::V4(*ip)), &mut warn),
             search: filter_valid_domains(&lease.search, &mut warn),
@@ -179,18 +189,22 @@ impl LeaseValidator<'_> {
         let mut routes: Vec<RouteSpec> = Vec::new();
         let mut ignored_count = 0;
 
-        let is_direct = |route: &&(Ipv4Addr, u8, Ipv4Addr)| route.2.is_unspecified();
-        let (defaults, others): (Vec<_>, Vec<_>) = offered.iter().partition(|route| route.1 == 0);
-        let direct = others.iter().copied().filter(is_direct);
-        let indirect = others.iter().copied().filter(|route| !is_direct(route));
+        // Take the routes without a router first, because they can make other routers reachable.
+        let (defaults, others): (Vec<_>, Vec<_>) = offered
+            .iter()
+            .copied()
+            .partition(|(_, length, _)| *length == 0);
+        let (direct, indirect): (Vec<_>, Vec<_>) = others
+            .into_iter()
+            .partition(|(_, _, router)| router.is_unspecified());
 
-        for (destination, length, router) in direct.chain(indirect).copied() {
+        for (destination, length, router) in direct.into_iter().chain(indirect) {
             let via = (!router.is_unspecified()).then_some(IpAddr::V4(router));
             let is_reachable = via.is_none_or(|via| is_router_on_link(address, &routes, via));
             let is_usable = is_reachable && routes.len() < MAX_ROUTES;
-            match parse_unicast_route_destination(destination, length).filter(|_| is_usable) {
-                Some(destination) if !self.has_route_to(&routes, destination) => {
-                    routes.push(RouteSpec::new(destination, via));
+            match parse_unicast_route_destination(destination, length) {
+                Some(destination) if is_usable && !self.has_route_to(&routes, destination) => {
+                    routes.push(RouteSpec::new(destination, via))
                 }
                 _ => ignored_count += 1,
             }
@@ -204,8 +218,9 @@ impl LeaseValidator<'_> {
             ));
         }
 
-        let default = defaults.into_iter().find(|route| !is_direct(route));
-        (routes, default.map(|route| route.2))
+        let mut default_routers = defaults.into_iter().map(|(_, _, router)| router);
+        let gateway = default_routers.find(|router| !router.is_unspecified());
+        (routes, gateway)
     }
 
     /// Returns whether another link in the target, the record or `routes` already has a route to
@@ -259,7 +274,7 @@ impl LeaseValidator<'_> {
             .map_err(|error| unusable_lease_error(source, &error.to_string()))?;
         check_assignable_address(address)
             .map_err(|error| unusable_lease_error(source, &error.to_string()))?;
-        if lease.server.is_empty() || lease.server.len() > 130 {
+        if lease.server.is_empty() || lease.server.len() > MAX_DUID_LEN {
             return refuse("with an invalid server id");
         }
 
@@ -269,7 +284,7 @@ impl LeaseValidator<'_> {
             kind: LeaseKind::Dhcp6,
             address,
             server: None,
-            client: format_colon_hex(&[&[0, 4], &client.duid[..]].concat()),
+            client: format_colon_hex(&[&DUID_TYPE_UUID, &client.duid[..]].concat()),
             iaid: Some(client.iaid),
             server_id: Some(format_colon_hex(&lease.server)),
             obtained: unix_now_secs(),
@@ -289,6 +304,8 @@ impl LeaseValidator<'_> {
 
     fn lease_from_slaac(&self, address: &SlaacAddress) -> AddressLease {
         let router = address.router.map(IpAddr::V6);
+        let (valid_secs, preferred_secs) = address.lifetimes;
+        let (_, accepts_default_route) = self.accepts_default_routes;
         AddressLease {
             kind: LeaseKind::Slaac,
             address: address.ip,
@@ -297,12 +314,12 @@ impl LeaseValidator<'_> {
             iaid: None,
             server_id: None,
             obtained: unix_now_secs(),
-            seconds: address.lifetimes.0,
-            preferred: Some(address.lifetimes.1),
-            renew: address.lifetimes.1,
-            rebind: address.lifetimes.1,
+            seconds: valid_secs,
+            preferred: Some(preferred_secs),
+            renew: preferred_secs,
+            rebind: preferred_secs,
             routers: router.into_iter().collect(),
-            default_via: router.filter(|_| self.accepts_default_routes.1),
+            default_via: if accepts_default_route { router } else { None },
             routes: Vec::new(),
             mtu: None,
             dns: Vec::new(),

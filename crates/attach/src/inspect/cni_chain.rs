@@ -46,15 +46,18 @@ pub fn may_be_plugin_change(
     drift: &Drift,
 ) -> bool {
     use Drift::{DefaultRouteOverridden, Mac, Mtu, NoRoute, Shape, Sysctl};
-    allows_chained_plugins(record)
-        && match drift {
-            // With port security, a changed MAC is always drift, because only the recorded MAC can
-            // pass.
-            Mac(_) if record.has_port_security() => false,
-            Mac(_) | Mtu(..) | DefaultRouteOverridden(_) | Shape(..) | Sysctl(..) => true,
-            NoRoute(missing, _) => is_route_in_other_table(record, netns_state, *missing),
-            _ => false,
-        }
+    if !allows_chained_plugins(record) {
+        return false;
+    }
+
+    match drift {
+        // With port security, a changed MAC is always drift, because only the recorded MAC can
+        // pass.
+        Mac(_) if record.has_port_security() => false,
+        Mac(_) | Mtu(..) | DefaultRouteOverridden(_) | Shape(..) | Sysctl(..) => true,
+        NoRoute(missing, _) => is_route_in_other_table(record, netns_state, *missing),
+        _ => false,
+    }
 }
 
 /// Returns the table to which a later plugin has moved the link's subnet route of the given family.
@@ -101,11 +104,15 @@ pub fn copy_record_with_plugin_changes<'r>(
     let moved_table = |destination: IpNetwork| {
         find_subnet_route_table(record, netns_state, destination.is_ipv4())
     };
+
+    // Turn each default route that a plugin has moved into an ordinary route.
     for default in default_routes::list_in_attachment_record(record) {
-        if let Ok(route) = default.to_route(default_routes::metrics_for_attachment(record))
-            && (moved_table(route.destination).is_some()
-                || is_route_in_other_table(record, netns_state, route.destination))
-        {
+        let Ok(route) = default.to_route(default_routes::metrics_for_attachment(record)) else {
+            continue;
+        };
+        let was_moved = moved_table(route.destination).is_some()
+            || is_route_in_other_table(record, netns_state, route.destination);
+        if was_moved {
             adjusted.default_route = false;
             adjusted
                 .gateways
@@ -116,6 +123,7 @@ pub fn copy_record_with_plugin_changes<'r>(
         }
     }
 
+    // Drop the routes that already exist in a plugin's table, and put the missing ones there.
     adjusted.routes.retain(|route| {
         route.table.is_some() || !is_route_in_other_table(record, netns_state, route.destination)
     });

@@ -104,8 +104,8 @@ fn collect_lease_drift(
         if leases.peek().is_none() {
             drifts.push(Drift::Lease(*kind, "it has no lease".into()));
         }
-        for lease in leases {
-            drifts.extend(describe_loss(lease).map(|description| Drift::Lease(*kind, description)));
+        for description in leases.filter_map(&describe_loss) {
+            drifts.push(Drift::Lease(*kind, description));
         }
     }
     drifts

@@ -60,8 +60,10 @@ fn find_missing_router_port(ctx: &Context, record: &AttachmentRecord) -> Result<
         tenant,
         ctx.store_id()?,
     ))?;
-    let lookup = router.map(|mut router| links::find(&mut router.netlink, port));
-    let is_missing = lookup.transpose()?.flatten().is_none();
+    let is_missing = match router {
+        Some(mut router) => links::find(&mut router.netlink, port)?.is_none(),
+        None => true,
+    };
     Ok(is_missing.then(|| Drift::NoRouterPort(tenant.clone())))
 }
 
@@ -78,25 +80,21 @@ fn find_veth_peer_drift(ctx: &Context, record: &AttachmentRecord) -> Result<Vec<
         ))]);
     }
 
-    Ok(
-        match state.into_resolved_or_reason(&peer_record.owner.target) {
-            Ok(resolved_target) => {
-                let (mut netns_state, _) = NetnsSnapshot::read(&resolved_target.netns, |_| {
-                    list_sysctl_keys(&peer_record)
-                })?;
-                let processes = resolved_target.container_processes();
-                let host = &HostSideState::Nothing;
-                self_managed::find_drift_unless_self_managed(
-                    ctx,
-                    processes.as_ref(),
-                    &peer_record,
-                    &[],
-                    host,
-                    &mut netns_state,
-                )?
-            }
-            Err(reason) => vec![Drift::TargetGone(reason)],
-        },
+    let resolved_target = match state.into_resolved_or_reason(&peer_record.owner.target) {
+        Ok(resolved_target) => resolved_target,
+        Err(reason) => return Ok(vec![Drift::TargetGone(reason)]),
+    };
+
+    let (mut netns_state, _) =
+        NetnsSnapshot::read(&resolved_target.netns, |_| list_sysctl_keys(&peer_record))?;
+    let processes = resolved_target.container_processes();
+    self_managed::find_drift_unless_self_managed(
+        ctx,
+        processes.as_ref(),
+        &peer_record,
+        &[],
+        &HostSideState::Nothing,
+        &mut netns_state,
     )
 }
 
@@ -122,23 +120,7 @@ pub fn find_attachment_drift(
             .filter(|link| is_attachment_link(record, link))
     };
 
-    let at_peer = |drift: &Drift| Drift::Peer(Box::new(drift.clone()));
-    let mut drifts = match host {
-        HostSideState::Bridge(side) => find_bridge_port_and_rule_drift(record, side),
-        HostSideState::OnNic(side) => find_macvlan_or_ipvlan_drift(record, side, link),
-        HostSideState::Nic(parent) => find_parent_link_drift(record, parent.as_ref(), link),
-        HostSideState::Ovs(side) => {
-            let ovs_drift = ovs_side::find_bridge_and_port_drift(record, side);
-            let mut drifts = Vec::from_iter(side.unsecured_port.clone().map(Drift::Unsecured));
-            drifts.extend(ovs_drift.into_iter().map(Drift::Ovs));
-            drifts.extend(find_host_end_drift(record, side.link.as_ref()));
-            drifts
-        }
-        HostSideState::Router(drift) => Vec::from_iter(drift.clone()),
-        HostSideState::Nothing => Vec::new(),
-        HostSideState::Peer(drift) => drift.iter().map(at_peer).collect(),
-    };
-
+    let mut drifts = find_host_side_drift(record, host, link);
     if netns_state.is_self_managed {
         drifts.retain(|item| !matches!(item, Drift::SubinterfaceMode(..)));
         // Do not report a link with a host end as missing: both ends of a veth pair exist together,
@@ -156,6 +138,33 @@ pub fn find_attachment_drift(
     }
     drifts.retain(|item| !cni_chain::may_be_plugin_change(record, netns_state, item));
     drifts
+}
+
+/// Compares a record with its host side. `link` is the attachment's link in the target, if it
+/// exists.
+fn find_host_side_drift(
+    record: &AttachmentRecord,
+    host: &HostSideState,
+    link: Option<&Link>,
+) -> Vec<Drift> {
+    match host {
+        HostSideState::Bridge(side) => find_bridge_port_and_rule_drift(record, side),
+        HostSideState::OnNic(side) => find_macvlan_or_ipvlan_drift(record, side, link),
+        HostSideState::Nic(parent) => find_parent_link_drift(record, parent.as_ref(), link),
+        HostSideState::Ovs(side) => {
+            let ovs_drift = ovs_side::find_bridge_and_port_drift(record, side);
+            let mut drifts = Vec::from_iter(side.unsecured_port.clone().map(Drift::Unsecured));
+            drifts.extend(ovs_drift.into_iter().map(Drift::Ovs));
+            drifts.extend(find_host_end_drift(record, side.link.as_ref()));
+            drifts
+        }
+        HostSideState::Router(drift) => Vec::from_iter(drift.clone()),
+        HostSideState::Nothing => Vec::new(),
+        HostSideState::Peer(drifts) => drifts
+            .iter()
+            .map(|drift| Drift::Peer(Box::new(drift.clone())))
+            .collect(),
+    }
 }
 
 /// Returns whether a link in the target is the attachment's link. If the attachment has a host end,
@@ -251,8 +260,12 @@ fn find_macvlan_or_ipvlan_drift(
     let mut drifts = find_parent_link_drift(record, Some(parent), link);
     // A NIC that is down is the administrator's concern, but its VLAN links were set up for this
     // attachment. Report the outer VLAN first, because it must come up before the inner VLAN.
-    let outer = side.outer.as_ref().filter(|outer| !outer.up);
-    drifts.extend(outer.and_then(|outer| Some(Drift::Down(outer.name.parse().ok()?))));
+    if let Some(outer) = &side.outer
+        && !outer.up
+        && let Ok(name) = outer.name.parse()
+    {
+        drifts.push(Drift::Down(name));
+    }
     if record.parent_link() != &record.link && !parent.up {
         drifts.push(Drift::Down(record.parent_link().clone()));
     }
@@ -276,12 +289,11 @@ fn find_macvlan_or_ipvlan_drift(
     }
 
     if let Some(shim_state) = &side.shim {
-        if !shim_state.is_fully_configured()
-            || !shim_state
-                .existing_link
-                .as_ref()
-                .is_some_and(|link| link.up)
-        {
+        let is_up = shim_state
+            .existing_link
+            .as_ref()
+            .is_some_and(|link| link.up);
+        if !is_up || !shim_state.is_fully_configured() {
             drifts.push(Drift::NoShim(shim_state.shim.name.clone()));
         }
         drifts.extend(
@@ -400,12 +412,15 @@ pub fn find_missing_connected_routes(
     record: &AttachmentRecord,
     netns_state: &NetnsSnapshot,
 ) -> Vec<Route> {
-    let link = netns_state
-        .link(&record.owner.ifname)
-        .filter(|link| link.uses_main_route_table() && !cni_chain::allows_chained_plugins(record));
-    let addresses = link
-        .into_iter()
-        .flat_map(|link| netns_state.addresses_on_link(link.index))
+    let Some(link) = netns_state.link(&record.owner.ifname) else {
+        return Vec::new();
+    };
+    if !link.uses_main_route_table() || cni_chain::allows_chained_plugins(record) {
+        return Vec::new();
+    }
+
+    let addresses = netns_state
+        .addresses_on_link(link.index)
         .filter(|address| address.prefix_route)
         .map(|address| address.ip)
         .filter(|ip| record.addresses.contains(ip));
@@ -427,56 +442,91 @@ fn find_target_side_drift(
     netns_state: &NetnsSnapshot,
 ) -> Vec<Drift> {
     let mut drifts = find_link_attribute_drift(record, link);
-
-    let present: Vec<_> = netns_state
-        .addresses_on_link(link.index)
-        .map(|address| address.ip)
-        .collect();
-    let missing = record.addresses.iter().filter(|ip| !present.contains(ip));
-    drifts.extend(missing.map(|ip| Drift::NoAddress(*ip)));
-    let duplicates = netns_state
-        .addresses_on_link(link.index)
-        .filter(|address| address.duplicate && record.addresses.contains(&address.ip));
-    drifts.extend(duplicates.map(|address| Drift::Duplicate(address.ip)));
+    drifts.extend(find_address_drift(record, link, netns_state));
     drifts.extend(leases::find_drift(record, others, link, netns_state));
 
-    let lost = find_missing_connected_routes(record, netns_state).into_iter();
+    for route in find_missing_connected_routes(record, netns_state) {
+        drifts.push(Drift::NoRoute(
+            route.destination,
+            route.destination.to_string(),
+        ));
+    }
+    drifts.extend(find_default_route_drift(record, others, link, netns_state));
+    drifts.extend(find_requested_route_drift(record, link, netns_state));
+
+    if let Some(mismatch) = shaping::find_qdisc_mismatch(record, link, netns_state) {
+        drifts.push(Drift::Shape(record.owner.ifname.clone(), mismatch));
+    }
+    drifts.extend(find_sysctl_drift(record, others, netns_state));
     drifts
-        .extend(lost.map(|route| Drift::NoRoute(route.destination, route.destination.to_string())));
-    let defaults = if record.is_routed_by_docker() {
-        Vec::new()
-    } else {
-        default_routes::list_not_displaced_by_other_attachment(record, others)
-    };
-    for default in defaults {
-        if !leases::is_default_route_satisfied(record, others, link, netns_state, default) {
-            let expected = default.to_route(default_routes::metrics_for_attachment(record));
-            drifts.extend(
-                expected.map(|expected| Drift::NoRoute(expected.destination, expected.to_string())),
-            );
+}
+
+/// Returns the recorded addresses that are missing, or have failed duplicate address detection.
+fn find_address_drift(
+    record: &AttachmentRecord,
+    link: &Link,
+    netns_state: &NetnsSnapshot,
+) -> Vec<Drift> {
+    let present: Vec<_> = netns_state.addresses_on_link(link.index).collect();
+
+    let mut drifts = Vec::new();
+    for ip in &record.addresses {
+        if present.iter().all(|address| address.ip != *ip) {
+            drifts.push(Drift::NoAddress(*ip));
         }
-        let overriding =
-            default_routes::find_overriding_engine_route(record, others, default, netns_state);
-        drifts.extend(
-            overriding.map(|overriding| Drift::DefaultRouteOverridden(overriding.to_string())),
-        );
+    }
+    for address in present {
+        if address.duplicate && record.addresses.contains(&address.ip) {
+            drifts.push(Drift::Duplicate(address.ip));
+        }
+    }
+    drifts
+}
+
+/// Returns the link's default routes that are missing, or that a route of the engine overrides.
+fn find_default_route_drift(
+    record: &AttachmentRecord,
+    others: &[AttachmentRecord],
+    link: &Link,
+    netns_state: &NetnsSnapshot,
+) -> Vec<Drift> {
+    if record.is_routed_by_docker() {
+        return Vec::new();
     }
 
-    let policy =
-        policy_routing_step::plan_route_and_rule_additions(record, netns_state).into_iter();
-    drifts.extend(policy.map(|step| Drift::NoPolicy(step.to_shell_command(""))));
+    let mut drifts = Vec::new();
+    for default in default_routes::list_not_displaced_by_other_attachment(record, others) {
+        if !leases::is_default_route_satisfied(record, others, link, netns_state, default)
+            && let Ok(expected) = default.to_route(default_routes::metrics_for_attachment(record))
+        {
+            drifts.push(Drift::NoRoute(expected.destination, expected.to_string()));
+        }
+        if let Some(overriding) =
+            default_routes::find_overriding_engine_route(record, others, default, netns_state)
+        {
+            drifts.push(Drift::DefaultRouteOverridden(overriding.to_string()));
+        }
+    }
+    drifts
+}
+
+/// Returns the recorded routes that are missing: policy routes and rules, then main table routes.
+fn find_requested_route_drift(
+    record: &AttachmentRecord,
+    link: &Link,
+    netns_state: &NetnsSnapshot,
+) -> Vec<Drift> {
+    let mut drifts = Vec::new();
+    for step in policy_routing_step::plan_route_and_rule_additions(record, netns_state) {
+        drifts.push(Drift::NoPolicy(step.to_shell_command("")));
+    }
+
     for expected in record.routes.iter().filter(|route| route.table.is_none()) {
         if !leases::link_has_route_with_any_metric(link, netns_state, expected) {
-            drifts.push(Drift::NoRoute(
-                expected.destination,
-                expected.destination.to_string(),
-            ));
+            let destination = expected.destination;
+            drifts.push(Drift::NoRoute(destination, destination.to_string()));
         }
     }
-
-    let shape = shaping::find_qdisc_mismatch(record, link, netns_state);
-    drifts.extend(shape.map(|mismatch| Drift::Shape(record.owner.ifname.clone(), mismatch)));
-    drifts.extend(find_sysctl_drift(record, others, netns_state));
     drifts
 }
 

@@ -38,18 +38,20 @@ pub fn collect_from_steps(record: &AttachmentRecord, steps: &[Step]) -> SavedRou
 /// Returns the old values of the namespace-wide sysctls that the steps change in a veth pair's peer
 /// target.
 pub fn original_peer_sysctls_from_steps(peer: &VethPeerRecord, steps: &[Step]) -> Vec<Sysctl> {
-    let original_value = |step: &Step| match step {
-        Step::Veth(VethStep::InPeer { step, .. }) => match &**step {
-            Step::SetSysctl {
+    let mut originals = Vec::new();
+    for step in steps {
+        if let Step::Veth(VethStep::InPeer {
+            step: peer_step, ..
+        }) = step
+            && let Step::SetSysctl {
                 setting, before, ..
-            } if !setting.belongs_to_interface(&peer.ifname) => {
-                Some(Sysctl::new(setting.key.clone(), before.clone()))
-            }
-            _ => None,
-        },
-        _ => None,
-    };
-    steps.iter().filter_map(original_value).collect()
+            } = &**peer_step
+            && !setting.belongs_to_interface(&peer.ifname)
+        {
+            originals.push(Sysctl::new(setting.key.clone(), before.clone()));
+        }
+    }
+    originals
 }
 
 /// Merges newly displaced settings into the saved ones. For a sysctl the oldest value wins, because
@@ -192,31 +194,25 @@ fn transfer_to_records_of_same_target(
     let registry = ctx.registry()?;
     let target = &detached.owner.target;
 
-    // Skip unreadable records, so that they do not prevent the detach.
-    let own_updates = registry
-        .attachment_list_of_target(target)?
-        .records
-        .into_iter();
-    let own_updates = own_updates.map(|sibling| {
-        let saved = compute_inherited_routes_and_sysctls(&sibling, detached);
-        let after = AttachmentRecord {
-            saved,
-            ..sibling.clone()
-        };
-        (sibling, after)
-    });
+    // Plan all updates before writing any. Skip unreadable records, so that they do not prevent the
+    // detach.
+    let mut updates = Vec::new();
+    for sibling in registry.attachment_list_of_target(target)?.records {
+        let mut after = sibling.clone();
+        after.saved = compute_inherited_routes_and_sysctls(&sibling, detached);
+        updates.push((sibling, after));
+    }
 
-    let peer_updates = registry
-        .attachments_with_peer_in(target)?
-        .into_iter()
-        .filter_map(|sibling| {
-            let saved = compute_inherited_routes_and_sysctls(&sibling.peer_view()?, detached);
-            let mut after = sibling.clone();
-            after.peer.as_mut()?.saved = saved.sysctls;
-            Some((sibling, after))
-        });
+    // A veth pair whose peer end is in the target saves only sysctls for that end.
+    for sibling in registry.attachments_with_peer_in(target)? {
+        let mut after = sibling.clone();
+        if let (Some(peer_record), Some(peer)) = (sibling.peer_view(), &mut after.peer) {
+            peer.saved = compute_inherited_routes_and_sysctls(&peer_record, detached).sysctls;
+            updates.push((sibling, after));
+        }
+    }
 
-    for (sibling, after) in own_updates.chain(peer_updates) {
+    for (sibling, after) in updates {
         if sibling.owner != *owner && after != sibling {
             registry.update_attachment(&sibling, &after)?;
         }
@@ -230,6 +226,7 @@ pub fn compute_inherited_routes_and_sysctls(
     detached: &AttachmentRecord,
 ) -> SavedRoutesAndSysctls {
     let mut saved = sibling.saved.clone();
+    // In each IP family, replace the saved routes of the detached link by those that it had saved.
     for is_ipv4 in [true, false] {
         let is_of_family = |route: &RouteWithIfName| route.route.destination.is_ipv4() == is_ipv4;
         let count_before = saved.routes.len();

@@ -260,23 +260,8 @@ pub(crate) fn check_nic_type_state_and_mtu(nic: &ParentNic, mtu: u32) -> Result<
 
 /// Rejects a parent that cannot carry any macvlan or ipvlan.
 fn check_usable_as_parent(ctx: &Context, netlink: &mut NetlinkSocket, parent: &Link) -> Result<()> {
-    let name = &parent.name;
     if is_macvlan_or_ipvlan(parent) {
-        let kind = parent.kind.as_deref().unwrap_or_default();
-        let lower = parent.peer.filter(|_| !parent.peer_in_other_netns);
-        let lower = lower
-            .map(|index| find_link_by_index(netlink, index))
-            .transpose()?;
-        let error = Error::conflict(format!(
-            "`{name}` is a link of kind {kind}, not a network interface"
-        ));
-        return Err(match lower.flatten() {
-            Some(nic) => error.with_hint(format!(
-                "specify the network interface itself: {}",
-                nic.name
-            )),
-            None => error.with_hint("specify the network interface itself; see `ip link`"),
-        });
+        return reject_subinterface_as_parent(netlink, parent);
     }
 
     let Some(master) = parent.master else {
@@ -289,18 +274,16 @@ fn check_usable_as_parent(ctx: &Context, netlink: &mut NetlinkSocket, parent: &L
         return Ok(());
     }
 
+    let name = &parent.name;
     let (description, hint) = match &master {
-        Some(Link {
-            kind,
-            name: master_name,
-            ..
-        }) => (
-            format!(
-                "a port of the {} `{master_name}`",
-                kind.as_deref().unwrap_or("device")
-            ),
-            format!("attach to {master_name} itself, or take `{name}` out of it"),
-        ),
+        Some(master) => {
+            let master_name = &master.name;
+            let kind = master.kind.as_deref().unwrap_or("device");
+            (
+                format!("a port of the {kind} `{master_name}`"),
+                format!("attach to {master_name} itself, or take `{name}` out of it"),
+            )
+        }
         None => ("a port of another device".into(), "see `ip link`".into()),
     };
     Err(Error::conflict(format!(
@@ -310,6 +293,28 @@ fn check_usable_as_parent(ctx: &Context, netlink: &mut NetlinkSocket, parent: &L
         "{hint}: {}",
         port::format_port_removal_command(ctx, name)
     )))
+}
+
+/// Fails for a parent that is itself a macvlan or ipvlan. The hint names the NIC below it, if the
+/// host has that NIC.
+fn reject_subinterface_as_parent(netlink: &mut NetlinkSocket, parent: &Link) -> Result<()> {
+    let nic = match parent.peer {
+        Some(index) if !parent.peer_in_other_netns => find_link_by_index(netlink, index)?,
+        _ => None,
+    };
+
+    let name = &parent.name;
+    let kind = parent.kind.as_deref().unwrap_or_default();
+    let error = Error::conflict(format!(
+        "`{name}` is a link of kind {kind}, not a network interface"
+    ));
+    Err(match nic {
+        Some(nic) => error.with_hint(format!(
+            "specify the network interface itself: {}",
+            nic.name
+        )),
+        None => error.with_hint("specify the network interface itself; see `ip link`"),
+    })
 }
 
 fn is_macvlan_or_ipvlan(link: &Link) -> bool {
@@ -328,10 +333,10 @@ struct SiblingLink {
 }
 
 fn describe_macvlan_or_ipvlan(kind: LinkKind, mode: NicSubinterfaceMode) -> String {
-    match (kind, mode == NicSubinterfaceMode::Passthru) {
+    match (kind, mode) {
         (LinkKind::Ipvlan, _) => "an ipvlan".into(),
-        (_, true) => "a macvlan in mode `passthru`".into(),
-        (_, false) => "a macvlan".into(),
+        (_, NicSubinterfaceMode::Passthru) => "a macvlan in mode `passthru`".into(),
+        _ => "a macvlan".into(),
     }
 }
 
@@ -438,15 +443,15 @@ fn find_host_sibling_links(
 
     for link in links.iter().filter(|link| is_macvlan_or_ipvlan(link)) {
         let is_on_parent = link.peer == Some(parent.index) && !link.peer_in_other_netns;
-        let Some(mode) = link.nic_mode.filter(|_| is_on_parent) else {
-            continue;
-        };
-        if shim
+        let is_own_shim = shim
             .as_ref()
-            .is_some_and(|shim| link.name == shim.name.as_str())
-        {
+            .is_some_and(|shim| link.name == shim.name.as_str());
+        if !is_on_parent || is_own_shim {
             continue;
         }
+        let Some(mode) = link.nic_mode else {
+            continue;
+        };
 
         siblings.push(SiblingLink {
             description: format!("{} of the host", link.name),

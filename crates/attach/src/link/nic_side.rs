@@ -1,5 +1,8 @@
 //! The host side of attachments on a NIC: VLAN links, the host shim, and the routes through the
 //! shim.
+//!
+//! The host shim is the host's own macvlan or ipvlan on that NIC. The host needs it to reach the
+//! containers there.
 
 use std::net::IpAddr;
 
@@ -152,6 +155,7 @@ pub fn plan_shim_and_vlan_cleanup(
         _ => nic.parent.clone(),
     });
 
+    // Walk down the stack of VLAN links, and delete each until one is still in use.
     while let Some(name) = next_vlan.take() {
         let Some(link) = links.iter().find(|link| link.name == name.as_str()) else {
             break;

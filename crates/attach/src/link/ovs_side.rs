@@ -136,12 +136,17 @@ pub fn find_bridge_and_port_drift(record: &AttachmentRecord, side: &OvsSideState
         drifts.push(OvsDrift::NoBridge(record.link.clone()));
     }
 
-    let is_recorded_port = |(bridge, port): &&(String, OvsPortRow)| {
-        bridge == record.link.as_str() && port.matches_owner_mark(&record.owner_mark())
-    };
-    let Some((_, port)) = port.as_ref().filter(is_recorded_port) else {
-        drifts.push(OvsDrift::NoPort(record.link.clone()));
-        return drifts;
+    let port = match port {
+        Some((bridge_name, port))
+            if bridge_name == record.link.as_str()
+                && port.matches_owner_mark(&record.owner_mark()) =>
+        {
+            port
+        }
+        _ => {
+            drifts.push(OvsDrift::NoPort(record.link.clone()));
+            return drifts;
+        }
     };
     let Some(name) = &record.host_ifname else {
         return drifts;
@@ -198,12 +203,13 @@ pub fn remove_dead_port(ctx: &Context, record: &AttachmentRecord) -> Result<bool
     };
     let mut netlink = ctx.open_host_netlink()?;
     let side = read_host_end_and_ovs_port(ctx, &mut netlink, record)?;
-    match (side.link, side.ovsdb) {
-        (None, OvsdbState::Reachable(_, Some((_, port))))
-            if port.matches_owner_mark(&record.owner_mark()) =>
-        {
-            run_steps_or_roll_back(ctx, &mut netlink, &[step]).map(|()| true)
-        }
-        _ => Ok(false),
+    let OvsdbState::Reachable(_, Some((_, port))) = &side.ovsdb else {
+        return Ok(false);
+    };
+    if side.link.is_some() || !port.matches_owner_mark(&record.owner_mark()) {
+        return Ok(false);
     }
+
+    run_steps_or_roll_back(ctx, &mut netlink, &[step])?;
+    Ok(true)
 }

@@ -105,6 +105,7 @@ fn check_no_default_route(nic: &Link, routes: &[(u32, RawRoute)]) -> Result<()> 
         );
     }
 
+    // A route that uses a next-hop object has no link of its own, and is listed with the index 0.
     let Some((_, default)) = default_route_of(0) else {
         return Ok(());
     };
@@ -245,7 +246,11 @@ fn find_movable_wiphy(
         if interface.radio != nic_interface.radio || interface.index == nic.index {
             continue;
         }
-        siblings.extend(link::get_by_index(netlink, interface.index).or_fail_with(error_message)?);
+        if let Some(sibling) =
+            link::get_by_index(netlink, interface.index).or_fail_with(error_message)?
+        {
+            siblings.push(sibling);
+        }
     }
 
     if let Some(active) = siblings.iter().find(|link| link.up) {
@@ -289,9 +294,8 @@ fn read_non_default_sysctls(name: &IfName) -> Vec<Sysctl> {
             }
 
             let key = |interface: &str| format!("net/{family}/conf/{interface}/{setting}");
-            let value = sysctl::get(&key(name.as_str()));
-            if let Some(value) =
-                value.filter(|value| sysctl::get(&key("default")).as_ref() != Some(value))
+            if let Some(value) = sysctl::get(&key(name.as_str()))
+                && sysctl::get(&key("default")).as_ref() != Some(&value)
             {
                 sysctls.push(Sysctl::new(key(name.as_str()), value));
             }
@@ -499,6 +503,7 @@ pub fn return_nic_to_host(
         &record.owner,
         HostDefaultRoutePolicy::AllowLoss,
     )?;
+    // A MAC or MTU that was only taken from the NIC follows the NIC's current value.
     if let Some(previous) = &record.original_nic_state {
         if previous.mac == record.mac {
             pending.mac = original_nic.mac;

@@ -84,10 +84,11 @@ pub fn plan_attachment(
     let mut steps = link_kind::create_link_steps(&input)?;
     // A port name that the user chose may still have the nftables table of a stopped container's
     // port.
+    let may_have_old_table = |port: &IfName| {
+        !names::is_generated_host_ifname(port.as_str()) && PortIngressTable(port).is_present()
+    };
     if let Some(port) = &record.host_ifname
-        && (record.has_port_security()
-            || !names::is_generated_host_ifname(port.as_str())
-                && PortIngressTable(port).is_present())
+        && (record.has_port_security() || may_have_old_table(port))
     {
         steps.insert(0, Step::DelUnusedPortTable(port.clone()));
     }

@@ -96,12 +96,13 @@ pub fn build_peer_end_record(
         return Err(Error::failed("the other end is not known"));
     };
 
-    let target = &peer_target.resolved_target.target;
+    let peer = &peer_target.resolved_target;
+    let target = &peer.target;
     let taken_names = list_ifnames_taken_in_peer_target(ctx, peer_target, pair_owner)?;
     let ifname = match &request.peer_ifname {
         None => peer_target
             .netns_state
-            .first_free_ifname(&peer_target.resolved_target, &taken_names),
+            .first_free_ifname(peer, &taken_names),
         Some(name)
             if peer_target.netns_state.link(name).is_some() || taken_names.contains(name) =>
         {
@@ -134,10 +135,10 @@ pub fn build_peer_end_record(
             None => names::derive_target_mac(&owner),
         },
         ifname,
-        container: peer_target.resolved_target.container.clone(),
-        sandbox: peer_target.resolved_target.sandbox.clone(),
-        engine: peer_target.resolved_target.engine.clone(),
-        described_in: peer_target.resolved_target.described_in.clone(),
+        container: peer.container.clone(),
+        sandbox: peer.sandbox.clone(),
+        engine: peer.engine.clone(),
+        described_in: peer.described_in.clone(),
         netns_cookie: peer_target.netns_state.cookie,
         addresses,
         shape: spec.shape,

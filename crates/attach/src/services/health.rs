@@ -23,18 +23,21 @@ pub(crate) fn set_initial_status(
 /// Chooses a new backend's health. Outside Docker's networks, a container that no agent monitors
 /// counts as healthy, because it would otherwise never receive a connection.
 fn choose_initial_status(ctx: &Context, resolved_target: &ResolvedTarget) -> BackendHealth {
-    let expected = match (
-        ctx.origin
-            .engine_network()
-            .map(|membership| &membership.name),
-        resolved_target.health,
-    ) {
-        // The agent is Docker's network driver, so it always monitors these containers.
-        (Some(EngineNetworkName::Docker(_)), _) => return BackendHealth::Starting,
-        (Some(EngineNetworkName::Podman(_)), _) => BackendHealth::Starting,
-        _ if ctx.origin.starting_container().is_some() => BackendHealth::Starting,
-        (_, Some(check)) => check,
-        (_, None) => return BackendHealth::Healthy,
+    let engine_network = ctx
+        .origin
+        .engine_network()
+        .map(|membership| &membership.name);
+    // The agent is Docker's network driver, so it always monitors these containers.
+    if matches!(engine_network, Some(EngineNetworkName::Docker(_))) {
+        return BackendHealth::Starting;
+    }
+
+    let is_starting = matches!(engine_network, Some(EngineNetworkName::Podman(_)))
+        || ctx.origin.starting_container().is_some();
+    let expected = match resolved_target.health {
+        _ if is_starting => BackendHealth::Starting,
+        Some(health) => health,
+        None => return BackendHealth::Healthy,
     };
 
     if agent_watches_engine(ctx, resolved_target.engine.as_deref()) {

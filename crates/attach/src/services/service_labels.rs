@@ -32,7 +32,11 @@ impl OtherContainerLink {
     pub fn from_request(request: &AttachRequest, network: &NetworkSpec) -> Self {
         let is_backend = !request.services.is_empty();
         Self {
-            backend_in: network.tenant.clone().filter(|_| is_backend),
+            backend_in: if is_backend {
+                network.tenant.clone()
+            } else {
+                None
+            },
             has_outbound_nat: network.has_outbound_nat(),
             ports: request.publish.clone(),
         }
@@ -45,15 +49,22 @@ impl OtherContainerLink {
     pub fn from_records(ctx: &Context, records: &[AttachmentRecord]) -> Result<Vec<Self>> {
         records
             .iter()
-            .map(|record| {
-                Ok(Self {
-                    backend_in: record.tenant.clone().filter(|_| record.backend.is_some()),
-                    has_outbound_nat: read_network_with_internal_flag(ctx, record)?
-                        .has_outbound_nat(),
-                    ports: [record.publish.as_slice(), record.labelled_ports.as_slice()].concat(),
-                })
-            })
+            .map(|record| Self::from_record(ctx, record))
             .collect()
+    }
+
+    fn from_record(ctx: &Context, record: &AttachmentRecord) -> Result<Self> {
+        let is_backend = record.backend.is_some();
+        let network = read_network_with_internal_flag(ctx, record)?;
+        Ok(Self {
+            backend_in: if is_backend {
+                record.tenant.clone()
+            } else {
+                None
+            },
+            has_outbound_nat: network.has_outbound_nat(),
+            ports: [record.publish.as_slice(), record.labelled_ports.as_slice()].concat(),
+        })
     }
 }
 
@@ -66,10 +77,11 @@ pub fn read_network_with_internal_flag(
         Some(name) => ctx.registry()?.network(name)?.unwrap_or_default(),
         None => NetworkSpec::default(),
     };
-    network.internal |= record
-        .engine_network
-        .as_ref()
-        .is_some_and(|membership| membership.internal);
+    if let Some(membership) = &record.engine_network
+        && membership.internal
+    {
+        network.internal = true;
+    }
     Ok(network)
 }
 
@@ -201,19 +213,19 @@ pub fn connect_or_retry_without_ports<T>(
     mut connect: impl FnMut(&ServicesAndPorts) -> Result<T>,
 ) -> Result<T> {
     let is_optional = labelled.services.is_empty() && !labelled.ports.is_empty();
-    match connect(labelled) {
-        Err(error)
-            if is_optional && matches!(error.kind(), ErrorKind::Usage | ErrorKind::Conflict) =>
-        {
-            connect(&ServicesAndPorts::default()).inspect(|_| {
-                let warning =
-                    format!("the label {PUBLISH_LABEL} of `{target}` has no effect: {error}");
-                syslog::send_warning(&warning);
-                ctx.warn(warning);
-            })
-        }
-        result => result,
+    let error = match connect(labelled) {
+        Ok(value) => return Ok(value),
+        Err(error) => error,
+    };
+    if !is_optional || !matches!(error.kind(), ErrorKind::Usage | ErrorKind::Conflict) {
+        return Err(error);
     }
+
+    let value = connect(&ServicesAndPorts::default())?;
+    let warning = format!("the label {PUBLISH_LABEL} of `{target}` has no effect: {error}");
+    syslog::send_warning(&warning);
+    ctx.warn(warning);
+    Ok(value)
 }
 
 /// Removes the services from a container's other links in the same tenant as the new backend. A
@@ -243,10 +255,15 @@ pub fn list_service_addresses(
     network: &NetworkSpec,
     services: &[ServiceName],
 ) -> Result<Vec<IpAddr>> {
+    let Some(tenant) = &network.tenant else {
+        return Ok(Vec::new());
+    };
+
     let mut addresses = Vec::new();
-    for (tenant, name) in network.tenant.iter().cycle().zip(services) {
-        let service = ctx.registry()?.service(tenant, name)?;
-        addresses.extend(service.into_iter().flat_map(|service| service.addresses));
+    for name in services {
+        if let Some(service) = ctx.registry()?.service(tenant, name)? {
+            addresses.extend(service.addresses);
+        }
     }
     Ok(addresses)
 }
@@ -296,11 +313,9 @@ mod tests {
         select_remainder_for_last_link,
     };
 
-    fn tenant_network(tenant: &str, internal: bool, layer2: bool) -> NetworkSpec {
+    fn tenant_network(tenant: &str) -> NetworkSpec {
         NetworkSpec {
             tenant: tenant.parse().ok(),
-            internal,
-            layer2,
             ..NetworkSpec::default()
         }
     }
@@ -317,12 +332,19 @@ mod tests {
             ports: labelled.ports[..usize::from(has_outbound_nat)].to_vec(),
         };
 
-        let external = tenant_network("a", false, false);
-        let internal = tenant_network("a", true, false);
-        let other_tenant = tenant_network("b", false, false);
-        let layer2 = tenant_network("a", false, true);
+        let external = tenant_network("a");
+        let internal = NetworkSpec {
+            internal: true,
+            ..tenant_network("a")
+        };
+        let other_tenant = tenant_network("b");
+        let layer2 = NetworkSpec {
+            layer2: true,
+            ..tenant_network("a")
+        };
         let count = |selected: ServicesAndPorts| (selected.services.len(), selected.ports.len());
 
+        // Each expectation is the number of services and the number of ports that the link gets.
         for (case, network, other, expected, expected_as_last) in [
             ("the first", &external, None, (1, 1), (1, 1)),
             ("the second", &external, Some(backend(true)), (0, 0), (0, 0)),

@@ -18,20 +18,21 @@ pub(super) fn apply_to_attachments(
     requests: &[AttachRequest],
     records: Vec<AttachmentRecord>,
 ) -> Result<Vec<AttachmentRecord>> {
-    let updated = records.into_iter().map(|record| {
-        let lists = match requests
+    let mut updated = Vec::new();
+    for mut record in records {
+        let request = requests
             .iter()
-            .find(|request| request.at_start == record.at_start)
-        {
+            .find(|request| request.at_start == record.at_start);
+        let lists = match request {
             Some(request) => request.config.access_lists(),
             None => label_lists.clone().with_defaults(record.own_access_lists()),
         };
-        if lists == record.own_access_lists() {
-            return Ok(record);
+        if lists != record.own_access_lists() {
+            record = access::set_access_lists_and_names(ctx, &record, lists, |_| {})?;
         }
-        access::set_access_lists_and_names(ctx, &record, lists, |_| {})
-    });
-    updated.collect()
+        updated.push(record);
+    }
+    Ok(updated)
 }
 
 /// Rejects the access lists of a container that gets no link from the hook, unless another link

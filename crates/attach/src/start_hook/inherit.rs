@@ -188,6 +188,8 @@ pub(super) fn return_records_to_old_container(
             }
         }
 
+        // Recreate the old container's link if this start has changed the record after taking it
+        // over.
         if current.as_ref() != Some(transferred)
             && let Err(error) = check::repair_attachment_and_renewer(ctx, &restored, true)
         {

@@ -17,7 +17,7 @@ use netpipe_context::messages::with_error_context;
 use netpipe_context::targets::target_state::TargetPresence;
 use netpipe_lookup::ResolvedTarget;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{AddressRange, AttachRequest, Target};
+use netpipe_spec::{AccessLists, AddressRange, AttachRequest, Target};
 use netpipe_tenants::services;
 use netpipe_tenants::services::allocate::CreatedServiceIds;
 
@@ -46,26 +46,13 @@ pub fn attach_starting_container(
 
         reject_new_during_outage(ctx, &resolved_target, &requests)?;
         let mut inherited = Vec::new();
-        let result = inherit::take_over_same_name_attachments(
+        let result = take_over_and_attach(
             ctx,
             &resolved_target,
-            !requests.is_empty(),
+            requests,
+            &label_lists,
             &mut inherited,
-        )
-        .and_then(|records| {
-            remove_no_longer_requested_links(ctx, &resolved_target, &requests, records)
-        })
-        .and_then(|records| {
-            access_lists::apply_to_attachments(ctx, &label_lists, &requests, records)
-        })
-        .and_then(|records| {
-            if requests.is_empty() && records.is_empty() {
-                access_lists::check_enforceable(ctx, &resolved_target, &label_lists)?;
-            } else {
-                access_lists::warn_about_engine_networks(ctx, &resolved_target, &label_lists);
-            }
-            attach_all_or_roll_back(ctx, &resolved_target, requests, &records)
-        });
+        );
 
         if result.is_err()
             && let Err(error) = inherit::return_records_to_old_container(ctx, &inherited)
@@ -81,6 +68,30 @@ pub fn attach_starting_container(
         }
         Ok(outcomes)
     })
+}
+
+/// Brings the container's records in line with this start, and creates the requested links. Adds
+/// the records taken over from an earlier container to `inherited`, so that the caller can return
+/// them after a failure.
+fn take_over_and_attach(
+    ctx: &Context,
+    resolved_target: &ResolvedTarget,
+    requests: Vec<AttachRequest>,
+    label_lists: &AccessLists,
+    inherited: &mut Vec<inherit::InheritedRecord>,
+) -> Result<Vec<AttachOutcome>> {
+    let has_requests = !requests.is_empty();
+    let records =
+        inherit::take_over_same_name_attachments(ctx, resolved_target, has_requests, inherited)?;
+    let records = remove_no_longer_requested_links(ctx, resolved_target, &requests, records)?;
+    let records = access_lists::apply_to_attachments(ctx, label_lists, &requests, records)?;
+
+    if requests.is_empty() && records.is_empty() {
+        access_lists::check_enforceable(ctx, resolved_target, label_lists)?;
+    } else {
+        access_lists::warn_about_engine_networks(ctx, resolved_target, label_lists);
+    }
+    attach_all_or_roll_back(ctx, resolved_target, requests, &records)
 }
 
 /// Rejects requests that have no record yet while a shared store is unreachable. This runs before
@@ -116,27 +127,34 @@ fn remove_no_longer_requested_links(
     requests: &[AttachRequest],
     records: Vec<AttachmentRecord>,
 ) -> Result<Vec<AttachmentRecord>> {
-    let is_obsolete = |record: &AttachmentRecord| {
-        let mut requested_args = requests.iter().map(|request| &request.at_start);
-        // Also remove an attachment whose ports have moved to another of the container's links.
-        let has_port_conflict = requests.iter().any(|request| {
-            let is_published = |port| {
-                record
-                    .publish
-                    .iter()
-                    .any(|published| published.conflicting_host_port(port).is_some())
-            };
-            request.at_start != record.at_start && request.publish.iter().any(is_published)
-        });
-        record.at_start.is_some()
-            && (has_port_conflict || !requested_args.any(|args| *args == record.at_start))
-    };
-
-    let (obsolete, kept): (Vec<_>, Vec<_>) = records.into_iter().partition(is_obsolete);
+    let (obsolete, kept): (Vec<_>, Vec<_>) = records
+        .into_iter()
+        .partition(|record| is_obsolete(record, requests));
     for record in obsolete {
         remove::remove_attachment(ctx, TargetPresence::Here(resolved_target), &record)?;
     }
     Ok(kept)
+}
+
+/// Returns whether an earlier start created the attachment, and this start either does not request
+/// it, or has moved one of its ports to another link.
+fn is_obsolete(record: &AttachmentRecord, requests: &[AttachRequest]) -> bool {
+    if record.at_start.is_none() {
+        return false;
+    }
+
+    let is_requested = requests
+        .iter()
+        .any(|request| request.at_start == record.at_start);
+    let has_moved_port = requests
+        .iter()
+        .filter(|request| request.at_start != record.at_start)
+        .flat_map(|request| &request.publish)
+        .any(|port| {
+            let mut published = record.publish.iter();
+            published.any(|old| old.conflicting_host_port(port).is_some())
+        });
+    !is_requested || has_moved_port
 }
 
 fn attach_all_or_roll_back(
@@ -178,16 +196,7 @@ fn attach_or_recreate_if_changed(
     records: &[AttachmentRecord],
 ) -> Result<AttachOutcome> {
     let has_changed = |record: &&AttachmentRecord| {
-        // `attach --exact` may have replaced the requested addresses.
-        let lacks_address = request.wants_auto_address() && !record.auto
-            || request
-                .static_ips_of_both_ends()
-                .any(|ip| record.all_addresses().all(|address| address.ip() != ip));
-        record.at_start == request.at_start
-            && (lacks_address
-                || record.publish != request.publish
-                || record.aliases != request.aliases
-                || record.service_names() != request.services)
+        record.at_start == request.at_start && differs_from_request(record, &request)
     };
     let Some(previous) = records.iter().find(has_changed) else {
         return attach::attach_target(ctx, &request, None);
@@ -205,6 +214,21 @@ fn attach_or_recreate_if_changed(
         &with_previous_shape_and_security(&request, previous),
         None,
     )
+}
+
+/// Returns whether the record lacks a requested address, or has other ports, aliases or services.
+fn differs_from_request(record: &AttachmentRecord, request: &AttachRequest) -> bool {
+    // `attach --exact` may have replaced the requested addresses.
+    let lacks_auto_address = request.wants_auto_address() && !record.auto;
+    let lacks_static_address = request
+        .static_ips_of_both_ends()
+        .any(|ip| record.all_addresses().all(|address| address.ip() != ip));
+
+    lacks_auto_address
+        || lacks_static_address
+        || record.publish != request.publish
+        || record.aliases != request.aliases
+        || record.service_names() != request.services
 }
 
 /// Pins a request to the interface that an earlier start created from the same options, even if the

@@ -12,6 +12,7 @@ use netpipe_plan::step::nic_subinterface_step::NicSubinterfaceStep;
 use netpipe_plan::step::veth_step;
 use netpipe_plan::{NetnsSide, Step, VlanStep, default_routes, shaping, update};
 use netpipe_registry::record::AttachmentRecord;
+use netpipe_spec::IfName;
 use netpipe_sys::route::RouteWithIfName;
 
 /// Returns the step that puts the host end back into its bridge. Undoing the step restores the
@@ -210,13 +211,13 @@ fn plan_ip_config_steps(
         item => matches!(item, Drift::NoRoute(..) | Drift::DefaultRouteOverridden(_)),
     });
 
-    let index = netns_state.link(dev).map(|link| link.index);
+    // Plan the link as if it were new, and keep only the steps that the drift calls for.
     let adjusted_record = cni_chain::copy_record_with_plugin_changes(record, netns_state);
     let defaults =
         default_routes::list_not_displaced_by_other_attachment(&adjusted_record, records);
     let all_steps =
         steps::plan_addresses_and_routes(&adjusted_record, &defaults, &addresses, netns_state)?;
-    let needed_steps = all_steps.into_iter().filter(|step| match step {
+    let is_needed = |step: &Step| match step {
         Step::AddRoute(new) => needs_routes && !netns_state.has_route(dev, &new.route),
         Step::DelRoute(displaced) => needs_routes && displaced.dev != *dev,
         // Leave sysctls alone, because a chained CNI plugin may have set them. The exception is
@@ -230,27 +231,45 @@ fn plan_ip_config_steps(
             .iter()
             .any(|item| matches!(item, Drift::Sysctl(expected, _) if expected == setting)),
         _ => true,
-    });
+    };
 
+    // Add the connected subnet routes first, because gateways are reached through them.
     let on_link = |route| RouteWithIfName {
         dev: dev.clone(),
         route,
     };
-    // Add the connected subnet routes first, because gateways are reached through them.
     let subnets = find_missing_connected_routes(record, netns_state).into_iter();
     let mut steps: Vec<_> = subnets.map(on_link).map(Step::AddRoute).collect();
-    for step in needed_steps {
-        if let Step::AddRoute(RouteWithIfName { route: new, .. }) = &step {
-            // Delete an existing route with the same destination and metric: that route's gateway
-            // differs from the recorded gateway.
-            let mut changed = netns_state.routes.clone();
-            changed.retain(|old| {
-                Some(old.link) == index
-                    && (old.destination, old.metric) == (new.destination, new.metric)
-            });
-            steps.extend(changed.into_iter().map(on_link).map(Step::DelRoute));
+    for step in all_steps.into_iter().filter(is_needed) {
+        if let Step::AddRoute(new) = &step {
+            steps.extend(plan_deleting_changed_routes(dev, new, netns_state));
         }
         steps.push(step);
     }
     Ok(steps)
+}
+
+/// Returns the steps that delete the routes on `dev` with the destination and metric of `new`. Such
+/// a route has another gateway than the recorded one.
+fn plan_deleting_changed_routes(
+    dev: &IfName,
+    new: &RouteWithIfName,
+    netns_state: &NetnsSnapshot,
+) -> Vec<Step> {
+    let index = netns_state.link(dev).map(|link| link.index);
+    netns_state
+        .routes
+        .iter()
+        .filter(|old| {
+            Some(old.link) == index
+                && old.destination == new.route.destination
+                && old.metric == new.route.metric
+        })
+        .map(|old| {
+            Step::DelRoute(RouteWithIfName {
+                dev: dev.clone(),
+                route: old.clone(),
+            })
+        })
+        .collect()
 }

@@ -96,6 +96,8 @@ impl NetAdminRepairMode {
             return Ok(drift);
         }
 
+        // Only `AddMissing` in a self-managed container gets here. Compare as for an ordinary
+        // container.
         netns_state.is_self_managed = false;
         let mut missing = find_all_drift(netns_state)?;
         let dev = &record.owner.ifname;
@@ -109,6 +111,7 @@ impl NetAdminRepairMode {
             return Ok(drift);
         }
 
+        // Leave the link's MTU and MAC, and a default route that the container has overridden.
         missing.retain(|item| match item {
             Drift::Mtu(name, ..) | Drift::Mac(name) => name != dev,
             item => !matches!(item, Drift::DefaultRouteOverridden(_)),
@@ -129,6 +132,7 @@ pub fn repair_attachment(
     records: &[AttachmentRecord],
     net_admin_mode: NetAdminRepairMode,
 ) -> Result<Option<AttachmentRecord>> {
+    // Bring the record up to date first.
     let relabelled =
         labels::save_lists_of_recreated_container(ctx, open_target.resolved_target, record)?;
     let record = relabelled.as_ref().unwrap_or(record);
@@ -138,13 +142,16 @@ pub fn repair_attachment(
     };
     let record = with_services.as_ref().unwrap_or(record);
 
+    // Repair the shared objects on the host, and the block on Docker's DNS.
     netpipe_tenants::converge(ctx, ConvergeScope::ForRecord(record))?;
     let is_in_current_netns = !record.awaits_engine_move()
         && record.is_in_netns(ctx.boot_id()?, open_target.netns_state.cookie);
-    if is_in_current_netns
-        && bypass_guard::sync_docker_dns_block(ctx, record, &open_target.resolved_target.netns)?
-    {
-        bypass_guard::hide_or_show_resolv_conf_servers(ctx, record);
+    if is_in_current_netns {
+        let netns = &open_target.resolved_target.netns;
+        let has_changed = bypass_guard::sync_docker_dns_block(ctx, record, netns)?;
+        if has_changed {
+            bypass_guard::hide_or_show_resolv_conf_servers(ctx, record);
+        }
     }
 
     let repaired = loop {
@@ -152,9 +159,15 @@ pub fn repair_attachment(
         // Reset `is_self_managed` for the caller: its next steps are a user's request, which
         // applies even in a container that manages its own network configuration.
         open_target.netns_state.is_self_managed = false;
-        match outcome {
-            Err(_) if neighbour_probe::send_queued_address_probes(ctx)? => {}
-            outcome => break outcome?,
+        let error = match outcome {
+            Ok(repaired) => break repaired,
+            Err(error) => error,
+        };
+
+        // Retry if the attempt may only have lacked the results of address probes.
+        let probes_were_sent = neighbour_probe::send_queued_address_probes(ctx)?;
+        if !probes_were_sent {
+            return Err(error);
         }
     };
 
@@ -207,18 +220,7 @@ fn try_repair_once(
         return recreate_link(ctx, open_target, record, records).map(Some);
     }
 
-    if drift
-        .iter()
-        .any(|item| matches!(item, Drift::NoFiltering(_)))
-    {
-        let bridge =
-            nic::resolve_recorded_attach_point(ctx, &mut open_target.host_netlink, record)?;
-        vlan_filtering::check_can_enable(
-            &mut open_target.host_netlink,
-            &bridge,
-            record.enabled_vlan_filtering,
-        )?;
-    }
+    check_can_restore_vlan_filtering(ctx, open_target, record, &drift)?;
     check_lost_addresses_free(ctx, open_target, record, &drift)?;
 
     let mut steps = plan_repair_steps(
@@ -232,6 +234,26 @@ fn try_repair_once(
     let repaired = apply_repair_steps(ctx, open_target, record, &steps)?;
     drop(lock);
     reacquire_leases(ctx, open_target, repaired, &drift).map(Some)
+}
+
+/// Fails if the repair would turn the bridge's VLAN filtering on again, and that is not allowed.
+fn check_can_restore_vlan_filtering(
+    ctx: &Context,
+    open_target: &mut OpenTarget<'_>,
+    record: &AttachmentRecord,
+    drift: &[Drift],
+) -> Result<()> {
+    if !drift
+        .iter()
+        .any(|item| matches!(item, Drift::NoFiltering(_)))
+    {
+        return Ok(());
+    }
+
+    let host = &mut open_target.host_netlink;
+    let bridge = nic::resolve_recorded_attach_point(ctx, host, record)?;
+    vlan_filtering::check_can_enable(host, &bridge, record.enabled_vlan_filtering)?;
+    Ok(())
 }
 
 /// Fails if a neighbour has meanwhile taken an address that the repair would restore. Skipped for a
@@ -343,12 +365,14 @@ fn remove_link_from_snapshot(
     )?
     .map(|link| link.index);
     let netns_state = &mut open_target.netns_state;
-    let addresses = index
-        .iter()
-        .flat_map(|index| netns_state.addresses_on_link(*index));
-    let addresses = addresses.map(|address| address.ip.ip()).collect();
 
+    let mut addresses = Vec::new();
     if let Some(index) = index {
+        addresses.extend(
+            netns_state
+                .addresses_on_link(index)
+                .map(|address| address.ip.ip()),
+        );
         netns_state.remove_link_by_index(index);
     }
     if !netns_state.is_self_managed {
@@ -434,28 +458,16 @@ fn recreate_link(
     let attach_point = resolve_and_check_attach_point(ctx, open_target, record, &mut pending)?;
 
     let same_netns = record.is_in_netns(ctx.boot_id()?, open_target.netns_state.cookie);
-    let mut ips_to_probe = Vec::from_iter(pending.addresses.iter().map(|ip| ip.ip()));
-    if same_netns {
-        // Do not probe the addresses that the old link still has: it would answer the probe itself,
-        // possibly with another MAC.
-        let current_ips = remove_link_from_snapshot(open_target, record)?;
-        ips_to_probe.retain(|ip| !current_ips.contains(ip));
-    }
-    neighbour_probe::reject_ips_taken_before_restore(
+    check_addresses_of_new_link(
         ctx,
-        &mut open_target.host_netlink,
+        open_target,
         record,
+        &pending,
         &attach_point,
-        ips_to_probe.into_iter(),
+        same_netns,
     )?;
-    for address in &pending.addresses {
-        open_target.netns_state.check_address_free(
-            *address,
-            &record.owner.ifname,
-            record.same_subnet,
-        )?;
-    }
 
+    // Plan the new link.
     let rules = add_missing_accept_rules_to_draft(record, &attach_point, &mut pending)?;
     // Remove the remains of the veth peer first: one end of a broken pair is useless.
     steps.extend(plan_peer_cleanup(open_target, record)?);
@@ -477,6 +489,7 @@ fn recreate_link(
     dhcp::lease_fallback::allow_fallback_in_steps(ctx, record, &mut steps);
     add_displaced_config_to_record(&mut pending, record, same_netns, &steps);
 
+    // Reserve the record, and run the steps.
     let reservation = PendingRecordAndNewIps {
         pending: &pending,
         previous: Some(record),
@@ -502,6 +515,38 @@ fn recreate_link(
         ctx.registry()?.free_addresses(&active, &freed)?;
     }
     Ok(active)
+}
+
+/// Fails if a neighbour or another link of the target has an address of `pending`. In the same
+/// namespace, first removes the old link from the target's snapshot.
+fn check_addresses_of_new_link(
+    ctx: &Context,
+    open_target: &mut OpenTarget<'_>,
+    record: &AttachmentRecord,
+    pending: &AttachmentRecord,
+    attach_point: &AttachPoint,
+    same_netns: bool,
+) -> Result<()> {
+    let mut ips_to_probe = Vec::from_iter(pending.addresses.iter().map(|ip| ip.ip()));
+    if same_netns {
+        // Do not probe the addresses that the old link still has: it would answer the probe itself,
+        // possibly with another MAC.
+        let current_ips = remove_link_from_snapshot(open_target, record)?;
+        ips_to_probe.retain(|ip| !current_ips.contains(ip));
+    }
+    neighbour_probe::reject_ips_taken_before_restore(
+        ctx,
+        &mut open_target.host_netlink,
+        record,
+        attach_point,
+        ips_to_probe.into_iter(),
+    )?;
+
+    let netns_state = &open_target.netns_state;
+    for address in &pending.addresses {
+        netns_state.check_address_free(*address, &record.owner.ifname, record.same_subnet)?;
+    }
+    Ok(())
 }
 
 /// Removes a veth pair's peer end from the peer's snapshot, and checks that its addresses are free.
@@ -577,40 +622,27 @@ fn build_record_for_current_netns(
 
     // A target resolved through the engine's socket has no `described_in` directory, so keep the
     // recorded directory for the same container.
-    if pending.container != open_target.resolved_target.container
-        || open_target.resolved_target.described_in.is_some()
-    {
-        pending
-            .described_in
-            .clone_from(&open_target.resolved_target.described_in);
+    let target = open_target.resolved_target;
+    if pending.container != target.container || target.described_in.is_some() {
+        pending.described_in.clone_from(&target.described_in);
     }
-    pending
-        .container
-        .clone_from(&open_target.resolved_target.container);
-    pending
-        .engine
-        .clone_from(&open_target.resolved_target.engine);
-    pending
-        .service
-        .clone_from(&open_target.resolved_target.service);
-    if open_target.resolved_target.container.is_some() {
-        pending
-            .compose
-            .clone_from(&open_target.resolved_target.compose);
+    pending.container.clone_from(&target.container);
+    pending.engine.clone_from(&target.engine);
+    pending.service.clone_from(&target.service);
+    if target.container.is_some() {
+        pending.compose.clone_from(&target.compose);
     }
     pending.netns_cookie = cookie;
 
-    if let (Some(peer), Some(peer_target)) = (&mut pending.peer, &open_target.peer) {
-        peer.netns_cookie = peer_target.netns_state.cookie;
-        if peer.container != peer_target.resolved_target.container
-            || peer_target.resolved_target.described_in.is_some()
-        {
-            peer.described_in
-                .clone_from(&peer_target.resolved_target.described_in);
+    // Do the same for the peer end of a veth pair.
+    if let (Some(peer), Some(open_peer)) = (&mut pending.peer, &open_target.peer) {
+        let peer_target = &open_peer.resolved_target;
+        peer.netns_cookie = open_peer.netns_state.cookie;
+        if peer.container != peer_target.container || peer_target.described_in.is_some() {
+            peer.described_in.clone_from(&peer_target.described_in);
         }
-        peer.container
-            .clone_from(&peer_target.resolved_target.container);
-        peer.engine.clone_from(&peer_target.resolved_target.engine);
+        peer.container.clone_from(&peer_target.container);
+        peer.engine.clone_from(&peer_target.engine);
     }
 
     pending.host_cookie = ctx.host_cookie;
