@@ -42,7 +42,7 @@ pub struct AtomicFile {
 #[derive(Debug)]
 struct TempFileGuard {
     path: PathBuf,
-    _lock: Option<File>,
+    _lock: File,
 }
 
 impl Drop for TempFileGuard {
@@ -52,14 +52,58 @@ impl Drop for TempFileGuard {
 }
 
 /// Removes a temporary file whose writer was killed.
-fn remove_abandoned_temp_file(path: &Path) -> Option<()> {
-    path.symlink_metadata().ok().filter(fs::Metadata::is_file)?;
-    let file = File::open(path)
-        .ok()
-        .filter(|file| file.try_lock().is_ok())?;
+fn remove_abandoned_temp_file(path: &Path) {
+    if !path
+        .symlink_metadata()
+        .is_ok_and(|metadata| metadata.is_file())
+    {
+        return;
+    }
+    let Ok(file) = File::open(path) else {
+        return;
+    };
+    // A writer that is alive holds a lock on its file.
+    if file.try_lock().is_err() {
+        return;
+    }
+
     // Check the inode again: the writer may have just committed the file, and the next writer may
     // have reused the name.
-    is_same_inode_as_path(&file, path).then(|| drop(fs::remove_file(path)))
+    if is_same_inode_as_path(&file, path) {
+        let _ = fs::remove_file(path);
+    }
+}
+
+/// Creates and locks a hidden temporary file next to `path`, under the first free name.
+fn create_temp_file(path: &Path, mode: FileMode) -> io::Result<(File, TempFileGuard)> {
+    let name = path.file_name().unwrap_or_default();
+    // Never open an existing file: it may belong to another writer or user, or be a symlink.
+    let mut options = private_open_options();
+    options.create_new(true);
+    if mode == FileMode::Public {
+        options.mode(0o644);
+    }
+
+    let mut attempt = 0_u64;
+    loop {
+        attempt += 1;
+        let path = path.with_file_name(format!(".{}.{attempt}.new", name.display()));
+        remove_abandoned_temp_file(&path);
+        let file = match options.open(&path) {
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => continue,
+            file => file?,
+        };
+
+        // Until the file is locked, another writer may remove it as abandoned, so check afterwards
+        // that it is still there.
+        let Some(lock) = none_if_not_found(File::open(&path))? else {
+            continue;
+        };
+        let is_busy = matches!(lock.try_lock_shared(), Err(TryLockError::WouldBlock));
+        if !is_busy && is_same_inode_as_path(&file, &path) {
+            return Ok((file, TempFileGuard { path, _lock: lock }));
+        }
+    }
 }
 
 fn is_same_inode_as_path(file: &File, path: &Path) -> bool {
@@ -72,33 +116,7 @@ impl AtomicFile {
             return Err(io::Error::other("not a regular file"));
         }
 
-        let name = path.file_name().unwrap_or_default();
-        let mut options = private_open_options();
-        if mode == FileMode::Public {
-            options.mode(0o644);
-        }
-
-        let mut attempt = 0_u64;
-        let (file, temporary) = loop {
-            attempt += 1;
-            let path = path.with_file_name(format!(".{}.{attempt}.new", name.display()));
-            remove_abandoned_temp_file(&path);
-            // Never open an existing file: it may belong to another writer or user, or be a
-            // symlink.
-            let file = match options.create_new(true).open(&path) {
-                Err(error) if error.kind() == ErrorKind::AlreadyExists => continue,
-                file => file?,
-            };
-            // Until the file is locked, another writer may remove it as abandoned, so check
-            // afterwards that it is still there.
-            let lock = none_if_not_found(File::open(&path))?;
-            let is_busy =
-                |file: &File| matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock));
-            if !lock.as_ref().is_none_or(is_busy) && is_same_inode_as_path(&file, &path) {
-                break (file, TempFileGuard { path, _lock: lock });
-            }
-        };
-
+        let (file, temporary) = create_temp_file(path, mode)?;
         if let FileMode::Exact(mode) = mode {
             file.set_permissions(Permissions::from_mode(mode))?;
         }
@@ -157,9 +175,10 @@ pub fn replace_symlink(path: &Path, text: impl AsRef<Path>) -> Result<()> {
     let _ = fs::remove_file(&temporary);
     symlink(text, &temporary).or_file_error("write", path)?;
     let renamed = fs::rename(&temporary, path);
-    renamed
-        .inspect_err(|_| _ = fs::remove_file(&temporary))
-        .or_file_error("write", path)
+    if renamed.is_err() {
+        let _ = fs::remove_file(&temporary);
+    }
+    renamed.or_file_error("write", path)
 }
 
 /// Syncs a directory so that its entries survive a power cut. Does nothing if its permissions or

@@ -3,29 +3,37 @@
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
 
+/// How often `/proc/locks` is read before giving up.
+const MAX_READS: usize = 3;
+
 /// Returns the PID that holds a flock(2) lock on the file with `inode`, if `/proc/locks` shows it.
 pub fn find_lock_holder_pid(inode: u64) -> Option<u32> {
-    // A line looks like this, except that a waiting process has `->` as the second field:
-    // `1: FLOCK ADVISORY WRITE <pid> <major>:<minor>:<inode> 0 EOF`
-    let parse_holder = |line: String| {
-        let [_, "FLOCK", _, _, pid, file_id, ..] = line.split_whitespace().collect::<Vec<_>>()[..]
-        else {
-            return None;
-        };
-        let is_wanted_file = file_id.rsplit(':').next()?.parse() == Ok(inode);
-        pid.parse().ok().filter(|_| is_wanted_file)
-    };
-
     // Each read of `/proc/locks` resumes at a line number, so a lock that is released between two
     // reads hides another lock (`locks_start` in fs/locks.c). The buffer reads a whole page at a
     // time, and the retries cover longer lists.
-    (0..3).find_map(|_| {
+    (0..MAX_READS).find_map(|_| {
         let locks = BufReader::new(File::open("/proc/locks").ok()?);
         locks
             .lines()
             .map_while(io::Result::ok)
-            .find_map(parse_holder)
+            .find_map(|line| parse_holder(&line, inode))
     })
+}
+
+/// Returns the PID in a line of `/proc/locks`, if the line describes a held flock on `inode`.
+fn parse_holder(line: &str, inode: u64) -> Option<u32> {
+    // A line looks like this, except that a waiting process has `->` as the second field:
+    // `1: FLOCK ADVISORY WRITE <pid> <major>:<minor>:<inode> 0 EOF`
+    let fields: Vec<_> = line.split_whitespace().collect();
+    let [_, "FLOCK", _, _, pid, file_id, ..] = fields[..] else {
+        return None;
+    };
+
+    let locked_inode: u64 = file_id.rsplit(':').next()?.parse().ok()?;
+    if locked_inode != inode {
+        return None;
+    }
+    pid.parse().ok()
 }
 
 #[cfg(test)]
