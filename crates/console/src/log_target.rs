@@ -130,8 +130,11 @@ where
         };
 
         let has_colours = line.has_ansi_escapes();
-        let styles = has_colours.then(|| [colour.on_default(), Style::new().dimmed()]);
-        let [colour, dim] = styles.unwrap_or_default();
+        let (colour, dim) = if has_colours {
+            (colour.on_default(), Style::new().dimmed())
+        } else {
+            (Style::new(), Style::new())
+        };
         let mut text = format!("{colour}{level:>5}{colour:#} {dim}{target}:{dim:#} ");
         let message_format = format().without_time().with_level(false).with_target(false);
         message_format

@@ -24,6 +24,9 @@ use netpipe_base::{Error, ErrorKind, Result};
 
 const DEFAULT_TERMINAL_WIDTH: usize = 80;
 
+/// A column is truncated only if it is wider than this many characters.
+const MIN_TRUNCATED_WIDTH: usize = 15;
+
 #[derive(Debug)]
 pub struct ConsolePrinter {
     json: bool,
@@ -69,16 +72,13 @@ fn escape_control_chars(text: &str, keep_colours: bool) -> Cow<'_, str> {
     while let Some(index) = rest.find(needs_escape) {
         let (plain, remainder) = rest.split_at(index);
         out.push_str(plain);
-        let length = match leading_coloured_word_len(remainder).filter(|_| keep_colours) {
-            Some(length) => {
-                out.extend(remainder.get(..length));
-                length
-            }
-            None => {
-                let c = remainder.chars().next().unwrap_or_default();
-                out.extend(c.escape_debug());
-                c.len_utf8()
-            }
+        let length = if keep_colours && let Some(length) = leading_coloured_word_len(remainder) {
+            out.push_str(remainder.get(..length).unwrap_or_default());
+            length
+        } else {
+            let c = remainder.chars().next().unwrap_or_default();
+            out.extend(c.escape_debug());
+            c.len_utf8()
         };
         rest = remainder.get(length..).unwrap_or_default();
     }
@@ -96,6 +96,7 @@ pub(crate) fn prefix_journal_priority(stream: impl AsFd, level: &str, text: Stri
         return text;
     }
 
+    // The syslog priorities are 3 for an error, 4 for a warning and 6 for information.
     let prefix = |line: &str| match level {
         "error" | "failed" => "<3>",
         "warn" | "warning" | "contested" | "host-unreachable" => "<4>",
@@ -123,13 +124,12 @@ fn leading_coloured_word_len(text: &str) -> Option<usize> {
     })
 }
 
-/// Chooses the column to truncate: the widest one, but never the first column or a column of at
-/// most 15 characters.
+/// Chooses the column to truncate: the widest one, but never the first column or a narrow column.
 struct WidestColumnPicker;
 
 impl Peaker for WidestColumnPicker {
     fn peak(&mut self, _: &[usize], widths: &[usize]) -> Option<usize> {
-        let candidates = (1..widths.len()).filter(|column| widths[*column] > 15);
+        let candidates = (1..widths.len()).filter(|column| widths[*column] > MIN_TRUNCATED_WIDTH);
         candidates.max_by_key(|column| widths[*column])
     }
 }
@@ -137,18 +137,20 @@ impl Peaker for WidestColumnPicker {
 /// Returns the width that tables must fit: `COLUMNS`, or else the terminal's width. Returns `None`
 /// if `COLUMNS` is unset and stdout is not a terminal.
 fn terminal_width() -> Option<usize> {
-    let configured = std::env::var("COLUMNS")
-        .ok()
-        .and_then(|width| width.parse().ok());
-    configured.filter(|width| *width > 0).or_else(|| {
-        let size = ConsolePrinter::is_terminal().then(window_size)?;
-        let columns = size.ok().map(|size| size.columns.into());
-        Some(
-            columns
-                .filter(|width| *width > 0)
-                .unwrap_or(DEFAULT_TERMINAL_WIDTH),
-        )
-    })
+    if let Ok(text) = std::env::var("COLUMNS")
+        && let Ok(width) = text.parse::<usize>()
+        && width > 0
+    {
+        return Some(width);
+    }
+    if !ConsolePrinter::is_terminal() {
+        return None;
+    }
+
+    match window_size() {
+        Ok(size) if size.columns > 0 => Some(size.columns.into()),
+        _ => Some(DEFAULT_TERMINAL_WIDTH),
+    }
 }
 
 /// Splits a space-separated list of column names.
@@ -195,8 +197,12 @@ impl ConsolePrinter {
         let terminal = io::stdout();
         // Request no events: poll(2) always reports a hang-up.
         let mut watched = [PollFd::new(terminal.as_fd(), PollFlags::empty())];
-        let wait = || poll(&mut watched, PollTimeout::NONE);
-        std::iter::repeat_with(wait).find(|result| *result != Err(Errno::EINTR)) == Some(Ok(1))
+        loop {
+            match poll(&mut watched, PollTimeout::NONE) {
+                Err(Errno::EINTR) => {}
+                result => return result == Ok(1),
+            }
+        }
     }
 
     pub fn is_json(&self) -> bool {
@@ -496,10 +502,10 @@ impl ConsolePrinter {
     pub fn prompt_yes_no(question: &str) -> bool {
         let mut answer = String::new();
         let prompted = write!(io::stderr().lock(), "{question} [y/N] ");
-        prompted
-            .and_then(|()| io::stdin().read_line(&mut answer))
-            .is_ok()
-            && matches!(answer.trim().to_lowercase().as_str(), "y" | "yes")
+        if prompted.is_err() || io::stdin().read_line(&mut answer).is_err() {
+            return false;
+        }
+        matches!(answer.trim().to_lowercase().as_str(), "y" | "yes")
     }
 
     pub fn print_warning(&self, text: &str) {

@@ -10,8 +10,11 @@ const COLUMN_GAP: usize = 2;
 /// shrink.
 const MIN_READABLE_WIDTH: usize = 24;
 
-/// A table's cells. The first row is the header, and all rows have the same length.
-pub(super) struct HeaderAndRowCells(Vec<Vec<String>>);
+/// A table's cells. All rows have the same length as the header.
+pub(super) struct HeaderAndRowCells {
+    /// The header, followed by the other rows.
+    rows: Vec<Vec<String>>,
+}
 
 impl HeaderAndRowCells {
     pub fn new(header: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> Self {
@@ -20,28 +23,32 @@ impl HeaderAndRowCells {
         for row in &mut all_rows {
             row.resize(header.len(), String::new());
         }
-        Self(all_rows)
+        Self { rows: all_rows }
     }
 
     pub fn into_rows(self) -> Vec<Vec<String>> {
-        self.0
+        self.rows
+    }
+
+    fn header(&self) -> &[String] {
+        &self.rows[0]
     }
 
     /// Drops empty columns, and then the `optional_columns` in order, while the table is too wide.
     pub fn drop_columns_to_fit(&mut self, optional_columns: &[&str], max_width: usize) {
-        let header = self.0[0].clone();
+        let header = self.header().to_vec();
         let is_empty = |column: &usize| {
-            let mut cells = self.0[1..].iter().map(|row| row[*column].as_str());
+            let mut cells = self.rows[1..].iter().map(|row| row[*column].as_str());
             cells.all(|cell| matches!(cell, "" | "-"))
         };
         let empty_columns: Vec<_> = (1..header.len()).filter(is_empty).collect();
         let empty_names = empty_columns.iter().map(|column| header[*column].as_str());
 
         for name in empty_names.chain(optional_columns.iter().copied()) {
-            if let Some(column) = self.0[0].iter().position(|title| title == name)
+            if let Some(column) = self.header().iter().position(|title| title == name)
                 && total_table_width(&self.measure_columns(get_line_width)) > max_width
             {
-                for row in &mut self.0 {
+                for row in &mut self.rows {
                     row.remove(column);
                 }
             }
@@ -58,13 +65,18 @@ impl HeaderAndRowCells {
                 .max()
         };
 
+        // Shrink the columns to a readable width first, and then, if necessary, to their headers.
         let readable_widths =
             self.measure_columns(|cell| longest_word(cell).unwrap_or(0).max(MIN_READABLE_WIDTH));
         shrink_column_widths(&mut widths, &readable_widths, max_width);
-        let header_widths: Vec<_> = self.0[0].iter().map(|name| get_line_width(name)).collect();
+        let header_widths: Vec<_> = self
+            .header()
+            .iter()
+            .map(|name| get_line_width(name))
+            .collect();
         shrink_column_widths(&mut widths, &header_widths, max_width);
 
-        let rows = self.0.iter();
+        let rows = self.rows.iter();
         rows.flat_map(|row| render_row_lines(row, &widths, max_width))
             .collect()
     }
@@ -72,10 +84,13 @@ impl HeaderAndRowCells {
     /// Returns the maximum of `measure` for each column, applied to the first line of each cell.
     fn measure_columns(&self, measure: impl Fn(&str) -> usize) -> Vec<usize> {
         let measure_column = |column: usize| {
-            let first_lines = self.0.iter().filter_map(|row| row[column].lines().next());
+            let first_lines = self
+                .rows
+                .iter()
+                .filter_map(|row| row[column].lines().next());
             first_lines.map(&measure).max().unwrap_or(0)
         };
-        (0..self.0[0].len()).map(measure_column).collect()
+        (0..self.header().len()).map(measure_column).collect()
     }
 }
 
@@ -100,7 +115,10 @@ fn shrink_column_widths(widths: &mut [usize], min_widths: &[usize], max_width: u
 fn split_words(text: &str) -> impl Iterator<Item = &str> {
     let mut is_coloured = false;
     text.split_inclusive(move |c| {
-        is_coloured ^= c == '\x1b';
+        // One escape sequence starts a colour, and the next ends it.
+        if c == '\x1b' {
+            is_coloured = !is_coloured;
+        }
         !is_coloured && matches!(c, ' ' | ',')
     })
 }
@@ -123,6 +141,18 @@ fn wrap_cell(cell: &str, width: usize) -> Vec<String> {
     wrapped.chain(lines).map(str::to_owned).collect()
 }
 
+/// Returns the position at which a cell's text starts. That is its column's start, or a small
+/// indent if the text would overflow a table that otherwise fits.
+fn choose_text_start(text: &str, column: usize, widths: &[usize], max_width: usize) -> usize {
+    let column_start = widths[..column].iter().sum::<usize>() + COLUMN_GAP * column;
+    let overflows = column_start + get_line_width(text) > max_width;
+    if overflows && total_table_width(widths) <= max_width {
+        column_start.min(COLUMN_GAP)
+    } else {
+        column_start
+    }
+}
+
 fn render_row_lines(row: &[String], widths: &[usize], max_width: usize) -> Vec<String> {
     let cells = row.iter().zip(widths);
     let cells: Vec<_> = cells.map(|(cell, width)| wrap_cell(cell, *width)).collect();
@@ -135,14 +165,8 @@ fn render_row_lines(row: &[String], widths: &[usize], max_width: usize) -> Vec<S
                 continue;
             };
 
-            let column_start = widths[..column].iter().sum::<usize>() + COLUMN_GAP * column;
-            let fits = column_start + get_line_width(text) <= max_width
-                || total_table_width(widths) > max_width;
-            let start = if fits {
-                column_start
-            } else {
-                column_start.min(COLUMN_GAP)
-            };
+            // Start a new line if the previous cell's text reaches into this cell.
+            let start = choose_text_start(text, column, widths, max_width);
             if !line.is_empty() && get_line_width(&line) + COLUMN_GAP > start {
                 lines.push(std::mem::take(&mut line));
             }
