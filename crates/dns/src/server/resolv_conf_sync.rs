@@ -87,25 +87,20 @@ impl ResolvConfUpdater {
     ) -> bool {
         let nameserver = find_nameserver_for_container(servers, container);
         let Some(listed) = conf.netpipe_server else {
-            let earlier = nameserver.and_then(|_| self.unlisted.remove(&cookie));
-            conf.netpipe_server = earlier
-                .zip(nameserver)
-                .map(|(listed, server)| NetpipeNameserver { server, ..listed });
-            return conf.netpipe_server.is_some();
+            // Restore an entry that was removed earlier, once the host has an address again.
+            if let Some(server) = nameserver
+                && let Some(earlier) = self.unlisted.remove(&cookie)
+            {
+                conf.netpipe_server = Some(NetpipeNameserver { server, ..earlier });
+                return true;
+            }
+            return false;
         };
 
-        let mut in_subnet = container.links.iter().filter(|link| {
-            link.addresses
-                .iter()
-                .any(|address| address.contains(listed.server))
-        });
-        let is_on_bridge =
-            in_subnet.clone().next().is_some() && in_subnet.all(|link| link.tenant.is_none());
-        if !is_on_bridge
-            || servers
-                .iter()
-                .any(|(_, server)| server.ip() == listed.server)
-        {
+        let is_still_served = servers
+            .iter()
+            .any(|(_, server)| server.ip() == listed.server);
+        if is_still_served || !is_reached_only_by_bridges(container, listed.server) {
             return false;
         }
 
@@ -114,12 +109,28 @@ impl ResolvConfUpdater {
             // Keep the entry if it is the only name server: an outbound access list allows no other
             // server.
             None if conf.is_only_server => {}
-            None => self
-                .unlisted
-                .extend(conf.netpipe_server.take().map(|entry| (cookie, entry))),
+            None => {
+                conf.netpipe_server = None;
+                self.unlisted.insert(cookie, listed);
+            }
         }
         false
     }
+}
+
+/// Returns whether the container has links in the subnet of `server`, and none of them is in a
+/// tenant.
+fn is_reached_only_by_bridges(container: &ContainerDnsAttachments, server: IpAddr) -> bool {
+    let links_in_subnet: Vec<_> = container
+        .links
+        .iter()
+        .filter(|link| {
+            link.addresses
+                .iter()
+                .any(|address| address.contains(server))
+        })
+        .collect();
+    !links_in_subnet.is_empty() && links_in_subnet.iter().all(|link| link.tenant.is_none())
 }
 
 /// Returns the first address on which netpipe listens that is on one of the container's bridges,

@@ -42,6 +42,7 @@ impl ResolvedIpsLru {
         // evicted last.
         for entry in entries.into_iter().take(MAX_ADDRESSES_PER_DOMAIN).rev() {
             let key = (tenant.clone(), entry.client, entry.domain.clone());
+            // Before adding a client or domain, forget those whose addresses have all expired.
             if !self.0.contains_key(&key) {
                 self.0
                     .retain(|_, (last_answer, _)| last_answer.elapsed() < RESOLVED_IP_TIMEOUT);
@@ -168,8 +169,10 @@ mod tests {
 
         let mut lru = ResolvedIpsLru::default();
         let tenant = "acme".parse().unwrap();
-        let mut evicted_by =
-            |client, nth| lru.insert_and_evict(&tenant, vec![entry(client, nth)]).1;
+        let mut evicted_by = |client, nth| {
+            let (_, evicted) = lru.insert_and_evict(&tenant, vec![entry(client, nth)]);
+            evicted
+        };
 
         assert_eq!(evicted_by(1, 0), []);
         assert!(

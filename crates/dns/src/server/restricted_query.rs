@@ -10,6 +10,7 @@ use crate::{
     ContainerDnsAttachments, DnsMessage, DnsQueryKind, NamePolicyVerdict, OutboundDnsPolicy,
     QueryAddressesAndTransport, UpstreamResponseQuality,
 };
+use netpipe_spec::access::DomainPattern;
 use netpipe_tenants::access::desired::ResolvedIpOrCnameTarget;
 use netpipe_tenants::access::read_host_lan_addresses_by_netlink;
 
@@ -97,35 +98,12 @@ impl DnsServer {
         };
 
         let query_kind = crate::classify_query_by_record_type(query);
-        let mut verdict = filtered.verdict;
-
-        // For each list, collect the domains that match the name, or whose earlier answers have
-        // referred the client to the name.
-        let mut domains = Vec::new();
-        for attachment in &policy.attachments {
-            let (matching, others): (Vec<_>, Vec<_>) = attachment
-                .list
-                .domains()
-                .partition(|domain| domain_matches_query(domain, name));
-            let candidates = build_allowed_answer_set_elements(
-                others,
-                &attachment.clients,
-                &[ResolvedIpOrCnameTarget::Name(name.clone())],
-            );
-            let referrals = self
-                .resolved_ips_writer
-                .find_existing_entries(&attachment.tenant, candidates)
-                .await;
-            if !referrals.is_empty() {
-                verdict = NamePolicyVerdict::Yes;
-            }
-            domains.push(Vec::from_iter(
-                matching
-                    .into_iter()
-                    .cloned()
-                    .chain(referrals.into_iter().map(|entry| entry.domain)),
-            ));
-        }
+        let (domains, is_referred) = self.find_allowing_domains(policy, name).await;
+        let verdict = if is_referred {
+            NamePolicyVerdict::Yes
+        } else {
+            filtered.verdict
+        };
 
         // Refuse other record types without NXDOMAIN: the name may be in `lan`, and musl would
         // apply NXDOMAIN to its IPv4 address as well.
@@ -139,17 +117,9 @@ impl DnsServer {
             (NamePolicyVerdict::No, _) => return refuse(false),
         }
 
-        let mut answer: Option<Vec<u8>> = None;
-        for route in &filtered.routes {
-            answer = self
-                .resolve_via_etc_hosts_or_upstream(query, client_info, route, None)
-                .await
-                .or(answer);
-            if answer.as_deref().is_some_and(is_non_failure_response) {
-                break;
-            }
-        }
-        let answer = answer?;
+        let answer = self
+            .resolve_by_first_working_route(filtered, query, client_info)
+            .await?;
 
         let addresses = crate::extract_answer_addresses(&answer);
         // Pass an empty answer on unchanged, because the name may have a LAN address of the other
@@ -196,5 +166,61 @@ impl DnsServer {
                 history.record_response(name, &targets, &addresses);
             });
         Some(answer)
+    }
+
+    /// Returns, for each of the client's lists, the domains that match the name, or whose earlier
+    /// answers have referred the client to the name. Also returns whether there is such a referral.
+    async fn find_allowing_domains(
+        &self,
+        policy: &OutboundDnsPolicy,
+        name: &str,
+    ) -> (Vec<Vec<DomainPattern>>, bool) {
+        let mut domains_per_list = Vec::new();
+        let mut is_referred = false;
+        for attachment in &policy.attachments {
+            let (matching, others): (Vec<_>, Vec<_>) = attachment
+                .list
+                .domains()
+                .partition(|domain| domain_matches_query(domain, name));
+            let candidates = build_allowed_answer_set_elements(
+                others,
+                &attachment.clients,
+                &[ResolvedIpOrCnameTarget::Name(name.to_owned())],
+            );
+            let referrals = self
+                .resolved_ips_writer
+                .find_existing_entries(&attachment.tenant, candidates)
+                .await;
+            if !referrals.is_empty() {
+                is_referred = true;
+            }
+
+            let mut domains: Vec<_> = matching.into_iter().cloned().collect();
+            domains.extend(referrals.into_iter().map(|entry| entry.domain));
+            domains_per_list.push(domains);
+        }
+        (domains_per_list, is_referred)
+    }
+
+    /// Tries the query's routes in order until one gives an answer that is not a failure. If there
+    /// is none, returns the last failure that arrived.
+    async fn resolve_by_first_working_route(
+        &self,
+        filtered: &OutboundFilteredQuery,
+        query: &DnsMessage<'_>,
+        client_info: QueryAddressesAndTransport,
+    ) -> Option<Vec<u8>> {
+        let mut last_failure = None;
+        for route in &filtered.routes {
+            match self
+                .resolve_via_etc_hosts_or_upstream(query, client_info, route, None)
+                .await
+            {
+                Some(answer) if is_non_failure_response(&answer) => return Some(answer),
+                Some(failure) => last_failure = Some(failure),
+                None => {}
+            }
+        }
+        last_failure
     }
 }

@@ -109,6 +109,8 @@ pub(super) async fn maintain_listeners(server: &Arc<DnsServer>) {
     let mut retry_delay = INITIAL_RETRY_DELAY;
 
     loop {
+        // Sync each pending tenant, and keep it pending if that fails. Warn about a failure only
+        // once the retries have slowed down.
         pending.append(&mut server.names.take_changed_tenants());
         pending.retain(|tenant| {
             let failure = routers.sync_tenant_listeners(server, tenant).err();
@@ -138,14 +140,19 @@ pub(super) async fn maintain_listeners(server: &Arc<DnsServer>) {
         };
 
         retry_delay = next_delay;
-        pending.extend(tenants.unwrap_or_else(|| {
-            routers.watch = None;
-            let state = server.names.read_lock();
-            let tenants = state
-                .all_name_tables()
-                .filter_map(|names| names.tenant().cloned());
-            tenants.collect()
-        }));
+        match tenants {
+            Some(tenants) => pending.extend(tenants),
+            // Events were lost, so restart the watch and check every tenant.
+            None => {
+                routers.watch = None;
+                let state = server.names.read_lock();
+                pending.extend(
+                    state
+                        .all_name_tables()
+                        .filter_map(|names| names.tenant().cloned()),
+                );
+            }
+        }
     }
 }
 
@@ -187,11 +194,14 @@ impl RouterListeners {
 
         let mut outcome = Ok(());
         for gateway in desired_gateways {
-            if !gateways.contains_key(&gateway) {
-                match listen_on_router_gateway(server, tenant, &netns, gateway) {
-                    Ok(handle) => gateways.extend([(gateway, handle)]),
-                    Err(error) => outcome = Err(error),
+            if gateways.contains_key(&gateway) {
+                continue;
+            }
+            match listen_on_router_gateway(server, tenant, &netns, gateway) {
+                Ok(handle) => {
+                    gateways.insert(gateway, handle);
                 }
+                Err(error) => outcome = Err(error),
             }
         }
 

@@ -216,7 +216,10 @@ impl DnsServer {
                 quota_key,
                 Arc::clone(location),
             ));
-            tasks.spawn(async move { (connection.await, drop(unanswered)) });
+            tasks.spawn(async move {
+                connection.await;
+                drop(unanswered);
+            });
         }
         tasks.detach_all();
     }

@@ -63,7 +63,10 @@ pub(super) fn close_unused_inherited_sockets(prefix: &str) {
 /// systemd has closed its copy, so that systemd does not block.
 pub(super) fn close_in_background(socket: Option<(OwnedFd, StoredFdGuard)>, delay: Duration) {
     if let Some((socket, _kept)) = socket {
-        let _ = thread::Builder::new().spawn(move || (thread::sleep(delay), drop(socket)));
+        let _ = thread::Builder::new().spawn(move || {
+            thread::sleep(delay);
+            drop(socket);
+        });
     }
 }
 
