@@ -5,11 +5,11 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use crate::kernel_error::wrap_kernel_error;
-use netpipe_base::{Result, ResultExt as _};
+use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_plan::router::stale::VacatedAndTakenAddresses;
 use netpipe_sys::conntrack;
 use netpipe_sys::firewall::{NftSet, NftTablePatch, NftValue, OpenNftTable, SetElement};
-use netpipe_sys::netlink::KernelResult;
+use netpipe_sys::netlink::{KernelError, KernelResult};
 
 /// Applies a table patch in this thread's network namespace, and first deletes the state left by
 /// addresses that have changed owner.
@@ -21,10 +21,9 @@ pub(super) fn patch_nft_table_and_purge_old_ips(
     // the previous owner. Once the patch is applied, nothing would show that this cleanup is still
     // due.
     delete_conntrack_flows_of_ips(&stale.vacated)?;
-    // Delete the logged refusals of reassigned addresses, which would be attributed to the new
-    // owner. Until an address is reassigned, its refusals stay visible, even if its container has
-    // ended. They are only informational, so a failure must not keep the access lists from taking
-    // effect.
+    // Delete the logged refusals of reassigned addresses, so that they are not attributed to the
+    // new owner. Ignore a failure: the log is only informational, and must not keep the access
+    // lists from taking effect.
     let _ = delete_set_elements_for_ips(
         patch.table_name(),
         &stale.pair_sets,
@@ -42,23 +41,26 @@ pub(super) fn patch_nft_table_and_purge_old_ips(
         .or_fail_with(|| "cannot delete the addresses that a container has resolved".into())?;
     }
 
-    patch.apply().map_err(|error| {
-        let is_unsupported = matches!(
-            error.errno,
-            libc::EOPNOTSUPP | libc::ENOENT | libc::EINVAL | libc::EPROTONOSUPPORT
-        );
-        let table = patch.table_name();
-        let wrapped =
-            wrap_kernel_error(format!("cannot write the nftables table `{table}`"), error);
-        if is_unsupported {
-            wrapped.with_hint(
-                "access lists need nftables with connection tracking and its marks \
-                 (CONFIG_NFT_CT, CONFIG_NF_CONNTRACK_MARK)",
-            )
-        } else {
-            wrapped
-        }
-    })
+    patch
+        .apply()
+        .map_err(|error| table_write_error(patch.table_name(), error))
+}
+
+/// Wraps a failure to write an nftables table. Adds a hint if the kernel may lack a feature.
+fn table_write_error(table: &str, error: KernelError) -> Error {
+    let is_unsupported = matches!(
+        error.errno,
+        libc::EOPNOTSUPP | libc::ENOENT | libc::EINVAL | libc::EPROTONOSUPPORT
+    );
+    let wrapped = wrap_kernel_error(format!("cannot write the nftables table `{table}`"), error);
+    if !is_unsupported {
+        return wrapped;
+    }
+
+    wrapped.with_hint(
+        "access lists need nftables with connection tracking and its marks \
+         (CONFIG_NFT_CT, CONFIG_NF_CONNTRACK_MARK)",
+    )
 }
 
 /// Deletes the conntrack entries of the given addresses in this thread's network namespace.

@@ -21,7 +21,8 @@ const LINK_RUNNING_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Executor<'_> {
     /// Waits until the bridge port is forwarding. A timeout is not an error: the announcement may
-    /// be lost, but the attachment still works.
+    /// be lost, but the attachment still works. Always returns `false`, because this step changes
+    /// nothing.
     pub(super) fn wait_for_port_forwarding(&mut self, port: &IfName) -> Result<bool> {
         self.wait_for_forwarding_until(port, Instant::now() + STP_FORWARDING_TIMEOUT)?;
         Ok(false)
@@ -77,23 +78,21 @@ impl Executor<'_> {
                 return Ok(());
             }
 
-            match &events {
-                // The link may have changed before the subscription began, so subscribe and then
-                // check the link once more before waiting.
-                None => {
-                    let monitor = match (side, &self.target) {
-                        (NetnsSide::Target, Some((netns, _))) => {
-                            netns.run_inside(LinkMonitor::subscribe)?
-                        }
-                        _ => LinkMonitor::subscribe(),
-                    };
-                    events = Some(monitor.or_fail_with(error_message)?);
-                }
-                Some(events) => {
-                    LinkMonitor::wait_for_change(events, interrupt, Some(deadline))
-                        .or_fail_with(error_message)?;
-                }
+            if let Some(events) = &events {
+                LinkMonitor::wait_for_change(events, interrupt, Some(deadline))
+                    .or_fail_with(error_message)?;
+                continue;
             }
+
+            // The link may change before the subscription begins, so subscribe and then check the
+            // link once more before waiting.
+            let monitor = match (side, &self.target) {
+                (NetnsSide::Target, Some((netns, _))) => {
+                    netns.run_inside(LinkMonitor::subscribe)?
+                }
+                _ => LinkMonitor::subscribe(),
+            };
+            events = Some(monitor.or_fail_with(error_message)?);
         }
     }
 

@@ -1,4 +1,7 @@
 //! Runs the DHCP and SLAAC steps, whose results come from servers and routers.
+//!
+//! A method that runs a step returns whether it changed anything, so that a rollback undoes only
+//! real changes.
 
 use std::cmp::Reverse;
 use std::net::{IpAddr, Ipv4Addr};
@@ -27,6 +30,12 @@ use netpipe_sys::{addr, arp_probe, dhcp_renewal, route, sysctl};
 const MIN_LEASE_TIME_LEFT: Duration =
     dhcp::SERVER_SILENCE_TIMEOUT.saturating_add(Duration::from_secs(3));
 
+/// How long a DHCPv6 release waits for the link-local address that it is sent from.
+const RELEASE_LINK_LOCAL_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The protocol of a route that was learned from a router advertisement (linux/rtnetlink.h).
+const RTPROT_RA: u8 = 9;
+
 /// The result of a DHCP request that got no reply but was allowed to continue.
 #[derive(Debug)]
 pub enum KeptLeaseOrNoReplyError {
@@ -43,17 +52,7 @@ impl Executor<'_> {
             DhcpStep::Forget(request) => self.release_acquired_lease(request),
             DhcpStep::Release(release) => {
                 let (client, lease) = &**release;
-                let is_server_off_link = lease.server.is_some_and(|ip| !lease.address.contains(ip));
-                let router = match lease.routers.first().filter(|_| is_server_off_link) {
-                    Some(IpAddr::V4(router)) => Some(*router),
-                    _ => None,
-                };
-                let binding = lease_to_dhcp4_binding(lease)
-                    .map(|binding| LeaseToRelease::V4(binding, router));
-                self.send_lease_release(
-                    client,
-                    binding.or_else(|| lease_to_dhcp6_binding(lease).map(LeaseToRelease::V6)),
-                )
+                self.send_lease_release(client, LeaseToRelease::from_recorded(lease))
             }
             DhcpStep::Follow(ra_config) => self.enable_accept_ra(ra_config),
             DhcpStep::Ignore(ra_config) => self.disable_ra_and_flush_slaac(&ra_config.dev),
@@ -99,16 +98,16 @@ impl Executor<'_> {
         let deadline = self.wait_for_port_and_get_deadline(request)?;
         self.dhcp_deadline = Some(deadline);
 
-        let has_time_left = |lease: &&AddressLease| {
+        // Find a recorded lease to use if no server answers.
+        let has_time_left = |lease: &AddressLease| {
             u64::from(lease.remaining_secs(unix_now_secs())) > MIN_LEASE_TIME_LEFT.as_secs()
         };
-        let fallback = request
-            .previous_lease
-            .iter()
-            .filter(|_| request.keep_previous_on_timeout)
-            .find(has_time_left);
-        let fallback =
-            fallback.and_then(|lease| Some((lease.clone(), lease_to_server_reply(lease)?)));
+        let fallback = match &request.previous_lease {
+            Some(lease) if request.keep_previous_on_timeout && has_time_left(lease) => {
+                lease_to_server_reply(lease).map(|reply| (lease.clone(), reply))
+            }
+            _ => None,
+        };
 
         let response = match request.kind {
             LeaseKind::Dhcp => self.request_dhcp4_lease(request, deadline, fallback.is_some()),
@@ -183,7 +182,8 @@ impl Executor<'_> {
             .and_then(lease_to_dhcp4_binding);
         let mut previous_address = previous_binding.map(|binding| binding.address);
 
-        if let Some(binding) = previous_binding.filter(|_| client.by_nic.is_none())
+        if let Some(binding) = previous_binding
+            && client.by_nic.is_none()
             && self.client_link_has_ip(client, binding.address.into())?
         {
             // A client that still has the address renews it, while a client that has lost it
@@ -345,27 +345,10 @@ impl Executor<'_> {
     }
 
     fn release_acquired_lease(&mut self, request: &DhcpOrSlaacRequest) -> Result<bool> {
-        let to_release = |response: &DhcpOrSlaacResult| match (response, request.kind) {
-            (DhcpOrSlaacResult::V4(lease), LeaseKind::Dhcp) => {
-                let differing_bits = u32::from(lease.address) ^ u32::from(lease.server);
-                let is_server_off_link = differing_bits & u32::from(lease.mask) != 0;
-                let router = lease.routers.first().filter(|_| is_server_off_link);
-                Some(LeaseToRelease::V4(
-                    Dhcp4Binding::from(lease),
-                    router.copied(),
-                ))
-            }
-            (DhcpOrSlaacResult::V6(lease), LeaseKind::Dhcp6) => {
-                Some(LeaseToRelease::V6(Dhcp6Binding {
-                    address: lease.address,
-                    server: lease.server.clone(),
-                    remaining_secs: (1, 2, 3),
-                }))
-            }
-            _ => None,
-        };
-
-        let lease = self.acquired_leases.iter().find_map(to_release);
+        let lease = self
+            .acquired_leases
+            .iter()
+            .find_map(|response| LeaseToRelease::from_response(response, request.kind));
         self.send_lease_release(&request.client, lease)
     }
 
@@ -395,7 +378,7 @@ impl Executor<'_> {
                 next_hop,
             ),
             LeaseToRelease::V6(binding) => {
-                let deadline = Instant::now() + Duration::from_secs(2);
+                let deadline = Instant::now() + RELEASE_LINK_LOCAL_TIMEOUT;
                 let uninterrupted = Interrupt::default();
                 let source = slaac::wait_for_link_local_address(link, deadline, &uninterrupted)?;
                 dhcp6::send_release(&build_dhcp6_client_config(client, link, source), binding)
@@ -469,8 +452,8 @@ impl Executor<'_> {
         }
 
         let routes = route::list_main_table(netlink).or_fail_with(error_message)?;
-        // Protocol 9 is `RTPROT_RA` in linux/rtnetlink.h: a route from a router advertisement.
-        let is_from_router = |route: &&route::Route| route.link == index && route.protocol == 9;
+        let is_from_router =
+            |route: &&route::Route| route.link == index && route.protocol == RTPROT_RA;
         for route in routes.iter().filter(is_from_router) {
             ignore_not_found(route::delete(netlink, route)).or_fail_with(error_message)?;
         }
@@ -482,6 +465,45 @@ enum LeaseToRelease {
     /// A DHCPv4 lease, with its router if the server is not on the link.
     V4(Dhcp4Binding, Option<Ipv4Addr>),
     V6(Dhcp6Binding),
+}
+
+impl LeaseToRelease {
+    fn from_recorded(lease: &AddressLease) -> Option<Self> {
+        let Some(binding) = lease_to_dhcp4_binding(lease) else {
+            return lease_to_dhcp6_binding(lease).map(Self::V6);
+        };
+
+        let is_server_off_link = lease.server.is_some_and(|ip| !lease.address.contains(ip));
+        let router = match lease.routers.first() {
+            Some(IpAddr::V4(router)) if is_server_off_link => Some(*router),
+            _ => None,
+        };
+        Some(Self::V4(binding, router))
+    }
+
+    /// Returns the lease in a server's response, or `None` if it is not a DHCP lease of this
+    /// `kind`.
+    fn from_response(response: &DhcpOrSlaacResult, kind: LeaseKind) -> Option<Self> {
+        match (response, kind) {
+            (DhcpOrSlaacResult::V4(lease), LeaseKind::Dhcp) => {
+                let differing_bits = u32::from(lease.address) ^ u32::from(lease.server);
+                let is_server_off_link = differing_bits & u32::from(lease.mask) != 0;
+                let router = if is_server_off_link {
+                    lease.routers.first().copied()
+                } else {
+                    None
+                };
+                Some(Self::V4(Dhcp4Binding::from(lease), router))
+            }
+            (DhcpOrSlaacResult::V6(lease), LeaseKind::Dhcp6) => Some(Self::V6(Dhcp6Binding {
+                address: lease.address,
+                server: lease.server.clone(),
+                // Placeholders: the timers do not matter for a release.
+                remaining_secs: (1, 2, 3),
+            })),
+            _ => None,
+        }
+    }
 }
 
 /// Returns the seconds from now until the lease must be renewed, must be rebound, and expires.

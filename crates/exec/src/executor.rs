@@ -1,4 +1,7 @@
 //! Runs steps, and rolls them back.
+//!
+//! A step is one planned change to the kernel. The target is the network namespace that an
+//! attachment is for. Each step that changes something pushes its inverse onto an undo stack.
 
 use std::os::fd::OwnedFd;
 use std::time::Instant;
@@ -85,8 +88,9 @@ impl<'a> Executor<'a> {
             self.interrupt.fail_if_interrupted()?;
             tracing::debug!(command = step.to_shell_command("@target"), "step");
             let undo = build_undo_step(step)?;
-            if self.apply_step(step)? {
-                self.undo.extend(undo);
+            let has_changed = self.apply_step(step)?;
+            if has_changed && let Some(undo) = undo {
+                self.undo.push(undo);
             }
             fault_injection::inject_if_due("a step")?;
         }
@@ -212,8 +216,8 @@ impl<'a> Executor<'a> {
             Step::SetMaster { name, master, .. } => self.set_master(name, master.as_ref()),
             Step::AddStandIn { dev, ip } => self.add_placeholder_address(dev, *ip),
             Step::DelStandIn { dev, ip } => self.delete_placeholder_address(dev, *ip),
-            Step::AddRoute(route) => self.add_or_delete_route(route, true),
-            Step::DelRoute(route) => self.add_or_delete_route(route, false),
+            Step::AddRoute(route) => self.add_route(route),
+            Step::DelRoute(route) => self.delete_route(route),
             Step::SetSysctl { side, setting, .. } => self.set_sysctl(*side, setting).map(|()| true),
             Step::AddRules(rules) => add_accept_rules_or_roll_back(rules).map(|()| true),
             Step::DelRules(rules) => firewall::remove_forward_accept_rules(rules).map(|()| true),
@@ -264,6 +268,8 @@ impl<'a> Executor<'a> {
     }
 
     /// Returns a link's interface index. Indices are cached until a step deletes or moves a link.
+    /// The outer error means that the namespace no longer exists, and the inner error is the
+    /// lookup's.
     pub(super) fn cached_ifindex(
         &mut self,
         side: NetnsSide,

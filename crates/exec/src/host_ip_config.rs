@@ -1,4 +1,5 @@
-//! Runs the steps of [`HostIpConfigStep`] in the kernel.
+//! Changes the host's own addresses, routes and link settings, by running the steps of
+//! [`HostIpConfigStep`].
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -129,6 +130,7 @@ impl Executor<'_> {
         link::set_mtu(self.host, bridge, mtu).map(|()| true)
     }
 
+    /// Fails unless all gateways answer a probe in time. Returns `false`, because nothing changes.
     fn probe_gateways(
         &mut self,
         dev: &IfName,
@@ -174,7 +176,7 @@ fn delete_address_and_prefix_route(
     address: &RawAddress,
 ) -> KernelResult<bool> {
     let deleted = raw_ip_config::delete_address(netlink, link, address)?;
-    if let Some(route) = address.prefix_route_left_on_delete().filter(|_| deleted) {
+    if deleted && let Some(route) = address.prefix_route_left_on_delete() {
         let addresses = raw_ip_config::list_addresses_of_all_links(netlink)?;
         let mut addresses = addresses.iter().filter(|(index, _)| *index == link);
         if !addresses.any(|(_, other)| other.implies_prefix_route(route.destination)) {
@@ -193,15 +195,16 @@ fn set_ipv6_prefix_length(
     before: IpNetwork,
 ) -> KernelResult<()> {
     let routes = route_prefsrc::list_routes_with_source(netlink, ip.ip())?;
-    let mut replace_address = |old, new| {
+    let mut replace_address = |old, new| -> KernelResult<()> {
         addr::delete(netlink, link, old)?;
         addr::add(netlink, link, new)?;
         // Even with `nodad`, a new address is tentative until `addrconf_dad_work` has run.
-        routes.iter().try_for_each(|route| {
+        for route in &routes {
             retry_on_errno(&Interrupt::default(), libc::EINVAL, || {
                 route_prefsrc::restore_preferred_source(netlink, route)
-            })
-        })
+            })?;
+        }
+        Ok(())
     };
 
     // On failure, restore the old address here: the executor undoes only the steps that succeeded.

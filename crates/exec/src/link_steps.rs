@@ -108,8 +108,10 @@ impl Executor<'_> {
             result.map_err(|error| link_step_error(&Step::AddVeth(pair.clone()), error))?;
         // Cache the peer's index to save a lookup. If the kernel did not report it, it is looked up
         // when needed.
-        let cache_entry = peer_index.map(|index| (NetnsSide::Target, pair.ifname.clone(), index));
-        self.ifindex_cache.extend(cache_entry);
+        if let Some(index) = peer_index {
+            self.ifindex_cache
+                .push((NetnsSide::Target, pair.ifname.clone(), index));
+        }
         Ok(true)
     }
 
@@ -195,20 +197,20 @@ impl Executor<'_> {
     ) -> Result<bool> {
         let error_message = || format!("cannot delete {description} `{name}`");
         let candidate = link::find(self.host, name.as_str()).or_fail_with(error_message)?;
-        // Call `is_unused` with empty lists first, which checks only ownership: most links are not
-        // netpipe's, and then need no dumps.
+        // Call `is_unused` with empty lists first, which checks only the link itself. Most links
+        // are not netpipe's, and then need no dumps.
         let Some(candidate) = candidate.filter(|link| is_unused(link, &[], &[])) else {
             return Ok(false);
         };
 
         let links = link::list(self.host).or_fail_with(error_message)?;
         let addresses = addr::list(self.host).or_fail_with(error_message)?;
+        if !is_unused(&candidate, &links, &addresses) {
+            return Ok(false);
+        }
         // Deleting a VLAN link also deletes the links stacked on it, in any namespace. Check for
         // such links here, because the plan counted only the containers in its own store.
-        if !is_unused(&candidate, &links, &addresses)
-            || candidate.vlan.is_some()
-                && !other_netns::find_upper_links(candidate.index)?.is_empty()
-        {
+        if candidate.vlan.is_some() && !other_netns::find_upper_links(candidate.index)?.is_empty() {
             return Ok(false);
         }
 
@@ -229,70 +231,81 @@ impl Executor<'_> {
             None => Ok(0),
         };
 
-        let result = index.and_then(|index| link::set_master(self.host, name, index));
-        result.map(|()| true).map_err(|error| {
-            let errno = error.errno;
-            let is_missing = error.is_not_found();
-            let wrapped = Error::failed(error_message()).with_cause(error);
-            match errno {
-                _ if is_missing => add_link_vanished_hint(wrapped),
-                // The errors of `br_add_if` in net/bridge/br_if.c, in order: the interface has
-                // IFF_DONT_BRIDGE, its only receive handler is taken, or it is not Ethernet.
-                libc::EOPNOTSUPP => wrapped.with_hint(
-                    "a wireless interface cannot be a port unless it is an access point or \
-                     sends four addresses: iw dev IF set 4addr on",
-                ),
-                libc::EBUSY => wrapped.with_hint(
-                    "it is in use by a macvlan, ipvlan, bond, team or Open vSwitch; see `ip -d \
-                     link`",
-                ),
-                libc::EINVAL => wrapped.with_hint("only an Ethernet interface can be a port"),
-                _ => wrapped,
-            }
-        })
+        index
+            .and_then(|index| link::set_master(self.host, name, index))
+            .map_err(|error| set_master_error(error_message(), error))?;
+        Ok(true)
     }
 
-    pub(super) fn add_or_delete_route(
-        &mut self,
-        RouteWithIfName { dev, route }: &RouteWithIfName,
-        add: bool,
-    ) -> Result<bool> {
+    pub(super) fn add_route(&mut self, new: &RouteWithIfName) -> Result<bool> {
         let interrupt = self.interrupt;
-        let outcome = self.with_netlink_and_ifindex(NetnsSide::Target, dev, |netlink, link| {
-            let route = route::Route {
-                link,
-                ..route.clone()
-            };
-            if add && route.source.is_some_and(|ip| ip.is_ipv6()) {
-                // Even with `nodad`, a new address is tentative until `addrconf_dad_work` has run.
-                retry_on_errno(interrupt, libc::EINVAL, || route::add(netlink, &route))
-                    .map(|()| true)
-            } else if add {
-                route::add(netlink, &route).map(|()| true)
-            } else {
-                route::delete(netlink, &route)
-            }
-        })?;
-
-        let outcome = if add {
-            outcome
-        } else {
-            ignore_not_found(outcome)
-        };
-
-        outcome.map_err(|error| {
-            let verb = if add { "add" } else { "delete" };
-            let wrapped = Error::failed(format!("cannot {verb} the route `{route} dev {dev}`"))
-                .with_cause(error.clone());
-            match error.errno {
-                libc::ENODEV => add_link_vanished_hint(wrapped),
-                libc::EEXIST => wrapped.with_hint("the target already has such a route"),
-                libc::ENETUNREACH | libc::EHOSTUNREACH | libc::EINVAL => {
-                    wrapped.with_hint("the gateway must be in a subnet of this link")
+        let outcome =
+            self.with_netlink_and_ifindex(NetnsSide::Target, &new.dev, |netlink, link| {
+                let route = route::Route {
+                    link,
+                    ..new.route.clone()
+                };
+                if route.source.is_some_and(|ip| ip.is_ipv6()) {
+                    // Even with `nodad`, a new address is tentative until `addrconf_dad_work` has
+                    // run.
+                    retry_on_errno(interrupt, libc::EINVAL, || route::add(netlink, &route))
+                } else {
+                    route::add(netlink, &route)
                 }
-                _ => wrapped,
-            }
-        })
+            })?;
+        outcome.map_err(|error| route_error("add", new, error))?;
+        Ok(true)
+    }
+
+    /// Deletes a route in the target, and returns whether it existed.
+    pub(super) fn delete_route(&mut self, old: &RouteWithIfName) -> Result<bool> {
+        let outcome =
+            self.with_netlink_and_ifindex(NetnsSide::Target, &old.dev, |netlink, link| {
+                let route = route::Route {
+                    link,
+                    ..old.route.clone()
+                };
+                route::delete(netlink, &route)
+            })?;
+        ignore_not_found(outcome).map_err(|error| route_error("delete", old, error))
+    }
+}
+
+fn set_master_error(message: String, error: KernelError) -> Error {
+    let errno = error.errno;
+    let is_missing = error.is_not_found();
+    let wrapped = Error::failed(message).with_cause(error);
+    match errno {
+        _ if is_missing => add_link_vanished_hint(wrapped),
+        // The errors of `br_add_if` in net/bridge/br_if.c, in order: the interface has
+        // IFF_DONT_BRIDGE, its only receive handler is taken, or it is not Ethernet.
+        libc::EOPNOTSUPP => wrapped.with_hint(
+            "a wireless interface cannot be a port unless it is an access point or \
+             sends four addresses: iw dev IF set 4addr on",
+        ),
+        libc::EBUSY => wrapped.with_hint(
+            "it is in use by a macvlan, ipvlan, bond, team or Open vSwitch; see `ip -d link`",
+        ),
+        libc::EINVAL => wrapped.with_hint("only an Ethernet interface can be a port"),
+        _ => wrapped,
+    }
+}
+
+fn route_error(
+    verb: &str,
+    RouteWithIfName { dev, route }: &RouteWithIfName,
+    error: KernelError,
+) -> Error {
+    let errno = error.errno;
+    let wrapped =
+        Error::failed(format!("cannot {verb} the route `{route} dev {dev}`")).with_cause(error);
+    match errno {
+        libc::ENODEV => add_link_vanished_hint(wrapped),
+        libc::EEXIST => wrapped.with_hint("the target already has such a route"),
+        libc::ENETUNREACH | libc::EHOSTUNREACH | libc::EINVAL => {
+            wrapped.with_hint("the gateway must be in a subnet of this link")
+        }
+        _ => wrapped,
     }
 }
 

@@ -97,6 +97,8 @@ impl Executor<'_> {
         let child_link = link::find(self.netlink_for_side(NetnsSide::Target)?, name.as_str())
             .or_fail_with(error_message)?;
 
+        // A child without an alias has not been marked yet, so identify it by its kind and its
+        // parent.
         let is_owned = child_link.is_some_and(|link| match &link.alias {
             Some(alias) => *alias == child.mark,
             None => {

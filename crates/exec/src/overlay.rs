@@ -1,4 +1,7 @@
 //! Creates a fabric's tunnel links, and updates the routes to containers on other hosts.
+//!
+//! A fabric is a group of hosts that share tenants. The underlay is the namespace from which a
+//! tunnel sends its outer packets.
 
 use std::net::IpAddr;
 use std::os::fd::AsFd;
@@ -62,8 +65,9 @@ fn create_tunnel_or_wireguard_link(
         return tunnel::add(underlay, &params);
     }
 
-    if tunnel::find(underlay, name.as_str())?.is_some_and(|leftover| leftover.encap.id == encap.id)
-    {
+    // Delete a link that an earlier attempt created in the underlay but did not move.
+    let leftover = tunnel::find(underlay, name.as_str())?;
+    if leftover.is_some_and(|leftover| leftover.encap.id == encap.id) {
         link::delete(underlay, name)?;
     }
     tunnel::add(underlay, &params)?;
@@ -154,7 +158,7 @@ pub fn set_or_delete_remote_container_route(
         return Ok(());
     };
 
-    let result = router.run_inside(|| {
+    let result = router.run_inside(|| -> KernelResult<bool> {
         let mut netlink = NetlinkSocket::open_with_port_id(MESH_SYNC_NETLINK_PORT_ID)?;
         let link = Some(link::require_index_by_name(
             &mut netlink,
@@ -164,9 +168,10 @@ pub fn set_or_delete_remote_container_route(
         // Delete only the route through the VXLAN link: the update may be stale, and a route to a
         // local container must stay.
         let was_deleted = static_route::delete_by_dest_and_link(&mut netlink, ip.into(), link)?;
-        let added =
-            route.map(|route| static_route::add_if_absent(&mut netlink, &route.with_link(link)));
-        added.transpose().map(|_| was_deleted)
+        if let Some(route) = route {
+            static_route::add_if_absent(&mut netlink, &route.with_link(link))?;
+        }
+        Ok(was_deleted)
     })?;
     ignore_not_found(result)
         .map(drop)

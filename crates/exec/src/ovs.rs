@@ -4,7 +4,7 @@ use crate::Executor;
 use netpipe_base::{Result, ResultExt};
 use netpipe_plan::OvsStep;
 use netpipe_spec::{IfName, OvsdbRemote};
-use netpipe_sys::ovsdb::{self, OvsdbClient};
+use netpipe_sys::ovsdb::{self, OvsBridgeDeletion, OvsdbClient};
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::{addr, ethtool, link};
 
@@ -32,8 +32,13 @@ impl Executor<'_> {
                     return Ok(false);
                 }
                 self.ifindex_cache.clear();
+                let deletion = if *only_unused {
+                    OvsBridgeDeletion::OnlyIfUnused
+                } else {
+                    OvsBridgeDeletion::WithPorts
+                };
                 self.with_ovsdb_client(&uninterrupted, db, |client| {
-                    ovsdb::delete_bridge_if_owned(client, name, mark, *only_unused)
+                    ovsdb::delete_bridge_if_owned(client, name, mark, deletion)
                 })
             }
             OvsStep::MarkBridge { db, name, mark, .. } => self

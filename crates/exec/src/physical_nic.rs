@@ -195,86 +195,93 @@ fn restore_nic_config(
     nic: &NicMovedIntoTarget,
     nic_link: &Link,
 ) -> Result<()> {
-    let NicMovedIntoTarget {
-        name,
-        original_state: original,
-        ..
-    } = nic;
-    let mut errors = Vec::new();
+    let name = &nic.name;
+    let original = &nic.original_state;
+    let mut errors = RestoreErrors::default();
+
     if nic_link.mac != Some(original.mac) {
-        let action = format!("set the MAC of `{name}` to {}", original.mac);
-        errors.extend(error_unless_eexist(
-            &action,
-            link::set_mac(netlink, name, original.mac),
-        ));
+        let result = link::set_mac(netlink, name, original.mac);
+        errors.check(
+            &format!("set the MAC of `{name}` to {}", original.mac),
+            result,
+        );
     }
     if nic_link.mtu != original.mtu {
-        let action = format!("set the MTU of `{name}` to {}", original.mtu);
-        errors.extend(error_unless_eexist(
-            &action,
-            link::set_mtu(netlink, name, original.mtu),
-        ));
+        let result = link::set_mtu(netlink, name, original.mtu);
+        errors.check(
+            &format!("set the MTU of `{name}` to {}", original.mtu),
+            result,
+        );
     }
 
     for setting in &original.settings {
         if sysctl::get(&setting.key).as_ref() != Some(&setting.value) {
             let result = sysctl::set(&setting.key, &setting.value).map_err(KernelError::from);
-            errors.extend(error_unless_eexist(&format!("set `{setting}`"), result));
+            errors.check(&format!("set `{setting}`"), result);
         }
     }
     if original.up && !nic_link.up {
-        let result = link::set_up(netlink, name);
-        errors.extend(error_unless_eexist(&format!("set `{name}` up"), result));
+        errors.check(&format!("set `{name}` up"), link::set_up(netlink, name));
     }
 
     for address in &original.addresses {
-        let action = format!("give `{name}` the address {}", address.ip);
-        errors.extend(error_unless_eexist(
-            &action,
-            raw_ip_config::add_address(netlink, nic_link.index, address),
-        ));
+        let result = raw_ip_config::add_address(netlink, nic_link.index, address);
+        errors.check(&format!("give `{name}` the address {}", address.ip), result);
     }
-    errors.extend(restore_nic_routes(netlink, nic, nic_link.index));
-
-    let mut errors = errors.into_iter();
-    match errors.next() {
-        None => Ok(()),
-        Some(first) => Err(errors.fold(first, |first, error| {
-            first.with_hint(format!("also: {error}"))
-        })),
-    }
+    restore_nic_routes(netlink, nic, nic_link.index, &mut errors);
+    errors.into_result()
 }
 
-/// Restores the routes of a NIC that is back on the host. Returns the errors.
+/// Restores the routes of a NIC that is back on the host. Adds each failure to `errors`.
 fn restore_nic_routes(
     netlink: &mut NetlinkSocket,
     nic: &NicMovedIntoTarget,
     index: u32,
-) -> Vec<Error> {
+    errors: &mut RestoreErrors,
+) {
     let action = |route: &RawRoute| format!("add the route `{route} dev {}`", nic.name);
     // Add direct routes first, because the gateways of the other routes may depend on them.
     let (direct, via_gateway): (Vec<_>, Vec<_>) =
         (nic.original_state.routes.iter()).partition(|route| route.gateway.is_none());
-    let mut errors = Vec::new();
     for route in direct.into_iter().chain(via_gateway) {
         let result = raw_ip_config::add_route(netlink, index, route);
-        errors.extend(error_unless_eexist(&action(route), result));
+        errors.check(&action(route), result);
     }
 
     // Prepend the routes that share destination and metric with another route, in reverse to keep
     // their order.
     for route in nic.original_state.tied_routes.iter().rev() {
         let result = raw_ip_config::prepend_route(netlink, index, route);
-        errors.extend(error_unless_eexist(&action(route), result));
+        errors.check(&action(route), result);
     }
-    errors
 }
 
-/// Converts the failure of `action` into an error. Returns `None` on success, and also if the
-/// object already exists.
-fn error_unless_eexist(action: &str, outcome: Result<(), KernelError>) -> Option<Error> {
-    let error = outcome.err().filter(|error| !error.is_already_exists())?;
-    Some(Error::failed(format!("cannot {action}")).with_cause(error))
+/// The failures while restoring a NIC's configuration, in order.
+#[derive(Default)]
+struct RestoreErrors(Vec<Error>);
+
+impl RestoreErrors {
+    /// Records the failure of `action`, unless it failed because the object already exists.
+    fn check(&mut self, action: &str, outcome: Result<(), KernelError>) {
+        if let Err(error) = outcome
+            && !error.is_already_exists()
+        {
+            self.0
+                .push(Error::failed(format!("cannot {action}")).with_cause(error));
+        }
+    }
+
+    /// Returns the first error, with the others as hints.
+    fn into_result(self) -> Result<()> {
+        let mut errors = self.0.into_iter();
+        let Some(mut first) = errors.next() else {
+            return Ok(());
+        };
+        for error in errors {
+            first = first.with_hint(format!("also: {error}"));
+        }
+        Err(first)
+    }
 }
 
 fn nic_return_error(nic: &NicMovedIntoTarget, error: KernelError) -> Error {

@@ -9,6 +9,7 @@ use netpipe_base::{Result, ResultExt};
 use netpipe_plan::placeholder_address::PLACEHOLDER_LIFETIME_SECS;
 use netpipe_plan::{NetnsSide, Step};
 use netpipe_spec::IfName;
+use netpipe_sys::firewall::IpFamily;
 use netpipe_sys::netlink::{KernelResult, NetlinkSocket};
 use netpipe_sys::{addr, raw_ip_config};
 
@@ -56,7 +57,7 @@ fn ipv6_address_has_local_routes(netlink: &mut NetlinkSocket, ip: IpAddr) -> Ker
     let mut routes = raw_ip_config::list_routes_of_all_links(netlink)?;
     routes.retain(|(_, route)| route.kind == libc::RTN_LOCAL && route.destination.ip() == ip);
 
-    let addresses = addr::list_by_family(netlink, true)?;
+    let addresses = addr::list_by_family(netlink, IpFamily::V6)?;
     let mut copies = addresses.iter().filter(|address| address.ip.ip() == ip);
     Ok(copies.all(|copy| routes.iter().any(|(link, _)| *link == copy.link)))
 }

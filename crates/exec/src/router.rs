@@ -17,6 +17,7 @@ use netpipe_sys::firewall::{self, NftFamily, NftTable};
 use netpipe_sys::link::{self, NewVethParams};
 use netpipe_sys::netlink::{KernelError, KernelResult, NetlinkSocket};
 use netpipe_sys::netns::Netns;
+use netpipe_sys::route::static_route::StaticRoute;
 use netpipe_sys::route::{fwmark_route, static_route};
 use netpipe_sys::{addr, ethtool, fdb, neigh, sysctl};
 
@@ -26,6 +27,7 @@ impl Executor<'_> {
         location: &HostOrRouterNetns,
         step: &RouterStep,
     ) -> Result<bool> {
+        // A new port is a veth pair, whose other end goes into the target or stays on the host.
         let host_netns;
         let peer = match step {
             RouterStep::AddPort {
@@ -46,11 +48,12 @@ impl Executor<'_> {
             return run_step_and_delete_stale_flows(self.host, location, step, peer);
         };
 
-        if self
+        // Reuse the handle that the previous step opened, if it is for this router.
+        let is_open = self
             .router
             .as_ref()
-            .is_none_or(|(open_name, _)| open_name != name)
-        {
+            .is_some_and(|(open_name, _)| open_name == name);
+        if !is_open {
             self.router = RouterNetnsHandle::open(name)?.map(|router| (name.clone(), router));
         }
         let Some((_, RouterNetnsHandle { netns, netlink })) = &mut self.router else {
@@ -260,20 +263,27 @@ fn apply_link_route_or_sysctl_setting(
         }
         NetnsConfigObject::Address(name, ip) => link::require_index_by_name(netlink, name.as_str())
             .and_then(|index| addr::add(netlink, index, *ip)),
-        NetnsConfigObject::Route(route) | NetnsConfigObject::MarkedRoute(_, route) => {
-            let link = route
-                .link
-                .as_ref()
-                .map(|name| link::require_index_by_name(netlink, name.as_str()));
-            let route = route.with_link(link.transpose()?);
-            match item {
-                NetnsConfigObject::MarkedRoute(mark, _) => {
-                    fwmark_route::replace_route_and_add_rule(netlink, *mark, &route)
-                }
-                _ => static_route::replace(netlink, &route),
-            }
+        NetnsConfigObject::Route(route) => {
+            let route = resolve_route_link(netlink, route)?;
+            static_route::replace(netlink, &route)
+        }
+        NetnsConfigObject::MarkedRoute(mark, route) => {
+            let route = resolve_route_link(netlink, route)?;
+            fwmark_route::replace_route_and_add_rule(netlink, *mark, &route)
         }
     })
+}
+
+/// Returns the route with its link's name replaced by the link's index.
+fn resolve_route_link(
+    netlink: &mut NetlinkSocket,
+    route: &StaticRoute<IfName>,
+) -> KernelResult<StaticRoute<u32>> {
+    let index = match &route.link {
+        Some(name) => Some(link::require_index_by_name(netlink, name.as_str())?),
+        None => None,
+    };
+    Ok(route.with_link(index))
 }
 
 fn delete_address_route_or_l2_entry(

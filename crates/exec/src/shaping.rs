@@ -53,6 +53,7 @@ pub fn foreign_qdisc_error(dev: &IfName, root: &RootQdiscOwnership) -> Error {
     ))
 }
 
+/// The error holds the kind of qdisc that the kernel rejected, such as `netem`.
 type QdiscResult = std::result::Result<(), (&'static str, KernelError)>;
 
 /// Changes a link's qdiscs from `current` to `desired`. A qdisc that is kept is modified in place,
@@ -63,19 +64,17 @@ fn update_qdiscs(
     desired: &ShapingQdiscs,
     current: &ShapingQdiscs,
 ) -> QdiscResult {
+    // netem is the root qdisc if there is one, with tbf as its child. Otherwise tbf is the root.
     let keeps_root = match (&desired.netem, &current.netem) {
         (Some(_), Some(current)) => !current.has_foreign_options,
         (None, None) => desired.tbf.is_some() && current.tbf.is_some(),
         _ => false,
     };
     let tag_error = |kind: &'static str| move |error| (kind, error);
-    if !keeps_root {
-        delete_root_qdisc(netlink, link, current).map_err(tag_error("qdisc"))?;
-    }
-
     let existing = if keeps_root {
         *current
     } else {
+        delete_root_qdisc(netlink, link, current).map_err(tag_error("qdisc"))?;
         ShapingQdiscs::default()
     };
 

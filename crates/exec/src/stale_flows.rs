@@ -180,16 +180,21 @@ impl PublishedPortChange {
                 .iter()
                 .filter_map(|port| port.with_link_local_target()),
         );
-        let removed = removed.into_iter().filter_map(PortForward::from_element);
-        let removed = removed.filter(|port| !still_forwarded.contains(port));
-        let removed =
-            removed.flat_map(|port| port.with_link_local_target().into_iter().chain([port]));
-        let removed = BTreeSet::from_iter(removed.map(|port| (port.transport, port.port, port.to)));
+        let mut removed_ports = BTreeSet::new();
+        for port in removed.into_iter().filter_map(PortForward::from_element) {
+            if still_forwarded.contains(&port) {
+                continue;
+            }
+            if let Some(link_local) = port.with_link_local_target() {
+                removed_ports.insert((link_local.transport, link_local.port, link_local.to));
+            }
+            removed_ports.insert((port.transport, port.port, port.to));
+        }
         added.retain(|port| port.transport == L4Protocol::Udp);
 
-        let is_empty = removed.is_empty() && added.is_empty() && translated.is_empty();
+        let is_empty = removed_ports.is_empty() && added.is_empty() && translated.is_empty();
         (!is_empty).then(|| Self {
-            removed_ports: removed,
+            removed_ports,
             new_udp: added,
             translated: translated.to_vec(),
         })
@@ -206,25 +211,30 @@ impl PublishedPortChange {
             return true;
         }
 
+        if flow.transport != L4Protocol::Udp {
+            return false;
+        }
+
         let is_to_local = destination.ip().is_loopback() || local_ips.contains(&destination.ip());
         let should_be_forwarded = |forward: &PortForward| {
-            forward.port == destination.port()
-                && forward.to.is_ipv6() == destination.is_ipv6()
-                && forward
-                    .address
-                    .map_or(is_to_local, |address| address == destination.ip())
-                && flow.reply_source != forward.to
-                && forward
-                    .with_link_local_target()
-                    .is_none_or(|link_local| link_local.to != flow.reply_source)
+            let matches_port =
+                forward.port == destination.port() && forward.to.is_ipv6() == destination.is_ipv6();
+            let matches_address = forward
+                .address
+                .map_or(is_to_local, |address| address == destination.ip());
+            let link_local = forward.with_link_local_target();
+            let is_forwarded = flow.reply_source == forward.to
+                || link_local.is_some_and(|link_local| link_local.to == flow.reply_source);
+            matches_port && matches_address && !is_forwarded
         };
+        if self.new_udp.iter().any(should_be_forwarded) {
+            return true;
+        }
 
         let is_masqueraded = |ip: IpAddr| self.translated.iter().any(|subnet| subnet.contains(ip));
         let is_outbound = is_masqueraded(flow.source.ip())
             && !is_masqueraded(flow.reply_source.ip())
             && !is_to_local;
-        flow.transport == L4Protocol::Udp
-            && (self.new_udp.iter().any(should_be_forwarded)
-                || is_outbound && !flow.is_source_translated)
+        is_outbound && !flow.is_source_translated
     }
 }

@@ -110,6 +110,8 @@ impl Executor<'_> {
             return Ok(false);
         };
 
+        // A tunnel without an alias has not been marked yet, so identify it by the link group that
+        // it was created in.
         let is_owned = match tunnel_link.alias.as_deref() {
             Some(alias) => Some(alias) == mark,
             None => group != 0 && tunnel_link.group == group,
@@ -160,6 +162,8 @@ impl Executor<'_> {
         renamed.or_fail_with(|| format!("cannot rename `{before}` to `{name}`"))
     }
 
+    /// Changes the MTU of one of netpipe's bridges from `before` to `mtu`, for the sake of its port
+    /// `tunnel`. Never raises it above the MTU of another port. Returns whether the MTU changed.
     fn adjust_bridge_mtu(
         &mut self,
         name: &IfName,
@@ -235,16 +239,13 @@ impl Executor<'_> {
             fdb::delete_duplicate_flood_entry(netlink, index, host).map(|_| is_changed)
         })?;
 
+        let verb = match change {
+            Change::Add => "add",
+            Change::Delete => "delete",
+        };
         match result {
             Err(error) if change == Change::Delete && error.is_not_found() => Ok(false),
-            result => result.or_fail_with(|| {
-                let verb = if change == Change::Add {
-                    "add"
-                } else {
-                    "delete"
-                };
-                format!("cannot {verb} the peer {host} of `{name}`")
-            }),
+            result => result.or_fail_with(|| format!("cannot {verb} the peer {host} of `{name}`")),
         }
     }
 }
@@ -283,6 +284,8 @@ fn move_peer_between_gre_links(
     mut previous: KernelTunnel,
     remote: IpAddr,
 ) -> KernelResult<()> {
+    // Point `receiver` at the peer through another underlay device, so that it does not collide
+    // with `previous`.
     let mut interim = receiver.clone();
     interim.dev = match receiver.dev {
         Some(_) => None,
@@ -297,6 +300,7 @@ fn move_peer_between_gre_links(
         fdb::flush_macs_learned_on_port(netlink, previous.link.index)?;
     }
 
+    // Make `previous` match less exactly, and then give `receiver` its final settings.
     previous.dev = None;
     previous.encap.local = None;
     tunnel::set_remote_ip(netlink, &previous, remote)?;

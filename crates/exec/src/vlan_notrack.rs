@@ -1,4 +1,5 @@
 //! Keeps the nftables table of [`netpipe_plan::vlan_notrack`] in sync with the kernel's bridges.
+//! That table exempts the frames of VLAN bridge ports from connection tracking.
 //!
 //! The table is derived from the kernel's state alone, so it needs no step, record or lock. The
 //! executor updates it after any steps that may have changed a VLAN's ports, and also after undoing
@@ -13,7 +14,8 @@ use netpipe_plan::vlan_notrack::build_notrack_table;
 use netpipe_plan::{Step, TunnelStep};
 use netpipe_spec::IfName;
 use netpipe_sys::firewall::{
-    NftFamily, NftTable, NftTableDiff, NftTableSnapshot, NftValue, SetElement,
+    AgentRecheck, NftFamily, NftReadScope, NftTable, NftTableDiff, NftTableSnapshot, NftValue,
+    SetElement,
 };
 use netpipe_sys::link;
 use netpipe_sys::netlink::{KernelResult, NetlinkSocket};
@@ -43,20 +45,19 @@ pub fn is_nft_table_outdated(snapshot: &VlanBridgeNotrackSnapshot) -> bool {
 /// Writes the changes that the notrack table needs. Returns `None` if the table is already up to
 /// date.
 fn write_nft_table_changes(snapshot: &VlanBridgeNotrackSnapshot) -> Option<KernelResult<()>> {
-    Some(
-        match (&snapshot.table, build_notrack_table(&snapshot.bridges)) {
-            (None, desired) => desired?.create_or_replace(),
-            (Some(_), None) => {
-                NftTable::delete_in_family(NftFamily::Bridge, NOTRACK_TABLE).map(drop)
+    let desired = build_notrack_table(&snapshot.bridges);
+    let result = match (&snapshot.table, desired) {
+        (None, None) => return None,
+        (None, Some(desired)) => desired.create_or_replace(),
+        (Some(_), None) => NftTable::delete_in_family(NftFamily::Bridge, NOTRACK_TABLE).map(drop),
+        (Some(current), Some(desired)) => match current.diff_against_desired(&desired)? {
+            NftTableDiff::Definition => desired.create_or_replace(),
+            NftTableDiff::Elements(edit) => {
+                edit.apply_in_family(NftFamily::Bridge, NOTRACK_TABLE, AgentRecheck::Skip)
             }
-            (Some(current), Some(desired)) => match current.diff_against_desired(&desired)? {
-                NftTableDiff::Definition => desired.create_or_replace(),
-                NftTableDiff::Elements(edit) => {
-                    edit.apply_in_family(NftFamily::Bridge, NOTRACK_TABLE, true)
-                }
-            },
         },
-    )
+    };
+    Some(result)
 }
 
 /// Creates, changes or deletes the notrack table to match the bridges. Each process checks the
@@ -84,11 +85,10 @@ pub fn sync_nft_table_with_bridges(host: &mut NetlinkSocket) -> Result<()> {
 /// Updates the notrack table if `steps` may have made it outdated. A failure is only logged,
 /// because VLANs work without the table.
 pub(crate) fn sync_nft_table_after_vlan_steps(host: &mut NetlinkSocket, steps: &[Step]) {
-    if steps
+    let may_be_outdated = steps
         .iter()
-        .any(|step| step_may_change_vlan_ports(host, step))
-        && let Err(error) = sync_nft_table_with_bridges(host)
-    {
+        .any(|step| step_may_change_vlan_ports(host, step));
+    if may_be_outdated && let Err(error) = sync_nft_table_with_bridges(host) {
         tracing::warn!("{error}; run `netpipe check --repair`");
     }
 }
@@ -105,6 +105,7 @@ fn step_may_change_vlan_ports(host: &mut NetlinkSocket, step: &Step) -> bool {
             master: Some(bridge),
             ..
         } if has_vlans(bridge) => true,
+        // A removal matters only if the table exists.
         Step::SetMaster { .. }
         | Step::DelLink { .. }
         | Step::DelLinks { .. }
@@ -112,7 +113,7 @@ fn step_may_change_vlan_ports(host: &mut NetlinkSocket, step: &Step) -> bool {
         | Step::DelRules(_)
         | Step::Tunnel(TunnelStep::Del { .. }) => {
             matches!(
-                NftTableSnapshot::read(NftFamily::Bridge, NOTRACK_TABLE, false),
+                NftTableSnapshot::read(NftFamily::Bridge, NOTRACK_TABLE, NftReadScope::Chains),
                 Ok(Some(_))
             )
         }

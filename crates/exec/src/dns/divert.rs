@@ -33,16 +33,14 @@ pub const FORWARDER_SOURCE_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 53, 11)
 /// the returned socket is closed.
 pub fn create_dns_divert_table() -> Result<OwnedFd> {
     let create = |chains: &[NftChain]| SocketOwnedTable::create("resolver", &[], chains);
-    // Fall back on NAT, because recent kernels do not allow rewriting a port in a user namespace.
-    let create_with_nat = |_| {
-        let chain = build_query_nat_chain(
-            PRIORITY_BEFORE_ENGINE_NAT - 1,
-            &NftExpr::Dnat(DOCKER_DNS_IPV4, NETPIPE_DNS_PORT),
-        );
+    let result = create(&build_port_rewrite_chains()).or_else(|_| {
+        // Fall back on NAT, because recent kernels do not allow rewriting a port in a user
+        // namespace.
+        let dnat = NftExpr::Dnat(DOCKER_DNS_IPV4, NETPIPE_DNS_PORT);
+        let chain = build_query_nat_chain(PRIORITY_BEFORE_ENGINE_NAT - 1, &dnat);
         create(&[chain]).inspect(|_| delete_dns_conntrack_flows())
-    };
-    (create(&build_port_rewrite_chains()).or_else(create_with_nat))
-        .or_fail_with(|| "cannot create the nftables table `netpipe-resolver`".into())
+    });
+    result.or_fail_with(|| "cannot create the nftables table `netpipe-resolver`".into())
 }
 
 /// Deletes the conntrack entries for Docker's DNS server, so that a client that keeps its socket
@@ -91,6 +89,8 @@ fn build_port_rewrite_chains() -> [NftChain; 4] {
         };
         let untracked = |side, port| [matches(side, port), vec![NftExpr::NoTrack]].concat();
 
+        // On output, stop tracking queries and answers, and give netpipe's answers the source port
+        // 53.
         sent.push(untracked(PacketSide::Destination, DNS_PORT));
         let answer = untracked(PacketSide::Source, NETPIPE_DNS_PORT);
         sent.extend(build_port_rewrite_nft_rules(
@@ -100,6 +100,7 @@ fn build_port_rewrite_chains() -> [NftChain; 4] {
             DNS_PORT,
         ));
 
+        // On input, send the queries to netpipe's port.
         let query = matches(PacketSide::Destination, DNS_PORT);
         received.extend(build_port_rewrite_nft_rules(
             &query,

@@ -1,6 +1,10 @@
 //! Blocks and unblocks Docker's embedded DNS server in this thread's network namespace. That server
-//! would send queries for netpipe's names to public servers, so the table that blocks it stays in
-//! place even when netpipe's server stops.
+//! would send queries for netpipe's names to public servers.
+//!
+//! Two things are changed here. netpipe's own table, `netpipe-no-fallback`, does the blocking, and
+//! stays in place even when netpipe's server stops. Docker's NAT rules translate port 53 to the
+//! random ports of its server; netpipe removes them for speed, and restores them when they are
+//! needed.
 
 use crate::dns::divert::{self, DISCOVERY_API_ADDR, DOCKER_DNS_IP, DOCKER_DNS_IPV4};
 use crate::dns::port_redirect::{DNS_PORT, NETPIPE_DNS_PORT, PRIORITY_BEFORE_ENGINE_NAT};
@@ -38,6 +42,7 @@ fn write_dns_blocking_nft_table(chain: NftChain) -> Result<()> {
     result.or_fail_with(|| format!("cannot write the nftables table `{NO_FALLBACK_TABLE}`"))
 }
 
+/// Restores Docker's NAT rules and deletes the blocking table. Attempts both even if one fails.
 pub fn unblock_embedded_dns() -> Result<()> {
     let restored = restore_docker_nat_rules();
     let deleted = NftTable::delete(NO_FALLBACK_TABLE);
@@ -52,24 +57,25 @@ pub fn unblock_embedded_dns() -> Result<()> {
 /// container's own rules may redirect elsewhere.
 pub fn restore_nat_or_find_dns_ports() -> Option<[u16; 2]> {
     match docker_dns::read_nat_removal_state().ok()? {
-        DockerDnsNatRemovalState::RemovedButNeeded
-            if make_embedded_dns_fail_fast()
-                .and_then(|()| restore_docker_nat_rules())
-                .is_ok() =>
-        {
-            None
+        DockerDnsNatRemovalState::Unknown => return None,
+        DockerDnsNatRemovalState::RemovedButNeeded => {
+            // Block the server first, because the restored rules would let queries reach it.
+            let restored = make_embedded_dns_fail_fast().and_then(|()| restore_docker_nat_rules());
+            if restored.is_ok() {
+                return None;
+            }
         }
-        DockerDnsNatRemovalState::Unknown => None,
-        _ => find_embedded_dns_ports(),
+        _ => {}
     }
+    find_embedded_dns_ports()
 }
 
 /// Returns the random UDP and TCP ports on which Docker's DNS server listens.
 fn find_embedded_dns_ports() -> Option<[u16; 2]> {
+    let netpipe_ports = [DNS_PORT, NETPIPE_DNS_PORT, DISCOVERY_API_ADDR.port()];
     let [udp, tcp] = [L4Protocol::Udp, L4Protocol::Tcp].map(|transport| {
         let mut ports = listeners::list_ports_bound_to_address(transport, DOCKER_DNS_IP);
-        ports
-            .retain(|port| ![DNS_PORT, NETPIPE_DNS_PORT, DISCOVERY_API_ADDR.port()].contains(port));
+        ports.retain(|port| !netpipe_ports.contains(port));
         ports.last().copied()
     });
     Some([udp?, tcp?])
@@ -83,9 +89,12 @@ pub fn remove_docker_nat_rules() {
     }
 }
 
+/// Restores the rules that [`remove_docker_nat_rules`] removed. Does nothing if Docker's server is
+/// not listening.
 pub fn restore_docker_nat_rules() -> Result<()> {
-    let restored = find_embedded_dns_ports().map_or(Ok(()), |ports| {
-        docker_dns::restore_nat_rules(DOCKER_DNS_IPV4, ports)
-    });
-    restored.or_fail_with(|| "cannot restore Docker's rules for DNS".into())
+    let Some(ports) = find_embedded_dns_ports() else {
+        return Ok(());
+    };
+    docker_dns::restore_nat_rules(DOCKER_DNS_IPV4, ports)
+        .or_fail_with(|| "cannot restore Docker's rules for DNS".into())
 }

@@ -18,8 +18,8 @@ use crate::dry_run;
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_spec::IfName;
 use netpipe_sys::firewall::{
-    L4Protocol, NfHook, NftChain, NftDataType, NftExpr, NftFamily, NftRule, NftSet, NftTable,
-    NftTableSnapshot, NftValue, PacketSide, SetElement,
+    L4Protocol, NfHook, NftChain, NftDataType, NftExpr, NftFamily, NftReadScope, NftRule, NftSet,
+    NftTable, NftTableSnapshot, NftValue, PacketSide, SetElement,
 };
 use netpipe_sys::netns::Netns;
 
@@ -33,29 +33,31 @@ fn link_to_set_element(port: &IfName) -> SetElement {
     SetElement::new(GUARDED_LINKS_SET, &[NftValue::Link(port.to_string())], &[])
 }
 
+/// Builds a rule for packets of `transport` to the address of Docker's DNS server, followed by
+/// `rest`.
+fn build_server_rule(
+    transport: L4Protocol,
+    description: &'static str,
+    rest: &[NftExpr],
+) -> NftRule {
+    let mut terms = vec![
+        NftExpr::MayBeLoopback(PacketSide::Destination),
+        NftExpr::Within(PacketSide::Destination, DOCKER_DNS_IP.into()),
+        NftExpr::Protocol(transport as u8),
+    ];
+    terms.extend_from_slice(rest);
+    NftRule { description, terms }
+}
+
+/// Builds the table: it accepts packets for netpipe's ports, and rejects all others to that
+/// address.
 fn build_docker_dns_reject_table(elements: BTreeSet<SetElement>) -> NftTable {
     let mut rules = Vec::new();
     for (transport, refusal) in [
         (L4Protocol::Udp, NftExpr::Prohibit),
         (L4Protocol::Tcp, NftExpr::Reset),
     ] {
-        let rule = |comment, rest: &[NftExpr]| {
-            let to_server = NftExpr::Within(PacketSide::Destination, DOCKER_DNS_IP.into());
-            let may_be_loopback = NftExpr::MayBeLoopback(PacketSide::Destination);
-            let terms = [
-                &[
-                    may_be_loopback,
-                    to_server,
-                    NftExpr::Protocol(transport as u8),
-                ],
-                rest,
-            ]
-            .concat();
-            NftRule {
-                description: comment,
-                terms,
-            }
-        };
+        let rule = |description, rest: &[NftExpr]| build_server_rule(transport, description, rest);
         let to_port = |port| {
             [
                 NftExpr::Port(transport, PacketSide::Destination, port),
@@ -100,18 +102,24 @@ pub struct DockerDnsRejectTableState {
 
 impl DockerDnsRejectTableState {
     pub fn read(netns: &Netns) -> Result<Self> {
-        let table =
-            netns.run_inside(|| NftTableSnapshot::read(NftFamily::Inet, DNS_GUARD_TABLE, true))?;
+        let table = netns.run_inside(|| {
+            NftTableSnapshot::read(
+                NftFamily::Inet,
+                DNS_GUARD_TABLE,
+                NftReadScope::ChainsAndSets,
+            )
+        })?;
         let table =
             table.or_fail_with(|| format!("cannot read the nftables table `{DNS_GUARD_TABLE}`"))?;
-        Ok(table.map_or_else(Self::default, |table| Self {
-            is_intact: Some(
-                table
-                    .diff_against_desired(&build_docker_dns_reject_table(table.elements.clone()))
-                    .is_none(),
-            ),
+        let Some(table) = table else {
+            return Ok(Self::default());
+        };
+
+        let desired = build_docker_dns_reject_table(table.elements.clone());
+        Ok(Self {
+            is_intact: Some(table.diff_against_desired(&desired).is_none()),
             links: table.elements,
-        }))
+        })
     }
 
     /// Returns whether the table is in the state that the link with `port` needs.
@@ -136,14 +144,18 @@ pub fn update_docker_dns_reject_table(
 
     let before = DockerDnsRejectTableState::read(netns)?;
     let mut links = before.links.clone();
-    links.retain(|link| {
-        !removed
-            .iter()
-            .any(|port| link_to_set_element(port) == *link)
-    });
-    links.extend(added.map(link_to_set_element));
-    let desired_state = (!links.is_empty()).then_some(true);
-    if (&links, desired_state) == (&before.links, before.is_intact) || dry_run::is_enabled() {
+    for port in removed {
+        links.remove(&link_to_set_element(port));
+    }
+    if let Some(port) = added {
+        links.insert(link_to_set_element(port));
+    }
+
+    let is_table_right = match before.is_intact {
+        Some(is_intact) => is_intact && !links.is_empty(),
+        None => links.is_empty(),
+    };
+    if (links == before.links && is_table_right) || dry_run::is_enabled() {
         return Ok(false);
     }
 

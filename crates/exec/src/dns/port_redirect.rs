@@ -120,60 +120,67 @@ fn build_set_match(stem: &str, family: IpFamily, sides: &[PacketSide]) -> NftExp
     NftExpr::In(NftSet::name_with_family_suffix(stem, family), key.collect())
 }
 
-fn build_redirect_nft_chains(probe: &[u8]) -> [NftChain; 4] {
-    let mut keep_rules = Vec::new();
-    let mut query_rules = Vec::new();
-    let mut fallback_rules = Vec::new();
-    let mut answer_rules = Vec::new();
+/// The rules of the redirect table, by purpose.
+#[derive(Default)]
+struct RedirectRules {
+    /// Keep the queries for netpipe from being translated. The DNAT rule of `docker run -p 53:53`
+    /// would otherwise capture them.
+    keep: Vec<Vec<NftExpr>>,
+    /// Send the queries of netpipe's containers, and the probe, to netpipe's port.
+    queries: Vec<Vec<NftExpr>>,
+    /// Send all other queries to netpipe's port, unless another server listens on port 53.
+    fallback: Vec<Vec<NftExpr>>,
+    /// Give netpipe's answers the source port 53.
+    answers: Vec<Vec<NftExpr>>,
+}
 
+impl RedirectRules {
+    fn add_for_family(&mut self, transport: L4Protocol, family: IpFamily, probe: &[u8]) {
+        use PacketSide::{Destination, Source};
+        let is_query = NftExpr::Port(transport, Destination, DNS_PORT);
+        let is_client = build_set_match(CLIENTS_SET, family, &[Source, Destination]);
+        let to_server = vec![
+            is_query.clone(),
+            build_set_match(SERVERS_SET, family, &[Destination]),
+        ];
+        let to_netpipe_port = |matches: &[NftExpr]| {
+            build_port_rewrite_nft_rules(matches, transport, Destination, NETPIPE_DNS_PORT)
+        };
+
+        let mut netpipe_matches = vec![vec![is_query, is_client]];
+        if transport == L4Protocol::Udp {
+            let is_probe = NftExpr::Datagram(probe.to_vec());
+            netpipe_matches.push(concat_matches_and_final_expr(&to_server, is_probe));
+        }
+        for matches in &netpipe_matches {
+            let keep = NftExpr::KeepDestination(family);
+            self.keep.push(concat_matches_and_final_expr(matches, keep));
+            self.queries.extend(to_netpipe_port(matches));
+        }
+        self.fallback.extend(to_netpipe_port(&to_server));
+
+        let answer = [
+            NftExpr::Port(transport, Source, NETPIPE_DNS_PORT),
+            build_set_match(SERVERS_SET, family, &[Source]),
+        ];
+        self.answers.extend(build_port_rewrite_nft_rules(
+            &answer, transport, Source, DNS_PORT,
+        ));
+    }
+}
+
+fn build_redirect_nft_chains(probe: &[u8]) -> [NftChain; 4] {
+    let mut rules = RedirectRules::default();
     for transport in [L4Protocol::Udp, L4Protocol::Tcp] {
         let is_query = NftExpr::Port(transport, PacketSide::Destination, DNS_PORT);
-        let to_agent = |rule: &Vec<NftExpr>| {
-            build_port_rewrite_nft_rules(rule, transport, PacketSide::Destination, NETPIPE_DNS_PORT)
-        };
-        fallback_rules.push(vec![is_query.clone(), NftExpr::HasSocket, NftExpr::Accept]);
+        let to_other_server = vec![is_query, NftExpr::HasSocket, NftExpr::Accept];
+        rules.fallback.push(to_other_server);
         for family in IpFamily::ALL {
-            let to_server = vec![
-                is_query.clone(),
-                build_set_match(SERVERS_SET, family, &[PacketSide::Destination]),
-            ];
-            let is_client = build_set_match(
-                CLIENTS_SET,
-                family,
-                &[PacketSide::Source, PacketSide::Destination],
-            );
-
-            let mut netpipe_matches = vec![vec![is_query.clone(), is_client]];
-            if transport == L4Protocol::Udp {
-                netpipe_matches.push(concat_matches_and_final_expr(
-                    &to_server,
-                    NftExpr::Datagram(probe.to_vec()),
-                ));
-            }
-            // Keep the queries for netpipe from being translated, or the DNAT rule of
-            // `docker run -p 53:53` would capture them.
-            keep_rules.extend(
-                netpipe_matches.iter().map(|rule| {
-                    concat_matches_and_final_expr(rule, NftExpr::KeepDestination(family))
-                }),
-            );
-            query_rules.extend(netpipe_matches.iter().flat_map(to_agent));
-            fallback_rules.extend(to_agent(&to_server));
-
-            let answer = [
-                NftExpr::Port(transport, PacketSide::Source, NETPIPE_DNS_PORT),
-                build_set_match(SERVERS_SET, family, &[PacketSide::Source]),
-            ];
-            answer_rules.extend(build_port_rewrite_nft_rules(
-                &answer,
-                transport,
-                PacketSide::Source,
-                DNS_PORT,
-            ));
+            rules.add_for_family(transport, family, probe);
         }
     }
 
-    query_rules.extend(fallback_rules);
+    let query_rules = [rules.queries, rules.fallback].concat();
     let chain = |name, hook, priority, rules| NftChain {
         is_nat: priority == PRIORITY_BEFORE_ENGINE_NAT,
         ..NftChain::new_base(name, hook, priority, rules)
@@ -183,16 +190,16 @@ fn build_redirect_nft_chains(probe: &[u8]) -> [NftChain; 4] {
             "keep",
             NfHook::Prerouting,
             PRIORITY_BEFORE_ENGINE_NAT,
-            keep_rules.clone(),
+            rules.keep.clone(),
         ),
         chain(
             "keep_own",
             NfHook::Output,
             PRIORITY_BEFORE_ENGINE_NAT,
-            keep_rules,
+            rules.keep,
         ),
         chain("questions", NfHook::Input, PRIORITY_LAST, query_rules),
-        chain("answers", NfHook::Output, PRIORITY_FIRST, answer_rules),
+        chain("answers", NfHook::Output, PRIORITY_FIRST, rules.answers),
     ]
 }
 
@@ -204,14 +211,14 @@ pub(super) fn build_port_rewrite_nft_rules(
     side: PacketSide,
     port: u16,
 ) -> Vec<Vec<NftExpr>> {
-    let without_checksum =
-        (transport == L4Protocol::Udp).then_some(NftExpr::SetPortWithoutChecksum(side, port));
-    let actions = without_checksum
-        .into_iter()
-        .chain([NftExpr::SetPort(transport, side, port)]);
-    actions
-        .map(|action| concat_matches_and_final_expr(matches, action))
-        .collect()
+    let mut rules = Vec::new();
+    if transport == L4Protocol::Udp {
+        let action = NftExpr::SetPortWithoutChecksum(side, port);
+        rules.push(concat_matches_and_final_expr(matches, action));
+    }
+    let action = NftExpr::SetPort(transport, side, port);
+    rules.push(concat_matches_and_final_expr(matches, action));
+    rules
 }
 
 fn concat_matches_and_final_expr(matches: &[NftExpr], last: NftExpr) -> Vec<NftExpr> {

@@ -51,7 +51,8 @@ pub struct ResolvConf {
 
 impl ResolvConf {
     pub fn read(path: &Path) -> io::Result<Self> {
-        Ok(Self::parse(&open_and_read(path, false)?.1))
+        let (_, text) = open_and_read(path, false)?;
+        Ok(Self::parse(&text))
     }
 
     /// Returns whether Docker's embedded server is the only name server that the engine has listed.
@@ -92,6 +93,8 @@ impl ResolvConf {
                 continue;
             };
 
+            // The marker is followed by netpipe's `nameserver` or `search` line. The first server
+            // counts.
             let process = marker_suffix.strip_prefix(PID_COMMENT_PREFIX);
             let process = process.and_then(|number| number.trim().parse().ok());
             let is_netpipe_line =
@@ -99,8 +102,11 @@ impl ResolvConf {
             let server = lines
                 .next_if(is_netpipe_line)
                 .and_then(|line| parse_nameservers(line).pop());
-            netpipe_server =
-                netpipe_server.or(server.map(|server| NetpipeNameserver { server, process }));
+            if netpipe_server.is_none()
+                && let Some(server) = server
+            {
+                netpipe_server = Some(NetpipeNameserver { server, process });
+            }
         }
 
         let is_only_server = text
@@ -124,11 +130,12 @@ impl ResolvConf {
             process.map_or_else(String::new, |pid| format!("{PID_COMMENT_PREFIX}{pid}"));
         let mut text = format!("{NETPIPE_MARKER_COMMENT}{pid_comment}\nnameserver {server}\n");
         for line in engine_lines.split_inclusive('\n') {
-            for (is_hidden, prefix) in [
-                (self.is_only_server, HIDDEN_BY_ACCESS_LIST_PREFIX),
-                (self.hides_fallback, HIDDEN_FALLBACK_PREFIX),
-            ] {
-                text.extend((is_hidden && !parse_nameservers(line).is_empty()).then_some(prefix));
+            let is_nameserver = !parse_nameservers(line).is_empty();
+            if is_nameserver && self.is_only_server {
+                text += HIDDEN_BY_ACCESS_LIST_PREFIX;
+            }
+            if is_nameserver && self.hides_fallback {
+                text += HIDDEN_FALLBACK_PREFIX;
             }
             text += line;
         }
@@ -155,12 +162,19 @@ pub(super) fn open_and_read(path: &Path, writable: bool) -> io::Result<(File, St
     let mut options = File::options();
     options.custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK);
     let file = options.read(true).write(writable).open(path)?;
-    let mut text = String::new();
-    if !file.metadata()?.is_file()
-        || (&file).take(MAX_FILE_BYTES).read_to_string(&mut text)? as u64 == MAX_FILE_BYTES
-    {
+
+    let invalid_file_error = || {
         let message = "not a regular file smaller than 64 KiB";
-        return Err(io::Error::new(io::ErrorKind::InvalidData, message));
+        io::Error::new(io::ErrorKind::InvalidData, message)
+    };
+    if !file.metadata()?.is_file() {
+        return Err(invalid_file_error());
+    }
+
+    let mut text = String::new();
+    let length = (&file).take(MAX_FILE_BYTES).read_to_string(&mut text)?;
+    if length as u64 == MAX_FILE_BYTES {
+        return Err(invalid_file_error());
     }
     Ok((file, text))
 }
@@ -197,8 +211,12 @@ pub fn search_list_with_netpipe_domain_first(text: &str) -> Vec<&str> {
         .into_iter()
         .flatten();
     let has_ndots_zero = options.rfind(|word| word.starts_with("ndots:")) == Some("ndots:0");
+    if has_ndots_zero {
+        return Vec::new();
+    }
+
     let mut domains = parse_search_domains(text);
-    domains.retain(|domain| ![".", INTERNAL_DOMAIN].contains(domain) && !has_ndots_zero);
+    domains.retain(|domain| ![".", INTERNAL_DOMAIN].contains(domain));
     if !domains.is_empty() {
         domains.insert(0, INTERNAL_DOMAIN);
     }
@@ -244,6 +262,7 @@ mod tests {
             }
         }
 
+        // A marker without netpipe's line after it is dropped, and takes no other line with it.
         let bare = ResolvConf::parse(&format!(
             "{NETPIPE_MARKER_COMMENT}\noptions edns0\n{NETPIPE_MARKER_COMMENT}"
         ));
