@@ -69,19 +69,23 @@ fn add_kv_subcommands_to_clap(command: clap::Command) -> clap::Command {
         .map(|argument| argument.clone().global(false).hide(true).env(None::<&str>))
         .collect();
 
-    match command.find_subcommand("serve") {
-        Some(_) => command.mut_subcommand("serve", |serve| {
-            let is_defined = |id| {
-                serve
-                    .get_arguments()
-                    .any(|argument| argument.get_id() == id)
-            };
-            let hidden = globals.iter().filter(|global| !is_defined(global.get_id()));
-            let hidden: Vec<_> = hidden.cloned().collect();
-            serve.args(hidden)
-        }),
-        None => command,
+    if command.find_subcommand("serve").is_none() {
+        return command;
     }
+
+    command.mut_subcommand("serve", |serve| {
+        let is_defined = |id| {
+            serve
+                .get_arguments()
+                .any(|argument| argument.get_id() == id)
+        };
+        let hidden: Vec<_> = globals
+            .iter()
+            .filter(|global| !is_defined(global.get_id()))
+            .cloned()
+            .collect();
+        serve.args(hidden)
+    })
 }
 
 // `netpipe service`, also available as `netpipe kv service`. Its help text comes from the

@@ -52,18 +52,7 @@ async fn ensure_root_role_and_enable(
     };
     let response = match enable().await {
         Err(error) if is_missing_root_role_error(&error) => {
-            let name = || "root".to_owned();
-            match call_rpc!(
-                remote.call_at_most_once(auth.role_add(pb::AuthRoleAddRequest { name: name() }))
-            ) {
-                Err(error) if !error.to_string().contains("already exists") => return Err(error),
-                _ => {}
-            }
-            let grant = pb::AuthUserGrantRoleRequest {
-                user: name(),
-                role: name(),
-            };
-            call_rpc!(remote.call_at_most_once(auth.user_grant_role(grant)))?;
+            create_and_grant_root_role(remote).await?;
             enable().await?
         }
         response => response?,
@@ -75,6 +64,25 @@ async fn ensure_root_role_and_enable(
         "Authentication Enabled",
         json,
     ))
+}
+
+/// Creates the role `root` unless it exists, and grants it to the user `root`.
+async fn create_and_grant_root_role(remote: &KvServerConnection) -> Result<()> {
+    let name = || "root".to_owned();
+    let added =
+        call_rpc!(remote.call_at_most_once(auth.role_add(pb::AuthRoleAddRequest { name: name() })));
+    if let Err(error) = added
+        && !error.to_string().contains("already exists")
+    {
+        return Err(error);
+    }
+
+    let grant = pb::AuthUserGrantRoleRequest {
+        user: name(),
+        role: name(),
+    };
+    call_rpc!(remote.call_at_most_once(auth.user_grant_role(grant)))?;
+    Ok(())
 }
 
 /// Returns whether the error says that the user `root` lacks the role `root`.

@@ -75,10 +75,9 @@ impl BarrierSubcommand {
             }
             Self::Open { name } => {
                 let key = os_string_into_bytes(name);
-                if ExactlyOnceWriteStore::from_store(store, &key)?
-                    .kv
-                    .delete(&key)?
-                {
+                let kv = ExactlyOnceWriteStore::from_store(store, &key)?.kv;
+                let was_closed = kv.delete(&key)?;
+                if was_closed {
                     print_barrier_state("open", printer)
                 } else {
                     Err(Error::not_found("the barrier is not closed"))
@@ -152,16 +151,7 @@ async fn join_rendezvous_and_wait(
                 return Ok(());
             }
             if let Some(release_txn) = barrier.build_group_release_txn(&snapshot.kvs) {
-                // Ignore whether the transaction's condition held: another waiter may have released
-                // the group already, which the next snapshot shows.
-                while let Err(error) =
-                    call_rpc!(remote.call_with_failover(kv.txn(release_txn.clone())))
-                {
-                    if error.kind() != ErrorKind::Unreachable {
-                        return Err(error);
-                    }
-                    tokio::time::sleep(RETRY_INTERVAL).await;
-                }
+                release_group(&remote, &release_txn).await?;
             }
         }
     };
@@ -170,6 +160,19 @@ async fn join_rendezvous_and_wait(
     // Ignore errors: the lease expires by itself if it cannot be revoked now.
     let _ = session.revoke_lease().await;
     result
+}
+
+/// Runs the transaction that releases a group, and retries while the store is unreachable. Ignores
+/// whether its condition held: another waiter may have released the group already, which the next
+/// snapshot shows.
+async fn release_group(remote: &KvServerConnection, release_txn: &pb::TxnRequest) -> Result<()> {
+    while let Err(error) = call_rpc!(remote.call_with_failover(kv.txn(release_txn.clone()))) {
+        if error.kind() != ErrorKind::Unreachable {
+            return Err(error);
+        }
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    }
+    Ok(())
 }
 
 struct RendezvousBarrier {
@@ -195,7 +198,8 @@ impl RendezvousBarrier {
         let waiter = kvs.iter().find(|kv| kv.key == own_key);
         let waiter =
             waiter.ok_or_else(|| Error::failed("this program lost its place at the barrier"))?;
-        Ok(waiter.create_revision <= self.last_release_revisions(kvs).0)
+        let (released_up_to, _) = self.last_release_revisions(kvs);
+        Ok(waiter.create_revision <= released_up_to)
     }
 
     /// Builds the transaction that releases the next group, or returns `None` if the group is not

@@ -19,6 +19,10 @@ const VALUE_BYTES: usize = 1024;
 const MAX_PUT_LATENCY_SECS: f64 = 0.5;
 /// The check fails if the standard deviation of the puts' latencies exceeds this many seconds.
 const MAX_STDDEV_SECS: f64 = 0.1;
+/// The check fails unless it exceeds this fraction of the requested rate.
+const MIN_RATE_FRACTION: f64 = 0.9;
+/// 2^64 divided by the golden ratio. Its multiples fill the range of `u64` evenly.
+const GOLDEN_RATIO_STEP: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// Check the performance of the cluster
 #[derive(Debug, Subcommand)]
@@ -93,6 +97,7 @@ impl CheckPerfArgs {
         let results = PutResults::default();
         let limiter = RateLimiter::new(rate, self.duration);
 
+        // Run the clients and the progress bar until the time is up or the user interrupts.
         let seconds = usize::try_from(self.duration.as_secs()).unwrap_or(usize::MAX);
         let bar = printer.out.progress_bar(seconds, "seconds");
         let puts = clients
@@ -127,16 +132,14 @@ impl CheckPerfArgs {
             prefix_range_end(self.prefix.as_bytes()),
         );
         let request = pb::RangeRequest::from(keys.with_limit(1));
-        if call_rpc!(remote.call_at_most_once(kv.range(request)))?
-            .kvs
-            .is_empty()
-        {
-            Ok(())
-        } else {
-            let prefix = netpipe_spec::escape_and_truncate(&self.prefix);
-            Err(Error::conflict(format!("prefix `{prefix}` has keys"))
-                .with_hint(format!("delete them: netpipe kv del --prefix {prefix}")))
+        let response = call_rpc!(remote.call_at_most_once(kv.range(request)))?;
+        if response.kvs.is_empty() {
+            return Ok(());
         }
+
+        let prefix = netpipe_spec::escape_and_truncate(&self.prefix);
+        Err(Error::conflict(format!("prefix `{prefix}` has keys"))
+            .with_hint(format!("delete them: netpipe kv del --prefix {prefix}")))
     }
 
     /// Sends puts from one client, at the pace of `limiter`, until the check ends.
@@ -148,9 +151,9 @@ impl CheckPerfArgs {
     ) {
         let value = vec![0; VALUE_BYTES];
         while let Some(number) = limiter.wait_for_next_slot().await {
-            // Scatter the keys over the prefix: multiples of the golden ratio fill an interval
-            // evenly.
-            let scattered = number.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+            // Scatter the keys over the prefix: each has 16 hex digits, padded with zeros to its
+            // length.
+            let scattered = number.wrapping_mul(GOLDEN_RATIO_STEP);
             let key = format!("{}{scattered:016x}{:0>1$}", self.prefix, KEY_BYTES - 16);
             let request = pb::PutRequest {
                 key: key.into(),
@@ -270,7 +273,7 @@ impl PutResults {
             }
         }
 
-        let is_rate_ok = actual_rate / f64::from(rate) > 0.9;
+        let is_rate_ok = actual_rate / f64::from(rate) > MIN_RATE_FRACTION;
         print(if is_rate_ok {
             format!("PASS: Throughput is {actual_rate:.0} writes/s")
         } else {

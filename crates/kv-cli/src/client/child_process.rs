@@ -33,6 +33,7 @@ impl SpawnedCommand {
         let mut command = Command::new(program);
         command.args(arguments).envs(variables.iter().cloned());
         let child = command.spawn().map_err(|cause| {
+            // Use the shell's exit codes for a program that is missing, or cannot be executed.
             let status = match cause.kind() {
                 io::ErrorKind::NotFound => 127,
                 _ => 126,
@@ -96,8 +97,14 @@ impl SignalableChild {
 
     /// Forwards a signal that this process has received to the child.
     pub fn forward_signal(&self, signal: Signal) {
-        let is_first_sigint = signal == Signal::SIGINT && !self.got_sigint.replace(true);
-        if !(is_first_sigint && io::stdin().is_terminal()) {
+        let is_sigint = signal == Signal::SIGINT;
+        let is_first_sigint = is_sigint && !self.got_sigint.get();
+        if is_sigint {
+            self.got_sigint.set(true);
+        }
+
+        let was_sent_by_terminal = is_first_sigint && io::stdin().is_terminal();
+        if !was_sent_by_terminal {
             // Ignore errors: the child may have just exited.
             let _ = kill(self.pid, signal);
         }
@@ -120,7 +127,8 @@ impl SignalableChild {
         let status = status.unwrap_or_default();
         let caught = status.lines().find_map(|line| line.strip_prefix("SigCgt:"));
         let caught = caught.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
-        caught.is_none_or(|mask| mask >> (signal as i32 - 1) & 1 == 1)
+        let signal_bit = 1_u64 << (signal as i32 - 1);
+        caught.is_none_or(|mask| mask & signal_bit != 0)
     }
 
     /// Waits for the program to exit, and returns its status as a shell reports it.

@@ -76,32 +76,39 @@ pub struct KvConnectionArgs {
     pub hex: bool,
 }
 
+/// Returns the server that this host is set up to use, or else the default endpoint. Returns `None`
+/// if this host has an embedded store instead.
+fn config_from_host_settings(settings: ResolvedHostOptions) -> Result<Option<KvClientConfig>> {
+    let state_dir = &settings.state_dir;
+    // On a manager, use the manager certificate, which has full access to the fabric's built-in
+    // store.
+    if let Some(membership) = settings.membership
+        && membership.etcd.is_none()
+        && FabricFileName::ManagerCertificate.path(state_dir).exists()
+    {
+        let shared =
+            membership.shared_store_config(state_dir, FabricFileName::ManagerCertificate)?;
+        return Ok(Some(shared.access));
+    }
+
+    if let Some(shared) = settings.remote {
+        return Ok(Some(shared.access));
+    }
+    if state_dir.join(STORE_FILE_NAME).exists() {
+        return Ok(None);
+    }
+    KvClientConfig::parse_endpoints(DEFAULT_ENDPOINT).map(Some)
+}
+
 impl KvConnectionArgs {
     /// Returns the endpoints and credentials to use. Returns `None` if the options name no server
     /// and this host has an embedded store.
     pub fn resolve_client_config(&self, global: &GlobalOptions) -> Result<Option<KvClientConfig>> {
         let mut config = match self.config_from_endpoint_flags()? {
             Some(config) => config,
-            None => match global.load_settings()? {
-                // On a manager, use the manager certificate, which has full access to the fabric's
-                // built-in store.
-                ResolvedHostOptions {
-                    membership: Some(membership),
-                    state_dir,
-                    ..
-                } if membership.etcd.is_none()
-                    && FabricFileName::ManagerCertificate.path(&state_dir).exists() =>
-                {
-                    membership
-                        .shared_store_config(&state_dir, FabricFileName::ManagerCertificate)?
-                        .access
-                }
-                ResolvedHostOptions {
-                    remote: Some(shared),
-                    ..
-                } => shared.access,
-                settings if settings.state_dir.join(STORE_FILE_NAME).exists() => return Ok(None),
-                _ => KvClientConfig::parse_endpoints(DEFAULT_ENDPOINT)?,
+            None => match config_from_host_settings(global.load_settings()?)? {
+                Some(config) => config,
+                None => return Ok(None),
             },
         };
 
@@ -133,11 +140,10 @@ impl KvConnectionArgs {
 
     fn config_from_endpoint_flags(&self) -> Result<Option<KvClientConfig>> {
         if let Some(domain) = &self.discovery_srv {
-            let name: String = self
-                .discovery_srv_name
-                .iter()
-                .map(|name| format!("/{name}"))
-                .collect();
+            let name = match &self.discovery_srv_name {
+                Some(name) => format!("/{name}"),
+                None => String::new(),
+            };
             return KvClientConfig::parse_endpoints(&format!("srv:{domain}{name}")).map(Some);
         }
         let endpoints = self

@@ -82,6 +82,8 @@ async fn lead_until_signal_then_resign(
     call_rpc!(remote.call_at_most_once(election.resign(request))).map(drop)
 }
 
+/// Prints the leader each time it changes. Once connected, reconnects whenever the connection
+/// breaks.
 async fn print_leader_changes(
     remote: &KvServerConnection,
     name: Vec<u8>,
@@ -91,15 +93,15 @@ async fn print_leader_changes(
     let mut last_revision = 0;
     let mut was_connected = false;
     loop {
-        let mut leaders =
-            match call_rpc!(remote.call_with_failover(election.observe(request.clone()))) {
-                Ok(leaders) => leaders,
-                Err(error) if was_connected && error.kind() == ErrorKind::Unreachable => {
-                    tokio::time::sleep(RETRY_INTERVAL).await;
-                    continue;
-                }
-                Err(error) => return Err(error),
-            };
+        let observed = call_rpc!(remote.call_with_failover(election.observe(request.clone())));
+        let mut leaders = match observed {
+            Ok(leaders) => leaders,
+            Err(error) if was_connected && error.kind() == ErrorKind::Unreachable => {
+                tokio::time::sleep(RETRY_INTERVAL).await;
+                continue;
+            }
+            Err(error) => return Err(error),
+        };
 
         was_connected = true;
         while let Some(leader) = leaders.next().await {

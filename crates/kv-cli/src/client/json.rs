@@ -142,8 +142,9 @@ pub fn json_with_header_maybe_hex(
     header: Option<ResponseHeader>,
     fields: OrderedJson,
 ) -> OrderedJson {
-    let Some(hex_header) = header.filter(|_| hex) else {
-        return json_with_header(header, fields);
+    let hex_header = match header {
+        Some(header) if hex => header,
+        _ => return json_with_header(header, fields),
     };
 
     let ids = json_object! {
@@ -170,12 +171,8 @@ pub fn kv_to_etcdctl_json(kv: &KeyValue) -> OrderedJson {
 /// Converts a key-value pair to JSON, in netpipe's format.
 pub fn kv_to_netpipe_json(kv: &KeyValue) -> OrderedJson {
     let key = OrderedJson::text_or_base64_field("key", "key_base64", &kv.key);
-    key.with_fields(OrderedJson::text_or_base64_field(
-        "value",
-        "value_base64",
-        &kv.value,
-    ))
-    .with_fields(json_object! {
+    let value = OrderedJson::text_or_base64_field("value", "value_base64", &kv.value);
+    key.with_fields(value).with_fields(json_object! {
         "create_revision": kv.create_revision, "mod_revision": kv.mod_revision,
         "version": kv.version, "lease": lease_id_to_hex_or_null_json(kv.lease),
     })

@@ -102,19 +102,26 @@ impl LeaseSubcommand {
             }
             Self::KeepAlive { lease, once: false } => store
                 .into_server("lease keep-alive")?
-                .connect_and_run(|remote| async move {
-                    run_keep_alive_loop(&remote, lease, |response| {
-                        printer.print_stream_item(&response)
-                    })
-                    .await?;
-                    if printer.is_simple_format() {
-                        let text = format!("lease {lease:016x} expired or revoked.");
-                        printer.out.print_line(&text);
-                    }
-                    Ok(())
-                }),
+                .connect_and_run(|remote| renew_and_print_until_expiry(remote, lease, printer)),
         }
     }
+}
+
+/// Renews a lease and prints each renewal, until the lease has expired or been revoked.
+async fn renew_and_print_until_expiry(
+    remote: KvServerConnection,
+    lease: i64,
+    printer: ResponsePrinter<'_>,
+) -> Result<()> {
+    run_keep_alive_loop(&remote, lease, |response| {
+        printer.print_stream_item(&response)
+    })
+    .await?;
+    if printer.is_simple_format() {
+        let text = format!("lease {lease:016x} expired or revoked.");
+        printer.out.print_line(&text);
+    }
+    Ok(())
 }
 
 /// Renews a lease three times per TTL, and passes each response to `on_renewal`. Returns once the

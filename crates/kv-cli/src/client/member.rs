@@ -150,16 +150,19 @@ impl MemberAddOutput {
     /// Formats the value of `--initial-cluster` for the new member.
     fn format_initial_cluster(&self) -> String {
         let new_id = self.added_member().id;
-        let entries = self.response.members.iter().flat_map(|member| {
+        let mut entries = Vec::new();
+        for member in &self.response.members {
+            // The new member has no name in the cluster until it starts.
             let name = if member.id == new_id {
                 &self.name
             } else {
                 &member.name
             };
-            let urls = member.peer_ur_ls.iter();
-            urls.map(move |url| format!("{name}={url}"))
-        });
-        entries.collect::<Vec<_>>().join(",")
+            for url in &member.peer_ur_ls {
+                entries.push(format!("{name}={url}"));
+            }
+        }
+        entries.join(",")
     }
 }
 
@@ -185,7 +188,12 @@ impl PrintableResponse for MemberAddOutput {
             member,
             members,
         } = &self.response;
-        let members = members.iter().filter(|_| member.is_some());
+        let members = if member.is_some() {
+            members.as_slice()
+        } else {
+            &[]
+        };
+        let members = members.iter();
         let fields = json_object! {
             "member": member.as_ref().map(|member| member_to_etcdctl_json(member, hex)),
             "members": OrderedJson::from_items(members.map(|member| member_to_etcdctl_json(member, hex))),

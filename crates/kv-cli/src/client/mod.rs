@@ -253,11 +253,12 @@ fn args_with_local_member_endpoint(
         return Ok(connect);
     };
     let is_running = UnixStream::connect(&socket).is_ok();
-    let Some(mut client_config) = local_member::client_config_for_member_socket(&socket)
-        .filter(|_| is_running || is_taken_over)
-    else {
+    let Some(mut client_config) = local_member::client_config_for_member_socket(&socket) else {
         return Ok(connect);
     };
+    if !is_running && !is_taken_over {
+        return Ok(connect);
+    }
 
     // The first endpoint is the local server. If it is up, keep only that endpoint; if it is down,
     // drop it, because some subcommands act on every endpoint.

@@ -6,12 +6,15 @@ use nix::sys::termios::{LocalFlags, SetArg, Termios, tcgetattr, tcsetattr};
 
 use netpipe_base::{Error, Result, ResultExt as _};
 
+/// The maximum number of bytes that are read as a password.
+const MAX_PASSWORD_BYTES: u64 = 4096;
+
 /// Reads the first line of stdin.
 pub fn read_from_stdin() -> Result<String> {
     let mut line = String::new();
     io::stdin()
         .lock()
-        .take(4096)
+        .take(MAX_PASSWORD_BYTES)
         .read_line(&mut line)
         .or_fail_with(|| "cannot read the password from stdin".into())?;
 

@@ -123,21 +123,8 @@ fn push_entry(store: &ExactlyOnceWriteStore, name: &[u8], value: &[u8]) -> Resul
 
 impl QueuePopArgs {
     fn pop_entries(self, store: &ExactlyOnceWriteStore, name: &[u8]) -> Result<Vec<KeyValue>> {
-        if let Some(key) = self.when_key.map(os_string_into_bytes) {
-            loop {
-                let response = store.kv.range(&RangeRequest::for_key(key.clone()))?;
-                if !response.kvs.is_empty() {
-                    break;
-                }
-                if self.no_wait {
-                    return Err(Error::not_found("the key of --when-key does not exist"));
-                }
-                store.wait_for_change(
-                    "queue pop --when-key",
-                    (key.clone(), Vec::new()),
-                    response.revision,
-                )?;
-            }
+        if let Some(key) = self.when_key.clone() {
+            self.wait_for_key(store, &os_string_into_bytes(key))?;
         }
 
         let all_entries = all_entries_range_request(name);
@@ -149,26 +136,48 @@ impl QueuePopArgs {
         loop {
             let response = store.kv.range(&oldest_entries)?;
             if response.count >= self.when_size {
-                let unchanged = response
-                    .kvs
-                    .iter()
-                    .map(|kv| Compare::mod_revision_equals(kv.key.clone(), kv.mod_revision));
-                let deletes = response.kvs.iter().map(|kv| Op::delete(kv.key.clone()));
-                // If another client popped these entries first, the loop tries the next entries.
-                if store.kv.txn(&Txn::when(unchanged).then(deletes))?.succeeded {
+                if delete_if_unchanged(store, &response.kvs)? {
                     return Ok(response.kvs);
                 }
-            } else if self.no_wait {
+                // Another client popped these entries first, so try the next entries.
+                continue;
+            }
+
+            if self.no_wait {
                 return Err(Error::not_found(match response.count {
                     0 => "the queue is empty".to_owned(),
                     count => format!("the queue has only {count} of {} values", self.when_size),
                 }));
-            } else {
-                let range = (all_entries.key.clone(), all_entries.range_end.clone());
-                store.wait_for_change("queue pop", range, response.revision)?;
             }
+            let range = (all_entries.key.clone(), all_entries.range_end.clone());
+            store.wait_for_change("queue pop", range, response.revision)?;
         }
     }
+
+    /// Waits until the key of `--when-key` exists. With `--no-wait`, fails instead of waiting.
+    fn wait_for_key(&self, store: &ExactlyOnceWriteStore, key: &[u8]) -> Result<()> {
+        loop {
+            let response = store.kv.range(&RangeRequest::for_key(key.to_vec()))?;
+            if !response.kvs.is_empty() {
+                return Ok(());
+            }
+            if self.no_wait {
+                return Err(Error::not_found("the key of --when-key does not exist"));
+            }
+            let range = (key.to_vec(), Vec::new());
+            store.wait_for_change("queue pop --when-key", range, response.revision)?;
+        }
+    }
+}
+
+/// Deletes all `entries` in one transaction, unless one has changed. Returns whether they were
+/// deleted.
+fn delete_if_unchanged(store: &ExactlyOnceWriteStore, entries: &[KeyValue]) -> Result<bool> {
+    let unchanged = entries
+        .iter()
+        .map(|kv| Compare::mod_revision_equals(kv.key.clone(), kv.mod_revision));
+    let deletes = entries.iter().map(|kv| Op::delete(kv.key.clone()));
+    Ok(store.kv.txn(&Txn::when(unchanged).then(deletes))?.succeeded)
 }
 
 /// The entries that were removed from a queue.

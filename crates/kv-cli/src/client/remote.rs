@@ -232,15 +232,19 @@ impl KvServerConnection {
                 Err(status) => status,
             };
             attempts_left -= 1;
-            if attempts_left == 0 || !should_retry(&status) {
-                if self.connection.renew_token_if_rejected(&status).await? {
-                    let response = call().await;
-                    return response
-                        .map(Response::into_inner)
-                        .map_err(|status| self.status_to_error(&status));
-                }
+            if attempts_left > 0 && should_retry(&status) {
+                continue;
+            }
+
+            // If the server has rejected the auth token, make one last attempt with a new token.
+            let has_new_token = self.connection.renew_token_if_rejected(&status).await?;
+            if !has_new_token {
                 return Err(self.status_to_error(&status));
             }
+            return match call().await {
+                Ok(response) => Ok(response.into_inner()),
+                Err(status) => Err(self.status_to_error(&status)),
+            };
         }
     }
 

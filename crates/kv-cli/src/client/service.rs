@@ -60,9 +60,10 @@ Examples:
     List(ServiceListArgs),
     /// Show a service's addresses and ports, and the host, state and connections of each backend
     ///
-    /// Only a `healthy` backend gets new connections. The other states are `starting`, `unhealthy`, `paused`,
-    /// `stopping`, `stopped`, `drained` and `unreachable`. CONNECTIONS counts a backend's open inbound
-    /// connections, and is `unknown` if the agent of its host does not answer within 2 seconds.
+    /// Only a `healthy` backend gets new connections. The other states are `starting`, `unhealthy`,
+    /// `paused`, `stopping`, `stopped`, `drained` and `unreachable`. CONNECTIONS counts a backend's
+    /// open inbound connections, and is `unknown` if the agent of its host does not answer within 2
+    /// seconds.
     #[command(after_long_help = "\
 JSON:
   service, tenant, network, address, addresses, ports
@@ -172,6 +173,7 @@ fn validate_host_and_port(text: &str) -> Result<String, String> {
     let has_port = parts.is_some_and(|(host, port)| {
         !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port != 0)
     });
+    // Without a port, validate the empty text, which fails with the same message.
     validate_address_chars(if has_port { text } else { "" })
 }
 
@@ -312,47 +314,75 @@ impl ServiceListArgs {
             })
         });
 
-        let (announced_addresses, services) = match tenant_services {
-            Ok((services, is_offline))
-                if tenant.is_some() || is_offline && !services.json.is_empty() =>
-            {
-                (Vec::new(), services)
-            }
-            Ok((services, _)) => (self.fetch_announced_addresses(connect, global)?, services),
-            Err(error) if tenant.is_some() || connect.resolve_client_config(global)?.is_none() => {
-                return Err(error);
-            }
-            Err(error) => {
-                let announced_addresses = self.fetch_announced_addresses(connect, global)?;
-                out.print_warning(&format!("the tenants' services are not listed: {error}"));
-                return printer.print(&announced_addresses);
-            }
+        let (services, is_offline) = match tenant_services {
+            Ok(listed) => listed,
+            Err(error) => return self.print_announced_only(connect, global, printer, error),
+        };
+
+        // Announced addresses belong to no tenant, and cannot be read while the store is
+        // unreachable.
+        let skips_announced = tenant.is_some() || (is_offline && !services.json.is_empty());
+        let announced_addresses = if skips_announced {
+            Vec::new()
+        } else {
+            self.fetch_announced_addresses(connect, global)?
         };
         if services.json.is_empty() {
             return printer.print(&announced_addresses);
         }
-
-        let announced_json = announced_addresses
-            .iter()
-            .map(|announced| serde_json::json!(announced_address_to_json(announced)));
-        let entries = Vec::from_iter(announced_json.chain(services.json));
-        if out.is_json() {
-            out.print_json(&entries);
-        } else if printer.format == WriteOutFormat::Json {
-            ConsolePrinter::new(true).print_json_line(&entries);
-        } else {
-            if !announced_addresses.is_empty() {
-                printer.print(&announced_addresses)?;
-                out.print_line("");
-            }
-            (services.print_table)(out);
-        }
-        Ok(())
+        print_combined_list(&announced_addresses, services, printer)
     }
+
+    /// Lists the announced addresses after listing the tenants' services has failed with `error`.
+    /// Returns `error` if there is nothing else to list.
+    fn print_announced_only(
+        &self,
+        connect: &KvConnectionArgs,
+        global: &GlobalOptions,
+        printer: ResponsePrinter<'_>,
+        error: Error,
+    ) -> Result<()> {
+        if self.tenant.is_some() || connect.resolve_client_config(global)?.is_none() {
+            return Err(error);
+        }
+
+        let announced_addresses = self.fetch_announced_addresses(connect, global)?;
+        printer
+            .out
+            .print_warning(&format!("the tenants' services are not listed: {error}"));
+        printer.print(&announced_addresses)
+    }
+}
+
+/// Prints the announced addresses, followed by the tenants' services.
+fn print_combined_list(
+    announced_addresses: &Vec<AnnouncedAddress>,
+    services: TenantServiceListOutput,
+    printer: ResponsePrinter<'_>,
+) -> Result<()> {
+    let out = printer.out;
+    let announced_json = announced_addresses
+        .iter()
+        .map(|announced| serde_json::json!(announced_address_to_json(announced)));
+    let entries = Vec::from_iter(announced_json.chain(services.json));
+
+    if out.is_json() {
+        out.print_json(&entries);
+    } else if printer.format == WriteOutFormat::Json {
+        ConsolePrinter::new(true).print_json_line(&entries);
+    } else {
+        if !announced_addresses.is_empty() {
+            printer.print(announced_addresses)?;
+            out.print_line("");
+        }
+        (services.print_table)(out);
+    }
+    Ok(())
 }
 
 impl ServiceRegisterArgs {
     async fn run(self, remote: &KvServerConnection, printer: ResponsePrinter<'_>) -> Result<()> {
+        // `lease` is 0 until the first announcement.
         let lease = Cell::new(0);
         let announced = Notify::new();
         let mut signals = TerminationSignals::install_handlers()?;
@@ -363,17 +393,9 @@ impl ServiceRegisterArgs {
         let outcome = loop {
             tokio::select! {
                 result = &mut announce => break result.map(|()| 0),
-                () = announced.notified() => match self.command.split_first() {
-                    Some(command) => match SignalableChild::start(command, &[]) {
-                        Ok(started) => program = Some(started),
-                        Err(error) => break Err(error),
-                    },
-                    None => {
-                        let address = AnnouncedAddress { service: self.name.clone(), address: self.address.clone() };
-                        if let Err(error) = printer.print_stream_item(&vec![address]) {
-                            break Err(error);
-                        }
-                    }
+                () = announced.notified() => match self.start_command_or_print(printer) {
+                    Ok(started) => program = started,
+                    Err(error) => break Err(error),
                 },
                 signal = signals.wait_for_signal() => match &program {
                     Some(program) => program.forward_signal(signal),
@@ -396,6 +418,23 @@ impl ServiceRegisterArgs {
         }
         printer.out.set_exit_status(outcome?);
         Ok(())
+    }
+
+    /// Starts the command, or else prints the announced address and returns `None`.
+    fn start_command_or_print(
+        &self,
+        printer: ResponsePrinter<'_>,
+    ) -> Result<Option<SignalableChild>> {
+        if let Some(command) = self.command.split_first() {
+            return SignalableChild::start(command, &[]).map(Some);
+        }
+
+        let address = AnnouncedAddress {
+            service: self.name.clone(),
+            address: self.address.clone(),
+        };
+        printer.print_stream_item(&vec![address])?;
+        Ok(None)
     }
 
     /// Announces the address under a lease, and announces it again under a new lease whenever the
@@ -504,28 +543,34 @@ async fn pick_address_and_print_or_run(
     };
 
     let mut session = LeaseSession::start(remote, USAGE_LEASE_TTL_SECS).await?;
-    let outcome = async {
-        let address =
-            claim_least_used_address(remote, name, &addresses, session.lease_id()).await?;
-        let mut program = Some(SignalableChild::start(
-            command,
-            &[("SERVICE_ADDRESS", address.into())],
-        )?);
-        loop {
-            tokio::select! {
-                status = SignalableChild::wait_for_exit_if_started(&mut program) => return status,
-                stop = session.keep_alive_until_stopped() => if let (SessionStopReason::Signal(signal), Some(program)) = (stop, &program) {
-                    program.forward_signal(signal);
-                },
-            }
-        }
-    };
-
-    let outcome = outcome.await;
+    let outcome =
+        run_with_least_used_address(remote, &mut session, name, &addresses, command).await;
     // Ignore errors: the lease expires by itself if it cannot be revoked now.
     let _ = session.revoke_lease().await;
     printer.out.set_exit_status(outcome?);
     Ok(())
+}
+
+/// Claims an address for the session, and runs the command with it. Returns the command's exit
+/// status.
+async fn run_with_least_used_address(
+    remote: &KvServerConnection,
+    session: &mut LeaseSession<'_>,
+    name: &str,
+    addresses: &[AnnouncedAddress],
+    command: (&OsString, &[OsString]),
+) -> Result<u8> {
+    let address = claim_least_used_address(remote, name, addresses, session.lease_id()).await?;
+    let mut program = SignalableChild::start(command, &[("SERVICE_ADDRESS", address.into())])?;
+    loop {
+        let stop = tokio::select! {
+            status = program.wait_for_exit() => return status,
+            stop = session.keep_alive_until_stopped() => stop,
+        };
+        if let SessionStopReason::Signal(signal) = stop {
+            program.forward_signal(signal);
+        }
+    }
 }
 
 /// Picks the address with the fewest users, records this use under `lease`, and returns the
@@ -540,7 +585,7 @@ async fn claim_least_used_address(
     let shared_key = format!("{USAGE_KEY_PREFIX}{name}");
     loop {
         let key = shared_key.clone().into_bytes();
-        let range_end = prefix_to_key_range(format!("{shared_key}/")).1;
+        let (_, range_end) = prefix_to_key_range(format!("{shared_key}/"));
         let request = pb::RangeRequest::from(RangeRequest::for_range(key, range_end));
         let uses = call_rpc!(remote.call_with_failover(kv.range(request)))?.kvs;
 

@@ -163,9 +163,8 @@ impl<'a> LeaseSession<'a> {
     /// Revokes the lease, which immediately releases everything that is held with it.
     pub async fn revoke_lease(self) -> Result<()> {
         let Self { remote, lease, .. } = self;
-        match call_rpc!(
-            remote.call_at_most_once(lease.lease_revoke(pb::LeaseRevokeRequest { id: lease }))
-        ) {
+        let request = pb::LeaseRevokeRequest { id: lease };
+        match call_rpc!(remote.call_at_most_once(lease.lease_revoke(request))) {
             Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
             _ => Ok(()),
         }

@@ -133,7 +133,7 @@ async fn save_and_rotate(
     directory: &Path,
     count: usize,
 ) -> Result<SnapshotSaveOutput> {
-    let error_message = || format!("cannot use the directory `{}`", directory.display());
+    let error_message = || directory_error_message(directory);
     create_private_dir(directory).or_fail_with(error_message)?;
     let lock = File::open(directory).or_fail_with(error_message)?;
     if lock.try_lock().is_err() {
@@ -150,12 +150,19 @@ async fn save_and_rotate(
     fs::rename(&temporary_path, &saved.file).or_fail_with(error_message)?;
     file::sync_dir(directory).or_fail_with(error_message)?;
 
+    delete_oldest_snapshots(directory, &saved.file, count)?;
+    Ok(saved)
+}
+
+/// Deletes the oldest snapshots in `directory`, so that `count` remain, including the new file
+/// `newest`.
+fn delete_oldest_snapshots(directory: &Path, newest: &Path, count: usize) -> Result<()> {
+    let error_message = || directory_error_message(directory);
     let mut older_snapshots = Vec::new();
     for entry in fs::read_dir(directory).or_fail_with(error_message)? {
         let entry = entry.or_fail_with(error_message)?;
         let name = entry.file_name();
-        let name = name.to_string_lossy();
-        if is_revision_hash_db_file_name(&name) && entry.path() != saved.file {
+        if is_revision_hash_db_file_name(&name.to_string_lossy()) && entry.path() != newest {
             let modified = entry.metadata().and_then(|metadata| metadata.modified());
             older_snapshots.push((modified.or_fail_with(error_message)?, entry.path()));
         }
@@ -166,7 +173,11 @@ async fn save_and_rotate(
     for (_, path) in older_snapshots.drain(..excess) {
         fs::remove_file(&path).or_file_error("remove", &path)?;
     }
-    Ok(saved)
+    Ok(())
+}
+
+fn directory_error_message(directory: &Path) -> String {
+    format!("cannot use the directory `{}`", directory.display())
 }
 
 /// Returns whether `name` has the form `revision-REVISION-HASH.db`, which [`save_and_rotate`] uses.
@@ -227,27 +238,32 @@ impl SnapshotFileStatus {
     }
 }
 
+/// The Castagnoli polynomial, with its bits reversed.
+const CRC32C_POLYNOMIAL: u32 = 0x82f6_3b78;
+
+/// The CRC-32C remainder of each byte value.
+const CRC32C_TABLE: [u32; 256] = {
+    let mut table = [0; 256];
+    let mut index = 0;
+    while index < 256 {
+        let mut value = index as u32;
+        let mut bit = 0;
+        while bit < 8 {
+            value = match value & 1 {
+                0 => value >> 1,
+                _ => (value >> 1) ^ CRC32C_POLYNOMIAL,
+            };
+            bit += 1;
+        }
+        table[index] = value;
+        index += 1;
+    }
+    table
+};
+
 /// Updates a CRC-32C (Castagnoli, RFC 3720 appendix B.4), the hash that etcd uses for snapshots.
 /// Start with all bits set, and invert the final result.
 fn update_crc32c(sum: u32, bytes: &[u8]) -> u32 {
-    const CRC32C_TABLE: [u32; 256] = {
-        let mut table = [0; 256];
-        let mut index = 0;
-        while index < 256 {
-            let mut value = index as u32;
-            let mut bit = 0;
-            while bit < 8 {
-                value = match value & 1 {
-                    0 => value >> 1,
-                    _ => (value >> 1) ^ 0x82f6_3b78,
-                };
-                bit += 1;
-            }
-            table[index] = value;
-            index += 1;
-        }
-        table
-    };
     bytes.iter().fold(sum, |sum, byte| {
         (sum >> 8) ^ CRC32C_TABLE[((sum ^ u32::from(*byte)) & 0xff) as usize]
     })

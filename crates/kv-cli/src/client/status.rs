@@ -86,42 +86,52 @@ impl KvStatusArgs {
             Ok(results.into_iter().collect::<HashMap<_, _>>())
         })?;
 
-        let rows = members.into_iter().map(|member| {
-            let urls = member.client_ur_ls.iter();
-            let mut answers: Vec<_> = urls.filter_map(|url| statuses.remove(url)).collect();
-            let is_this_member = |status: &&pb::StatusResponse| {
-                let header = status.header.as_ref();
-                header.is_some_and(|header| header.member_id == member.id)
-            };
-            answers.extend(
-                first_member_status
-                    .iter()
-                    .filter(is_this_member)
-                    .cloned()
-                    .map(Ok),
-            );
-            answers.sort_by_key(|answer| {
-                (
-                    answer.is_err(),
-                    matches!(answer, Err(StatusQueryError::Unreachable(_))),
-                )
-            });
-            let not_started = || {
-                Err(StatusQueryError::Unreachable(
-                    "it has not started yet".into(),
-                ))
-            };
-            let status = answers.into_iter().next().unwrap_or_else(not_started);
-            MemberStatusRow { member, status }
-        });
+        let mut rows = Vec::new();
+        for member in members {
+            let status = take_best_status(&member, &mut statuses, first_member_status.as_ref());
+            rows.push(MemberStatusRow { member, status });
+        }
 
-        let report = ClusterHealthReport::from_statuses(rows.collect(), has_majority, &alarms);
+        let report = ClusterHealthReport::from_statuses(rows, has_majority, &alarms);
         report.print(printer)?;
         match report.problems.len() {
             0 => Ok(()),
             _ => Err(Error::failed("the store needs attention")),
         }
     }
+}
+
+/// Removes the answers of the member's URLs from `answers_by_url`, and returns the most informative
+/// one: a status, or else a refusal, or else the reason why the member is unreachable.
+fn take_best_status(
+    member: &pb::Member,
+    answers_by_url: &mut HashMap<String, Result<pb::StatusResponse, StatusQueryError>>,
+    first_member_status: Option<&pb::StatusResponse>,
+) -> Result<pb::StatusResponse, StatusQueryError> {
+    let mut answers = Vec::new();
+    for url in &member.client_ur_ls {
+        if let Some(answer) = answers_by_url.remove(url) {
+            answers.push(answer);
+        }
+    }
+    if let Some(status) = first_member_status
+        && status
+            .header
+            .is_some_and(|header| header.member_id == member.id)
+    {
+        answers.push(Ok(status.clone()));
+    }
+
+    let best = answers.into_iter().min_by_key(|answer| match answer {
+        Ok(_) => 0,
+        Err(StatusQueryError::Refused(_)) => 1,
+        Err(StatusQueryError::Unreachable(_)) => 2,
+    });
+    best.unwrap_or_else(|| {
+        Err(StatusQueryError::Unreachable(
+            "it has not started yet".into(),
+        ))
+    })
 }
 
 /// The cluster's state according to the first member that answers. It is available even without a

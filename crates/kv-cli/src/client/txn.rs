@@ -22,6 +22,9 @@ use netpipe_store::proto::etcdserverpb::{Compare, RequestOp};
 /// The maximum size of the input in bytes. Servers accept less than this.
 const MAX_INPUT_BYTES: u64 = 16 << 20;
 
+/// The maximum number of lines in each of a transaction's three parts.
+const MAX_LINES_PER_PART: usize = 100_000;
+
 /// Run several requests as one transaction, depending on conditions
 ///
 /// Stdin has three parts, separated by empty lines, as for etcdctl: the conditions, the requests
@@ -85,52 +88,62 @@ fn parse_lines_until_blank<T>(
             "" => return Ok(items),
             line => items.push(parse(line)?),
         }
-        if items.len() > 100_000 {
+        if items.len() > MAX_LINES_PER_PART {
             return Err(Error::usage("the transaction has more than 100,000 lines"));
         }
     }
 }
 
-/// Returns an operation's name in netpipe's JSON, its name in etcd's JSON, and its response.
-fn pair_response_with_op_names(
-    response: &Response,
-) -> (&'static str, &'static str, &dyn PrintableResponse) {
-    match response {
-        Response::ResponseRange(op_response) => ("get", "response_range", op_response),
-        Response::ResponsePut(op_response) => ("put", "response_put", op_response),
-        Response::ResponseDeleteRange(op_response) => ("del", "response_delete_range", op_response),
-        Response::ResponseTxn(op_response) => ("txn", "response_txn", op_response),
+/// The response to one operation of a transaction, with the operation's name in each JSON format.
+struct NamedResponse<'a> {
+    netpipe_name: &'static str,
+    etcd_name: &'static str,
+    response: &'a dyn PrintableResponse,
+}
+
+impl<'a> NamedResponse<'a> {
+    fn new(response: &'a Response) -> Self {
+        let (netpipe_name, etcd_name, response): (_, _, &dyn PrintableResponse) = match response {
+            Response::ResponseRange(range) => ("get", "response_range", range),
+            Response::ResponsePut(put) => ("put", "response_put", put),
+            Response::ResponseDeleteRange(del) => ("del", "response_delete_range", del),
+            Response::ResponseTxn(txn) => ("txn", "response_txn", txn),
+        };
+        Self {
+            netpipe_name,
+            etcd_name,
+            response,
+        }
     }
 }
 
-fn responses_with_op_names(
-    txn: &pb::TxnResponse,
-) -> impl Iterator<Item = (&'static str, &'static str, &dyn PrintableResponse)> {
+fn named_responses(txn: &pb::TxnResponse) -> impl Iterator<Item = NamedResponse<'_>> {
     txn.responses
         .iter()
-        .filter_map(|op| op.response.as_ref().map(pair_response_with_op_names))
+        .filter_map(|op| op.response.as_ref().map(NamedResponse::new))
 }
 
 impl PrintableResponse for pb::TxnResponse {
     fn write_simple_format(&self, output: &mut OutputBuffer) {
         output.push_line(if self.succeeded { "SUCCESS" } else { "FAILURE" });
-        for (.., op_response) in responses_with_op_names(self) {
+        for op in named_responses(self) {
             output.push_line("");
-            op_response.write_simple_format(output);
+            op.response.write_simple_format(output);
         }
     }
 
     fn write_fields_format(&self, output: &mut OutputBuffer) {
         output.push_header_fields(self.header);
         output.push_field("Succeeded", self.succeeded);
-        for (.., op_response) in responses_with_op_names(self) {
-            op_response.write_fields_format(output);
+        for op in named_responses(self) {
+            op.response.write_fields_format(output);
         }
     }
 
     fn to_etcdctl_json(&self, hex: bool) -> OrderedJson {
-        let responses = responses_with_op_names(self).map(|(_, kind, op_response)| {
-            let response_json = OrderedJson::Object(vec![(kind, op_response.to_etcdctl_json(hex))]);
+        let responses = named_responses(self).map(|op| {
+            let response_json =
+                OrderedJson::Object(vec![(op.etcd_name, op.response.to_etcdctl_json(hex))]);
             json_object! { "Response": response_json }
         });
         let responses = OrderedJson::from_items(responses);
@@ -141,8 +154,8 @@ impl PrintableResponse for pb::TxnResponse {
     }
 
     fn to_json(&self) -> OrderedJson {
-        let responses = responses_with_op_names(self)
-            .map(|(kind, _, op_response)| OrderedJson::Object(vec![(kind, op_response.to_json())]));
+        let responses = named_responses(self)
+            .map(|op| OrderedJson::Object(vec![(op.netpipe_name, op.response.to_json())]));
         json_object! {
             "revision": header_revision(self.header), "succeeded": self.succeeded,
             "responses": OrderedJson::from_items(responses),
@@ -319,14 +332,15 @@ fn append_decoded_escape<'a>(escape: &'a str, word: &mut Vec<u8>) -> Option<&'a 
     };
 
     let byte = match kind {
-        'a' => 7,
-        'b' => 8,
-        'f' => 12,
+        'a' => 0x07, // bell
+        'b' => 0x08, // backspace
+        'f' => 0x0c, // form feed
         'n' => b'\n',
         'r' => b'\r',
         't' => b'\t',
-        'v' => 11,
+        'v' => 0x0b, // vertical tab
         '\\' | '"' | '\'' => u8::try_from(kind).ok()?,
+        // A byte, as 2 hexadecimal or 3 octal digits.
         'x' | '0'..='7' => {
             let (number, rest) = match kind {
                 'x' => parse_digits(rest, 2, 16)?,
@@ -335,6 +349,7 @@ fn append_decoded_escape<'a>(escape: &'a str, word: &mut Vec<u8>) -> Option<&'a 
             word.push(u8::try_from(number).ok()?);
             return Some(rest);
         }
+        // A Unicode character, as 4 or 8 hexadecimal digits.
         'u' | 'U' => {
             let (number, rest) = parse_digits(rest, if kind == 'u' { 4 } else { 8 }, 16)?;
             let c = char::from_u32(number)?;

@@ -33,34 +33,36 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
 /// Formats a duration as Go does, such as `3.407645ms` or `1m2.5s`.
 pub fn format_go_duration(duration: Duration) -> String {
     let nanos = duration.as_nanos();
-    let decimal = |unit: u128| {
-        let fraction = format!("{:0>1$}", nanos % unit, unit.ilog10() as usize);
-        match fraction.trim_end_matches('0') {
-            "" => format!("{}", nanos / unit),
-            fraction => format!("{}.{fraction}", nanos / unit),
-        }
-    };
-
+    let with_unit =
+        |unit: u128, name| format!("{}{}{name}", nanos / unit, format_fraction(nanos, unit));
     match nanos {
-        0 => "0s".to_owned(),
-        1..1_000 => format!("{nanos}ns"),
-        1_000..1_000_000 => format!("{}µs", decimal(1_000)),
-        1_000_000..1_000_000_000 => format!("{}ms", decimal(1_000_000)),
-        _ => {
-            let minutes = duration.as_secs() / 60;
-            let seconds = duration.as_secs() % 60;
-            let total_seconds = decimal(1_000_000_000);
-            let fraction = total_seconds
-                .split_once('.')
-                .map_or("", |(_, fraction)| fraction);
-            let point = if fraction.is_empty() { "" } else { "." };
-            let seconds = format!("{seconds}{point}{fraction}s");
-            match (minutes / 60, minutes % 60) {
-                (0, 0) => seconds,
-                (0, minutes) => format!("{minutes}m{seconds}"),
-                (hours, minutes) => format!("{hours}h{minutes}m{seconds}"),
-            }
-        }
+        0 => return "0s".to_owned(),
+        1..1_000 => return format!("{nanos}ns"),
+        1_000..1_000_000 => return with_unit(1_000, "µs"),
+        1_000_000..1_000_000_000 => return with_unit(1_000_000, "ms"),
+        _ => {}
+    }
+
+    let total_secs = duration.as_secs();
+    let seconds = format!(
+        "{}{}s",
+        total_secs % 60,
+        format_fraction(nanos, 1_000_000_000)
+    );
+    match (total_secs / 3600, total_secs / 60 % 60) {
+        (0, 0) => seconds,
+        (0, minutes) => format!("{minutes}m{seconds}"),
+        (hours, minutes) => format!("{hours}h{minutes}m{seconds}"),
+    }
+}
+
+/// Formats the fractional part of `value / unit`, such as `.5`, or nothing for a whole number.
+/// `unit` is a power of ten.
+fn format_fraction(value: u128, unit: u128) -> String {
+    let digits = format!("{:0>1$}", value % unit, unit.ilog10() as usize);
+    match digits.trim_end_matches('0') {
+        "" => String::new(),
+        digits => format!(".{digits}"),
     }
 }
 

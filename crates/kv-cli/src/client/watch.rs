@@ -32,9 +32,9 @@ use netpipe_store::proto::etcdserverpb::watch_request::RequestUnion;
 use netpipe_store::proto::mvccpb::event::EventType;
 use netpipe_store::proto::mvccpb::{Event, KeyValue};
 
-/// The minimum and maximum delay before reconnecting. The delay doubles while the watch makes no
-/// progress.
-const RECONNECT_DELAY_RANGE: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(2)];
+/// The delay before reconnecting. It doubles, up to the maximum, while the watch makes no progress.
+const MIN_RECONNECT_DELAY: Duration = Duration::from_millis(50);
+const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(2);
 
 /// How many times a watch may retry with a new auth token.
 const MAX_TOKEN_REFRESHES: u32 = 5;
@@ -143,7 +143,8 @@ impl KvWatchArgs {
                 Ok(())
             }
             (None, false) => {
-                watch_with_reconnect(&remote, &self.args, mpsc::channel(1).1, printer).await
+                let (_, no_progress_requests) = mpsc::channel(1);
+                watch_with_reconnect(&remote, &self.args, no_progress_requests, printer).await
             }
             (None, true) => run_interactive_watches(&remote, printer).await,
         }
@@ -185,6 +186,8 @@ async fn run_interactive_watches(
         let line_words = split_quoted_args(line.trim()).unwrap_or_default();
         match line_words.split_first() {
             Some((word, [])) if word == "progress" => {
+                // Ask each watch for its progress, and forget the watches that cannot take the
+                // request.
                 progress_senders.retain(|sender: &mpsc::Sender<()>| sender.try_send(()).is_ok());
             }
             Some((word, rest)) if word == "watch" => {
@@ -224,7 +227,7 @@ async fn watch_with_reconnect(
     printer: ResponsePrinter<'_>,
 ) -> Result<()> {
     let mut request = args.to_request();
-    let mut delay = RECONNECT_DELAY_RANGE[0];
+    let mut delay = MIN_RECONNECT_DELAY;
     let mut has_connected = false;
     let mut printed = PrintedEventCount::default();
     let mut token_refreshes = 0;
@@ -255,9 +258,9 @@ async fn watch_with_reconnect(
         has_connected = true;
         tracing::info!("the watch continues on another endpoint: {cause}");
         delay = if request.start_revision == previous_revision {
-            (delay * 2).min(RECONNECT_DELAY_RANGE[1])
+            (delay * 2).min(MAX_RECONNECT_DELAY)
         } else {
-            RECONNECT_DELAY_RANGE[0]
+            MIN_RECONNECT_DELAY
         };
         tokio::time::sleep(delay).await;
         // Authenticate again, because a restarted server may not know the token. Ignore errors: the
@@ -372,11 +375,15 @@ async fn watch_until_disconnected(
         }
 
         let has_output = advance_resume_revision(&response, request)?;
+
+        // Drop the events that the previous stream has already printed.
         let duplicates = events_to_skip.min(response.events.len());
         response.events.drain(..duplicates);
         events_to_skip -= duplicates;
         printed.record_events(&response.events);
-        if has_output && (duplicates == 0 || !response.events.is_empty()) {
+
+        let had_only_duplicates = duplicates > 0 && response.events.is_empty();
+        if has_output && !had_only_duplicates {
             print_events_and_run_command(args, &response, printer).await?;
         }
     }
@@ -396,20 +403,7 @@ fn advance_resume_revision(
 ) -> Result<bool> {
     let revision = header_revision(response.header);
     if response.canceled {
-        return Err(
-            match (response.compact_revision, response.cancel_reason.as_str()) {
-                (0, reason) => Error::failed(format!(
-                    "the server ended the watch: {}",
-                    escape_and_truncate(reason)
-                )),
-                (compacted, _) => {
-                    let text = "etcdserver: mvcc: required revision has been compacted";
-                    Error::failed(text).with_hint(format!(
-                        "the oldest revision that can be watched is {compacted}"
-                    ))
-                }
-            },
-        );
+        return Err(cancellation_error(response));
     }
 
     if response.created {
@@ -435,6 +429,22 @@ fn advance_resume_revision(
     };
     request.start_revision = request.start_revision.max(next);
     Ok(true)
+}
+
+/// Returns the error for a watch that the server has cancelled.
+fn cancellation_error(response: &pb::WatchResponse) -> Error {
+    let compacted = response.compact_revision;
+    if compacted == 0 {
+        return Error::failed(format!(
+            "the server ended the watch: {}",
+            escape_and_truncate(&response.cancel_reason)
+        ));
+    }
+
+    let text = "etcdserver: mvcc: required revision has been compacted";
+    Error::failed(text).with_hint(format!(
+        "the oldest revision that can be watched is {compacted}"
+    ))
 }
 
 /// Prints a response, and runs the command once for each event in it.

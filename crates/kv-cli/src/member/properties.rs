@@ -50,11 +50,8 @@ fn read_bolt_file(path: &Path) -> Result<Buckets> {
         match row {
             BucketNameOrKeyValue::Bucket(name) => buckets.push((name.into(), BucketRows::new())),
             BucketNameOrKeyValue::Pair(key, value) => {
-                buckets
-                    .last_mut()
-                    .unwrap()
-                    .1
-                    .insert(key.into(), value.into());
+                let (_, rows) = buckets.last_mut().unwrap();
+                rows.insert(key.into(), value.into());
             }
         }
         Ok(())
@@ -135,6 +132,7 @@ fn generate_random_etcd_buckets(generator: &mut ValueGenerator<'_>) -> (Buckets,
         };
         let mut revision_key = encode_revision_key(revision);
         if live_keys.remove(&row.key).is_some() && generator.gen_bool() {
+            // The suffix `t` marks a deletion (a tombstone).
             revision_key.push(b't');
         } else {
             (row.create_revision, row.mod_revision, row.version) = (revision, revision, 1);
@@ -149,6 +147,7 @@ fn generate_random_etcd_buckets(generator: &mut ValueGenerator<'_>) -> (Buckets,
 
     let compacted = encode_revision_key(generator.gen_below(last_revision as usize) as i64);
     let single_row = |key: &[u8], value: &[u8]| BucketRows::from([(key.to_vec(), value.to_vec())]);
+    // The values of the leases, alarms, roles and users are encoded protobuf messages.
     let buckets = [
         ("key", changes),
         ("meta", single_row(b"finishedCompactRev", &compacted)),
@@ -198,6 +197,7 @@ fn restore_keeps_live_keys_or_fails_cleanly() {
             return assert_eq!(restore_and_read_keys(&buckets).unwrap(), live_keys);
         }
 
+        // Otherwise overwrite a part of the key or value of one bucket's last row.
         let bucket_index = random.gen_below(buckets.len());
         let rows = buckets.values_mut().nth(bucket_index).unwrap();
         let (mut key, mut value) = rows.pop_last().unwrap_or((vec![0], Vec::new()));
@@ -303,6 +303,7 @@ fn damaged_certificate_still_needs_the_allowed_name() {
 
     netpipe_fuzz::fuzz_bytes(1500, &samples, &|der| {
         if tls.check_allowed_names(Some(&[der.into()][..])).is_ok() {
+            // `55 04 03` is the object id of the common name, 2.5.4.3.
             let is_name = |part: &[u8]| {
                 part.starts_with(b"\x55\x04\x03") && is_der_attribute_value_peer(part)
             };

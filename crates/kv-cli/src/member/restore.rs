@@ -57,9 +57,15 @@ impl SnapshotRestoreArgs {
                 self.initial_advertise_peer_urls,
             ),
         ]);
-        flags.extend(self.initial_cluster.map(|value| ("initial-cluster", value)));
-        flags.extend(self.data_dir.map(|value| ("data-dir", value)));
-        flags.extend(self.wal_dir.map(|value| ("wal-dir", value)));
+        for (name, value) in [
+            ("initial-cluster", self.initial_cluster),
+            ("data-dir", self.data_dir),
+            ("wal-dir", self.wal_dir),
+        ] {
+            if let Some(value) = value {
+                flags.insert(name, value);
+            }
+        }
 
         let config = MemberConfig::load_and_discover(&flags, &FlagDefaultsProfile::Etcd)?;
         let revision =

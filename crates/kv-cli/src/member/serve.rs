@@ -81,13 +81,14 @@ impl KvServeArgs {
         runtime.spawn(netpipe_sys::watchdog::start_systemd_pings_and_hang_killer());
         let is_fabric_member =
             |dir: &_| FabricFileName::Member.path(Path::new(dir)) == config.data_dir;
-        let state_dir = config.state_dir.clone().filter(is_fabric_member);
-        runtime
-            .block_on(serve::run_member(config))
-            .inspect_err(|error| {
-                let _ =
-                    state_dir.map(|dir| FabricFileName::MemberError.write(&dir, error.to_string()));
-            })
+        let fabric_state_dir = config.state_dir.clone().filter(is_fabric_member);
+        let result = runtime.block_on(serve::run_member(config));
+
+        // A fabric's member also saves its error in a file in the state directory.
+        if let (Err(error), Some(dir)) = (&result, fabric_state_dir) {
+            let _ = FabricFileName::MemberError.write(&dir, error.to_string());
+        }
+        result
     }
 }
 
@@ -118,9 +119,8 @@ fn read_flags_from_env(out: &ConsolePrinter) -> RawFlags {
         let Some(rest) = name.strip_prefix("ETCD_") else {
             continue;
         };
-        match find_flag_definition(&rest.to_lowercase().replace('_', "-"))
-            .filter(|flag| flag.env_var_name() == *name)
-        {
+        let flag_name = rest.to_lowercase().replace('_', "-");
+        match find_flag_definition(&flag_name).filter(|flag| flag.env_var_name() == *name) {
             Some(flag) => drop(flags.insert(flag.name, value.into())),
             // Do not warn about this variable: etcd's distribution packages set it.
             None if rest == "UNSUPPORTED_ARCH" => {}
