@@ -13,6 +13,13 @@ const LXC_PAYLOAD_PREFIX: &str = "lxc.payload.";
 /// The name, or name prefix, of the cgroup that holds LXC's own processes outside the container.
 const LXC_MONITOR_PREFIX: &str = "lxc.monitor";
 
+/// A cgroup with the requested name, and one of its processes.
+struct ContainerCgroup {
+    path: PathBuf,
+    process: PinnedProcDir,
+    netns: Netns,
+}
+
 /// Returns a process in the cgroup `name`, and its network namespace. Searches the cgroup v2
 /// hierarchy and the v1 `devices` hierarchy.
 pub fn find_process_and_netns_by_name(name: &str) -> Result<(PinnedProcDir, Netns)> {
@@ -36,12 +43,16 @@ pub fn find_process_and_netns_by_name(name: &str) -> Result<(PinnedProcDir, Netn
     }
 
     // A container has a cgroup in each hierarchy, so deduplicate by network namespace.
-    let mut matches: Vec<(PinnedProcDir, Netns, PathBuf)> = Vec::new();
-    for group in groups {
-        if let Some((process, netns)) = find_first_process_in_subtree(&group)
-            && !matches.iter().any(|(_, other, _)| other.is_same(&netns))
+    let mut matches: Vec<ContainerCgroup> = Vec::new();
+    for path in groups {
+        if let Some((process, netns)) = find_first_process_in_subtree(&path)
+            && !matches.iter().any(|other| other.netns.is_same(&netns))
         {
-            matches.push((process, netns, group));
+            matches.push(ContainerCgroup {
+                path,
+                process,
+                netns,
+            });
         }
     }
 
@@ -51,11 +62,11 @@ pub fn find_process_and_netns_by_name(name: &str) -> Result<(PinnedProcDir, Netn
                 .with_hint("start the container"),
         ),
         1 => {
-            let (process, netns, _) = matches.remove(0);
-            Ok((process, netns))
+            let group = matches.remove(0);
+            Ok((group.process, group.netns))
         }
         _ => {
-            let groups = matches.iter().map(|(_, _, group)| group.display());
+            let groups = matches.iter().map(|group| group.path.display());
             let paths = join_with_commas(groups.map(|path| format!("`{path}`")));
             Err(Error::conflict(format!(
                 "several control groups are named `{name}`: {paths}"

@@ -34,19 +34,22 @@ impl NetnsInodeAndMainPid {
     /// its own user namespace.
     fn was_granted_net_admin(&self, pid: u32) -> bool {
         let status = fs::read_to_string(build_proc_path(pid, "status")).unwrap_or_default();
-        let Some(parent) = parse_parent_pid(&status).filter(|parent| !self.contains_pid(*parent))
-        else {
+        let Some(parent) = parse_parent_pid(&status) else {
             return false;
         };
+        // A process that a runtime has started has its parent outside the namespace.
+        if self.contains_pid(parent) {
+            return false;
+        }
+        if is_init_of_container(&status) && has_net_admin_in_bounding_set(pid) {
+            return true;
+        }
 
         // Also check the OCI bundle, because an entrypoint may drop the capability after setting up
         // a VPN. The bundle is the working directory of the parent process, containerd's shim or
         // conmon.
-        is_init_of_container(&status) && has_net_admin_in_bounding_set(pid)
-            || starting::oci_bundle_grants_capability(
-                &build_proc_path(parent, "cwd"),
-                Capability::NetAdmin.name(),
-            )
+        let bundle = build_proc_path(parent, "cwd");
+        starting::oci_bundle_grants_capability(&bundle, Capability::NetAdmin.name())
     }
 }
 

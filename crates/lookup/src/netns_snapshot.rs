@@ -225,19 +225,9 @@ impl NetnsSnapshot {
         if allow_same_subnet {
             return Ok(());
         }
-        let conflict = self
-            .routes
-            .iter()
-            .filter(|route| is_other_link(route.link))
-            .find(|route| {
-                // An overlapping route through a gateway is no conflict, because the new direct
-                // route takes precedence.
-                let is_direct = route.gateway.is_none() && !route.is_default();
-                let is_same_prefix = is_prefix_route_of_address(route.destination, address);
-                // Ignore link-local and multicast routes, which every link has separately.
-                !is_v6_link_local_or_multicast_route(route)
-                    && (is_same_prefix || is_direct && subnets_overlap(route.destination, address))
-            });
+        let conflict = self.routes.iter().find(|route| {
+            is_other_link(route.link) && route_conflicts_with_address(route, address)
+        });
 
         let Some(route) = conflict else { return Ok(()) };
         let other_ifname = self.link_name(route.link).unwrap_or("another interface");
@@ -247,6 +237,20 @@ impl NetnsSnapshot {
         .with_hint("specify an address of another subnet, or remove that route")
         .with_hint("to have two interfaces in one subnet, pass --same-subnet"))
     }
+}
+
+/// Returns whether another link's route would compete with the subnet route of a new address.
+fn route_conflicts_with_address(route: &Route, address: IpNetwork) -> bool {
+    // Ignore link-local and multicast routes, which every link has separately.
+    if is_v6_link_local_or_multicast_route(route) {
+        return false;
+    }
+
+    // An overlapping route through a gateway is no conflict, because the new direct route takes
+    // precedence.
+    let is_direct = route.gateway.is_none() && !route.is_default();
+    is_prefix_route_of_address(route.destination, address)
+        || (is_direct && subnets_overlap(route.destination, address))
 }
 
 fn is_v6_link_local_or_multicast_route(route: &Route) -> bool {

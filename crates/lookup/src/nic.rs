@@ -94,13 +94,10 @@ impl ParentNic {
         let mut lower = Some(self.link.clone());
         for (id, protocol) in ids {
             let parent_name = self.parent_name()?;
-            let existing = lower.as_ref().and_then(|lower| {
-                let is_on_lower =
-                    |link: &Link| link.peer == Some(lower.index) && !link.peer_in_other_netns;
-                let is_wanted_vlan =
-                    |link: &&Link| is_on_lower(link) && link.vlan == Some((*id, *protocol));
-                links.iter().find(is_wanted_vlan).cloned()
-            });
+            let existing = lower
+                .as_ref()
+                .and_then(|lower| find_vlan_link(&links, lower, *id, *protocol))
+                .cloned();
 
             let name = match &existing {
                 Some(link) => link.name.parse()?,
@@ -129,6 +126,18 @@ impl ParentNic {
     }
 }
 
+fn find_vlan_link<'l>(
+    links: &'l [Link],
+    lower: &Link,
+    id: VlanId,
+    protocol: VlanProtocol,
+) -> Option<&'l Link> {
+    links.iter().find(|link| {
+        let is_on_lower = link.peer == Some(lower.index) && !link.peer_in_other_netns;
+        is_on_lower && link.vlan == Some((id, protocol))
+    })
+}
+
 /// Returns the name for a VLAN link that netpipe creates, such as `eth0.10`. A name that is too
 /// long for the kernel is shortened with a hash.
 pub fn format_vlan_ifname(parent: &IfName, id: VlanId) -> Result<IfName> {
@@ -137,6 +146,7 @@ pub fn format_vlan_ifname(parent: &IfName, id: VlanId) -> Result<IfName> {
         return full_name.parse();
     }
 
+    // 6 characters, a dot and 4 bytes of hash in hex fill the kernel's limit of 15.
     let prefix: String = parent.as_str().chars().take(6).collect();
     IfName::with_hash_suffix(&format!("{prefix}."), 4, &full_name)
 }
@@ -172,8 +182,11 @@ impl HostShimKernelState {
 
         let nic_addresses = list_nic_addresses(netlink, parent.as_ref())?;
         let is_too_small_for_ipv6 = parent.as_ref().is_some_and(|link| link.mtu < IPV6_MIN_MTU);
-        let accept_ra =
-            sysctl::get("net/ipv6/conf/default/accept_ra").filter(|_| !is_too_small_for_ipv6);
+        let accept_ra = if is_too_small_for_ipv6 {
+            None
+        } else {
+            sysctl::get("net/ipv6/conf/default/accept_ra")
+        };
 
         // Compare the shim's parent by interface index: the NIC may have been renamed, and another
         // NIC may have its name now.
@@ -188,12 +201,7 @@ impl HostShimKernelState {
         let is_fully_configured = complete.is_some();
         let routed_ips = match complete {
             None => Vec::new(),
-            Some(link) => route::list_main_table(netlink)
-                .or_fail_with(|| "cannot read the host's routes".into())?
-                .iter()
-                .filter(|route| route.link == link.index && route.gateway.is_none())
-                .map(|route| route.destination.ip())
-                .collect(),
+            Some(link) => list_directly_routed_ips(netlink, link.index)?,
         };
 
         Ok(Self {
@@ -224,6 +232,17 @@ impl HostShimKernelState {
             .or_else(|| same_family.next())
             .map(IpNetwork::ip)
     }
+}
+
+/// Returns the destinations of the host's routes that use the link without a gateway.
+fn list_directly_routed_ips(netlink: &mut NetlinkSocket, index: u32) -> Result<Vec<IpAddr>> {
+    let routes =
+        route::list_main_table(netlink).or_fail_with(|| "cannot read the host's routes".into())?;
+    Ok(routes
+        .iter()
+        .filter(|route| route.link == index && route.gateway.is_none())
+        .map(|route| route.destination.ip())
+        .collect())
 }
 
 /// Returns the host's addresses on a NIC, except IPv6 link-local addresses.

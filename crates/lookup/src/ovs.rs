@@ -97,32 +97,34 @@ pub fn resolve_link_spec_as_bridge(
     let mut client = OvsdbClient::connect(&db, options.interrupt)?;
     let facts = ovsdb::query_bridge_and_datapaths(&mut client, name.as_str())?;
 
-    match (&facts.bridge, host_link) {
-        (None, Some(link)) if kind.is_some() => {
-            let kind = link.kind.as_deref().unwrap_or("network interface");
-            Err(
-                Error::conflict(format!("`{name}` is a {kind}, not an Open vSwitch bridge"))
-                    .with_hint("specify an Open vSwitch bridge, or a new name to create one"),
-            )
+    // The name belongs to another kind of link. That is an error only if `ovs:` was specified.
+    if facts.bridge.is_none()
+        && let Some(link) = host_link
+    {
+        if kind.is_none() {
+            return Ok(None);
         }
-        (None, Some(_)) => Ok(None),
-        (Some(_), _) | (None, None) => {
-            let mtu = host_link.map(|link| link.mtu);
-            let tunnel_mtu = if facts.tunnels && facts.bridge.is_some() {
-                find_min_tunnel_mtu(netlink, &mut client, name)?
-            } else {
-                None
-            };
-            Ok(Some(OvsBridge {
-                db,
-                name: name.clone(),
-                datapath_type: resolve_datapath_type(&facts)?,
-                row: facts.bridge,
-                link: host_link.cloned(),
-                mtu: mtu.into_iter().chain(tunnel_mtu).min(),
-            }))
-        }
+        let kind = link.kind.as_deref().unwrap_or("network interface");
+        return Err(
+            Error::conflict(format!("`{name}` is a {kind}, not an Open vSwitch bridge"))
+                .with_hint("specify an Open vSwitch bridge, or a new name to create one"),
+        );
     }
+
+    let link_mtu = host_link.map(|link| link.mtu);
+    let tunnel_mtu = if facts.tunnels && facts.bridge.is_some() {
+        find_min_tunnel_mtu(netlink, &mut client, name)?
+    } else {
+        None
+    };
+    Ok(Some(OvsBridge {
+        db,
+        name: name.clone(),
+        datapath_type: resolve_datapath_type(&facts)?,
+        row: facts.bridge,
+        link: host_link.cloned(),
+        mtu: link_mtu.into_iter().chain(tunnel_mtu).min(),
+    }))
 }
 
 /// The size of a VLAN tag in bytes. Frames from a port in a VLAN keep their tag inside a tunnel.

@@ -41,7 +41,9 @@ pub struct RouterNetlinkDump {
     pub routes: BTreeSet<StaticRoute<u32>>,
     /// The encapsulation settings of the router's tunnels, by interface index.
     pub encaps: HashMap<u32, TunnelEncapParams>,
+    /// The permanent VXLAN forwarding entries: interface index, MAC and remote host.
     pub fdb: Vec<(u32, Mac, IpAddr)>,
+    /// The permanent neighbour entries: interface index, address and MAC.
     pub neighbours: Vec<(u32, IpAddr, Mac)>,
     /// The routes for packets with a firewall mark, each with its mark.
     pub marked: Vec<(u32, StaticRoute<u32>)>,
@@ -81,11 +83,17 @@ impl RouterNetnsHandle {
 
     /// Reads one link with its bridge, addresses and routes. Returns `None` if that fails.
     pub fn read_link_snapshot(&mut self, index: u32) -> Option<RouterNetlinkDump> {
-        let mut get = |index| Some((index, link::get_by_index(&mut self.netlink, index).ok()??));
-        let (index, link) = get(index)?;
-        let bridge_entry = link.master.and_then(get);
+        let link = link::get_by_index(&mut self.netlink, index).ok()??;
+        let mut links = HashMap::new();
+        if let Some(master) = link.master
+            && let Ok(Some(bridge)) = link::get_by_index(&mut self.netlink, master)
+        {
+            links.insert(master, bridge);
+        }
+        links.insert(index, link);
+
         Some(RouterNetlinkDump {
-            links: HashMap::from_iter(bridge_entry.into_iter().chain([(index, link)])),
+            links,
             addresses: addr::list_on_link(&mut self.netlink, index).ok()?,
             routes: BTreeSet::from_iter(
                 static_route::list_on_link(&mut self.netlink, Some(index)).ok()?,

@@ -82,28 +82,30 @@ pub struct ResolvedTarget {
 /// `/var/run/netns/blue`, symlinks in the directory are resolved. The file itself is not followed,
 /// because it is what names the namespace.
 pub fn canonicalize_netns_path(target: &Target) -> Target {
-    let resolve = |path: &Path| -> Option<Target> {
-        let directory = path.parent()?;
-        let name = path.file_name()?;
-        let canonical = directory.canonicalize().ok()?.join(name);
-        // Use the canonical path only if it is the same file: the text of the `/proc/PID/root` link
-        // resolves in this process's mounts, while the link itself leads into that process's
-        // mounts.
-        let file_id = |path: &Path| {
-            path.metadata()
-                .ok()
-                .map(|metadata| (metadata.dev(), metadata.ino()))
-        };
-        canonical
-            .to_str()
-            .filter(|_| file_id(&canonical) == file_id(path))?
-            .parse()
-            .ok()
-    };
-    match target {
-        Target::Path(path) => resolve(path).unwrap_or_else(|| target.clone()),
-        _ => target.clone(),
+    if let Target::Path(path) = target
+        && let Some(canonical) = parse_canonical_path(path)
+    {
+        return canonical;
     }
+    target.clone()
+}
+
+/// Resolves the symlinks in the directory of `path`, and parses the result as a target.
+fn parse_canonical_path(path: &Path) -> Option<Target> {
+    let directory = path.parent()?;
+    let name = path.file_name()?;
+    let canonical = directory.canonicalize().ok()?.join(name);
+
+    // Use the canonical path only if it is the same file: the text of the `/proc/PID/root` link
+    // resolves in this process's mounts, while the link itself leads into that process's mounts.
+    let file_id = |path: &Path| {
+        let metadata = path.metadata().ok()?;
+        Some((metadata.dev(), metadata.ino()))
+    };
+    if file_id(&canonical) != file_id(path) {
+        return None;
+    }
+    canonical.to_str()?.parse().ok()
 }
 
 impl ResolvedTarget {
@@ -247,10 +249,9 @@ impl ResolvedTarget {
 
         let resolved_target = Self {
             compose: container.compose_identity(),
-            // Ignore a default hostname, which engines set to the start of the container's id.
-            hostname: container.hostname.filter(|hostname| {
-                hostname.len() < 12 && !hostname.is_empty() || !container.id.starts_with(hostname)
-            }),
+            hostname: container
+                .hostname
+                .filter(|hostname| !is_default_hostname(hostname, &container.id)),
             container: Some(container.id),
             engine: Some(engine.socket_path_on_host()),
             described_in: engine.containers_dir(),
@@ -295,7 +296,11 @@ impl ResolvedTarget {
             netns_inode,
             // A process found through `sandbox` may be any process in the namespace, so it does not
             // count as the main process.
-            main_pid: self.pid().filter(|_| self.sandbox.is_none()),
+            main_pid: if self.sandbox.is_none() {
+                self.pid()
+            } else {
+                None
+            },
         })
     }
 
@@ -347,6 +352,16 @@ impl ResolvedTarget {
     }
 }
 
+/// The lengths of a container id in hex digits: abbreviated, and in full.
+const SHORT_CONTAINER_ID_LEN: usize = 12;
+const FULL_CONTAINER_ID_LEN: usize = 64;
+
+/// Returns whether the user has set no hostname. Engines then use the start of the container's id.
+fn is_default_hostname(hostname: &str, container_id: &str) -> bool {
+    hostname.is_empty()
+        || (hostname.len() >= SHORT_CONTAINER_ID_LEN && container_id.starts_with(hostname))
+}
+
 /// Suggests `netns:NAME` if the container was not found, but a network namespace has that name.
 fn add_netns_prefix_hint(name: &str, error: Error) -> Error {
     let is_unknown = matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Unreachable);
@@ -393,7 +408,7 @@ fn reject_reused_pid(process: &PinnedProcDir, container: &Container) -> Result<(
 
     let names_other_container = cgroup
         .split(|c: char| !c.is_ascii_hexdigit())
-        .any(|part| part.len() == 64);
+        .any(|part| part.len() == FULL_CONTAINER_ID_LEN);
     if names_other_container {
         return Err(
             Error::failed(format!("container `{}` has just exited", container.name))

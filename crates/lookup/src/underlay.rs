@@ -74,6 +74,7 @@ pub fn resolve_for_tunnel_spec(
         (None, None) => None,
     };
 
+    // The underlay link is `--dev`, or else the route's link, or else the link that has `--local`.
     let local_link = spec
         .local
         .and_then(find_address)
@@ -227,11 +228,11 @@ pub fn read_first_tunnel_link_state(
         state.routes = link_routes.map(|route| route.destination).collect();
     }
 
-    if state
+    let is_in_bridge = state
         .bridge
         .as_ref()
-        .is_some_and(|bridge| link.master == Some(bridge.index))
-    {
+        .is_some_and(|bridge| link.master == Some(bridge.index));
+    if is_in_bridge {
         state.vlans =
             Some(bridge_vlan::get_port_vlans(netlink, link.index).or_fail_with(error_message)?);
     }
@@ -288,6 +289,8 @@ pub fn detect_moved_or_lost_source_ip(
         .map(|address| address.ip.ip())
         .collect();
 
+    // Find the source address of the host's route to the remote end, unless that route is local or
+    // leads into the tunnel itself.
     let mut index_of = |name: &IfName| Some(link::find(netlink, name.as_str()).ok()??.index);
     let dev = record.dev.as_ref().and_then(&mut index_of);
     let tunnel_index = index_of(&record.name);
@@ -332,27 +335,33 @@ mod tests {
 
     #[test]
     fn a_tunnel_follows_the_host_unless_its_address_was_given() {
-        let [a, b] = [10, 11].map(|last| IpAddr::from([192, 0, 2, last]));
+        let [old, new] = [10, 11].map(|last| IpAddr::from([192, 0, 2, last]));
         let moved = |from, to| SourceAddressStatus::Moved { from, to };
+
+        // The tunnel keeps its address while the host has it.
         assert_eq!(
-            decide_source_address_change(a, Some(a), &[a, b], Some(b)),
+            decide_source_address_change(old, Some(old), &[old, new], Some(new)),
             SourceAddressStatus::Recorded
         );
+
+        // It follows the route to a new address, and returns once the original address is back.
         assert_eq!(
-            decide_source_address_change(a, Some(a), &[b], Some(b)),
-            moved(a, b)
+            decide_source_address_change(old, Some(old), &[new], Some(new)),
+            moved(old, new)
         );
         assert_eq!(
-            decide_source_address_change(b, Some(a), &[a, b], Some(b)),
-            moved(b, a)
+            decide_source_address_change(new, Some(old), &[old, new], Some(new)),
+            moved(new, old)
+        );
+
+        // The address is lost if there is no route, or if the user has specified the address.
+        assert_eq!(
+            decide_source_address_change(old, Some(old), &[new], None),
+            SourceAddressStatus::Lost(old)
         );
         assert_eq!(
-            decide_source_address_change(a, Some(a), &[b], None),
-            SourceAddressStatus::Lost(a)
-        );
-        assert_eq!(
-            decide_source_address_change(a, None, &[b], Some(b)),
-            SourceAddressStatus::Lost(a)
+            decide_source_address_change(old, None, &[new], Some(new)),
+            SourceAddressStatus::Lost(old)
         );
     }
 }

@@ -7,7 +7,9 @@ use crate::attach_point::is_bridge_owner_mark;
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_spec::{Mac, OWNER_MARK_PREFIX, VlanSet};
 use netpipe_sys::bridge_vlan::{self, BridgePortWithVlans};
-use netpipe_sys::firewall::{FirewallSimulator, IpFamily, NftExpr, NftFamily, NftTableSnapshot};
+use netpipe_sys::firewall::{
+    FirewallSimulator, IpFamily, NftExpr, NftFamily, NftReadScope, NftTableSnapshot,
+};
 use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::sysctl;
@@ -41,36 +43,56 @@ pub struct VlanFilteringBridge {
     pub host_macs: BTreeSet<Mac>,
 }
 
-impl VlanFilteringBridge {
-    fn from_vlan_memberships(
-        bridge: &Link,
-        links: &[Link],
-        members: &[BridgePortWithVlans],
-    ) -> Option<Self> {
+/// The VLANs of one bridge, by who uses them.
+#[derive(Default)]
+struct BridgeVlanUsage {
+    /// The VLANs that the bridge itself, and so the host, is in.
+    host: VlanSet,
+    /// The VLANs of netpipe's ports, or of all ports if netpipe owns the bridge.
+    netpipe: VlanSet,
+    /// The VLANs that some port sends with a tag.
+    tagged: VlanSet,
+}
+
+impl BridgeVlanUsage {
+    fn collect(bridge: &Link, links: &[Link], members: &[&BridgePortWithVlans]) -> Self {
         let is_marked = |link: &&Link| {
             link.alias
                 .as_ref()
                 .is_some_and(|alias| alias.starts_with(OWNER_MARK_PREFIX))
         };
         let marked = BTreeSet::from_iter(links.iter().filter(is_marked).map(|link| link.index));
-        let members = members
-            .iter()
-            .filter(|member| member.bridge == bridge.index);
+        let owns_bridge = bridge.alias.as_deref().is_some_and(is_bridge_owner_mark);
 
-        let [mut host_vlans, mut netpipe_vlans, mut tagged_vlans] = <[VlanSet; 3]>::default();
-        for member in members.clone() {
+        let mut usage = Self::default();
+        for member in members {
             if member.is_bridge_itself() {
-                host_vlans = member.vlans.all_vlans();
+                usage.host = member.vlans.all_vlans();
                 continue;
             }
-            tagged_vlans.insert_all(&member.vlans.tagged);
-            if bridge.alias.as_deref().is_some_and(is_bridge_owner_mark)
-                || marked.contains(&member.index)
-            {
-                netpipe_vlans.insert_all(&member.vlans.all_vlans());
+            usage.tagged.insert_all(&member.vlans.tagged);
+            if owns_bridge || marked.contains(&member.index) {
+                usage.netpipe.insert_all(&member.vlans.all_vlans());
             }
         }
-        if !bridge.vlan_filtering || netpipe_vlans.is_empty() {
+        usage
+    }
+}
+
+impl VlanFilteringBridge {
+    /// Returns `None` if the bridge does not filter VLANs, or carries none of netpipe's.
+    fn from_vlan_memberships(
+        bridge: &Link,
+        links: &[Link],
+        members: &[BridgePortWithVlans],
+    ) -> Option<Self> {
+        let members = Vec::from_iter(
+            members
+                .iter()
+                .filter(|member| member.bridge == bridge.index),
+        );
+        let usage = BridgeVlanUsage::collect(bridge, links, &members);
+        if !bridge.vlan_filtering || usage.netpipe.is_empty() {
             return None;
         }
 
@@ -78,16 +100,21 @@ impl VlanFilteringBridge {
         // one direction is invalid.
         let mut ports = BTreeMap::new();
         let mut has_trunk = false;
-        for port in
-            members.filter(|member| !member.is_bridge_itself() && is_nft_safe_name(&member.name))
-        {
-            let Some(vlan) = port.vlans.pvid.filter(|id| netpipe_vlans.contains(*id)) else {
+        for port in members {
+            if port.is_bridge_itself() || !is_nft_safe_name(&port.name) {
+                continue;
+            }
+            let Some(vlan) = port.vlans.pvid.filter(|id| usage.netpipe.contains(*id)) else {
                 continue;
             };
-            has_trunk |= tagged_vlans.contains(vlan);
-            if !host_vlans.contains(vlan) {
+
+            let is_tagged = usage.tagged.contains(vlan);
+            if is_tagged {
+                has_trunk = true;
+            }
+            if !usage.host.contains(vlan) {
                 ports.insert(port.name.clone(), NotrackAllOrFragments::All);
-            } else if tagged_vlans.contains(vlan) {
+            } else if is_tagged {
                 ports.insert(port.name.clone(), NotrackAllOrFragments::Fragments);
             }
         }
@@ -98,7 +125,11 @@ impl VlanFilteringBridge {
             link.kind.as_deref() == Some("ip6gretap") && ports.contains_key(&link.name)
         });
         let gre6_ports = BTreeSet::from_iter(gre6.map(|link| link.name.clone()));
-        host_macs.extend(bridge.mac.filter(|_| !gre6_ports.is_empty()));
+        if !gre6_ports.is_empty()
+            && let Some(mac) = bridge.mac
+        {
+            host_macs.insert(mac);
+        }
 
         Some(Self {
             link: bridge.clone(),
@@ -145,8 +176,12 @@ pub struct VlanBridgeNotrackSnapshot {
 
 impl VlanBridgeNotrackSnapshot {
     pub fn read(host: &mut NetlinkSocket) -> Result<Self> {
-        let table = NftTableSnapshot::read(NftFamily::Bridge, NOTRACK_TABLE, true)
-            .or_fail_with(|| format!("cannot read the table `{NOTRACK_TABLE}`"))?;
+        let table = NftTableSnapshot::read(
+            NftFamily::Bridge,
+            NOTRACK_TABLE,
+            NftReadScope::ChainsAndSets,
+        )
+        .or_fail_with(|| format!("cannot read the table `{NOTRACK_TABLE}`"))?;
         let links = link::list(host).or_fail_with(|| "cannot list the host's links".into())?;
         let bridges = read_bridges_and_notrack_ports(host, &links)?;
         Ok(Self {
