@@ -32,20 +32,7 @@ pub(super) fn resolve_and_open_source_netns(
     let ctx = topology.ctx;
     let ip = match endpoint {
         TraceEndpointArg::Host => return TraceEndpointNetns::open_host(ctx),
-        TraceEndpointArg::Target(target) => {
-            // The replicas of a service have the same access lists, so any local replica will do.
-            return TraceEndpointNetns::open_target(ctx, target).or_else(|error| {
-                match ctx.resolve_any_local_replica(target)? {
-                    replica
-                        if replica.to_stored_text() == ctx.host
-                            && may_be_on_other_host(ctx, &error) =>
-                    {
-                        TraceEndpointNetns::open_host(ctx)
-                    }
-                    replica => TraceEndpointNetns::open_target(ctx, &replica),
-                }
-            });
-        }
+        TraceEndpointArg::Target(target) => return open_named_source(ctx, target),
         TraceEndpointArg::Address(ip) => *ip,
     };
 
@@ -68,6 +55,22 @@ pub(super) fn resolve_and_open_source_netns(
             join_with_commas(several)
         ))
         .with_hint("specify one by name")),
+    }
+}
+
+/// Opens the source with this name: a local target, a replica of a service, or this host.
+fn open_named_source(ctx: &Context, target: &Target) -> Result<TraceEndpointNetns> {
+    let error = match TraceEndpointNetns::open_target(ctx, target) {
+        Ok(source) => return Ok(source),
+        Err(error) => error,
+    };
+
+    // The replicas of a service have the same access lists, so any local replica will do.
+    let replica = ctx.resolve_any_local_replica(target)?;
+    if replica.to_stored_text() == ctx.host && may_be_on_other_host(ctx, &error) {
+        TraceEndpointNetns::open_host(ctx)
+    } else {
+        TraceEndpointNetns::open_target(ctx, &replica)
     }
 }
 
@@ -178,23 +181,27 @@ fn resolve_name_to_destinations(
         return addresses_to_destinations(ctx, answers);
     }
 
-    match &name_lookup::resolve_external_name(topology, &name, from)[..] {
-        [] if let Some(stopped_error) =
-            name_lookup::stopped_container_error(topology, target, from) =>
-        {
-            Err(stopped_error)
-        }
-        [] if name == ctx.host => resolve_destinations(topology, &TraceEndpointArg::Host, from),
-        [] if ctx.records.is_shared() => {
-            Err(error
-                .with_hint("no other host has it running either: see `netpipe ls --all-hosts`"))
-        }
-        [] => Err(error),
-        addresses => addresses
+    let addresses = name_lookup::resolve_external_name(topology, &name, from);
+    if !addresses.is_empty() {
+        return addresses
             .iter()
             .map(|ip| destination_for_address(topology, *ip, from))
-            .collect(),
+            .collect();
     }
+
+    // Nothing that is running has this name, unless it is this host's own name.
+    if let Some(stopped_error) = name_lookup::stopped_container_error(topology, target, from) {
+        return Err(stopped_error);
+    }
+    if name == ctx.host {
+        return resolve_destinations(topology, &TraceEndpointArg::Host, from);
+    }
+    if ctx.records.is_shared() {
+        return Err(
+            error.with_hint("no other host has it running either: see `netpipe ls --all-hosts`")
+        );
+    }
+    Err(error)
 }
 
 /// Converts resolved addresses to destinations. A stopped replica that still has its DNS name
@@ -208,11 +215,17 @@ fn addresses_to_destinations(
     let mut errors = Vec::new();
     for (address, record) in answers {
         let is_local = record.owner.host == ctx.host;
-        let end = is_local.then(|| TraceEndpointNetns::open_target(ctx, &record.current_target()));
+        let mut netns = None;
+        if is_local {
+            match TraceEndpointNetns::open_target(ctx, &record.current_target()) {
+                Ok(opened) => netns = Some(opened),
+                Err(error) => errors.push(error),
+            }
+        }
         destinations.push(TraceDestination {
             name: record.current_target().to_string(),
             address,
-            netns: end.and_then(|end| end.map_err(|error| errors.push(error)).ok()),
+            netns,
             remote_attachment: (!is_local).then_some(record),
         });
     }
@@ -260,13 +273,13 @@ fn pick_attachment_nearest_source(
                 .static_and_leased_addresses()
                 .iter()
                 .any(|address| is_routed_via_link(address.ip()));
-        (
-            !is_shared && !is_routed,
-            !topology
-                .attachments_of(from)
-                .any(|source_record| attachments_likely_share_network(source_record, record)),
-            record.owner.host != topology.ctx.host,
-        )
+        let is_likely_shared = topology
+            .attachments_of(from)
+            .any(|source_record| attachments_likely_share_network(source_record, record));
+        let is_remote = record.owner.host != topology.ctx.host;
+
+        // `false` sorts first, and earlier elements weigh more.
+        (!is_shared && !is_routed, !is_likely_shared, is_remote)
     })
 }
 
@@ -292,35 +305,7 @@ fn pick_nearest_endpoint_address(
     }
     candidates.extend(end.global_addresses().map(|address| address.ip.ip()));
 
-    let distance = |ip: &IpAddr| {
-        let on_link_address = from
-            .global_addresses()
-            .find(|address| address.ip.contains(*ip));
-        let source_side = on_link_address.and_then(|address| from.link_by_address(address.ip.ip()));
-        let [source_side, destination_side] =
-            [source_side, end.link_by_address(*ip)].map(|link| topology.find_segment(link?));
-        let is_other_segment =
-            source_side
-                .zip(destination_side)
-                .is_some_and(|(source_side, destination_side)| {
-                    !source_side.can_reach(&destination_side)
-                });
-        let attachment = topology
-            .attachments_of(&end)
-            .find(|record| attachment_has_address(record, *ip));
-        let is_isolated =
-            attachment.is_some_and(|record| !topology.is_in_same_address_space(from, record, *ip));
-        let is_uplink = end.is_host && names::uplink_supernet(IpFamily::from_ip(*ip)).contains(*ip);
-        let is_outside = end.is_host && attachment.is_none();
-        (
-            is_isolated,
-            is_uplink,
-            is_outside,
-            on_link_address.is_none(),
-            is_other_segment,
-        )
-    };
-
+    let distance = |ip: &IpAddr| measure_address_distance(topology, from, &end, *ip);
     let address = candidates.into_iter().min_by_key(distance).ok_or_else(|| {
         let hint = topology.attach_command_hint(&end.name, Some(from));
         Error::failed(format!("`{}` has no address", end.name)).with_hint(hint)
@@ -331,6 +316,53 @@ fn pick_nearest_endpoint_address(
         netns: Some(end),
         remote_attachment: None,
     })
+}
+
+/// The reasons against tracing to one of an endpoint's addresses. Earlier fields weigh more.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct AddressDistance {
+    /// The address is in another tenant than the source's packets travel in.
+    is_isolated: bool,
+    /// The address is the host's, on a link to a tenant's router.
+    is_uplink: bool,
+    /// The address is the host's, and belongs to no attachment.
+    is_outside: bool,
+    /// The address is in none of the source's subnets.
+    is_off_link: bool,
+    is_other_segment: bool,
+}
+
+/// Rates how indirectly `from` reaches the address `ip` of `end`.
+fn measure_address_distance(
+    topology: &HostTopology<'_>,
+    from: &TraceEndpointNetns,
+    end: &TraceEndpointNetns,
+    ip: IpAddr,
+) -> AddressDistance {
+    let on_link_address = from
+        .global_addresses()
+        .find(|address| address.ip.contains(ip));
+    let source_link = on_link_address.and_then(|address| from.link_by_address(address.ip.ip()));
+    let source_segment = source_link.and_then(|link| topology.find_segment(link));
+    let destination_segment = end
+        .link_by_address(ip)
+        .and_then(|link| topology.find_segment(link));
+    let is_other_segment = match (source_segment, destination_segment) {
+        (Some(source), Some(destination)) => !source.can_reach(&destination),
+        _ => false,
+    };
+
+    let attachment = topology
+        .attachments_of(end)
+        .find(|record| attachment_has_address(record, ip));
+    AddressDistance {
+        is_isolated: attachment
+            .is_some_and(|record| !topology.is_in_same_address_space(from, record, ip)),
+        is_uplink: end.is_host && names::uplink_supernet(IpFamily::from_ip(ip)).contains(ip),
+        is_outside: end.is_host && attachment.is_none(),
+        is_off_link: on_link_address.is_none(),
+        is_other_segment,
+    }
 }
 
 /// Finds a target of this name on another host that shares the store.

@@ -76,13 +76,8 @@ impl PathWalker<'_> {
 
         let simulate =
             || FirewallSimulator::open()?.find_blockers(&flow, BridgeNfCallFlags::default());
-        let mut blocker = to
-            .netns
-            .run_inside(simulate)
-            .ok()?
-            .ok()?
-            .into_iter()
-            .next()?;
+        let blockers = to.netns.run_inside(simulate).ok()?.ok()?;
+        let mut blocker = blockers.into_iter().next()?;
 
         // Keep only the first command of the fix: the later commands edit files of this host.
         let first_command = strip_shell_comment(&blocker.fix).split(" && ").next()?;

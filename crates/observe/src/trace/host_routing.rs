@@ -8,7 +8,7 @@ use super::{Blockage, PathWalker};
 use netpipe_base::Result;
 use netpipe_host::direct_route;
 use netpipe_host::firewall_check::build_reverse_flow;
-use netpipe_sys::firewall::{AllowRuleLinksAndSubnets, FilterHook, SimulatedFlow};
+use netpipe_sys::firewall::{AllowRuleLinksAndSubnets, FilterHook, IpFamily, SimulatedFlow};
 use netpipe_sys::link::Link;
 use netpipe_sys::route::route_get;
 use netpipe_sys::{arp_probe, conntrack, forwarding, reachability, sysctl};
@@ -24,6 +24,7 @@ impl PathWalker<'_> {
             return Ok(Some(blockage));
         }
 
+        // Stop here unless this host has the gateway's address.
         let host = &self.topology.host;
         let record = self.topology.attachment_of_link(self.from, &egress.link);
         let network = record.and_then(|record| self.topology.managed_network_of(record));
@@ -41,7 +42,8 @@ impl PathWalker<'_> {
         let host_name = self.ctx.host.clone();
         let is_host_address = host.link_by_address(self.address).is_some();
         if !is_host_address
-            && let Some(key) = forwarding::find_disabled_sysctl(gateway.is_ipv6(), &entry.name)
+            && let Some(key) =
+                forwarding::find_disabled_sysctl(IpFamily::from_ip(gateway), &entry.name)
         {
             let reason = "this host does not forward packets";
             return Ok(Some(Blockage::new(
@@ -62,26 +64,26 @@ impl PathWalker<'_> {
             .unwrap_or(&onward.link)
             .name
             .clone();
-        let detail = match *exit == entry.name {
-            true => self.address.to_string(),
-            false if has_nat && self.to.is_none() => {
-                format!(
-                    "routed from {} to {exit}{}",
-                    entry.name,
-                    onward.format_nat_suffix()
-                )
-            }
-            false => format!("routed from {} to {exit}", entry.name),
+        let detail = if *exit == entry.name {
+            self.address.to_string()
+        } else if has_nat && self.to.is_none() {
+            format!(
+                "routed from {} to {exit}{}",
+                entry.name,
+                onward.format_nat_suffix()
+            )
+        } else {
+            format!("routed from {} to {exit}", entry.name)
         };
         self.add_hop(&host_name, exit, detail);
 
         let Some(source) = egress.source else {
             return Ok(self.walk_host_to_container(&onward));
         };
-        if let Some(blockage) = self
-            .check_rp_filter(source, &entry)?
-            .or(self.walk_host_to_container(&onward))
-        {
+        // Walk on even if `rp_filter` drops the packets, but report that blockage first.
+        let rp_filter_blockage = self.check_rp_filter(source, &entry)?;
+        let onward_blockage = self.walk_host_to_container(&onward);
+        if let Some(blockage) = rp_filter_blockage.or(onward_blockage) {
             return Ok(Some(blockage));
         }
 
@@ -151,17 +153,16 @@ impl PathWalker<'_> {
 
         let return_route =
             route_get::lookup_route_to_ip(&mut self.ctx.open_host_netlink()?, source, None);
-        Ok(return_route
-            .is_ok_and(|return_route| return_route.link != entry.index)
-            .then(|| {
-                let reason = format!(
-                    "rp_filter drops packets from {source} that arrive on `{name}`: the return \
-                 route uses another interface"
-                );
-                let hint =
-                    format!("sysctl -w net.ipv4.conf.{name}.rp_filter=2, and the same for `all`");
-                Blockage::new(&self.ctx.host, reason, hint)
-            }))
+        if !return_route.is_ok_and(|route| route.link != entry.index) {
+            return Ok(None);
+        }
+
+        let reason = format!(
+            "rp_filter drops packets from {source} that arrive on `{name}`: the return \
+             route uses another interface"
+        );
+        let hint = format!("sysctl -w net.ipv4.conf.{name}.rp_filter=2, and the same for `all`");
+        Ok(Some(Blockage::new(&self.ctx.host, reason, hint)))
     }
 
     /// Follows a path that starts on this host.
@@ -192,6 +193,8 @@ impl PathWalker<'_> {
             Err(blockage) => return Some(blockage),
         };
 
+        // A macvlan does not answer the host on its own parent NIC. Keep that explanation in case
+        // no reply arrives.
         let exit = &egress.link;
         if egress.gateway.is_none()
             && topology

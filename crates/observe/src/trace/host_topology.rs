@@ -94,9 +94,8 @@ impl<'a> HostTopology<'a> {
             // Continue without records if the store is unreachable: the kernel alone still allows a
             // trace.
             let records = listing.map(|listing| listing.records).unwrap_or_default();
-            if !records.iter().any(AttachmentRecord::awaits_engine_move)
-                || !deadline.sleep_before_retry()?
-            {
+            let is_any_starting = records.iter().any(AttachmentRecord::awaits_engine_move);
+            if !is_any_starting || !deadline.sleep_before_retry()? {
                 break records;
             }
         };
@@ -168,8 +167,11 @@ impl<'a> HostTopology<'a> {
     /// Returns the parent NIC of a macvlan or similar link, which has no host end.
     pub fn find_parent_nic(&self, inner: &Link) -> Option<&Link> {
         let is_stacked = inner.peer_in_other_netns && inner.kind.as_deref() != Some("veth");
+        if !is_stacked {
+            return None;
+        }
         self.host_links()
-            .find(|link| is_stacked && Some(link.index) == inner.peer)
+            .find(|link| Some(link.index) == inner.peer)
     }
 
     /// Returns the bridge port of a container's interface, or a blockage if the interface's host
@@ -191,14 +193,15 @@ impl<'a> HostTopology<'a> {
     ) -> Result<TracedBridgePort, Blockage> {
         let read_vlans =
             || bridge_vlan::get_port_vlans(&mut self.ctx.open_host_netlink().ok()?, end.index).ok();
-        let vlans = match bridge.vlan_filtering.then(read_vlans) {
-            Some(None) => {
+        let mut vlans = None;
+        if bridge.vlan_filtering {
+            vlans = read_vlans();
+            if vlans.is_none() {
                 let reason = format!("the VLANs of `{}` cannot be read", end.name);
                 let hint = format!("bridge vlan show dev {}", end.name);
                 return Err(Blockage::new(&self.ctx.host, reason, hint));
             }
-            vlans => vlans.flatten(),
-        };
+        }
 
         let link = bridge.name.clone();
         Ok(TracedBridgePort {
@@ -236,27 +239,12 @@ impl<'a> HostTopology<'a> {
             return Err(not_in_bridge());
         }
 
-        let bridges = self.ovs_bridges.get_or_init(|| {
-            let database = record.and_then(|record| record.ovs_db.clone());
-            let database = database.unwrap_or_else(|| ctx.ovsdb_address());
-            ovsdb::list_bridges(&mut OvsdbClient::connect(&database, &ctx.interrupt)?)
-        });
-        let bridges = bridges.as_ref().map_err(|error| {
-            let reason = format!("cannot find `{name}` in Open vSwitch: {error}");
-            Blockage::new(
-                &ctx.host,
-                reason,
-                "start it, or pass its database with --ovs-db",
-            )
-        })?;
-
+        let bridges = self.read_ovs_bridges(name, record)?;
         let bridge_and_port = bridges.iter().find_map(|bridge| {
-            Some((
-                bridge,
-                bridge
-                    .ports_except_local()
-                    .find(|port| port.name == *name)?,
-            ))
+            let port = bridge
+                .ports_except_local()
+                .find(|port| port.name == *name)?;
+            Some((bridge, port))
         });
         let (bridge, port) = bridge_and_port.ok_or_else(not_in_bridge)?;
         if let Some(error) = port
@@ -286,6 +274,29 @@ impl<'a> HostTopology<'a> {
                 vlans: port.to_linux_bridge_vlans(),
             },
             is_ovs: true,
+        })
+    }
+
+    /// Returns the Open vSwitch bridges, for finding the port `name`, which belongs to `record` if
+    /// given.
+    fn read_ovs_bridges(
+        &self,
+        name: &str,
+        record: Option<&AttachmentRecord>,
+    ) -> Result<&Vec<ovsdb::OvsBridgeRow>, Blockage> {
+        let ctx = self.ctx;
+        let bridges = self.ovs_bridges.get_or_init(|| {
+            let database = record.and_then(|record| record.ovs_db.clone());
+            let database = database.unwrap_or_else(|| ctx.ovsdb_address());
+            ovsdb::list_bridges(&mut OvsdbClient::connect(&database, &ctx.interrupt)?)
+        });
+        bridges.as_ref().map_err(|error| {
+            let reason = format!("cannot find `{name}` in Open vSwitch: {error}");
+            Blockage::new(
+                &ctx.host,
+                reason,
+                "start it, or pass its database with --ovs-db",
+            )
         })
     }
 

@@ -105,28 +105,25 @@ impl HostTopology<'_> {
             .filter(|record| self.managed_network_of(record).is_some())
             .collect();
 
-        let differences = |component| {
-            Some(
-                netpipe_tenants::plan_component_convergence(self.ctx, &component)
-                    .ok()?
-                    .into_descriptions(),
-            )
+        let first_difference = |component| {
+            let plan = netpipe_tenants::plan_component_convergence(self.ctx, &component).ok()?;
+            plan.into_descriptions().into_iter().next()
         };
-        let first_difference = |component| differences(component)?.into_iter().next();
 
-        let mut tenants = managed.iter().filter_map(|record| record.tenant.as_ref());
-        let router_drift = tenants.find_map(|tenant| {
-            let line = first_difference(ConvergeComponentId::Router(tenant.clone()))?;
-            Some(format!(
-                "the router of tenant `{tenant}` differs from the records: {line}"
-            ))
-        });
-        let reason = router_drift.or_else(|| {
-            managed.first()?;
-            let line = first_difference(ConvergeComponentId::Nat)?;
-            Some(format!("the host's NAT differs from the records: {line}"))
-        });
-        Some(Blockage::with_repair_hint(&self.ctx.host, reason?))
+        for tenant in managed.iter().filter_map(|record| record.tenant.as_ref()) {
+            if let Some(line) = first_difference(ConvergeComponentId::Router(tenant.clone())) {
+                let reason =
+                    format!("the router of tenant `{tenant}` differs from the records: {line}");
+                return Some(Blockage::with_repair_hint(&self.ctx.host, reason));
+            }
+        }
+
+        if managed.is_empty() {
+            return None;
+        }
+        let line = first_difference(ConvergeComponentId::Nat)?;
+        let reason = format!("the host's NAT differs from the records: {line}");
+        Some(Blockage::with_repair_hint(&self.ctx.host, reason))
     }
 
     pub fn check_router_exists(&self, tenant: &TenantName) -> Option<Blockage> {
@@ -155,24 +152,13 @@ impl PathWalker<'_> {
         let Some((destination, destination_tenant)) =
             destination.and_then(|record| Some((record, record.tenant.as_ref()?)))
         else {
-            let (source_tenant, network) = (
-                source_tenant?,
-                &topology
-                    .managed_networks
-                    .find_by_address(source_tenant?, ip)?
-                    .name,
-            );
-            let reason = format!(
-                "`{name}` is in no tenant, and for tenant `{source_tenant}`, {ip} is in its own \
-                 network `{network}`"
-            );
-            let hint = format!("if they should communicate: netpipe attach {name} net:{network}");
-            return Some(Blockage::new(&from.name, reason, hint).without_drift_repair_hint());
+            return self.check_address_hidden_by_tenant(name, source_tenant?);
         };
 
         if topology.is_in_same_address_space(from, destination, ip) {
             return None;
         }
+        // The source is in the destination's tenant too, but its packets leave by another link.
         let mut source_attachments = topology.attachments_of(from);
         if let Some(source) = source_attachments.find(|source| source.tenant == destination.tenant)
         {
@@ -206,28 +192,37 @@ impl PathWalker<'_> {
         )
     }
 
+    /// Detects that the destination `name`, which is in no tenant, has an address that the source's
+    /// tenant uses for one of its own networks.
+    fn check_address_hidden_by_tenant(
+        &self,
+        name: &str,
+        source_tenant: &TenantName,
+    ) -> Option<Blockage> {
+        let ip = self.address;
+        let networks = &self.topology.managed_networks;
+        let network = &networks.find_by_address(source_tenant, ip)?.name;
+        let reason = format!(
+            "`{name}` is in no tenant, and for tenant `{source_tenant}`, {ip} is in its own \
+             network `{network}`"
+        );
+        let hint = format!("if they should communicate: netpipe attach {name} net:{network}");
+        Some(Blockage::new(&self.from.name, reason, hint).without_drift_repair_hint())
+    }
+
     /// Explains why another host of the fabric does not respond to a tenant's container. The other
     /// host drops the packets, so no local counter shows the drops.
     pub(super) fn check_fabric_host_isolation(&self) -> Option<Blockage> {
         let ctx = self.ctx;
         let ip = self.address;
         let tenant = self.topology.tenant_on_route_to(self.from, ip)?;
-        if ctx.fabric_overlay().is_none()
-            || self
-                .topology
-                .managed_networks
-                .find_by_address(tenant, ip)
-                .is_some()
-        {
+        let networks = &self.topology.managed_networks;
+        if ctx.fabric_overlay().is_none() || networks.find_by_address(tenant, ip).is_some() {
             return None;
         }
 
-        let mut hosts = mesh::read_hosts_and_container_locations(ctx, &[])
-            .ok()?
-            .mesh
-            .hosts
-            .0
-            .into_iter();
+        let locations = mesh::read_hosts_and_container_locations(ctx, &[]).ok()?;
+        let mut hosts = locations.mesh.hosts.0.into_iter();
         let (name, _) = hosts.find(|(name, (_, vtep))| {
             *name != ctx.host && (vtep.address == ip || vtep.addresses.contains(&ip))
         })?;

@@ -200,6 +200,7 @@ pub(super) fn check_source_can_resolve(
         blockage.with_proof("packets to the address itself pass")
     };
 
+    // An entry in /etc/hosts takes precedence over DNS.
     let hosts = dns_client::read_container_etc_file(from, "hosts").map(|file| file.engine_lines);
     let hosts_file_addresses = dns_client::find_in_hosts_file(&hosts.unwrap_or_default(), name);
     if !hosts_file_addresses.is_empty() {
@@ -222,20 +223,8 @@ pub(super) fn check_source_can_resolve(
         return Ok(None);
     }
 
-    let name = name.as_str();
     let server_list = join_with_commas(&servers);
-    let mut resolved = dns_client::resolve_name_in_source_netns(from, &servers, name);
-    for domain in netpipe_exec::dns::resolv_conf::parse_search_domains(&conf.engine_lines) {
-        if resolved.as_ref().is_some_and(Vec::is_empty) {
-            resolved = dns_client::resolve_name_in_source_netns(
-                from,
-                &servers,
-                &format!("{name}.{domain}"),
-            );
-        }
-    }
-
-    let reason = match resolved {
+    let reason = match resolve_with_search_domains(from, &servers, &conf.engine_lines, name) {
         None => format!("its DNS server {server_list} fails, or does not respond"),
         Some(addresses) if addresses.is_empty() => {
             format!("its DNS server {server_list} has no address for that name")
@@ -260,6 +249,25 @@ pub(super) fn check_source_can_resolve(
         ),
     };
     Ok(Some(to_blockage(reason, hint)))
+}
+
+/// Resolves a name from inside the source, and tries the search domains of its resolv.conf while
+/// there is no address. Returns `None` if the servers fail or do not respond.
+fn resolve_with_search_domains(
+    from: &TraceEndpointNetns,
+    servers: &[IpAddr],
+    resolv_conf: &str,
+    name: &str,
+) -> Option<Vec<IpAddr>> {
+    let mut addresses = dns_client::resolve_name_in_source_netns(from, servers, name)?;
+    for domain in netpipe_exec::dns::resolv_conf::parse_search_domains(resolv_conf) {
+        if !addresses.is_empty() {
+            break;
+        }
+        let full_name = format!("{name}.{domain}");
+        addresses = dns_client::resolve_name_in_source_netns(from, servers, &full_name)?;
+    }
+    Some(addresses)
 }
 
 /// Keeps the addresses of the IP families that the source has. If no address would remain, keeps
@@ -296,29 +304,28 @@ pub(super) fn stopped_container_error(
     let source_networks = topology
         .attachments_of(from)
         .filter_map(|record| record.network.as_ref());
-    let mut networks = source_networks.chain(tenant_networks.map(|network| &network.name));
+    let networks = source_networks.chain(tenant_networks.map(|network| &network.name));
 
-    networks.find_map(|network| {
+    for network in networks {
         let bare_name = requested
             .strip_suffix(&format!(".{network}"))
             .unwrap_or(&requested);
-        let allocations = registry.used_addresses(Some(network)).ok()?;
-        allocations.iter().find_map(|(_, _, address_record)| {
-            let ReservationNote::Docker(host, container) =
-                ReservationNote::from(address_record.note.as_deref()?)
-            else {
-                return None;
-            };
-            (!container.in_use && container_has_name_or_service(&container.name, bare_name)).then(
-                || {
-                    let name = escape_and_truncate(&container.name);
-                    let host = escape_and_truncate(host);
+        for (_, _, address_record) in registry.used_addresses(Some(network)).unwrap_or_default() {
+            if let Some(note) = address_record.note.as_deref()
+                && let ReservationNote::Docker(host, container) = ReservationNote::from(note)
+                && !container.in_use
+                && container_has_name_or_service(&container.name, bare_name)
+            {
+                let name = escape_and_truncate(&container.name);
+                let host = escape_and_truncate(host);
+                return Some(
                     Error::not_found(format!("container `{name}` is stopped, on host `{host}`"))
-                        .with_hint(format!("start it on {host}: docker start {name}"))
-                },
-            )
-        })
-    })
+                        .with_hint(format!("start it on {host}: docker start {name}")),
+                );
+            }
+        }
+    }
+    None
 }
 
 /// Returns whether a container has this name, or is named `PROJECT-NAME-NUMBER` like a Compose
