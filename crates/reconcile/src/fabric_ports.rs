@@ -58,18 +58,20 @@ impl ReconciledObject for FabricPortsObject {
 
 /// Removes the fabric-wide ports that have no backend on any host.
 pub(super) fn remove_ports_without_backends(ctx: &Context, report: &mut PruneReport) {
-    match fabric_port::release_and_close_unused_ports(ctx) {
-        Ok(unused) => report
-            .actions
-            .extend(unused.to_record().ports.iter().map(|range| {
-                let protocol = range.protocol;
-                let service = &range.service;
-                let ports = match (range.ports.start(), range.ports.end()) {
-                    (first, last) if first == last => first.to_string(),
-                    (first, last) => format!("{first}-{last}"),
-                };
-                format!("port {ports}/{protocol} of service {service}: closed, no backend has it")
-            })),
-        Err(error) => report.errors.push(error.with_prefix("ports on every host")),
+    let unused = match fabric_port::release_and_close_unused_ports(ctx) {
+        Ok(unused) => unused,
+        Err(error) => return report.errors.push(error.with_prefix("ports on every host")),
+    };
+
+    for range in &unused.to_record().ports {
+        let protocol = range.protocol;
+        let service = &range.service;
+        let ports = match (range.ports.start(), range.ports.end()) {
+            (first, last) if first == last => first.to_string(),
+            (first, last) => format!("{first}-{last}"),
+        };
+        report.actions.push(format!(
+            "port {ports}/{protocol} of service {service}: closed, no backend has it"
+        ));
     }
 }

@@ -25,7 +25,12 @@ pub(super) fn list_bridge_objects(ctx: &Context) -> Result<ReconciledObjects> {
     let mut records = ctx
         .registry()?
         .list_records(&keys::one_host_bridges_prefix(&ctx.host))?;
-    records.retain(|record| !matches!(record, Ok(BridgeRecord { config: None, port_vlans, .. }) if port_vlans.is_empty()));
+    records.retain(|result| match result {
+        Ok(BridgeRecord {
+            config, port_vlans, ..
+        }) => config.is_some() || !port_vlans.is_empty(),
+        Err(_) => true,
+    });
     Ok(box_as_reconciled_objects(records))
 }
 

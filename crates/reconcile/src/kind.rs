@@ -175,9 +175,11 @@ impl ObjectKind {
                 ovs_orphans::remove_orphans_in_all_ovsdbs(ctx, force, report)?;
                 orphans::remove_orphan_firewall_rules(ctx, report)?;
                 crate::port_security::remove_unused_tables(ctx, report)?;
-                report.errors.extend(
-                    vlan_notrack::sync_nft_table_with_bridges(&mut ctx.open_host_netlink()?).err(),
-                );
+                if let Err(error) =
+                    vlan_notrack::sync_nft_table_with_bridges(&mut ctx.open_host_netlink()?)
+                {
+                    report.errors.push(error);
+                }
                 orphans::free_orphan_addresses(ctx, report)
             }
             _ => Ok(()),
@@ -192,12 +194,14 @@ impl ObjectId {
             kind,
             key: object.unique_key(),
         };
-        let router =
-            tenant.map(|name| id_of(ObjectKind::Router, &ConvergeComponentId::Router(name)));
-        [id_of(ObjectKind::Nat, &ConvergeComponentId::Nat)]
-            .into_iter()
-            .chain(router)
-            .collect()
+        let mut ids = vec![id_of(ObjectKind::Nat, &ConvergeComponentId::Nat)];
+        if let Some(name) = tenant {
+            ids.push(id_of(
+                ObjectKind::Router,
+                &ConvergeComponentId::Router(name),
+            ));
+        }
+        ids
     }
 
     /// Returns the ID of the table and routes that the host needs as a member of tenants' networks.
@@ -211,18 +215,16 @@ impl ObjectId {
     /// Loads the object from its current record, or returns `None` if it no longer exists. For an
     /// attachment or a link without a record, reads only the objects of its own target.
     pub fn load_object(&self, ctx: &Context) -> Result<Option<Box<dyn ReconciledObject>>> {
-        let candidates = match keys::parse_attachment_id(&self.key) {
-            Some(owner) => attachment::attachments_to_reconciled_objects(
-                ctx.registry()?.attachment_list_of_target(&owner.target)?,
-            ),
-            None => match serde_json::from_slice::<(_, String)>(&self.key) {
-                Ok((cookie, _)) => box_as_reconciled_objects(
-                    stray_links::find_in_host_and_netns(ctx, cookie)?
-                        .into_iter()
-                        .map(Ok),
-                ),
-                Err(_) => self.kind.list_objects(ctx)?,
-            },
+        let candidates = if let Some(owner) = keys::parse_attachment_id(&self.key) {
+            let list = ctx.registry()?.attachment_list_of_target(&owner.target)?;
+            attachment::attachments_to_reconciled_objects(list)
+        } else if let Ok((cookie, _)) = serde_json::from_slice::<(_, String)>(&self.key) {
+            // The key of a link without a record is a JSON pair that starts with its namespace's
+            // cookie.
+            let strays = stray_links::find_in_host_and_netns(ctx, cookie)?;
+            box_as_reconciled_objects(strays.into_iter().map(Ok))
+        } else {
+            self.kind.list_objects(ctx)?
         };
 
         Ok(candidates

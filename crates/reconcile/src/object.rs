@@ -236,6 +236,8 @@ pub struct PruneReport {
 }
 
 impl PruneReport {
+    /// Records `description` if `outcome` is `Ok(true)`, which means that the action was taken, or
+    /// else any error.
     pub(super) fn add_outcome(&mut self, description: String, outcome: Result<bool>) {
         match outcome {
             Ok(true) => self.actions.push(description),

@@ -117,30 +117,35 @@ pub fn remove_orphan_links(ctx: &Context, force: bool, report: &mut PruneReport)
         };
 
         let candidate = OrphanCandidate::new(ctx, &name, alias);
-        let owner = alias
-            .strip_prefix(&own_mark_prefix)
-            .filter(|_| !recorded_links.contains(&name, alias));
-        let removed = match (owner, parse_original_nic_name(alias)) {
-            _ if *alias == auto_bridge_mark => candidate.delete_unused_bridge(&mut netlink),
-            _ if *alias == auto_vlan_mark => candidate.delete_unused_vlan(&mut netlink),
-            _ if *alias == shim_mark => candidate.delete_unused_shim(&mut netlink),
-            (Some(owner), Some(original_name)) => {
-                let description =
-                    format!("interface {original_name}: returned to the host, it has no record");
-                report.add_outcome(
-                    description,
-                    candidate.restore_nic(&mut netlink, owner, host_link, original_name),
-                );
-                continue;
-            }
-            (Some(owner), None) if parse_name_from_mark(owner).is_none() => {
-                let master = links
-                    .iter()
-                    .find(|link| Some(link.index) == host_link.master);
-                let keep = stray_links::is_cross_netns_veth(host_link) && !force;
-                candidate.delete_port(&mut netlink, owner, master, keep)
-            }
-            _ => continue,
+        let unrecorded_owner = match alias.strip_prefix(&own_mark_prefix) {
+            Some(owner) if !recorded_links.contains(&name, alias) => Some(owner),
+            _ => None,
+        };
+        let removed = if *alias == auto_bridge_mark {
+            candidate.delete_unused_bridge(&mut netlink)
+        } else if *alias == auto_vlan_mark {
+            candidate.delete_unused_vlan(&mut netlink)
+        } else if *alias == shim_mark {
+            candidate.delete_unused_shim(&mut netlink)
+        } else if let Some(owner) = unrecorded_owner
+            && let Some(original_name) = parse_original_nic_name(alias)
+        {
+            // A NIC is not deleted, but gets its original name back.
+            let description =
+                format!("interface {original_name}: returned to the host, it has no record");
+            let restored = candidate.restore_nic(&mut netlink, owner, host_link, original_name);
+            report.add_outcome(description, restored);
+            continue;
+        } else if let Some(owner) = unrecorded_owner
+            && parse_name_from_mark(owner).is_none()
+        {
+            let master = links
+                .iter()
+                .find(|link| Some(link.index) == host_link.master);
+            let keep = stray_links::is_cross_netns_veth(host_link) && !force;
+            candidate.delete_port(&mut netlink, owner, master, keep)
+        } else {
+            continue;
         };
 
         report.add_outcome(format!("link {name}: removed, it has no record"), removed);
@@ -429,11 +434,14 @@ pub fn remove_orphan_firewall_rules(ctx: &Context, report: &mut PruneReport) -> 
 
     for bridge in bridges {
         ctx.interrupt.fail_if_interrupted()?;
-        let removed = remove_accept_rules_of_unused_bridge(ctx, &mut netlink, bridge.as_str());
-        for _ in 0..*removed.as_ref().unwrap_or(&0) {
-            report.actions.push(format!("rule for {bridge}: removed"));
+        match remove_accept_rules_of_unused_bridge(ctx, &mut netlink, bridge.as_str()) {
+            Ok(count) => {
+                for _ in 0..count {
+                    report.actions.push(format!("rule for {bridge}: removed"));
+                }
+            }
+            Err(error) => report.errors.push(error),
         }
-        report.errors.extend(removed.err());
     }
     Ok(())
 }
@@ -476,7 +484,9 @@ pub fn free_orphan_addresses(ctx: &Context, report: &mut PruneReport) -> Result<
     let mut kept: HashSet<AttachmentId> = broken.filter_map(|record| record.owner).collect();
     for stray in stray_links::find_all(ctx)? {
         warn_orphan_kept_while_in_use(ctx, &stray.display_name());
-        kept.extend(stray.owner);
+        if let Some(owner) = stray.owner {
+            kept.insert(owner);
+        }
     }
 
     for result in registry.used_address_results(None)? {
@@ -489,6 +499,7 @@ pub fn free_orphan_addresses(ctx: &Context, report: &mut PruneReport) -> Result<
             }
         };
 
+        // Free an address of one of this host's own links, if no record has it any more.
         if let Some(link_id) = address_record
             .host_link
             .clone()
