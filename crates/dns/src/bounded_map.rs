@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 
 #[derive(Debug)]
 pub struct BoundedMap<K, V> {
+    /// Each value with the sequence number of its last write.
     entries: BTreeMap<K, (u64, V)>,
+    /// The keys by sequence number, so the oldest key comes first.
     by_age: BTreeMap<u64, K>,
 }
 

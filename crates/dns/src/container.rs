@@ -104,9 +104,10 @@ impl DnsAttachment {
             addresses: record.static_and_leased_addresses(),
             gateways: record.gateways.clone(),
             has_leases: !record.leasing.requested_kinds.is_empty(),
-            plugin_id: engine_network
-                .filter(|_| !record.is_docker_endpoint())
-                .map(|network| network.container.clone()),
+            plugin_id: match engine_network {
+                Some(network) if !record.is_docker_endpoint() => Some(network.container.clone()),
+                _ => None,
+            },
             is_internal: engine_network.is_some_and(|network| network.internal),
             priority: dns.and_then(|dns| dns.priority).unwrap_or_default(),
             is_docker_endpoint: record.is_docker_endpoint(),
@@ -116,7 +117,8 @@ impl DnsAttachment {
             servers: dns.map(|dns| dns.servers.clone()).unwrap_or_default(),
             replaces_docker: match &forward {
                 Some(ForwardingTarget::Servers(_)) => dns.is_some_and(|dns| !dns.refused),
-                other => other.is_some(),
+                Some(ForwardingTarget::ResolvConf(_)) => true,
+                None => false,
             },
             forward,
         }
@@ -156,6 +158,21 @@ impl DnsAttachment {
             ForwardingTarget::ResolvConf(locator) => locator.find_engine_dns_upstream(),
         }
     }
+}
+
+/// Returns the IPv4 addresses in this thread's network namespace, each with its interface's name.
+fn list_ipv4_addresses_with_ifname() -> Vec<(IpNetwork, String)> {
+    let to_address_and_ifname = |interface: InterfaceAddress| {
+        let ip = interface.address?.as_sockaddr_in()?.ip();
+        let mask = interface.netmask?.as_sockaddr_in()?.ip();
+        let address = IpNetwork::with_netmask(ip.into(), mask.into()).ok()?;
+        Some((address, interface.interface_name))
+    };
+    getifaddrs()
+        .into_iter()
+        .flatten()
+        .filter_map(to_address_and_ifname)
+        .collect()
 }
 
 /// The attachments recorded in this boot, by the cookie of their network namespace.
@@ -250,10 +267,12 @@ impl ContainerDnsAttachments {
     /// Returns the container's own DNS servers, or its engine's, with the namespace from which to
     /// query them.
     pub fn netns_upstreams(&self) -> Option<ServersQueriedInsideNetns> {
-        let upstreams = self.links.iter().find_map(|link| link.netns_upstreams());
-        upstreams.filter(|upstreams| {
-            !self.hides_engine || self.has_custom_dns_servers() && !upstreams.uses_docker_dns()
-        })
+        let upstreams = self.links.iter().find_map(|link| link.netns_upstreams())?;
+        let bypasses_engine = self.has_custom_dns_servers() && !upstreams.uses_docker_dns();
+        if self.hides_engine && !bypasses_engine {
+            return None;
+        }
+        Some(upstreams)
     }
 
     /// Returns the subnets of the container's networks that are not netpipe's, and whose names
@@ -280,22 +299,8 @@ impl ContainerDnsAttachments {
         &self,
         upstreams: Option<ServersQueriedInsideNetns>,
     ) -> Vec<IpNetwork> {
-        let to_subnet_and_ifname = |interface: InterfaceAddress| {
-            let [ip, mask] = [interface.address?, interface.netmask?]
-                .map(|sockaddr| Some(sockaddr.as_sockaddr_in()?.ip()));
-            let address = IpNetwork::with_netmask(ip?.into(), mask?.into()).ok()?;
-            Some((address, interface.interface_name))
-        };
-        let read_addresses = || {
-            Vec::from_iter(
-                getifaddrs()
-                    .into_iter()
-                    .flatten()
-                    .filter_map(to_subnet_and_ifname),
-            )
-        };
         let addresses = upstreams
-            .and_then(|upstreams| upstreams.run_in_netns(read_addresses))
+            .and_then(|upstreams| upstreams.run_in_netns(list_ipv4_addresses_with_ifname))
             .unwrap_or_default();
 
         let is_known = |ip: IpAddr| {

@@ -104,7 +104,8 @@ impl NameTablesByTenant {
         id: &ServiceId,
         record: &ServiceRecord,
     ) {
-        self.update_tenant_table(&id.0, |names| {
+        let (tenant, _) = id;
+        self.update_tenant_table(tenant, |names| {
             names.services.add_or_remove_service(edit, id, record);
         });
     }

@@ -40,7 +40,8 @@ impl DockerEndpointFiles {
     }
 
     fn file_path(&self, endpoint: &str) -> Option<PathBuf> {
-        is_valid_name(endpoint, 128, "", "-_").then(|| self.directory.join(endpoint))
+        const MAX_ID_LEN: usize = 128;
+        is_valid_name(endpoint, MAX_ID_LEN, "", "-_").then(|| self.directory.join(endpoint))
     }
 
     pub(crate) fn list_endpoint_ids(&self) -> impl Iterator<Item = String> {
@@ -100,14 +101,12 @@ impl DockerEndpointFiles {
     }
 
     pub fn remove(&self, endpoint: &str) {
-        if self
-            .file_path(endpoint)
-            .is_some_and(|path| fs::remove_file(path).is_ok())
-        {
-            agent::connect_and_write_dns_request(
-                &self.state_dir,
-                &DnsControlRequest::Endpoint(endpoint.into()),
-            );
+        let Some(path) = self.file_path(endpoint) else {
+            return;
+        };
+        if fs::remove_file(path).is_ok() {
+            let request = DnsControlRequest::Endpoint(endpoint.into());
+            agent::connect_and_write_dns_request(&self.state_dir, &request);
         }
     }
 }

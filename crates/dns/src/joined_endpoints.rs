@@ -86,7 +86,9 @@ impl JoinedDockerEndpoints {
     }
 
     pub(super) fn netns_cookie(&self, endpoint: &str) -> Option<u64> {
-        Some(lock_ignoring_poison(&self.0).endpoints.get(endpoint)?.0)
+        let state = lock_ignoring_poison(&self.0);
+        let (cookie, _) = state.endpoints.get(endpoint)?;
+        Some(*cookie)
     }
 
     /// Returns the netns cookie of the stopped container that `record` belongs to. Prefers the

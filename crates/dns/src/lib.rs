@@ -72,12 +72,12 @@ use view::NamesVisibleToClient;
 fn is_port_53_bound_on_host(server: IpAddr) -> bool {
     // /proc/net/udp prints an address as 32-bit words in native byte order (proc_net(5)).
     let bytes = ip_to_bytes(server);
-    let words = bytes
-        .as_chunks()
-        .0
+    let (words, _) = bytes.as_chunks();
+    let server_hex = words
         .iter()
-        .map(|word| format!("{:08X}", u32::from_ne_bytes(*word)));
-    let server_hex = words.collect::<Vec<_>>().concat();
+        .map(|word| format!("{:08X}", u32::from_ne_bytes(*word)))
+        .collect::<Vec<_>>()
+        .concat();
 
     let matches_server =
         |local: &String| *local == server_hex || local.bytes().all(|digit| digit == b'0');
@@ -96,6 +96,7 @@ static PORT_53_LISTENER_CACHE: CpuCostBasedTtlCache<Vec<String>> = CpuCostBasedT
 fn read_port_53_listeners() -> Vec<String> {
     let read = |file| procfile::read(format!("/proc/thread-self/net/{file}")).unwrap_or_default();
     let tables = ["udp", "udp6"].map(read).concat();
+    // The second column is the local address and port. Port 53 is 0035 in hex.
     tables
         .lines()
         .filter_map(|line| line.split_whitespace().nth(1)?.strip_suffix(":0035"))

@@ -5,6 +5,26 @@ use std::ops::Range;
 
 /// The length of a DNS header, in bytes.
 pub(super) const HEADER_BYTES: usize = 12;
+/// The offsets of the header's fields (RFC 1035 section 4.1.1).
+const ID_OFFSET: usize = 0;
+const FLAGS_OFFSET: usize = 2;
+const QUESTION_COUNT_OFFSET: usize = 4;
+/// The offset of the record count of each of the `SECTIONS`.
+const RECORD_COUNT_OFFSETS: [usize; 3] = [6, 8, 10];
+
+/// The length of the type and the class that follow a question's name.
+const QUESTION_FIXED_BYTES: usize = 4;
+
+/// The length of the fields between a record's name and its data (RFC 1035 section 4.1.3).
+const RECORD_FIXED_BYTES: usize = 10;
+/// The offsets of the class and of the data's length within those fields.
+const RECORD_CLASS_OFFSET: usize = 2;
+const RECORD_DATA_LENGTH_OFFSET: usize = 8;
+
+/// The lowest first byte of a compression pointer (RFC 1035 section 4.1.4).
+const MIN_POINTER_BYTE: usize = 0xc0;
+/// The bits of a compression pointer that hold the offset of its target.
+const POINTER_TARGET_MASK: u16 = 0x3fff;
 
 /// The maximum size of a query, and of a response over UDP with EDNS (RFC 6891 section 6.2.5).
 pub const MAX_EDNS_UDP_BYTES: usize = 4096;
@@ -20,6 +40,13 @@ const MAX_NAME_BYTES: usize = 255;
 const TYPE_OPT: u16 = 41;
 /// The length of an OPT record without options.
 const EMPTY_OPT_RECORD_BYTES: usize = 11;
+/// The offsets of an OPT record's fields (RFC 6891 sections 6.1.2 and 6.1.3).
+const OPT_UDP_SIZE_OFFSET: usize = 3;
+const OPT_VERSION_OFFSET: usize = 6;
+const OPT_FLAGS_OFFSET: usize = 7;
+const OPT_DATA_LENGTH_OFFSET: usize = 9;
+/// The "DNSSEC OK" bit in the first byte of an OPT record's flags.
+const DNSSEC_OK_BIT: u8 = 0x80;
 
 /// The type of a CNAME (alias) record.
 const TYPE_CNAME: u16 = 5;
@@ -69,6 +96,15 @@ struct ResourceRecordSpan {
     span: Range<usize>,
 }
 
+/// A resource record whose owner name has been decompressed.
+struct DecodedRecord {
+    /// The owner name, in wire format and in lower case.
+    owner: Vec<u8>,
+    kind: u16,
+    /// The position of the record's data in the message.
+    data: Range<usize>,
+}
+
 /// A parsed DNS message with exactly one question.
 #[derive(Debug)]
 pub struct DnsMessage<'m> {
@@ -99,7 +135,10 @@ fn read_u16(bytes: &[u8], offset: usize) -> Option<u16> {
 
 /// Returns the header's flags, or `None` if `bytes` is too short for a DNS header.
 pub(super) fn read_header_flags(bytes: &[u8]) -> Option<u16> {
-    read_u16(bytes, 2).filter(|_| bytes.len() >= HEADER_BYTES)
+    if bytes.len() < HEADER_BYTES {
+        return None;
+    }
+    read_u16(bytes, FLAGS_OFFSET)
 }
 
 /// Returns the offset just after the name at `start`. A compression pointer ends the name, and is
@@ -110,7 +149,7 @@ fn find_name_end(bytes: &[u8], start: usize, may_point: bool) -> Option<usize> {
         match usize::from(*bytes.get(offset)?) {
             0 => return Some(offset + 1),
             length @ 1..=MAX_LABEL_BYTES => offset += 1 + length,
-            0xc0.. if may_point => return Some(offset + 2),
+            MIN_POINTER_BYTE.. if may_point => return Some(offset + 2),
             _ => return None,
         }
     }
@@ -125,7 +164,9 @@ fn decompress_name(bytes: &[u8], start: usize) -> Option<Vec<u8>> {
     // Limit the number of steps, because compression pointers may form a loop.
     for _ in 0..MAX_NAME_BYTES {
         match usize::from(*bytes.get(offset)?) {
-            0xc0.. => offset = usize::from(read_u16(bytes, offset)? & 0x3fff),
+            MIN_POINTER_BYTE.. => {
+                offset = usize::from(read_u16(bytes, offset)? & POINTER_TARGET_MASK)
+            }
             length @ 0..=MAX_LABEL_BYTES if name.len() < MAX_NAME_BYTES => {
                 name.extend(bytes.get(offset..=offset + length)?.to_ascii_lowercase());
                 if length == 0 {
@@ -179,19 +220,19 @@ fn encode_header(id: u16, flags: u16, counts: [usize; 4]) -> Vec<u8> {
 /// Returns the header flags of a response with `code` to a query with `query_flags`.
 fn response_flags(query_flags: u16, code: u16) -> u16 {
     let kept = flag::OPCODE_MASK | flag::RECURSION_DESIRED | flag::CHECKING_DISABLED;
-    flag::RESPONSE | flag::RECURSION_AVAILABLE | query_flags & kept | code & flag::RCODE_MASK
+    flag::RESPONSE | flag::RECURSION_AVAILABLE | (query_flags & kept) | (code & flag::RCODE_MASK)
 }
 
 /// Builds a header-only response, for a query whose question cannot be parsed.
 pub(super) fn build_header_only_response(query: &[u8], code: u16) -> Option<Vec<u8>> {
     let flags = response_flags(read_header_flags(query)?, code);
-    Some(encode_header(read_u16(query, 0)?, flags, [0; 4]))
+    Some(encode_header(read_u16(query, ID_OFFSET)?, flags, [0; 4]))
 }
 
 impl<'m> DnsMessage<'m> {
     pub fn parse(bytes: &'m [u8]) -> Option<Self> {
-        let question_count = read_u16(bytes, 4)?;
-        let question_end = find_name_end(bytes, HEADER_BYTES, false)? + 4;
+        let question_count = read_u16(bytes, QUESTION_COUNT_OFFSET)?;
+        let question_end = find_name_end(bytes, HEADER_BYTES, false)? + QUESTION_FIXED_BYTES;
         if question_count != 1 || question_end > bytes.len() {
             return None;
         }
@@ -207,11 +248,12 @@ impl<'m> DnsMessage<'m> {
     }
 
     fn parse_records(&mut self) -> Option<()> {
-        for (section, count_offset) in SECTIONS.into_iter().zip([6, 8, 10]) {
+        for (section, count_offset) in SECTIONS.into_iter().zip(RECORD_COUNT_OFFSETS) {
             for _ in 0..read_u16(self.bytes, count_offset)? {
                 let start = self.end_offset();
                 let fixed_fields = find_name_end(self.bytes, start, true)?;
-                let end = fixed_fields + 10 + usize::from(read_u16(self.bytes, fixed_fields + 8)?);
+                let data_length = read_u16(self.bytes, fixed_fields + RECORD_DATA_LENGTH_OFFSET)?;
+                let end = fixed_fields + RECORD_FIXED_BYTES + usize::from(data_length);
                 if end > self.bytes.len() {
                     return None;
                 }
@@ -241,11 +283,20 @@ impl<'m> DnsMessage<'m> {
     }
 
     pub fn id(&self) -> u16 {
-        self.u16_at(0)
+        self.u16_at(ID_OFFSET)
+    }
+
+    fn flags(&self) -> u16 {
+        self.u16_at(FLAGS_OFFSET)
     }
 
     fn has_flag(&self, flags: u16) -> bool {
-        self.u16_at(2) & flags != 0
+        self.flags() & flags != 0
+    }
+
+    /// Returns the offset at which the question's name ends and its type begins.
+    fn qname_end(&self) -> usize {
+        self.question_end - QUESTION_FIXED_BYTES
     }
 
     fn question_bytes(&self) -> &'m [u8] {
@@ -253,7 +304,7 @@ impl<'m> DnsMessage<'m> {
     }
 
     fn qname_bytes(&self) -> &'m [u8] {
-        &self.bytes[HEADER_BYTES..self.question_end - 4]
+        &self.bytes[HEADER_BYTES..self.qname_end()]
     }
 
     /// Returns the question's name as text, or `None` if it cannot be written as text
@@ -263,11 +314,11 @@ impl<'m> DnsMessage<'m> {
     }
 
     pub(super) fn qtype(&self) -> u16 {
-        self.u16_at(self.question_end - 4)
+        self.u16_at(self.qname_end())
     }
 
     pub(super) fn qclass(&self) -> u16 {
-        self.u16_at(self.question_end - 2)
+        self.u16_at(self.qname_end() + size_of::<u16>())
     }
 
     /// Returns the names to which the answer leads: the CNAME chain from the question's name, and
@@ -277,55 +328,23 @@ impl<'m> DnsMessage<'m> {
     /// Records of other names are ignored: a server may send them too, and they must not unblock
     /// any address.
     pub(super) fn answer_targets_and_rdata(&self, kind: u16) -> (Vec<String>, Vec<&'m [u8]>) {
-        let parse_record = |record: &ResourceRecordSpan| {
-            let fixed_fields = find_name_end(self.bytes, record.span.start, true)?;
-            let owner = decompress_name(self.bytes, record.span.start)
-                .filter(|_| self.u16_at(fixed_fields + 2) == self.qclass())?;
-            Some((owner, record.kind, fixed_fields + 10..record.span.end))
-        };
-        let records_in = |section| {
-            Vec::from_iter(
-                self.records
-                    .iter()
-                    .filter(|record| record.section == section)
-                    .filter_map(parse_record),
-            )
-        };
+        let answers = self.decode_records_in(Section::Answer);
+        let additional = self.decode_records_in(Section::Additional);
 
-        let answers = records_in(Section::Answer);
-        let additional = records_in(Section::Additional);
+        let qname = self.qname_bytes().to_ascii_lowercase();
+        let cname_chain = self.follow_cnames(&qname, &answers);
+        let final_name = cname_chain.last().unwrap_or(&qname);
+        let final_records = || answers.iter().filter(|record| record.owner == *final_name);
+        let targets = Vec::from_iter(final_records().filter_map(|record| self.target_name(record)));
 
-        let mut name = self.qname_bytes().to_ascii_lowercase();
-        let mut names = Vec::new();
-        for _ in 0..MAX_CNAME_CHAIN {
-            let alias = answers
-                .iter()
-                .find(|(owner, kind, _)| *kind == TYPE_CNAME && *owner == name);
-            let Some(next) = alias.and_then(|(.., data)| decompress_name(self.bytes, data.start))
-            else {
-                break;
-            };
-            names.push(next.clone());
-            name = next;
-        }
-
-        let final_records = || answers.iter().filter(|(owner, ..)| *owner == name);
-        let targets = Vec::from_iter(final_records().filter_map(|(_, kind, data)| {
-            let (_, offset) = RDATA_TARGET_NAME_OFFSETS
-                .into_iter()
-                .find(|(target_kind, _)| target_kind == kind && *kind == self.qtype())?;
-            decompress_name(self.bytes, data.start + offset)
-        }));
-
+        let target_records = additional
+            .iter()
+            .filter(|record| targets.contains(&record.owner));
         let data = final_records()
-            .chain(
-                additional
-                    .iter()
-                    .filter(|(owner, ..)| targets.contains(owner)),
-            )
-            .filter(|(_, record_kind, _)| *record_kind == kind)
-            .filter_map(|(.., range)| self.bytes.get(range.clone()));
-        let names = names
+            .chain(target_records)
+            .filter(|record| record.kind == kind)
+            .filter_map(|record| self.bytes.get(record.data.clone()));
+        let names = cname_chain
             .iter()
             .chain(&targets)
             .filter_map(|name| wire_name_to_text(name))
@@ -333,10 +352,58 @@ impl<'m> DnsMessage<'m> {
         (names.collect(), data.collect())
     }
 
+    /// Decodes the records in `section` that have the question's class. Skips malformed records.
+    fn decode_records_in(&self, section: Section) -> Vec<DecodedRecord> {
+        let decode = |record: &ResourceRecordSpan| {
+            let fixed_fields = find_name_end(self.bytes, record.span.start, true)?;
+            if self.u16_at(fixed_fields + RECORD_CLASS_OFFSET) != self.qclass() {
+                return None;
+            }
+            Some(DecodedRecord {
+                owner: decompress_name(self.bytes, record.span.start)?,
+                kind: record.kind,
+                data: fixed_fields + RECORD_FIXED_BYTES..record.span.end,
+            })
+        };
+        self.records
+            .iter()
+            .filter(|record| record.section == section)
+            .filter_map(decode)
+            .collect()
+    }
+
+    /// Returns the names to which the CNAME records in `answers` lead from `start`, in order.
+    fn follow_cnames(&self, start: &[u8], answers: &[DecodedRecord]) -> Vec<Vec<u8>> {
+        let mut chain: Vec<Vec<u8>> = Vec::new();
+        while chain.len() < MAX_CNAME_CHAIN {
+            let name = chain.last().map_or(start, Vec::as_slice);
+            let alias = answers
+                .iter()
+                .find(|record| record.kind == TYPE_CNAME && record.owner == name);
+            match alias.and_then(|record| decompress_name(self.bytes, record.data.start)) {
+                Some(next) => chain.push(next),
+                None => break,
+            }
+        }
+        chain
+    }
+
+    /// Returns the host that an MX, SRV, SVCB or HTTPS record names, if the question asks for
+    /// records of that type.
+    fn target_name(&self, record: &DecodedRecord) -> Option<Vec<u8>> {
+        if record.kind != self.qtype() {
+            return None;
+        }
+        let (_, offset) = RDATA_TARGET_NAME_OFFSETS
+            .into_iter()
+            .find(|(kind, _)| *kind == record.kind)?;
+        decompress_name(self.bytes, record.data.start + offset)
+    }
+
     /// Returns whether the response code is NOERROR: the name exists, with or without records of
     /// the requested type.
     pub(super) fn is_noerror(&self) -> bool {
-        self.u16_at(2) & flag::RCODE_MASK == rcode::NOERROR
+        self.flags() & flag::RCODE_MASK == rcode::NOERROR
     }
 
     pub(super) fn has_edns(&self) -> bool {
@@ -353,8 +420,10 @@ impl<'m> DnsMessage<'m> {
     /// Returns a copy of the OPT record with its options removed, or `None` if the message has no
     /// valid OPT record.
     fn opt_record_without_options(&self) -> Option<[u8; EMPTY_OPT_RECORD_BYTES]> {
-        let mut bare = *self.opt_records().find(|opt| opt[0] == 0)?.first_chunk()?;
-        (bare[9], bare[10]) = (0, 0);
+        // A valid OPT record belongs to the root name, which is a single zero byte.
+        let mut bare: [u8; EMPTY_OPT_RECORD_BYTES] =
+            *self.opt_records().find(|opt| opt[0] == 0)?.first_chunk()?;
+        bare[OPT_DATA_LENGTH_OFFSET..].fill(0);
         Some(bare)
     }
 
@@ -365,7 +434,8 @@ impl<'m> DnsMessage<'m> {
         if !self.is_complete || self.opt_records().count() != usize::from(opt.is_some()) {
             return Some(rcode::FORMERR);
         }
-        opt.filter(|opt| opt[6] != 0).map(|_| rcode::BADVERS)
+        let has_unknown_version = opt.is_some_and(|opt| opt[OPT_VERSION_OFFSET] != 0);
+        has_unknown_version.then_some(rcode::BADVERS)
     }
 
     fn copy_with_u16_at(&self, offset: usize, word: u16) -> Vec<u8> {
@@ -375,18 +445,18 @@ impl<'m> DnsMessage<'m> {
     }
 
     pub fn copy_with_id(&self, id: u16) -> Vec<u8> {
-        self.copy_with_u16_at(0, id)
+        self.copy_with_u16_at(ID_OFFSET, id)
     }
 
     pub(super) fn copy_with_qtype(&self, kind: u16) -> Vec<u8> {
-        self.copy_with_u16_at(self.question_end - 4, kind)
+        self.copy_with_u16_at(self.qname_end(), kind)
     }
 
     /// Returns a copy of the query without EDNS, for a server that does not support it. Returns
     /// `None` if the query has no EDNS.
     pub fn copy_without_edns(&self) -> Option<Vec<u8>> {
         self.opt_record_without_options()?;
-        let head = encode_header(self.id(), self.u16_at(2), [1, 0, 0, 0]);
+        let head = encode_header(self.id(), self.flags(), [1, 0, 0, 0]);
         Some([&head, self.question_bytes()].concat())
     }
 
@@ -394,7 +464,7 @@ impl<'m> DnsMessage<'m> {
     /// ID, and with the name in lower case.
     pub fn deduplication_key(&self) -> Vec<u8> {
         let mut key = self.copy_with_id(0);
-        key[HEADER_BYTES..self.question_end - 4].make_ascii_lowercase();
+        key[HEADER_BYTES..self.qname_end()].make_ascii_lowercase();
         key
     }
 
@@ -409,16 +479,29 @@ impl<'m> DnsMessage<'m> {
     ) -> Vec<u8> {
         let opt = self.opt_record_without_options().map(|query_opt| {
             let [_, kind] = TYPE_OPT.to_be_bytes();
-            let [high, low] = (MAX_EDNS_UDP_BYTES as u16).to_be_bytes();
-            let extended = (code >> 4) as u8;
-            let dnssec_ok = query_opt[7] & 0x80;
-            [0, 0, kind, high, low, extended, 0, dnssec_ok, 0, 0, 0]
+            let [size_high, size_low] = (MAX_EDNS_UDP_BYTES as u16).to_be_bytes();
+            // The header holds only the lowest four bits of the response code.
+            let extended_code = (code >> 4) as u8;
+            let dnssec_ok = query_opt[OPT_FLAGS_OFFSET] & DNSSEC_OK_BIT;
+            [
+                0,
+                0,
+                kind,
+                size_high,
+                size_low,
+                extended_code,
+                0,
+                dnssec_ok,
+                0,
+                0,
+                0,
+            ]
         });
 
         let counts = [1, answers.len(), authority.len(), opt.iter().len()];
         let mut bytes = encode_header(
             self.id(),
-            response_flags(self.u16_at(2), code) | flags,
+            response_flags(self.flags(), code) | flags,
             counts,
         );
         bytes.extend(self.question_bytes());
@@ -432,7 +515,7 @@ impl<'m> DnsMessage<'m> {
     pub fn validate_response(&self, received: &[u8]) -> Option<(UpstreamResponseQuality, Vec<u8>)> {
         let flags = read_header_flags(received)?;
         let is_query_response = flags & flag::RESPONSE != 0 && flags & flag::OPCODE_MASK == 0;
-        if !is_query_response || read_u16(received, 0)? != self.id() {
+        if !is_query_response || read_u16(received, ID_OFFSET)? != self.id() {
             return None;
         }
 
@@ -441,7 +524,7 @@ impl<'m> DnsMessage<'m> {
         // Servers may leave the question out of an error or truncated response, so rebuild such a
         // response with the question.
         let is_inconclusive = truncated != 0 || !matches!(code, rcode::NOERROR | rcode::NXDOMAIN);
-        let bytes = match read_u16(received, 4)? {
+        let bytes = match read_u16(received, QUESTION_COUNT_OFFSET)? {
             0 if is_inconclusive => self.build_response(code, truncated, &[], &[]),
             _ => received.to_vec(),
         };
@@ -457,7 +540,7 @@ impl<'m> DnsMessage<'m> {
 
     pub fn classify_response(&self) -> UpstreamResponseQuality {
         let has_records_in = |section| self.records.iter().any(|record| record.section == section);
-        match self.u16_at(2) & flag::RCODE_MASK {
+        match self.flags() & flag::RCODE_MASK {
             rcode::NOERROR | rcode::NXDOMAIN
                 if self.has_flag(flag::TRUNCATED) || !self.is_complete =>
             {
@@ -481,9 +564,8 @@ impl<'m> DnsMessage<'m> {
         let answer = DnsMessage::parse(answer).filter(|answer| answer.has_same_question(self))?;
         let max_size = match (by_tcp, self.opt_record_without_options()) {
             (true, _) => u16::MAX.into(),
-            (false, Some(opt)) => {
-                usize::from(read_u16(&opt, 3)?).clamp(MAX_PLAIN_UDP_BYTES, MAX_EDNS_UDP_BYTES)
-            }
+            (false, Some(opt)) => usize::from(read_u16(&opt, OPT_UDP_SIZE_OFFSET)?)
+                .clamp(MAX_PLAIN_UDP_BYTES, MAX_EDNS_UDP_BYTES),
             (false, None) => MAX_PLAIN_UDP_BYTES,
         };
 
@@ -493,7 +575,7 @@ impl<'m> DnsMessage<'m> {
             answer.truncated_copy(max_size)
         };
 
-        bytes[..2].copy_from_slice(&self.bytes[..2]);
+        bytes[ID_OFFSET..FLAGS_OFFSET].copy_from_slice(&self.id().to_be_bytes());
         bytes[HEADER_BYTES..self.question_end].copy_from_slice(self.question_bytes());
         Some(bytes)
     }
@@ -512,9 +594,9 @@ impl<'m> DnsMessage<'m> {
         let answers = kept.partition_point(|record| record.section == Section::Answer);
 
         let flags = if fitting < needed || !self.is_complete {
-            self.u16_at(2) | flag::TRUNCATED
+            self.flags() | flag::TRUNCATED
         } else {
-            self.u16_at(2)
+            self.flags()
         };
 
         let counts = [1, answers, fitting - answers, opt.iter().len()];
@@ -568,12 +650,13 @@ pub(super) mod tests {
 
         let sent = DnsMessage::parse(&bytes).unwrap();
         let response = sent.build_response(rcode::NOERROR, 0, &records, &[]);
-        let answers = DnsMessage::parse(&response)
+        let (names, addresses) = DnsMessage::parse(&response)
             .unwrap()
             .answer_targets_and_rdata(1);
 
-        assert_eq!(answers.1, [[192, 0, 2, 1]]);
-        assert!(answers.0.len() == 1 && answers.0[0].starts_with("edge."));
+        assert_eq!(addresses, [[192, 0, 2, 1]]);
+        assert!(names.len() == 1 && names[0].starts_with("edge."));
+        // A pointer that points to itself is rejected.
         assert_eq!(super::decompress_name(&[0xc0, 0], 0), None);
     }
 
@@ -627,6 +710,7 @@ pub(super) mod tests {
             assert_eq!(changed(offset, bits), None, "{offset}");
         }
 
+        // A response that lacks its last byte counts as truncated.
         let verdict =
             |received: &[u8]| sent.validate_response(received).map(|(verdict, _)| verdict);
         assert_eq!(
@@ -634,6 +718,7 @@ pub(super) mod tests {
             Some(UpstreamResponseQuality::Truncated)
         );
 
+        // Only a failure may leave out the question.
         let bare = |code| verdict(&encode_header(7, flag::RESPONSE | code, [0; 4]));
         assert_eq!(bare(rcode::REFUSED), Some(UpstreamResponseQuality::Failed));
         assert_eq!(

@@ -81,12 +81,13 @@ impl NameOwnerHistory {
 
         let tenant = record.tenant.as_ref().map_or("", TenantName::as_str);
         let owner = project_or_container_name(record);
-        let skipped = [
-            record.short_container_id(),
-            record
-                .target_dns_name()
-                .filter(|_| matches!(edit, MapEditKind::Add)),
-        ];
+        let is_removal = matches!(edit, MapEditKind::Remove);
+        let skipped_own_name = if is_removal {
+            None
+        } else {
+            record.target_dns_name()
+        };
+        let skipped = [record.short_container_id(), skipped_own_name];
 
         let mut state = lock_ignoring_poison(&self.0);
         for name in record
@@ -101,7 +102,7 @@ impl NameOwnerHistory {
 
         // Evict only on removal: while attachments are only being added, as at the server's start,
         // some owners are not known yet.
-        if matches!(edit, MapEditKind::Remove) {
+        if is_removal {
             state.evict_unused_entries();
         }
         state

@@ -135,16 +135,21 @@ impl NameTable {
     ) {
         if let Some(mut peer) = record.peer_view() {
             peer.aliases.clear();
-            (peer.service, peer.dns, peer.compose) = (None, None, None);
+            peer.service = None;
+            peer.dns = None;
+            peer.compose = None;
             self.add_or_remove_interface_names(edit, &peer, host);
         }
 
         self.add_or_remove_interface_names(edit, record, host);
         self.services.add_or_remove_backend(edit, record);
-        if record.owner.host != host {
-            return;
+        if record.owner.host == host {
+            self.add_or_remove_local_client(edit, record);
         }
+    }
 
+    /// Adds or removes an attachment of this host as a DNS client.
+    fn add_or_remove_local_client(&mut self, edit: MapEditKind, record: &AttachmentRecord) {
         if let Some((engine_name, netpipe_name)) = engine_and_netpipe_network_names(record) {
             self.networks_by_engine_name
                 .add_or_remove(edit, &engine_name, netpipe_name);
@@ -332,14 +337,15 @@ impl NameTable {
     }
 
     pub fn quota_key_for(&self, address: IpAddr) -> ClientQuotaKey {
+        if self
+            .servers
+            .iter()
+            .any(|(_, server)| server.ip() == address)
+        {
+            return ClientQuotaKey::Host;
+        }
+
         match self.local_client_by_address(address) {
-            _ if self
-                .servers
-                .iter()
-                .any(|(_, server)| server.ip() == address) =>
-            {
-                ClientQuotaKey::Host
-            }
             Some(client) => client.quota_key,
             None if self.tenant.is_some() => ClientQuotaKey::Tenant(hash_to_u64(&self.tenant)),
             None if self.by_address.0.contains_key(&address) => ClientQuotaKey::OtherContainers,
@@ -380,6 +386,14 @@ impl NameTable {
             .filter(|address| self.local_client_by_address(*address).is_some())
     }
 
+    fn records_with_name<'t>(
+        &'t self,
+        name: &str,
+    ) -> impl Iterator<Item = &'t NameRecord> + Clone + use<'t> {
+        let records = self.by_name.0.get(name);
+        records.into_iter().flatten().map(Arc::as_ref)
+    }
+
     /// Returns whether a container has the name or alias `name`, which must be in lower case and
     /// without a network suffix.
     pub(super) fn has_container_name(&self, name: &str) -> bool {
@@ -393,13 +407,7 @@ impl NameTable {
         name: &str,
         client_subnet: IpNetwork,
     ) -> Vec<&NameRecord> {
-        let records = self
-            .by_name
-            .0
-            .get(name)
-            .into_iter()
-            .flatten()
-            .map(Arc::as_ref);
+        let records = self.records_with_name(name);
         if let Some(network) = self.network_containing(client_subnet.ip()) {
             return records
                 .filter(|record| network_contains_ip(network, record.address))
@@ -431,16 +439,19 @@ impl NameTable {
                 .find_map(|(index, _)| self.find_in_network(&name[..index], &name[index + 1..]));
         };
 
-        let in_network =
-            client_subnet.map(|client_subnet| self.find_in_client_network(&name, client_subnet));
-        if let Some(in_network) = in_network.filter(|in_network| !in_network.is_empty()) {
+        let every_record = || records.iter().map(Arc::as_ref).collect();
+        let Some(client_subnet) = client_subnet else {
+            return Some(every_record());
+        };
+        let in_network = self.find_in_client_network(&name, client_subnet);
+        if !in_network.is_empty() {
             return Some(in_network);
         }
+        if self.tenant.is_none() {
+            return Some(every_record());
+        }
 
-        let client_subnet = match client_subnet {
-            Some(subnet) if self.tenant.is_some() => subnet,
-            _ => return Some(records.iter().map(Arc::as_ref).collect()),
-        };
+        // The client reaches the tenant's other networks through the router.
         let containers: BTreeSet<_> = records
             .iter()
             .map(|record| record.interface.container)
@@ -476,8 +487,8 @@ impl NameTable {
             let is_in_client_network =
                 client_network.is_some_and(|network| network_contains_ip(network, record.address));
             let InterfaceHashesAndMetric { name, metric, .. } = record.interface;
-            let metric =
-                metric.filter(|_| !displaced.is_some_and(|interfaces| interfaces.contains(&name)));
+            let is_displaced = displaced.is_some_and(|interfaces| interfaces.contains(&name));
+            let metric = if is_displaced { None } else { metric };
             // Break ties by network name, because Docker gives the default route to the first
             // network by name.
             (
@@ -495,29 +506,31 @@ impl NameTable {
         records
     }
 
+    /// Returns the records of `name` in `network`, which is an engine's name for a network or else
+    /// netpipe's name.
     fn find_in_network(&self, name: &str, network: &str) -> Option<Vec<&NameRecord>> {
-        let records = self
-            .by_name
-            .0
-            .get(name)
-            .into_iter()
-            .flatten()
-            .map(Arc::as_ref);
-        let find_where = |network_matches: &dyn Fn(&String) -> bool| {
-            let service = self.find_service_records(name);
-            if service.is_some() && self.services.is_service_in_network(name, network_matches) {
-                return service;
-            }
-            let is_in_network =
-                |record: &&NameRecord| record.network.as_ref().is_some_and(network_matches);
-            Some(records.clone().filter(is_in_network).collect::<Vec<_>>())
-                .filter(|matches| !matches.is_empty())
-        };
-
         let engine_networks = self.networks_by_engine_name.0.get(network);
         let is_engine_network =
             |candidate: &String| engine_networks.is_some_and(|names| names.contains(candidate));
-        find_where(&is_engine_network).or_else(|| find_where(&|candidate| candidate == network))
+        self.find_in_matching_networks(name, &is_engine_network)
+            .or_else(|| self.find_in_matching_networks(name, &|candidate| candidate == network))
+    }
+
+    fn find_in_matching_networks(
+        &self,
+        name: &str,
+        network_matches: &dyn Fn(&String) -> bool,
+    ) -> Option<Vec<&NameRecord>> {
+        let service = self.find_service_records(name);
+        if service.is_some() && self.services.is_service_in_network(name, network_matches) {
+            return service;
+        }
+
+        let records: Vec<_> = self
+            .records_with_name(name)
+            .filter(|record| record.network.as_ref().is_some_and(network_matches))
+            .collect();
+        (!records.is_empty()).then_some(records)
     }
 }
 
@@ -597,16 +610,20 @@ mod tests {
             )
         };
 
+        // A bare name prefers the client's own network.
         assert_eq!(lookup("Web.", None).unwrap(), "10.0.0.5 10.1.0.5");
         assert_eq!(lookup("web", Some("10.1.0.1/24")).unwrap(), "10.1.0.5");
         assert_eq!(
             lookup("web", Some("10.2.0.1/24")).unwrap(),
             "10.0.0.5 10.1.0.5"
         );
+
+        // A suffix selects the network, by netpipe's name or by the engine's.
         assert_eq!(lookup("web.br0.10", None).unwrap(), "10.1.0.5");
         assert_eq!(lookup("web.lan", None).unwrap(), "10.1.0.5");
         assert_eq!(lookup("my.app.br0.10", None).unwrap(), "10.1.0.7");
         assert_eq!(lookup("db.lab", None).unwrap(), "fd00::6");
+
         for unknown in ["nosuch", "web.nosuch", "db.lan", "example.com", ""] {
             assert_eq!(lookup(unknown, None), None, "{unknown}");
         }

@@ -32,8 +32,11 @@ pub fn domain_matches_query(domain: &DomainPattern, name: &str) -> bool {
     domain.matches_name(name) || domain.matches_name(strip_srv_prefix(name))
 }
 
-/// Returns the entries that record, for each of `domains`, the `answers` that an attachment with
-/// the addresses `clients` has received.
+/// Builds the entries that let an attachment use the DNS `answers` that it has received. `clients`
+/// are the attachment's own addresses.
+///
+/// An answered address gets one entry per domain and client address of the same IP family. An
+/// answered name gets one entry per domain, for the first client address.
 pub fn build_allowed_answer_set_elements<'d>(
     domains: impl IntoIterator<Item = &'d DomainPattern>,
     clients: &[IpAddr],
@@ -58,19 +61,21 @@ pub fn build_allowed_answer_set_elements<'d>(
 
 impl AttachmentWithOutboundList {
     fn verdict_for_name(&self, name: &str) -> NamePolicyVerdict {
-        if !self.list.restricts_dns_lookups()
-            || self
-                .list
+        let is_listed = || {
+            self.list
                 .domains()
                 .any(|domain| domain_matches_query(domain, name))
-        {
+        };
+        let allows_lan = || {
+            self.list
+                .entries
+                .iter()
+                .any(|entry| entry.to == OutboundDestination::Lan)
+        };
+
+        if !self.list.restricts_dns_lookups() || is_listed() {
             NamePolicyVerdict::Yes
-        } else if self
-            .list
-            .entries
-            .iter()
-            .any(|entry| entry.to == OutboundDestination::Lan)
-        {
+        } else if allows_lan() {
             NamePolicyVerdict::InLan
         } else {
             NamePolicyVerdict::No
@@ -129,11 +134,8 @@ impl OutboundDnsPolicy {
             Some(link) => policy.add_attachment(directory, link),
             // A client without a record, such as a machine in a VLAN, has no list but must still
             // use the tenant's exit.
-            None => {
-                policy.exit_tenant = tenant
-                    .filter(|_| names.is_some_and(tenant_has_exit))
-                    .cloned();
-            }
+            None if names.is_some_and(tenant_has_exit) => policy.exit_tenant = tenant.cloned(),
+            None => {}
         }
         policy
     }
@@ -167,7 +169,8 @@ impl OutboundDnsPolicy {
                 list,
                 is_internal,
             }),
-            None => self.has_open_link |= !is_internal,
+            None if is_internal => {}
+            None => self.has_open_link = true,
         }
     }
 

@@ -60,9 +60,9 @@ impl PersistentLineSet {
     /// Adds a line, or marks it as the newest. If the file cannot be written, the line is only kept
     /// until the server exits.
     pub fn add(&mut self, line: String) {
-        let new = self.lines.get(&line).is_none().then(|| line.clone());
+        let new_line = self.lines.get(&line).is_none().then(|| line.clone());
         self.lines.insert(line, (), HARD_MAX_LINES);
-        if let Some(line) = new {
+        if let Some(line) = new_line {
             self.is_torn = self.append_or_compact_file(&line).is_err();
         }
     }
@@ -86,7 +86,8 @@ impl PersistentLineSet {
 
     fn append_or_compact_file(&mut self, line: &str) -> Result<()> {
         self.lines_in_file += 1;
-        if self.lines_in_file > 2 * self.lines.len().max(SOFT_MAX_LINES) && !self.is_unreadable {
+        let is_mostly_evicted = self.lines_in_file > 2 * self.lines.len().max(SOFT_MAX_LINES);
+        if is_mostly_evicted && !self.is_unreadable {
             let newest = Vec::from_iter(self.lines.iter().map(|(line, ())| line.as_str()));
             let text: String = newest.into_iter().rev().collect();
             self.lines_in_file = self.lines.len();

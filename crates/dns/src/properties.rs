@@ -13,6 +13,14 @@ use crate::{
 use netpipe_fuzz::ValueGenerator;
 
 const SAMPLE_NAMES_AND_COUNTS: [(&str, u8); 3] = [("web", 1), ("replica", 40), ("many", 250)];
+/// The size of an A record whose owner name is a compression pointer.
+const A_RECORD_BYTES: usize = 16;
+const HEADER_BYTES: usize = 12;
+
+/// Returns whether a message's header has the QR bit (RFC 1035 section 4.1.1).
+fn has_response_flag(message: &[u8]) -> bool {
+    message[2] & 0x80 != 0
+}
 
 fn sample_name_table() -> NameTable {
     let mut names = NameTable::default();
@@ -104,7 +112,8 @@ fn known_name_gets_all_addresses_or_is_truncated() {
             response.answers.len() <= expected_count
                 && is_truncated == (response.answers.len() < expected_count)
         );
-        assert!(!is_truncated || bytes.len() + 16 > max_response_size(&query, by_tcp));
+        // A truncated response has no room for another record.
+        assert!(!is_truncated || bytes.len() + A_RECORD_BYTES > max_response_size(&query, by_tcp));
         for record in &response.answers {
             let RData::A(A { address }) = record.rdata else {
                 panic!("{record:?}");
@@ -133,7 +142,7 @@ fn damaged_query_is_answered_or_forwarded() {
         1500,
         &netpipe_fuzz::generate_samples(24, &generate_query_bytes),
         &|query| {
-            let is_query = query.len() >= 12 && query[2] & 0x80 == 0;
+            let is_query = query.len() >= HEADER_BYTES && !has_response_flag(query);
             let bytes = match answer_for_sample_client(&names, query, false) {
                 AnswerOrForwardDecision::Nothing => return assert!(!is_query),
                 AnswerOrForwardDecision::Forward => crate::build_servfail_response(query).unwrap(),
@@ -216,9 +225,10 @@ fn only_a_response_matching_the_query_is_relayed() {
         let Some((_, accepted)) = message.validate_response(received) else {
             return;
         };
-        assert!(received[..2] == sent[..2] && received[2] & 0x80 != 0);
+        assert!(received[..2] == sent[..2] && has_response_flag(received));
         let adapted = message.adapt_response_to_query(&accepted, false).unwrap();
-        assert!(adapted.len() <= MAX_PLAIN_UDP_BYTES && adapted[12..].starts_with(&sent[12..]));
+        assert!(adapted.len() <= MAX_PLAIN_UDP_BYTES);
+        assert!(adapted[HEADER_BYTES..].starts_with(&sent[HEADER_BYTES..]));
         assert_eq!(
             message.adapt_response_to_query(&adapted, false).as_ref(),
             Some(&adapted)

@@ -30,7 +30,15 @@ pub struct DnsQueryHistory {
     /// The targets of CNAME, SRV and MX records, each with the name that the client originally
     /// queried.
     origins: BoundedMap<String, DnsAlias>,
-    recent: VecDeque<(Instant, String, bool)>,
+    recent: VecDeque<RecentQuery>,
+}
+
+#[derive(Debug)]
+struct RecentQuery {
+    time: Instant,
+    name: String,
+    /// Whether the name was refused and has no dot.
+    is_bare: bool,
 }
 
 /// Parses `name` as a domain that an outbound access list could contain. The client chooses the
@@ -73,18 +81,18 @@ impl DnsQueryHistory {
     ) {
         let name = strip_srv_prefix(name);
         self.recent
-            .retain(|(time, ..)| time.elapsed() < SEARCH_LIST_DETECTION_WINDOW);
+            .retain(|query| query.time.elapsed() < SEARCH_LIST_DETECTION_WINDOW);
 
         // For a refused name without a dot, such as `nas`, keep the expansion instead:
         // `nas.example.com` is the entry that the list needs.
         let is_bare = is_refused && !name.contains('.');
         let mut is_original = true;
-        for (_, earlier, was_bare) in &self.recent {
+        for earlier in &self.recent {
             let (long, short_is_bare) =
-                if is_search_domain_expansion(name, earlier, host_search_domains) {
-                    (name, *was_bare)
-                } else if is_search_domain_expansion(earlier, name, host_search_domains) {
-                    (earlier.as_str(), is_bare)
+                if is_search_domain_expansion(name, &earlier.name, host_search_domains) {
+                    (name, earlier.is_bare)
+                } else if is_search_domain_expansion(&earlier.name, name, host_search_domains) {
+                    (earlier.name.as_str(), is_bare)
                 } else {
                     continue;
                 };
@@ -108,8 +116,11 @@ impl DnsQueryHistory {
         }
 
         self.recent.truncate(MAX_RECENT_QUERIES - 1);
-        self.recent
-            .push_front((Instant::now(), name.to_owned(), is_bare));
+        self.recent.push_front(RecentQuery {
+            time: Instant::now(),
+            name: name.to_owned(),
+            is_bare,
+        });
     }
 
     /// Records the addresses and targets in the response for `name`. A target's addresses are also

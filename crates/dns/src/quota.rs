@@ -42,7 +42,10 @@ pub struct QuotaPermit<K: Hash + Eq + Copy> {
 impl<K: Hash + Eq + Copy> ActivePermits<K> {
     fn remove(&mut self, client: K, number: u64) {
         if let Some(permits) = self.by_client.get_mut(&client) {
-            self.count -= usize::from(permits.remove(&number).is_some());
+            let removed = permits.remove(&number);
+            if removed.is_some() {
+                self.count -= 1;
+            }
             if permits.is_empty() {
                 self.by_client.remove(&client);
             }
@@ -91,10 +94,12 @@ impl<K: Hash + Eq + Copy> PerClientQuota<K> {
     fn add_permit_evicting_oldest(&self, client: K) -> QuotaPermit<K> {
         let mut active = lock_ignoring_poison(&self.active);
         let client_count = active.by_client.get(&client).map_or(0, BTreeMap::len);
-        let victim = match (client_count >= self.per_client, active.count >= self.total) {
-            (true, _) => active.oldest_permit_of_client(client),
-            (false, true) => active.oldest_permit_of_busiest_client(),
-            (false, false) => None,
+        let victim = if client_count >= self.per_client {
+            active.oldest_permit_of_client(client)
+        } else if active.count >= self.total {
+            active.oldest_permit_of_busiest_client()
+        } else {
+            None
         };
         if let Some((client, number)) = victim {
             active.remove(client, number);

@@ -45,27 +45,25 @@ impl NeverForwardedNames {
         let name = strip_netpipe_domain(name).unwrap_or(name);
         let name = name.strip_prefix("tasks.").unwrap_or(name);
         for names in view.name_tables() {
-            let is_new = self
-                .answered
-                .lines
-                .get(&format_tenant_and_name_line(names, name))
-                .is_none()
-                && !view.is_dotted_container_name(name);
-            if !is_new {
+            if self.has_answered(names, name) || view.is_dotted_container_name(name) {
                 continue;
             }
 
             for record in names.find(name, None).unwrap_or_default() {
-                let qualified = record
-                    .network
-                    .as_ref()
-                    .map(|network| format!("{}.{network}", record.name));
-                for form in [name].into_iter().chain(qualified.as_deref()) {
-                    self.answered.add(format_tenant_and_name_line(names, form));
+                self.answered.add(format_tenant_and_name_line(names, name));
+                if let Some(network) = &record.network {
+                    let qualified = format!("{}.{network}", record.name);
+                    self.answered
+                        .add(format_tenant_and_name_line(names, &qualified));
                 }
                 self.answered.evict_oldest_unused(|_| false);
             }
         }
+    }
+
+    fn has_answered(&self, names: &NameTable, name: &str) -> bool {
+        let line = format_tenant_and_name_line(names, name);
+        self.answered.lines.get(&line).is_some()
     }
 
     /// Returns whether `name` must not be forwarded for this client. That includes a reserved name
@@ -99,19 +97,18 @@ impl NeverForwardedNames {
                     .any(|search_domain| *search_domain == name[index + 1..])
         };
 
+        let mut second_and_third_dots = name.match_indices('.').skip(1).take(2);
         name.contains(&format!(".{INTERNAL_DOMAIN}."))
             || is_reserved(name)
-            || name
-                .match_indices('.')
-                .skip(1)
-                .take(2)
-                .any(is_search_expansion)
+            || second_and_third_dots.any(is_search_expansion)
     }
 
     fn is_reserved_in_tenant(&self, names: &NameTable, name: &str) -> bool {
-        let service = name
-            .strip_prefix("tasks.")
-            .filter(|_| names.tenant().is_some());
+        let service = if names.tenant().is_some() {
+            name.strip_prefix("tasks.")
+        } else {
+            None
+        };
         let may_be_service = |service: &str| match service.split_once('.') {
             None => {
                 !is_word_in_tld_list(PUBLIC_TLDS, service)
@@ -123,11 +120,7 @@ impl NeverForwardedNames {
                 .any(|network_name| network_name.as_str().eq_ignore_ascii_case(network)),
         };
 
-        self.answered
-            .lines
-            .get(&format_tenant_and_name_line(names, service.unwrap_or(name)))
-            .is_some()
-            || service.is_some_and(may_be_service)
+        self.has_answered(names, service.unwrap_or(name)) || service.is_some_and(may_be_service)
     }
 
     /// Returns whether `name` may be reserved in any tenant. The server uses this check when it

@@ -79,27 +79,32 @@ pub fn answer_from_local_names(
         return AnswerOrForwardDecision::Nothing;
     };
 
-    let other_opcode = (flags & flag::OPCODE_MASK != 0).then_some(rcode::NOTIMP);
+    let has_other_opcode = flags & flag::OPCODE_MASK != 0;
     let Some(query) = DnsMessage::parse(question) else {
-        let refusal =
-            message::build_header_only_response(question, other_opcode.unwrap_or(rcode::FORMERR));
-        return refusal.map_or(
-            AnswerOrForwardDecision::Nothing,
-            AnswerOrForwardDecision::Answer,
-        );
+        let code = if has_other_opcode {
+            rcode::NOTIMP
+        } else {
+            rcode::FORMERR
+        };
+        return match message::build_header_only_response(question, code) {
+            Some(refusal) => AnswerOrForwardDecision::Answer(refusal),
+            None => AnswerOrForwardDecision::Nothing,
+        };
     };
 
     // Refuse zone transfers, which take many messages, and classes other than IN.
     let is_supported = matches!(query.qclass(), CLASS_IN | ANY_TYPE_OR_CLASS)
         && !matches!(query.qtype(), TYPE_IXFR | TYPE_AXFR);
-    let unsupported = (!is_supported).then_some(rcode::REFUSED);
-    match other_opcode
-        .or(query.malformed_query_rcode())
-        .or(unsupported)
-    {
-        Some(code) => AnswerOrForwardDecision::Answer(query.build_response(code, 0, &[], &[])),
-        None => answer_locally_or_choose_forwarding(view, &query, client),
-    }
+    let code = if has_other_opcode {
+        rcode::NOTIMP
+    } else if let Some(code) = query.malformed_query_rcode() {
+        code
+    } else if !is_supported {
+        rcode::REFUSED
+    } else {
+        return answer_locally_or_choose_forwarding(view, &query, client);
+    };
+    AnswerOrForwardDecision::Answer(query.build_response(code, 0, &[], &[]))
 }
 
 fn answer_locally_or_choose_forwarding(
@@ -116,62 +121,51 @@ fn answer_locally_or_choose_forwarding(
 
     // As in Docker, a container named `example.com` shadows only that domain's address and MX
     // records, so forward queries for other types.
-    if may_forward
-        && !matches!(
-            query.qtype(),
-            TYPE_A | TYPE_AAAA | TYPE_MX | ANY_TYPE_OR_CLASS
-        )
-        && view.is_dotted_container_name(&name)
-    {
+    let is_shadowed_type = matches!(
+        query.qtype(),
+        TYPE_A | TYPE_AAAA | TYPE_MX | ANY_TYPE_OR_CLASS
+    );
+    if may_forward && !is_shadowed_type && view.is_dotted_container_name(&name) {
         return AnswerOrForwardDecision::Forward;
     }
 
-    let lookup = find_local_address_or_ptr_records(view, bare_name.unwrap_or(&name), client);
-    let docker_comes_first = lookup
-        .as_ref()
-        .is_some_and(|records| records.is_in_other_network)
-        && view.has_engine_or_custom_dns();
-    let ttl = lookup
-        .as_ref()
-        .and_then(|records| records.ttl)
-        .unwrap_or(DEFAULT_TTL_SECS);
-    // Do not answer a name in netpipe's domain if Docker's DNS server comes first. The client then
-    // tries the bare name, for which Docker's server is asked.
-    let Some(FoundRecords {
-        records,
-        competing_subnets,
-        ..
-    }) = lookup.filter(|_| !docker_comes_first || bare_name.is_none())
+    let is_in_netpipe_domain = bare_name.is_some();
+    let Some(local) = find_local_address_or_ptr_records(view, bare_name.unwrap_or(&name), client)
     else {
-        if may_forward {
-            return AnswerOrForwardDecision::Forward;
-        }
-        return AnswerOrForwardDecision::Answer(
-            if bare_name.is_none() && view.has_tenant_network() {
-                // Answer REFUSED, so that the client tries its next server: the container may have
-                // outbound access that netpipe does not know about.
-                query.build_response(rcode::REFUSED, 0, &[], &[])
-            } else {
-                query.build_response(
-                    rcode::NXDOMAIN,
-                    0,
-                    &[],
-                    &[encode_soa_record(ROOT_NAME, DEFAULT_TTL_SECS)],
-                )
-            },
-        );
+        return if may_forward {
+            AnswerOrForwardDecision::Forward
+        } else if !is_in_netpipe_domain && view.has_tenant_network() {
+            // Answer REFUSED, so that the client tries its next server: the container may have
+            // outbound access that netpipe does not know about.
+            AnswerOrForwardDecision::Answer(query.build_response(rcode::REFUSED, 0, &[], &[]))
+        } else {
+            answer_no_such_name(query)
+        };
     };
 
-    match build_authoritative_response(query, &records, client, ttl) {
-        Some(answer) if docker_comes_first => AnswerOrForwardDecision::AfterDocker(answer),
-        Some(answer) if bare_name.is_none() && !competing_subnets.is_empty() => {
-            AnswerOrForwardDecision::UnlessDocker(answer, competing_subnets)
-        }
-        answer => answer.map_or(
-            AnswerOrForwardDecision::Nothing,
-            AnswerOrForwardDecision::Answer,
-        ),
+    // Do not answer a name in netpipe's domain if Docker's DNS server comes first. The client then
+    // tries the bare name, for which Docker's server is asked.
+    let docker_comes_first = local.is_in_other_network && view.has_engine_or_custom_dns();
+    if docker_comes_first && is_in_netpipe_domain {
+        return answer_no_such_name(query);
     }
+
+    let ttl = local.ttl.unwrap_or(DEFAULT_TTL_SECS);
+    let Some(answer) = build_authoritative_response(query, &local.records, client, ttl) else {
+        return AnswerOrForwardDecision::Nothing;
+    };
+    if docker_comes_first {
+        AnswerOrForwardDecision::AfterDocker(answer)
+    } else if !is_in_netpipe_domain && !local.competing_subnets.is_empty() {
+        AnswerOrForwardDecision::UnlessDocker(answer, local.competing_subnets)
+    } else {
+        AnswerOrForwardDecision::Answer(answer)
+    }
+}
+
+fn answer_no_such_name(query: &DnsMessage<'_>) -> AnswerOrForwardDecision {
+    let soa = encode_soa_record(ROOT_NAME, DEFAULT_TTL_SECS);
+    AnswerOrForwardDecision::Answer(query.build_response(rcode::NXDOMAIN, 0, &[], &[soa]))
 }
 
 /// Builds the authoritative response for a name that has these `records`.
@@ -266,9 +260,11 @@ pub fn copy_as_type_a_query(query: &DnsMessage<'_>) -> Option<Vec<u8>> {
 
 /// Returns the names to which a response's CNAME, SRV and MX records lead the client.
 pub fn extract_cname_srv_mx_targets(response: &[u8]) -> Vec<String> {
-    DnsMessage::parse(response).map_or_else(Vec::new, |message| {
-        message.answer_targets_and_rdata(TYPE_A).0
-    })
+    let Some(response) = DnsMessage::parse(response) else {
+        return Vec::new();
+    };
+    let (targets, _) = response.answer_targets_and_rdata(TYPE_A);
+    targets
 }
 
 /// Returns the addresses that a response gives for the question's name, or for one of the names
@@ -278,14 +274,12 @@ pub fn extract_answer_addresses(response: &[u8]) -> Vec<IpAddr> {
         return Vec::new();
     };
 
-    let ipv4 = response
-        .answer_targets_and_rdata(TYPE_A)
-        .1
+    let (_, a_data) = response.answer_targets_and_rdata(TYPE_A);
+    let (_, aaaa_data) = response.answer_targets_and_rdata(TYPE_AAAA);
+    let ipv4 = a_data
         .into_iter()
         .filter_map(|data| <[u8; 4]>::try_from(data).ok().map(IpAddr::from));
-    let ipv6 = response
-        .answer_targets_and_rdata(TYPE_AAAA)
-        .1
+    let ipv6 = aaaa_data
         .into_iter()
         .filter_map(|data| <[u8; 16]>::try_from(data).ok().map(IpAddr::from));
     ipv4.chain(ipv6.map(|ip| ip.to_canonical())).collect()
@@ -386,11 +380,11 @@ fn find_local_address_or_ptr_records(
         return with_records(vec![address_to_rdata(client.server.ip())]);
     }
 
-    let find_tasks = || Some((view.resolve_tasks_name(name)?, Some(SHORT_TTL_SECS)));
-    let (mut matches, ttl) = view
-        .find(name)
-        .map(|matches| (matches, None))
-        .or_else(find_tasks)?;
+    let (mut matches, ttl) = match view.find(name) {
+        Some(matches) => (matches, None),
+        None => (view.resolve_tasks_name(name)?, Some(SHORT_TTL_SECS)),
+    };
+
     // Most clients take the first address, so a random order spreads them over the replicas.
     let order = RandomState::new();
     (matches.records).sort_by_cached_key(|record| order.hash_one(record.address));
@@ -519,6 +513,16 @@ mod tests {
         }
     }
 
+    /// Returns a response's code, as far as the header holds it.
+    fn header_rcode(response: &[u8]) -> u8 {
+        response[3] & 0x0f
+    }
+
+    /// The offsets of the low bytes of the header's record counts.
+    const ANSWER_COUNT: usize = 7;
+    const AUTHORITY_COUNT: usize = 9;
+    const ADDITIONAL_COUNT: usize = 11;
+
     #[track_caller]
     fn expect_response(names: &NameTable, question: &[u8], by_tcp: bool) -> Vec<u8> {
         match answer_from_table(names, question, sample_client(by_tcp)) {
@@ -548,7 +552,11 @@ mod tests {
         ] {
             let response = expect_response(&names, &build_query("netpipe", kind, None), false);
             assert_eq!(
-                [response[3] & 15, response[7], response[9]],
+                [
+                    header_rcode(&response),
+                    response[ANSWER_COUNT],
+                    response[AUTHORITY_COUNT]
+                ],
                 expected,
                 "{kind}"
             );
@@ -590,9 +598,15 @@ mod tests {
             ("half a record", good[..end - 1].to_vec(), rcode::FORMERR),
         ] {
             let response = expect_response(&NameTable::default(), &question, false);
-            let extended = (response[11] == 1).then(|| response[response.len() - 6]);
-            let actual_code = u16::from(extended.unwrap_or(0) << 4 | response[3] & 15);
-            assert_eq!((actual_code, response[7]), (code, 0), "{case}");
+            // The OPT record, if any, holds the upper bits of the code.
+            let has_opt = response[ADDITIONAL_COUNT] == 1;
+            let extended = if has_opt {
+                response[response.len() - 6]
+            } else {
+                0
+            };
+            let actual_code = u16::from(extended << 4 | header_rcode(&response));
+            assert_eq!((actual_code, response[ANSWER_COUNT]), (code, 0), "{case}");
             assert_eq!(response[..2], question[..2], "{case}");
         }
     }
@@ -647,9 +661,11 @@ mod tests {
         }
 
         let question = build_query("app", TYPE_A, None);
+        // The first answer record has 16 bytes, and ends with the last octet of its address.
+        let last_octet_offset = question.len() + 15;
         for _ in 0..3000 {
-            firsts[usize::from(expect_response(&names, &question, false)[question.len() + 15])] +=
-                1;
+            let response = expect_response(&names, &question, false);
+            firsts[usize::from(response[last_octet_offset])] += 1;
         }
         assert!(firsts.iter().all(|count| *count > 800), "{firsts:?}");
     }

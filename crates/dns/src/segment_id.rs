@@ -39,10 +39,11 @@ impl SegmentId {
     pub fn is_different_segment(&self, other: &Self, has_both: bool) -> bool {
         let a = &self.segment;
         let b = &other.segment;
-        a != b
-            && (a.vlan.zip(b.vlan).is_some_and(|(a, b)| a != b)
-                || a.link == b.link && self.network != other.network
-                || has_both && self.is_docker_endpoint && other.is_docker_endpoint)
+        let has_other_vlan = a.vlan.zip(b.vlan).is_some_and(|(a, b)| a != b);
+        let is_other_network_on_same_link = a.link == b.link && self.network != other.network;
+        let are_separate_docker_networks =
+            has_both && self.is_docker_endpoint && other.is_docker_endpoint;
+        a != b && (has_other_vlan || is_other_network_on_same_link || are_separate_docker_networks)
     }
 }
 

@@ -37,10 +37,9 @@ impl ExcludedBackendHosts {
     ) -> Option<Vec<&'n NameRecord>> {
         let name = name.trim_end_matches('.').to_ascii_lowercase();
         let rest = name.strip_prefix("tasks.")?;
-        names
-            .find(rest, None)?
-            .first()
-            .filter(|record| record.is_service)?;
+        if !names.find(rest, None)?.first()?.is_service {
+            return None;
+        }
         let service = rest.split('.').next()?;
 
         let unreachable = unreachable_hosts::read_from_state_file(&self.state_dir);

@@ -29,21 +29,30 @@ impl ServiceNameTable {
         id: &ServiceId,
         record: &ServiceRecord,
     ) {
+        let (_, name) = id;
         for address in &record.addresses {
             let name_record = NameRecord::for_service(id, &record.network, *address);
             self.by_address
                 .add_or_remove(edit, address, name_record.clone());
             self.by_name
-                .add_or_remove(edit, &id.1.to_string(), name_record);
+                .add_or_remove(edit, &name.to_string(), name_record);
         }
     }
 
     pub(super) fn add_or_remove_backend(&mut self, edit: MapEditKind, record: &AttachmentRecord) {
-        for (service, network) in record.services().zip(record.network.iter().cycle()) {
+        let Some(network) = &record.network else {
+            return;
+        };
+        let healthy_addresses: &[_] = if record.is_healthy_backend() {
+            &record.addresses
+        } else {
+            &[]
+        };
+
+        for service in record.services() {
             let network = network.as_str().to_ascii_lowercase();
             let name = service.name.to_string();
-            let is_healthy = record.is_healthy_backend();
-            for address in record.addresses.iter().filter(|_| is_healthy) {
+            for address in healthy_addresses {
                 let name_record = NameRecord {
                     name: format!("tasks.{name}"),
                     network: Some(network.clone()),

@@ -79,6 +79,48 @@ impl<'v> NetworkScope<'v> {
         })
     }
 
+    /// Returns the owners that `name` has had in this network, or in the client's Compose project.
+    fn find_owners_of_name(&self, history: &NameOwnerHistory, name: &str) -> Vec<String> {
+        let client_ip = self.client_subnet.ip();
+        let link = self
+            .link
+            .or_else(|| self.names.local_attachment_by_address(client_ip));
+        let containing = self
+            .names
+            .networks
+            .iter()
+            .find(|(_, spec)| spec.subnets.iter().any(|subnet| subnet.contains(client_ip)));
+        let network = link
+            .and_then(|link| link.network.as_ref())
+            .or(containing.map(|(name, _)| name));
+        let Some(network) = network else {
+            return Vec::new();
+        };
+
+        let project = link.and_then(|link| link.project.as_deref());
+        history.find_owners_of_name(name, self.names.tenant(), network.as_str(), project)
+    }
+
+    /// Looks up the lower-case `name` among the services, and then in the client's own network.
+    fn find_in_own_network(&self, name: &str) -> Option<MatchingNameRecords<'v>> {
+        // A service is visible in all networks of its tenant, and takes precedence over any answer
+        // from Docker.
+        if let Some(records) = self.names.find_service_records(name) {
+            return Some(MatchingNameRecords {
+                records,
+                is_in_other_network: false,
+                is_in_docker_network: false,
+            });
+        }
+
+        let records = self.names.find_in_client_network(name, self.client_subnet);
+        Some(MatchingNameRecords {
+            records: self.filter_visible_records(records)?,
+            is_in_other_network: false,
+            is_in_docker_network: self.link.is_some_and(|link| link.is_docker_endpoint),
+        })
+    }
+
     fn is_in_client_network(&self, record: &NameRecord) -> bool {
         let client_network = self.link.and_then(|link| link.network.as_ref());
         let networks = client_network.zip(record.network.as_ref());
@@ -173,29 +215,14 @@ impl<'v> NamesVisibleToClient<'v> {
     /// Returns the hashes of the owners that a name has had in the client's networks or Compose
     /// project.
     fn owner_hashes_for_name(&self, name: &str) -> Vec<u64> {
-        let owners_per_scope = self.scopes.iter().filter_map(|scope| {
-            let link = scope.link.or_else(|| {
-                scope
-                    .names
-                    .local_attachment_by_address(scope.client_subnet.ip())
-            });
-            let containing = scope.names.networks.iter().find(|(_, spec)| {
-                spec.subnets
-                    .iter()
-                    .any(|subnet| subnet.contains(scope.client_subnet.ip()))
-            });
-            let network = link
-                .and_then(|link| link.network.as_ref())
-                .or(containing.map(|(name, _)| name))?;
-            let project = link.and_then(|link| link.project.as_deref());
-            Some(self.owners?.find_owners_of_name(
-                name,
-                scope.names.tenant(),
-                network.as_str(),
-                project,
-            ))
-        });
-        let mut owners = Vec::from_iter(owners_per_scope.flatten());
+        let Some(history) = self.owners else {
+            return Vec::new();
+        };
+        let mut owners: Vec<_> = self
+            .scopes
+            .iter()
+            .flat_map(|scope| scope.find_owners_of_name(history, name))
+            .collect();
 
         // If the client's own project has had the name, ignore other former owners in the same
         // network.
@@ -288,47 +315,43 @@ impl<'v> NamesVisibleToClient<'v> {
     pub(super) fn find(&self, name: &str) -> Option<MatchingNameRecords<'v>> {
         let name = name.trim_end_matches('.').to_ascii_lowercase();
 
-        let in_own_networks = self.scopes.iter().filter_map(|scope| {
-            // A service is visible in all networks of its tenant, and takes precedence over any
-            // answer from Docker.
-            let service = scope.names.find_service_records(&name);
-            let is_in_docker_network =
-                service.is_none() && scope.link.is_some_and(|link| link.is_docker_endpoint);
-            let records = service.or_else(|| {
-                scope.filter_visible_records(
-                    scope
-                        .names
-                        .find_in_client_network(&name, scope.client_subnet),
-                )
-            })?;
-            Some(MatchingNameRecords {
-                records,
-                is_in_other_network: false,
-                is_in_docker_network,
-            })
-        });
-
-        let in_other_networks = self.scopes.iter().filter_map(|scope| {
-            let mut records = scope.names.find(&name, Some(scope.client_subnet))?;
-            let owners = self.owner_hashes_for_name(&name);
-            records.retain(|record| owners.is_empty() || owners.contains(&record.interface.owner));
-            let records = scope.filter_visible_records(records)?;
-            // A tenant's networks all reach each other, so only a container in a non-netpipe Docker
-            // network can be a closer match.
-            let is_in_other_network = scope.names.has_container_name(&name)
-                && (scope.names.tenant().is_none()
-                    || self.container.is_some_and(|container| {
-                        !container.read_foreign_docker_subnets().is_empty()
-                    }));
-            Some(MatchingNameRecords {
-                records,
-                is_in_other_network,
-                is_in_docker_network: false,
-            })
-        });
-
+        let in_own_networks = self
+            .scopes
+            .iter()
+            .filter_map(|scope| scope.find_in_own_network(&name));
+        let in_other_networks = self
+            .scopes
+            .iter()
+            .filter_map(|scope| self.find_in_any_network(scope, &name));
         self.choose_best_live_match(in_own_networks)
             .or_else(|| self.choose_best_live_match(in_other_networks))
+    }
+
+    /// Looks up the lower-case `name` in all networks that are visible through `scope`. If the name
+    /// has had owners in the client's networks, only their containers count.
+    fn find_in_any_network(
+        &self,
+        scope: &NetworkScope<'v>,
+        name: &str,
+    ) -> Option<MatchingNameRecords<'v>> {
+        let mut records = scope.names.find(name, Some(scope.client_subnet))?;
+        let owners = self.owner_hashes_for_name(name);
+        records.retain(|record| owners.is_empty() || owners.contains(&record.interface.owner));
+        let records = scope.filter_visible_records(records)?;
+
+        // A tenant's networks all reach each other, so only a container in a non-netpipe Docker
+        // network can be a closer match.
+        let has_foreign_network = || {
+            self.container
+                .is_some_and(|container| !container.read_foreign_docker_subnets().is_empty())
+        };
+        let is_in_other_network = scope.names.has_container_name(name)
+            && (scope.names.tenant().is_none() || has_foreign_network());
+        Some(MatchingNameRecords {
+            records,
+            is_in_other_network,
+            is_in_docker_network: false,
+        })
     }
 
     /// Returns the subnets of the client's non-netpipe Docker networks, where a container with the

@@ -55,8 +55,11 @@ impl DnsServer {
         }
 
         let mut action = self.choose_query_action(question, client_info, listener)?;
-        if matches!(&action, QueryAction::CheckOutboundLists(filtered) if filtered.verdict == NamePolicyVerdict::No)
-        {
+        let is_refused = match &action {
+            QueryAction::CheckOutboundLists(filtered) => filtered.verdict == NamePolicyVerdict::No,
+            _ => false,
+        };
+        if is_refused {
             // Refresh before refusing: the name may belong to a new container, or be in a new
             // access list.
             self.names.refresh().await;
@@ -152,6 +155,7 @@ impl DnsServer {
             )
         };
 
+        // Only a client with an outbound list needs the name, for its history and for the check.
         let name = (!policy.attachments.is_empty()).then(|| crate::lowercase_qname(question));
         if let Some(name) = &name
             && reply != AnswerOrForwardDecision::Forward
@@ -159,7 +163,9 @@ impl DnsServer {
             self.histories.record_query(&state, &policy, name, false);
         }
 
-        let (local_answer, docker_comparison) = match reply {
+        // Some replies need no upstream server.
+        let reply = match reply {
+            AnswerOrForwardDecision::Nothing => return None,
             AnswerOrForwardDecision::Answer(answer) => return Some(QueryAction::Send(answer)),
             AnswerOrForwardDecision::AfterDocker(answer)
             | AnswerOrForwardDecision::UnlessDocker(answer, _)
@@ -174,51 +180,43 @@ impl DnsServer {
             {
                 return crate::build_servfail_response(question).map(QueryAction::Send);
             }
-            AnswerOrForwardDecision::Nothing => return None,
-            AnswerOrForwardDecision::AfterDocker(answer) => (Some(answer), None),
-            AnswerOrForwardDecision::UnlessDocker(answer, subnets) => {
-                (None, Some((answer, subnets)))
-            }
-            AnswerOrForwardDecision::Forward => (None, None),
+            reply => reply,
         };
 
         // A container's `--dns` server may be netpipe, which then receives its own forwarded query
         // and must use the host's servers.
+        let container = container.as_ref();
         let has_custom_servers = container
-            .as_ref()
             .is_some_and(ContainerDnsAttachments::has_custom_dns_servers)
             && !self.forwarder.is_looped_back_query(question);
         let is_internal = container.is_none() && names.is_client_on_internal_network(address);
         let route = ClientUpstreamRoute {
             address,
             quota_key,
-            netns_upstreams: container
-                .as_ref()
-                .and_then(ContainerDnsAttachments::netns_upstreams),
+            netns_upstreams: container.and_then(ContainerDnsAttachments::netns_upstreams),
             server: view.bridge_listen_address(),
             is_in_tenant: view.has_tenant_network(),
             uses_host_servers: view.may_use_host_resolvers() && !is_internal && !has_custom_servers,
             router: None,
         };
         let route = match &policy.exit_tenant {
-            Some(tenant) => self.forwarding_context_via_exit(tenant, &route, container.as_ref()),
+            Some(tenant) => self.forwarding_context_via_exit(tenant, &route, container),
             None => route,
         };
 
-        Some(
-            match (docker_comparison, name.filter(|_| local_answer.is_none())) {
-                (Some((answer, subnets)), _) => {
-                    QueryAction::CompareWithDocker(route, answer, subnets)
-                }
-                (None, Some(name)) => QueryAction::CheckOutboundLists(OutboundFilteredQuery::new(
-                    policy,
-                    name,
-                    route,
-                    container.as_ref(),
-                )),
-                (None, None) => QueryAction::Forward(route, local_answer),
-            },
-        )
+        Some(match (reply, name) {
+            (AnswerOrForwardDecision::UnlessDocker(answer, subnets), _) => {
+                QueryAction::CompareWithDocker(route, answer, subnets)
+            }
+            (AnswerOrForwardDecision::AfterDocker(answer), _) => {
+                QueryAction::Forward(route, Some(answer))
+            }
+            (_, Some(name)) => {
+                let filtered = OutboundFilteredQuery::new(policy, name, route, container);
+                QueryAction::CheckOutboundLists(filtered)
+            }
+            (_, None) => QueryAction::Forward(route, None),
+        })
     }
 
     /// Answers from netpipe's own names, and remembers each answered name as reserved, so that it
@@ -238,10 +236,12 @@ impl DnsServer {
 
         if reply != AnswerOrForwardDecision::Forward {
             reserved.record_answered_name(view, &name);
-            return match (reply, container.filter(|_| view.has_tenant_network())) {
+            return match (reply, container) {
                 // Accept Docker's answer only within the client's networks: any other address would
                 // come from a public server.
-                (AnswerOrForwardDecision::AfterDocker(local_answer), Some(container)) => {
+                (AnswerOrForwardDecision::AfterDocker(local_answer), Some(container))
+                    if view.has_tenant_network() =>
+                {
                     AnswerOrForwardDecision::UnlessDocker(
                         local_answer,
                         container.read_connected_subnets(true),
@@ -258,11 +258,12 @@ impl DnsServer {
             );
         }
 
-        let Some(query) = DnsMessage::parse(question)
-            .filter(|_| reserved.is_reserved_for_client(view, &name, read_host_search_domains))
-        else {
+        let Some(query) = DnsMessage::parse(question) else {
             return reply;
         };
+        if !reserved.is_reserved_for_client(view, &name, read_host_search_domains) {
+            return reply;
+        }
 
         let hosts_file_answer = if view.may_use_host_resolvers() {
             self.answer_from_hosts_file(&query, client_info)

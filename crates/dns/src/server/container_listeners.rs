@@ -5,6 +5,7 @@
 //! closed as soon as the container's process exits or its last link is removed.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -18,8 +19,8 @@ use super::serve::{ListenerHandle, ListenerNetns, ListenerNetnsAndAddress};
 use super::sockets::{
     SYSTEMD_FD_CLOSE_DELAY, UdpAndTcpSockets, close_in_background, close_unused_inherited_sockets,
 };
-use crate::netns_upstreams::{EngineDnsServerLocator, ServersQueriedInsideNetns};
-use crate::{ContainerChangeNotice, NamesVisibleToClient};
+use crate::netns_upstreams::ServersQueriedInsideNetns;
+use crate::{ContainerChangeNotice, ContainerDnsAttachments, NamesVisibleToClient};
 use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_context::agent::{UnrepairedProblemReport, replace_active_warnings};
 use netpipe_exec::dns::divert::{self, DOCKER_DNS_IP};
@@ -78,13 +79,7 @@ pub(super) async fn maintain_listeners(
             }
         }
 
-        while notices.is_empty()
-            && !*server.is_shutting_down.borrow()
-            && let Some((_, upstream)) = listeners.pending_nat_removal.pop_first()
-        {
-            let _ = spawn_blocking(move || upstream.run_in_netns(docker::remove_docker_nat_rules))
-                .await;
-        }
+        remove_pending_nat_rules(server, listeners, &notices).await;
 
         let (ContainerChangeNotice { cookie, reply }, attempt) = tokio::select! {
             Some(notice) = notices.recv() => (notice, 0),
@@ -108,15 +103,15 @@ pub(super) async fn maintain_listeners(
         let is_listening = matches!(outcome, Ok(true));
 
         // Keep the other name servers of a client whose queries netpipe does not forward.
-        let should_hide_other_servers = |_: &&EngineDnsServerLocator| {
+        let hides_other_servers = || {
             !is_listening
                 && NamesVisibleToClient::for_container(&server.names.read_lock(), &container)
                     .may_use_host_resolvers()
         };
-        let file = container
-            .managed_resolv_conf()
-            .filter(should_hide_other_servers)
-            .and_then(EngineDnsServerLocator::find_path);
+        let file = match container.managed_resolv_conf() {
+            Some(locator) if hides_other_servers() => locator.find_path(),
+            _ => None,
+        };
         server
             .fallbacks
             .set_other_nameservers_hidden(cookie, file.as_deref());
@@ -125,35 +120,89 @@ pub(super) async fn maintain_listeners(
         }
 
         let is_settled =
-            is_listening || outcome.is_ok() && container.managed_resolv_conf().is_none();
+            is_listening || (outcome.is_ok() && container.managed_resolv_conf().is_none());
         if !is_settled && attempt < MAX_RETRIES {
             retries.spawn(async move {
                 tokio::time::sleep(INITIAL_RETRY_DELAY * (1 << attempt)).await;
-                (
-                    ContainerChangeNotice {
-                        cookie,
-                        reply: None,
-                    },
-                    attempt + 1,
-                )
+                let notice = ContainerChangeNotice {
+                    cookie,
+                    reply: None,
+                };
+                (notice, attempt + 1)
             });
             continue;
         }
 
-        let error = outcome.err();
-        if error.is_some() {
-            let _ = server.fallbacks.unblock_docker_dns(cookie);
-        }
-        let report = error.zip(container.links.first()).map(|(error, link)| {
-            let name = &link.target;
-            let hint = "remove the cause, and restart the container";
-            let detail =
-                format!("cannot serve DNS at {DOCKER_DNS_IP} in container `{name}`: {error}");
-            UnrepairedProblemReport::new("container", name, detail, hint)
-        });
-        replace_active_warnings(&format!("netns {cookie}"), report)
-            .inspect(|text| tracing::warn!("{text}"));
+        report_final_outcome(server, cookie, &container, outcome.err());
     }
+}
+
+/// Removes Docker's NAT rules from the pending containers, as long as no notice is waiting.
+async fn remove_pending_nat_rules(
+    server: &DnsServer,
+    listeners: &mut ContainerListeners,
+    notices: &UnboundedReceiver<ContainerChangeNotice>,
+) {
+    while notices.is_empty() && !*server.is_shutting_down.borrow() {
+        let Some((_, upstream)) = listeners.pending_nat_removal.pop_first() else {
+            return;
+        };
+        let _ =
+            spawn_blocking(move || upstream.run_in_netns(docker::remove_docker_nat_rules)).await;
+    }
+}
+
+/// Raises or clears a container's warning. After an `error`, also unblocks Docker's DNS server.
+fn report_final_outcome(
+    server: &DnsServer,
+    cookie: u64,
+    container: &ContainerDnsAttachments,
+    error: Option<Error>,
+) {
+    if error.is_some() {
+        let _ = server.fallbacks.unblock_docker_dns(cookie);
+    }
+
+    let report = error.zip(container.links.first()).map(|(error, link)| {
+        let name = &link.target;
+        let hint = "remove the cause, and restart the container";
+        let detail = format!("cannot serve DNS at {DOCKER_DNS_IP} in container `{name}`: {error}");
+        UnrepairedProblemReport::new("container", name, detail, hint)
+    });
+    replace_active_warnings(&format!("netns {cookie}"), report)
+        .inspect(|text| tracing::warn!("{text}"));
+}
+
+/// Stops listening in a container, and unblocks Docker's DNS server there.
+async fn stop_listener(
+    server: &DnsServer,
+    listeners: &mut ContainerListeners,
+    cookie: u64,
+) -> Result<()> {
+    listeners.pending_nat_removal.remove(&cookie);
+    let fallbacks = server.fallbacks.clone();
+    let is_running = spawn_blocking(move || fallbacks.unblock_docker_dns(cookie))
+        .await
+        .or_fail_with(monitor_error_context)?;
+
+    let delay = if is_running {
+        Duration::ZERO
+    } else {
+        SYSTEMD_FD_CLOSE_DELAY
+    };
+    close_in_background(
+        listeners
+            .active
+            .remove(&cookie)
+            .map(|listener| listener.table),
+        delay,
+    );
+    close_unused_inherited_sockets(&format!("c{cookie:x}/"));
+    Ok(())
+}
+
+fn monitor_error_context() -> String {
+    "cannot monitor a container".to_owned()
 }
 
 /// Starts listening in a container's namespace if `upstream_to_replace` is set, and otherwise stops
@@ -170,38 +219,20 @@ async fn start_or_stop_listener(
     // Open the pidfd before checking the namespace, so that it cannot refer to a later process with
     // the same PID.
     let pidfd = pid.map(watch::open_pidfd).transpose();
-    let error_context = || "cannot monitor a container".to_owned();
     let Some(upstream) =
         upstream_to_replace.filter(|upstream| upstream.run_in_netns(|| ()).is_some())
     else {
-        listeners.pending_nat_removal.remove(&cookie);
-        let fallbacks = server.fallbacks.clone();
-        let is_running = spawn_blocking(move || fallbacks.unblock_docker_dns(cookie))
-            .await
-            .or_fail_with(error_context)?;
-        let delay = if is_running {
-            Duration::ZERO
-        } else {
-            SYSTEMD_FD_CLOSE_DELAY
-        };
-        close_in_background(
-            listeners
-                .active
-                .remove(&cookie)
-                .map(|listener| listener.table),
-            delay,
-        );
-        close_unused_inherited_sockets(&format!("c{cookie:x}/"));
+        stop_listener(server, listeners, cookie).await?;
         return Ok(false);
     };
 
     let pidfd = pidfd.and_then(|pidfd| pidfd.map(watch::register_async_fd).transpose());
-    let pidfd = pidfd.or_fail_with(error_context)?;
-    if !listeners.active.contains_key(&cookie) {
+    let pidfd = pidfd.or_fail_with(monitor_error_context)?;
+    if let Entry::Vacant(entry) = listeners.active.entry(cookie) {
         let listener = listen_and_divert_docker_dns(server, cookie, upstream.clone()).await?;
-        listeners
-            .active
-            .extend(listener.map(|listener| (cookie, listener)));
+        if let Some(listener) = listener {
+            entry.insert(listener);
+        }
     }
     let Some(listener) = listeners.active.get_mut(&cookie) else {
         return Ok(false);

@@ -35,10 +35,10 @@ pub(super) fn bind(path: &Path) -> io::Result<OwnedFd> {
 pub(super) async fn serve(server: &Arc<DnsServer>, listener: UnixListener) {
     loop {
         match listener.accept().await {
-            Ok((stream, _)) => drop(tokio::spawn(timeout(
-                REQUEST_TIMEOUT,
-                handle_request(Arc::clone(server), stream),
-            ))),
+            Ok((stream, _)) => {
+                let request = handle_request(Arc::clone(server), stream);
+                tokio::spawn(timeout(REQUEST_TIMEOUT, request));
+            }
             Err(_) => sleep(ACCEPT_RETRY_DELAY).await,
         }
     }
@@ -53,28 +53,27 @@ async fn handle_request(server: Arc<DnsServer>, mut stream: UnixStream) -> io::R
     let request = serde_json::from_slice(&request)?;
 
     let joined = server.names.read_lock().joined.clone();
-    if let DnsControlRequest::Lookups
-    | DnsControlRequest::Ended
-    | DnsControlRequest::Prepare { .. }
-    | DnsControlRequest::Follow(_) = request
-    {
+    let needs_latest_records = matches!(
+        request,
+        DnsControlRequest::Lookups
+            | DnsControlRequest::Ended
+            | DnsControlRequest::Prepare { .. }
+            | DnsControlRequest::Follow(_)
+    );
+    if needs_latest_records {
         server.names.wait_for_latest_records().await;
     }
 
     let answer = match request {
-        DnsControlRequest::Lookups => serde_json::to_vec(
-            &server
-                .histories
-                .list_resolved_and_refused_names(&server.names.read_lock()),
-        ),
-        DnsControlRequest::Ended => serde_json::to_vec(&Vec::from_iter(
-            server
-                .names
-                .read_lock()
-                .last_owners
-                .iter()
-                .map(|(_, record)| record),
-        )),
+        DnsControlRequest::Lookups => {
+            let state = server.names.read_lock();
+            serde_json::to_vec(&server.histories.list_resolved_and_refused_names(&state))
+        }
+        DnsControlRequest::Ended => {
+            let state = server.names.read_lock();
+            let records = state.last_owners.iter().map(|(_, record)| record);
+            serde_json::to_vec(&Vec::from_iter(records))
+        }
         DnsControlRequest::Prepare {
             tenant,
             clients,
@@ -95,14 +94,12 @@ async fn handle_request(server: Arc<DnsServer>, mut stream: UnixStream) -> io::R
             serde_json::to_vec(&joined.request_container_listener(cookie).await)
         }
         DnsControlRequest::Endpoint(id) => {
-            let cookie = joined.update_endpoint(
-                &id,
-                DockerEndpointFiles::new(&server.settings.state_dir).read(&id),
-            );
-            serde_json::to_vec(&match cookie {
+            let file = DockerEndpointFiles::new(&server.settings.state_dir).read(&id);
+            let is_listening = match joined.update_endpoint(&id, file) {
                 Some(cookie) => joined.request_container_listener(cookie).await,
                 None => false,
-            })
+            };
+            serde_json::to_vec(&is_listening)
         }
         DnsControlRequest::Claim(project, service) => {
             let owners = &server.names.read_lock().owners;

@@ -167,13 +167,19 @@ impl DnsForwarder {
             let first = DnsMessage::parse(a_query.as_deref().unwrap_or(query.bytes()))?;
             let (_, answer) = self.forward_deduplicated(&first, client, false).await?;
             let is_inside = |ip: &IpAddr| subnets.iter().any(|subnet| subnet.contains(*ip));
-            crate::extract_answer_addresses(&answer)
-                .into_iter()
-                .find(is_inside)?;
-            match a_query {
-                Some(_) => Some(self.forward_deduplicated(query, client, false).await?.1),
-                None => Some(answer),
+            if !crate::extract_answer_addresses(&answer)
+                .iter()
+                .any(is_inside)
+            {
+                return None;
             }
+            if a_query.is_none() {
+                return Some(answer);
+            }
+
+            // The A query was only a check, so now send the client's own query.
+            let (_, answer) = self.forward_deduplicated(query, client, false).await?;
+            Some(answer)
         };
         timeout(SHORT_DOCKER_LOOKUP_TIMEOUT, lookup).await.ok()?
     }
@@ -194,61 +200,73 @@ impl DnsForwarder {
             },
         )?;
         let pending = &waiter.query;
+        let send_query = || self.query_upstreams(query, client, pending);
+        pending.response.get_or_init(send_query).await.clone()
+    }
 
-        let response = pending.response.get_or_init(|| async {
-            let sent = query.copy_with_id(pending.id);
-            let router = client.router.as_ref();
-            let options = router.map_or_else(UpstreamDnsConfig::read, |_| {
-                UpstreamDnsConfig::read_non_local_servers()
-            });
+    /// Sends `query` to the upstream servers that `pending` selects, and returns the best response.
+    async fn query_upstreams(
+        &self,
+        query: &DnsMessage<'_>,
+        client: &ClientUpstreamRoute,
+        pending: &InFlightQuery,
+    ) -> Option<UpstreamResponse> {
+        let sent = query.copy_with_id(pending.id);
+        let router = client.router.as_ref();
+        let options = match router {
+            Some(_) => UpstreamDnsConfig::read_non_local_servers(),
+            None => UpstreamDnsConfig::read(),
+        };
+        let netns_upstreams = if pending.route.docker {
+            client.netns_upstreams.as_ref()
+        } else {
+            None
+        };
 
-            let netns_upstreams = if pending.route.docker {
-                client.netns_upstreams.as_ref()
-            } else {
-                None
-            };
-            let netns_servers = netns_upstreams
-                .into_iter()
-                .flat_map(|upstreams| &upstreams.servers)
-                .map(|ip| (SocketAddr::new(*ip, DNS_PORT), netns_upstreams));
-            let host_servers = options
-                .servers
-                .iter()
-                .filter(|_| pending.route.host)
-                .map(|address| (*address, router));
-            let servers: Vec<_> = netns_servers
-                .chain(host_servers)
-                .map(|(address, netns)| UpstreamServer { address, netns })
-                .collect();
-
-            let attempt = ForwardingAttempt {
-                forwarder: self,
-                quota_key: client.quota_key,
-                query: DnsMessage::parse(&sent)?,
-                deadline: Instant::now() + options.timeout * 9 / 10,
-                is_docker_cut_off: pending.is_from_tenant
-                    && pending.route.host
-                    && netns_upstreams.is_some()
-                    && options
-                        .servers
-                        .first()
-                        .is_some_and(is_unreachable_from_tenants),
-                uses_exit: router.is_some() && pending.route.host,
-                options,
-            };
-
-            let response = attempt.query_servers_staggered(&servers).await;
-            if pending.route.host
-                && client.quota_key != ClientQuotaKey::Host
-                && let Some(server) = client.server
-            {
-                return attempt
-                    .fall_back_to_colocated_server(response, server)
-                    .await;
+        let mut servers = Vec::new();
+        if let Some(upstreams) = netns_upstreams {
+            for ip in &upstreams.servers {
+                servers.push(UpstreamServer {
+                    address: SocketAddr::new(*ip, DNS_PORT),
+                    netns: Some(upstreams),
+                });
             }
-            response
-        });
-        response.await.clone()
+        }
+        if pending.route.host {
+            for &address in &options.servers {
+                servers.push(UpstreamServer {
+                    address,
+                    netns: router,
+                });
+            }
+        }
+
+        let attempt = ForwardingAttempt {
+            forwarder: self,
+            quota_key: client.quota_key,
+            query: DnsMessage::parse(&sent)?,
+            deadline: Instant::now() + options.timeout * 9 / 10,
+            is_docker_cut_off: pending.is_from_tenant
+                && pending.route.host
+                && netns_upstreams.is_some()
+                && options
+                    .servers
+                    .first()
+                    .is_some_and(is_unreachable_from_tenants),
+            uses_exit: router.is_some() && pending.route.host,
+            options,
+        };
+        let response = attempt.query_servers_staggered(&servers).await;
+
+        let may_fall_back = pending.route.host && client.quota_key != ClientQuotaKey::Host;
+        match client.server {
+            Some(server) if may_fall_back => {
+                attempt
+                    .fall_back_to_colocated_server(response, server)
+                    .await
+            }
+            _ => response,
+        }
     }
 
     /// Returns whether a received query is one that netpipe itself has forwarded for a tenant.
@@ -298,31 +316,30 @@ impl DnsForwarder {
             .find(|pending| pending.id == query.id())
         {
             route.docker = false;
-            route.host &= original.route.docker;
+            route.host = route.host && original.route.docker;
         }
         if !route.docker && !route.host {
             return None;
         }
 
         let is_same = |other: &&Arc<InFlightQuery>| other.client == client && other.route == route;
-        let pending = same_question
-            .iter()
-            .find(is_same)
-            .cloned()
-            .unwrap_or_else(|| {
-                let pending = Arc::new(InFlightQuery {
-                    client,
-                    is_from_tenant,
-                    route,
-                    // `RandomState` is seeded with the kernel's random bytes, so the ID is
-                    // unpredictable.
-                    id: RandomState::new().hash_one(()) as u16,
-                    response: OnceCell::new(),
-                });
-                let same_question = in_flight.entry(key.clone()).or_default();
-                same_question.push(Arc::clone(&pending));
-                pending
+        let pending = if let Some(existing) = same_question.iter().find(is_same) {
+            Arc::clone(existing)
+        } else {
+            let pending = Arc::new(InFlightQuery {
+                client,
+                is_from_tenant,
+                route,
+                // `RandomState` is seeded with the kernel's random bytes, so the ID is unpredictable.
+                id: RandomState::new().hash_one(()) as u16,
+                response: OnceCell::new(),
             });
+            in_flight
+                .entry(key.clone())
+                .or_default()
+                .push(Arc::clone(&pending));
+            pending
+        };
         Some(InFlightWaiter {
             in_flight: &self.in_flight,
             key,
@@ -378,7 +395,9 @@ fn is_unreachable_from_tenants(server: &SocketAddr) -> bool {
         IpAddr::V4(ip) => ip.is_link_local(),
         IpAddr::V6(ip) => ip.is_unicast_link_local(),
     };
-    is_link_local || !ip.is_loopback() && UdpSocket::bind((ip, 0)).is_ok()
+    // Binding an address succeeds only if the host has that address.
+    let is_on_host = || !ip.is_loopback() && UdpSocket::bind((ip, 0)).is_ok();
+    is_link_local || is_on_host()
 }
 
 type ResponseFuture<'a> = Pin<Box<dyn Future<Output = Option<UpstreamResponse>> + Send + 'a>>;
@@ -464,7 +483,7 @@ impl ForwardingAttempt<'_> {
     ) -> ResponseFuture<'a> {
         Box::pin(async move {
             let (&first, others) = servers.split_first()?;
-            let is_cut_off = self.uses_exit || self.is_docker_cut_off && first.netns.is_some();
+            let is_cut_off = self.uses_exit || (self.is_docker_cut_off && first.netns.is_some());
             let (head_start, deadline) =
                 if is_cut_off || self.forwarder.is_server_unresponsive(first) {
                     (UNRESPONSIVE_SERVER_WAIT, Instant::now())
@@ -477,6 +496,8 @@ impl ForwardingAttempt<'_> {
 
             let mut first_query = pin!(self.query_server(first));
             let mut later = self.query_servers_staggered(others);
+            // The future `later` sends nothing until it is polled, which happens after the head
+            // start.
             let response = match timeout(head_start, &mut first_query).await {
                 Ok(response) => response,
                 Err(_) => tokio::select! {

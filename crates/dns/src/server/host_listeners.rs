@@ -21,9 +21,15 @@ use netpipe_exec::dns::port_redirect::{
 
 const RESTART_HINT: &str = "systemctl restart netpipe-dns";
 
+struct BridgeListener {
+    /// The port of the sockets: netpipe's own port, or 53 if queries cannot be redirected.
+    port: u16,
+    handle: ListenerHandle,
+}
+
 #[derive(Default)]
 pub(super) struct HostListeners {
-    active: HashMap<IpNetwork, (u16, ListenerHandle)>,
+    active: HashMap<IpNetwork, BridgeListener>,
     /// A warning for each address on which the last attempt to listen has failed.
     failures: Vec<UnrepairedProblemReport>,
     /// The nftables table that redirects port 53. `None` while the server listens on no address, or
@@ -49,7 +55,7 @@ impl HostListeners {
         let obsolete = self
             .active
             .extract_if(|address, _| !addresses.contains(address));
-        for (_, (_, mut handle)) in obsolete.collect::<Vec<_>>() {
+        for (_, BridgeListener { mut handle, .. }) in obsolete.collect::<Vec<_>>() {
             // Wait until the sockets are closed, here and in systemd: the address may come back at
             // once with another prefix length.
             handle.tasks.shutdown().await;
@@ -103,7 +109,7 @@ impl HostListeners {
         &self,
         server: &Arc<DnsServer>,
         address: IpNetwork,
-    ) -> io::Result<(u16, ListenerHandle)> {
+    ) -> io::Result<BridgeListener> {
         let redirected_sockets = match self.redirect {
             Some(_) => bind_sockets(address.ip(), NETPIPE_DNS_PORT).ok(),
             None => None,
@@ -114,10 +120,8 @@ impl HostListeners {
         };
 
         let netns = ListenerNetns::Host;
-        Ok((
-            port,
-            server.spawn_listener(sockets, ListenerNetnsAndAddress { netns, address })?,
-        ))
+        let handle = server.spawn_listener(sockets, ListenerNetnsAndAddress { netns, address })?;
+        Ok(BridgeListener { port, handle })
     }
 
     /// Writes netpipe's listen addresses, and the addresses of the containers that query them, into
@@ -128,11 +132,11 @@ impl HostListeners {
         };
 
         let mut desired = RedirectedServerAndClientIps::default();
-        for (address, _) in self
-            .active
-            .iter()
-            .filter(|(_, (port, _))| *port == NETPIPE_DNS_PORT)
-        {
+        for (address, listener) in &self.active {
+            if listener.port != NETPIPE_DNS_PORT {
+                continue;
+            }
+
             let names = server.names.read_lock();
             let clients = names
                 .without_tenant

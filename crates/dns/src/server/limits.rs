@@ -10,6 +10,8 @@ use netpipe_sys::procfile;
 /// The maximum number of pending queries of one client, the same as in Docker's DNS server.
 const MAX_QUERIES_PER_CLIENT: usize = 1024;
 const MAX_TOTAL_QUERIES: usize = 8192;
+const MAX_TCP_CONNECTIONS_PER_CLIENT: usize = 256;
+const MAX_TOTAL_TCP_CONNECTIONS: usize = 1024;
 
 /// How many queries of one client are started before the other clients get their turn.
 const QUERIES_PER_CLIENT_BATCH: usize = 16;
@@ -24,7 +26,8 @@ pub fn new_query_quota() -> PerClientQuota<ClientQuotaKey> {
 }
 
 pub fn new_tcp_connection_quota() -> PerClientQuota<ClientQuotaKey> {
-    PerClientQuota::new(256, raise_and_divide_fd_limit(8).min(1024))
+    let total = raise_and_divide_fd_limit(8).min(MAX_TOTAL_TCP_CONNECTIONS);
+    PerClientQuota::new(MAX_TCP_CONNECTIONS_PER_CLIENT, total)
 }
 
 /// Returns the quota for sockets to upstream servers. A query has one socket for each server that
@@ -60,9 +63,10 @@ impl<T> FairDatagramQueue<T> {
     /// room for a client's next batch.
     pub fn push(&mut self, client: ClientQuotaKey, datagram: impl FnOnce() -> T) {
         let queue = self.by_client.entry(client).or_default();
-        if queue.len() < QUERIES_PER_CLIENT_BATCH
-            || queue.len() < MAX_QUERIES_PER_CLIENT && self.count < MAX_TOTAL_QUERIES
-        {
+        let fits_in_next_batch = queue.len() < QUERIES_PER_CLIENT_BATCH;
+        let is_within_limits =
+            queue.len() < MAX_QUERIES_PER_CLIENT && self.count < MAX_TOTAL_QUERIES;
+        if fits_in_next_batch || is_within_limits {
             queue.push_back(datagram());
             self.count += 1;
         }

@@ -96,6 +96,7 @@ pub fn run_dns_server(
     let fallbacks = FallbackDnsBlockSymlinkDir::new(&state_dir);
     fallbacks.create_state_dir()?;
 
+    // Open the sockets. Tokio's sockets must be created inside the runtime.
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .max_blocking_threads(4)
@@ -114,6 +115,7 @@ pub fn run_dns_server(
         joined.update_endpoint(&id, endpoint_files.read(&id));
     }
 
+    // Load the names, and keep them up to date with the store and the host's links.
     let (shutdown_sender, mut shutdown_receiver) = mpsc::channel(1);
     let (change_sender, changes) = mpsc::channel(1);
     let ctx = settings.build_context(StoreAccessMode::Claim, Interrupt::default())?;
@@ -126,16 +128,7 @@ pub fn run_dns_server(
     let names =
         NameCache::subscribe_to_records(cache, settings.clone(), state, change_sender.clone());
 
-    std::thread::spawn(move || {
-        let no_interrupt = Interrupt::default();
-        while events.wait_for_change(&no_interrupt, None).is_ok() {
-            if change_sender.is_closed() {
-                break;
-            }
-            // If the channel is full, the pending notification covers this change too.
-            let _ = change_sender.try_send(());
-        }
-    });
+    spawn_link_change_forwarder(events, change_sender);
 
     let server = Arc::new(DnsServer {
         resolved_ips_writer: ResolvedIpsNftWriter::new(settings.clone()),
@@ -179,6 +172,20 @@ pub fn run_dns_server(
         let _ = nix::sys::signal::raise(nix::sys::signal::SIGTERM);
     }
     result.unwrap_or_else(|| Err(Error::failed(error_context())))
+}
+
+/// Starts a thread that sends a notification whenever the host's links or addresses change.
+fn spawn_link_change_forwarder(events: LinkMonitor, change_sender: mpsc::Sender<()>) {
+    std::thread::spawn(move || {
+        let no_interrupt = Interrupt::default();
+        while events.wait_for_change(&no_interrupt, None).is_ok() {
+            if change_sender.is_closed() {
+                break;
+            }
+            // If the channel is full, the pending notification covers this change too.
+            let _ = change_sender.try_send(());
+        }
+    });
 }
 
 impl DnsServer {

@@ -192,18 +192,16 @@ impl CachedNamesAndAttachments {
             self.owners.record_attachment_names(edit, record);
 
             let is_local = record.owner.host == self.host && record.boot_id == self.boot;
-            for key in record
-                .tenant_addresses()
-                .map(|(tenant, ip)| (tenant.clone(), ip))
-            {
-                match edit {
-                    MapEditKind::Remove
-                        if is_local && self.names.is_client_record_missing(Some(&key.0), key.1) =>
-                    {
-                        self.last_owners
-                            .insert(key, record.clone(), MAX_REMEMBERED_STOPPED);
-                    }
-                    _ => drop(self.last_owners.remove(&key)),
+            for (tenant, ip) in record.tenant_addresses() {
+                let key = (tenant.clone(), ip);
+                let is_freed = matches!(edit, MapEditKind::Remove)
+                    && is_local
+                    && self.names.is_client_record_missing(Some(tenant), ip);
+                if is_freed {
+                    self.last_owners
+                        .insert(key, record.clone(), MAX_REMEMBERED_STOPPED);
+                } else {
+                    self.last_owners.remove(&key);
                 }
             }
 
@@ -211,11 +209,10 @@ impl CachedNamesAndAttachments {
                 self.containers.add_or_remove_record(edit, record);
                 self.joined.notify_container_changed(record.netns_cookie);
             } else if is_local {
-                self.starting += if matches!(edit, MapEditKind::Add) {
-                    1
-                } else {
-                    -1
-                };
+                match edit {
+                    MapEditKind::Add => self.starting += 1,
+                    MapEditKind::Remove => self.starting -= 1,
+                }
             }
         }
     }
@@ -291,6 +288,7 @@ impl CachedNamesAndAttachments {
             .iter_prefix(&prefix)
             .filter_map(|(key, _)| keys::parse_agent_key_host(key));
 
+        // Carry over the state that does not come from the records, and notify all listeners.
         let mut state = write_lock(shared);
         new_state.liveness = state.liveness.clone();
         new_state
@@ -335,32 +333,30 @@ impl NameCache {
         ]
         .concat();
 
+        // The key of a link's user shows that the link is in use. Uplinks are not bridges.
+        let is_bridge_user_key = move |key: &[u8]| {
+            key.starts_with(&link_users_prefix) && !key.starts_with(&uplink_users_prefix)
+        };
+
         cache.subscribe(move |event, contents| {
-            match event {
-                RecordCacheEvent::Changed(key, RecordChange::Other(_))
-                    if key.starts_with(&link_users_prefix)
-                        && !key.starts_with(&uplink_users_prefix) => {}
-                RecordCacheEvent::Changed(
-                    _,
-                    RecordChange::Other(_) | RecordChange::Address(..),
-                ) => {
-                    return;
-                }
-                RecordCacheEvent::Changed(key, change @ RecordChange::Network(..)) => {
-                    write_lock(&shared).apply_record_change(key, change);
-                }
+            let affects_bridges = match event {
+                RecordCacheEvent::Changed(key, RecordChange::Other(_)) => is_bridge_user_key(key),
+                RecordCacheEvent::Changed(_, RecordChange::Address(..)) => false,
                 RecordCacheEvent::Changed(key, change) => {
                     write_lock(&shared).apply_record_change(key, change);
-                    return;
+                    matches!(change, RecordChange::Network(..))
                 }
                 RecordCacheEvent::Listed => {
                     CachedNamesAndAttachments::replace_all_records(&shared, contents);
+                    true
                 }
-                _ => return,
-            }
+                _ => false,
+            };
 
-            // If the channel is full, the pending notification covers this change too.
-            let _ = bridges_changed.try_send(());
+            if affects_bridges {
+                // If the channel is full, the pending notification covers this change too.
+                let _ = bridges_changed.try_send(());
+            }
         });
 
         Self {
@@ -427,62 +423,46 @@ impl NameCache {
 
         let mut last_copy_read = self.last_copy_read.lock().await;
         if self.cache.is_current() && !self.cache.is_store_unresponsive() {
-            if last_copy_read.take().is_some() {
-                self.cache.read_contents(|contents| {
-                    let mut state = write_lock(&self.names);
-                    let prefix = keys::one_host_attachments_prefix(&state.host);
-                    let local_records = contents
-                        .iter_prefix(&prefix)
-                        .map(|(key, value)| (key.to_vec(), value.to_vec()));
-                    state.replace_local_attachments(&local_records.collect());
-                });
+            let was_using_copy = last_copy_read.take().is_some();
+            if was_using_copy {
+                self.load_local_attachments_from_cache();
             }
         } else if last_copy_read.is_none_or(|last| last + max_age < requested_at) {
             *last_copy_read = Some(Instant::now());
-            let settings = self.settings.clone();
-            let has_networks = self.read_lock().has_networks;
-            let read_task = tokio::task::spawn_blocking(move || {
-                let ctx = settings
-                    .build_context(StoreAccessMode::Claim, Interrupt::default())
-                    .ok()?;
-                let copy = ctx.records.open_local_copy()?;
-                let local_records = copy
-                    .get_prefix(&keys::one_host_attachments_prefix(&ctx.host))
-                    .ok();
+            self.load_local_copy().await;
+        }
+    }
 
-                let mut shared = Vec::new();
-                if !has_networks {
-                    for prefix in [
-                        keys::networks_prefix(),
-                        keys::services_ports_and_drains_prefix(),
-                    ] {
-                        shared.extend(
-                            copy.get_prefix(&prefix)
-                                .ok()?
-                                .into_iter()
-                                .map(|entry| (entry.key, entry.value)),
-                        );
-                    }
-                    let remote = mesh::read_cached_remote_attachments(&ctx.state_dir).into_iter();
-                    shared
-                        .extend(remote.map(|(key, value)| (key.into_bytes(), value.into_bytes())));
-                }
-                local_records.zip(Some(shared))
-            });
+    fn load_local_attachments_from_cache(&self) {
+        self.cache.read_contents(|contents| {
+            let mut state = write_lock(&self.names);
+            let prefix = keys::one_host_attachments_prefix(&state.host);
+            let local_records = contents
+                .iter_prefix(&prefix)
+                .map(|(key, value)| (key.to_vec(), value.to_vec()));
+            state.replace_local_attachments(&local_records.collect());
+        });
+    }
 
-            if let Ok(Some((local_records, shared))) = read_task.await {
-                let mut state = write_lock(&self.names);
-                if !std::mem::replace(&mut state.has_networks, true) {
-                    for (key, value) in shared {
-                        state.add_store_record(&key, &value);
-                    }
-                }
-                let local_records = local_records
-                    .into_iter()
-                    .map(|entry| (entry.key, entry.value));
-                state.replace_local_attachments(&local_records.collect());
+    /// Loads this host's attachments from the local copy. The first load also adds the networks,
+    /// the services and the other hosts' attachments.
+    async fn load_local_copy(&self) {
+        let settings = self.settings.clone();
+        let has_networks = self.read_lock().has_networks;
+        let read_task =
+            tokio::task::spawn_blocking(move || SavedRecords::read(&settings, !has_networks));
+        let Ok(Some(saved)) = read_task.await else {
+            return;
+        };
+
+        let mut state = write_lock(&self.names);
+        if !state.has_networks {
+            state.has_networks = true;
+            for (key, value) in saved.shared {
+                state.add_store_record(&key, &value);
             }
         }
+        state.replace_local_attachments(&saved.local_attachments);
     }
 
     /// Returns whether `client` is an address of the host, an attachment or the tenant. Refreshes
@@ -539,6 +519,41 @@ impl NameCache {
         };
 
         let _ = tokio::time::timeout(timeout, sync).await;
+    }
+}
+
+/// The raw keys and values that this host has on disk for a store outage.
+struct SavedRecords {
+    local_attachments: BTreeMap<Vec<u8>, Vec<u8>>,
+    /// The networks, the services and the other hosts' attachments. Empty unless requested.
+    shared: Vec<(Vec<u8>, Vec<u8>)>,
+}
+
+impl SavedRecords {
+    fn read(settings: &ResolvedHostOptions, with_shared: bool) -> Option<Self> {
+        let ctx = settings
+            .build_context(StoreAccessMode::Claim, Interrupt::default())
+            .ok()?;
+        let copy = ctx.records.open_local_copy()?;
+        let read_prefix = |prefix: &[u8]| {
+            let entries = copy.get_prefix(prefix).ok()?;
+            Some(entries.into_iter().map(|entry| (entry.key, entry.value)))
+        };
+        let local_prefix = keys::one_host_attachments_prefix(&ctx.host);
+        let local_attachments = read_prefix(&local_prefix)?.collect();
+
+        let mut shared = Vec::new();
+        if with_shared {
+            shared.extend(read_prefix(&keys::networks_prefix())?);
+            shared.extend(read_prefix(&keys::services_ports_and_drains_prefix())?);
+            for (key, value) in mesh::read_cached_remote_attachments(&ctx.state_dir) {
+                shared.push((key.into_bytes(), value.into_bytes()));
+            }
+        }
+        Some(Self {
+            local_attachments,
+            shared,
+        })
     }
 }
 

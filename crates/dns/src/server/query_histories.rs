@@ -94,10 +94,11 @@ impl DnsQueryHistories {
         for attachment in &policy.attachments {
             let key = (attachment.tenant.clone(), attachment.clients.clone());
             let cookie = find_netns_cookie(state, &key);
-            if histories
+            // When a new owner appears, drop the histories of all former owners.
+            let has_new_owner = histories
                 .get(&key)
-                .is_none_or(|(owner_cookie, _)| owner_cookie.is_some() && *owner_cookie != cookie)
-            {
+                .is_none_or(|(owner_cookie, _)| owner_cookie.is_some() && *owner_cookie != cookie);
+            if has_new_owner {
                 histories.retain(|key, (owner_cookie, _)| {
                     is_latest_address_owner(state, key, *owner_cookie)
                 });
@@ -118,26 +119,27 @@ impl DnsQueryHistories {
     ) -> Vec<Vec<AllowedDnsAnswer>> {
         let is_in_subnets = |client: &IpAddr| subnets.iter().any(|subnet| subnet.contains(*client));
         let histories = lock_ignoring_poison(&self.0);
-        histories
-            .iter()
-            .filter(|((owner_tenant, clients), _)| {
-                owner_tenant == tenant && clients.iter().any(is_in_subnets)
-            })
-            .map(|((_, clients), (_, history))| {
-                history
-                    .resolved
-                    .iter()
-                    .flat_map(|((address, name), ())| {
-                        build_allowed_answer_set_elements(
-                            list.domains()
-                                .filter(|domain| domain_matches_query(domain, name.as_str())),
-                            clients,
-                            &[ResolvedIpOrCnameTarget::Address(*address)],
-                        )
-                    })
-                    .collect()
-            })
-            .collect()
+        let mut entries_by_attachment = Vec::new();
+        for ((owner_tenant, clients), (_, history)) in histories.iter() {
+            if owner_tenant != tenant || !clients.iter().any(is_in_subnets) {
+                continue;
+            }
+
+            let mut entries = Vec::new();
+            for ((address, name), ()) in history.resolved.iter() {
+                let domains = list
+                    .domains()
+                    .filter(|domain| domain_matches_query(domain, name.as_str()));
+                let answer = ResolvedIpOrCnameTarget::Address(*address);
+                entries.extend(build_allowed_answer_set_elements(
+                    domains,
+                    clients,
+                    &[answer],
+                ));
+            }
+            entries_by_attachment.push(entries);
+        }
+        entries_by_attachment
     }
 
     pub(super) fn list_resolved_and_refused_names(
@@ -146,9 +148,12 @@ impl DnsQueryHistories {
     ) -> Vec<ClientResolvedAndRefusedNames> {
         let histories = lock_ignoring_poison(&self.0);
         let reports = histories.iter().filter_map(|(key, (cookie, history))| {
+            let (tenant, clients) = key;
             let policy = match find_last_owner_of_freed_ip(state, key) {
                 Some(record) => OutboundDnsPolicy::for_removed_attachment(state, record),
-                None => OutboundDnsPolicy::for_client_address(state, Some(&key.0), *key.1.first()?),
+                None => {
+                    OutboundDnsPolicy::for_client_address(state, Some(tenant), *clients.first()?)
+                }
             };
             if policy.attachments.is_empty() || !is_latest_address_owner(state, key, *cookie) {
                 return None;
@@ -164,8 +169,8 @@ impl DnsQueryHistories {
             }
 
             Some(ClientResolvedAndRefusedNames {
-                tenant: key.0.clone(),
-                clients: key.1.clone(),
+                tenant: tenant.clone(),
+                clients: clients.clone(),
                 refused: refused
                     .map(|(name, count)| (name.clone(), *count))
                     .collect(),
