@@ -53,30 +53,30 @@ fn find_previous_owner_of_ip(
 
     // During a store outage, no other host learns that an address has moved between containers. So
     // take the owner from the records as they were before the outage.
-    let read_pre_outage = |key: Vec<u8>| {
-        Some((
-            ctx.records
-                .read_pre_outage_values(&key)
-                .ok()?
-                .remove(&key)?,
-            key,
-        ))
+    let Some(attachment) = read_pre_outage_owner(ctx, record, ip) else {
+        return Ok(None);
     };
+    let previous_owner = FreedIpPreviousOwners::from_attachment(&attachment);
+    Ok(Some((previous_owner, Revision::MAX)))
+}
 
-    let read_previous_owner = || {
-        let (value, key) = read_pre_outage(keys::address_key(record.network.as_ref()?, ip))?;
-        let (value, key) = read_pre_outage(keys::attachment_key(
-            &decode::<AddressRecord>(&key, &value).ok()?.owner?,
-        ))?;
-        attachment_list::decode_attachment(&key, &value).ok()
-    };
+/// Returns the attachment that had `ip` in the network of `record` before the store outage.
+fn read_pre_outage_owner(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    ip: IpAddr,
+) -> Option<AttachmentRecord> {
+    let address_key = keys::address_key(record.network.as_ref()?, ip);
+    let address_value = read_pre_outage_value(ctx, &address_key)?;
+    let address = decode::<AddressRecord>(&address_key, &address_value).ok()?;
 
-    Ok(read_previous_owner().map(|attachment| {
-        (
-            FreedIpPreviousOwners::from_attachment(&attachment),
-            Revision::MAX,
-        )
-    }))
+    let attachment_key = keys::attachment_key(&address.owner?);
+    let attachment_value = read_pre_outage_value(ctx, &attachment_key)?;
+    attachment_list::decode_attachment(&attachment_key, &attachment_value).ok()
+}
+
+fn read_pre_outage_value(ctx: &Context, key: &[u8]) -> Option<Vec<u8>> {
+    ctx.records.read_pre_outage_values(key).ok()?.remove(key)
 }
 
 /// Returns the other hosts that have not yet applied the changes to containers' names up to the
@@ -120,8 +120,8 @@ fn warn_of_blocked_agentless_hosts(
     }
 }
 
-/// Returns one message for each pair of a local attachment's address and a host from which that
-/// address is blocked.
+/// Describes the blocks that affect this host's attachments. Returns one message per blocked
+/// address and lagging host.
 pub fn describe_ips_cut_off_from_hosts(ctx: &Context) -> Result<Vec<String>> {
     let mut lines = Vec::new();
     let hosts = mesh::read_fabric_hosts(ctx)?.0;
@@ -166,31 +166,13 @@ pub(crate) fn block_for_lagging_hosts(
                 .iter()
                 .flat_map(|replaced| replaced.tenant_addresses()),
         );
-        for (tenant, ip) in record
+        let new_addresses = record
             .tenant_addresses()
-            .filter(|address| !kept_addresses.contains(address))
-        {
-            let previous = find_previous_owner_of_ip(ctx, record, tenant, ip)?;
-            let Some((previous_owner, revision)) =
-                previous.filter(|(owner, _)| !owner.is_previous_owner(record))
-            else {
-                continue;
-            };
-
-            let progress = AppliedRevisionsByHost::read(ctx.records.kv()?)?;
-            if previous_owner.host != ctx.host
-                && progress.revisions_of_host(&ctx.host).members < revision
-            {
-                services::converge_all_routers(ctx)?;
+            .filter(|address| !kept_addresses.contains(address));
+        for (tenant, ip) in new_addresses {
+            for host in prepare_reuse_and_list_lagging_hosts(ctx, record, tenant, ip)? {
+                new_blocks.push((tenant, ip, host));
             }
-
-            let hosts = hosts_behind_revision(ctx, &progress, revision)?;
-            // Do not warn before the engine has reported the container's names: the container may
-            // turn out to be the previous owner.
-            if !record.awaits_engine_move() {
-                warn_of_blocked_agentless_hosts(ctx, ip, &progress, &hosts);
-            }
-            new_blocks.extend(hosts.into_keys().map(|host| (tenant, ip, host)));
         }
     }
     if new_blocks.is_empty() {
@@ -213,7 +195,40 @@ pub(crate) fn block_for_lagging_hosts(
 
     // A host may have caught up since its progress was read, and the agent would not check that
     // host again.
-    unblock_caught_up_hosts(ctx).map(|_| true)
+    unblock_caught_up_hosts(ctx)?;
+    Ok(true)
+}
+
+/// Returns the numbers of the hosts that still associate `ip` with another owner than `record`. If
+/// this host lags too, first updates the services in its routers.
+fn prepare_reuse_and_list_lagging_hosts(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    tenant: &TenantName,
+    ip: IpAddr,
+) -> Result<Vec<u16>> {
+    let Some((previous_owner, revision)) = find_previous_owner_of_ip(ctx, record, tenant, ip)?
+    else {
+        return Ok(Vec::new());
+    };
+    if previous_owner.is_previous_owner(record) {
+        return Ok(Vec::new());
+    }
+
+    let progress = AppliedRevisionsByHost::read(ctx.records.kv()?)?;
+    let is_this_host_lagging =
+        previous_owner.host != ctx.host && progress.revisions_of_host(&ctx.host).members < revision;
+    if is_this_host_lagging {
+        services::converge_all_routers(ctx)?;
+    }
+
+    let hosts = hosts_behind_revision(ctx, &progress, revision)?;
+    // Do not warn before the engine has reported the container's names: the container may turn out
+    // to be the previous owner.
+    if !record.awaits_engine_move() {
+        warn_of_blocked_agentless_hosts(ctx, ip, &progress, &hosts);
+    }
+    Ok(hosts.into_keys().collect())
 }
 
 fn hosts_cut_off_from_ip_mut<'b>(
@@ -234,10 +249,10 @@ pub(crate) fn unblock_ip_traffic_if_same_owner(
     let blocked = read_reused_ip_blocklist_file(ctx)?;
     let mut regained_addresses = Vec::new();
     for (tenant, ip) in record.tenant_addresses() {
-        if !blocked
+        let is_blocked = blocked
             .get(tenant)
-            .is_some_and(|addresses| addresses.contains_key(&ip))
-        {
+            .is_some_and(|addresses| addresses.contains_key(&ip));
+        if !is_blocked {
             continue;
         }
 
@@ -258,16 +273,19 @@ pub(crate) fn unblock_ip_traffic_if_same_owner(
         }
     }
 
+    if regained_addresses.is_empty() {
+        return Ok(false);
+    }
+
     let stays_blocked =
         |cause: AddressReuseCause| ctx.records.is_offline() && cause == AddressReuseCause::Release;
-    let unblock = |blocklist: &mut BlockedHostsByReusedIp| {
+    edit_blocklist_file_and_sync_routers(ctx, |blocklist| {
         for (tenant, ip) in &regained_addresses {
             hosts_cut_off_from_ip_mut(blocklist, tenant, *ip)
                 .retain(|_, cause| stays_blocked(*cause));
         }
         Ok(())
-    };
-    Ok(!regained_addresses.is_empty() && edit_blocklist_file_and_sync_routers(ctx, unblock)?)
+    })
 }
 
 /// Unblocks the hosts that have applied the release of a reused address, or have left the fabric.
@@ -286,7 +304,7 @@ pub fn unblock_caught_up_hosts(ctx: &Context) -> Result<bool> {
             for (ip, hosts) in addresses {
                 let revision = registry
                     .freed_address_record(tenant, *ip)?
-                    .map_or(FIRST_REVISION, |freed| freed.1);
+                    .map_or(FIRST_REVISION, |(_, revision)| revision);
                 let lagging_hosts = hosts_behind_revision(ctx, &progress, revision)?;
                 hosts.retain(|host, _| lagging_hosts.contains_key(host));
             }
@@ -330,5 +348,6 @@ fn edit_blocklist_file_and_sync_routers(
         )?);
     }
 
-    ConvergePlan::from(changes).apply(ctx, None).map(|_| true)
+    ConvergePlan::from(changes).apply(ctx, None)?;
+    Ok(true)
 }

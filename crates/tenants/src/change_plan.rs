@@ -148,7 +148,8 @@ impl ConvergePlan {
     }
 
     pub(crate) fn has_nothing_to_apply(&self) -> bool {
-        self.is_empty() && self.nat_undo_states[0] == self.nat_undo_states[1]
+        let [undo_state_before, undo_state_after] = &self.nat_undo_states;
+        self.is_empty() && undo_state_before == undo_state_after
     }
 
     /// Returns a description of each difference, for the user.
@@ -181,6 +182,7 @@ impl ConvergePlan {
             return Ok(false);
         }
 
+        // Record the objects of both states while the changes run, so that a crash loses none.
         let [before, after] = self.nat_undo_states;
         let merged = match (&before, &after) {
             (Some(before), Some(after)) => Some(before.merged_with(after)),
@@ -231,7 +233,7 @@ fn run_steps_of_changes(
     let mut host = ctx.open_host_netlink()?;
     let mut executor = Executor::new(&mut host, None, &ctx.interrupt);
 
-    let mut outcome = Ok(());
+    let mut first_planning_error = Ok(());
     for PlannedChange { network, steps, .. } in changes {
         let only_warns = match (fatal_networks, network) {
             (Some(fatal), Some(network)) => !fatal.contains(&network),
@@ -243,10 +245,10 @@ fn run_steps_of_changes(
                 result => result?,
             },
             Err(error) if only_warns => ctx.warn_once(format!("{error}; see `netpipe check`")),
-            Err(error) => outcome = outcome.and(Err(error)),
+            Err(error) => first_planning_error = first_planning_error.and(Err(error)),
         }
     }
-    outcome
+    first_planning_error
 }
 
 /// Returns whether the steps configure a container's port on a router, and that port no longer

@@ -14,7 +14,7 @@ use crate::nft::{NAT_TABLE, match_ifname, regular_chain, rule};
 use netpipe_spec::IfName;
 use netpipe_sys::firewall::PacketSide::{Destination, Source};
 use netpipe_sys::firewall::{
-    IpFamily, L4Protocol, NftChain, NftDataType, NftExpr, NftSet, NftValue, NftVerdict,
+    IpFamily, L4Protocol, NftChain, NftDataType, NftExpr, NftRule, NftSet, NftValue, NftVerdict,
     OpenNftTable, SetElement, SetKeyField,
 };
 use netpipe_sys::netlink::KernelResult;
@@ -26,6 +26,10 @@ pub const SHARED_QUOTA_CHAIN: &str = "shared";
 
 /// How many seconds a closed TCP connection stays in the conntrack table.
 const CONNTRACK_TIME_WAIT_SECS: u32 = 120;
+const TIME_WAIT_MINUTES: u32 = CONNTRACK_TIME_WAIT_SECS / 60;
+
+/// The size of each family's shared quota, as a multiple of a tenant's default burst.
+const SHARED_QUOTA_IN_BURSTS: [(IpFamily, u32); 2] = [(IpFamily::V4, 3), (IpFamily::V6, 2)];
 
 /// How long the host keeps a tenant's count of dropped connections after the last drop.
 pub const DROP_HISTORY_TIMEOUT: Duration = Duration::from_hours(24);
@@ -47,58 +51,90 @@ impl ConntrackSizeAndTenantShares {
     }
 
     pub(super) fn build_chains_and_sets(&self) -> ([NftChain; 2], Vec<NftSet>) {
-        let goto_shared_quota = || NftExpr::Verdict(NftVerdict::Goto(SHARED_QUOTA_CHAIN.into()));
-        let return_verdict = || NftExpr::Verdict(NftVerdict::Return);
+        let default_burst = Self::default_tenant_burst(self.size);
+        let default_rate_set = NftSet::new_with_timeouts("rates", &[NftDataType::Link], None);
+        let rate_rules = self.build_rate_rules(&default_rate_set, default_burst);
+        let (shared_rules, shared_sets) = build_shared_quota_rules_and_sets(default_burst);
 
-        let mut rate_rules = vec![
+        let chains = [
+            regular_chain(RATE_LIMIT_CHAIN, rate_rules),
+            regular_chain(SHARED_QUOTA_CHAIN, shared_rules),
+        ];
+        let mut sets = vec![default_rate_set, drops_by_tenant_uplink_set()];
+        sets.extend(shared_sets);
+        (chains, sets)
+    }
+
+    /// Returns the rules that send connections above a tenant's rate to the shared quota's chain.
+    fn build_rate_rules(&self, default_rate_set: &NftSet, default_burst: u32) -> Vec<NftRule> {
+        let goto_shared_quota = || NftExpr::Verdict(NftVerdict::Goto(SHARED_QUOTA_CHAIN.into()));
+        let mut rules = vec![
             rule!("only TCP" => NftExpr::NotProtocol(L4Protocol::Tcp as u8), return_verdict()),
         ];
+
+        // A tenant with a larger limit gets two rules of its own.
         for (uplink, &burst) in &self.larger_limits {
             let from_uplink = || match_ifname(Source, uplink.as_str());
-            let per_minute = burst.div_ceil(2);
-            rate_rules.push(rule!("above the tenant's rate" => from_uplink(), NftExpr::OverRateLimit { per_minute, burst }, goto_shared_quota()));
-            rate_rules.push(rule!("within the tenant's rate" => from_uplink(), return_verdict()));
+            let over_rate = NftExpr::OverRateLimit {
+                per_minute: burst.div_ceil(TIME_WAIT_MINUTES),
+                burst,
+            };
+            rules.push(
+                rule!("above the tenant's rate" => from_uplink(), over_rate, goto_shared_quota()),
+            );
+            rules.push(rule!("within the tenant's rate" => from_uplink(), return_verdict()));
         }
 
-        let default_rate_set = NftSet::new_with_timeouts("rates", &[NftDataType::Link], None);
-        let burst = Self::default_tenant_burst(self.size);
-        let uplink = || vec![SetKeyField::Link(Source)];
+        // All other tenants share one rule, which measures the rate of each uplink separately.
         let over_default_rate = NftExpr::OverKeyRateLimit {
             set: default_rate_set.name.clone(),
-            key: uplink(),
+            key: uplink_key(),
             seconds: CONNTRACK_TIME_WAIT_SECS,
-            per_minute: burst.div_ceil(2),
-            burst,
+            per_minute: default_burst.div_ceil(TIME_WAIT_MINUTES),
+            burst: default_burst,
         };
-        rate_rules.push(rule!("above the tenant's rate" => over_default_rate, goto_shared_quota()));
-
-        let mut sets = vec![default_rate_set, drops_by_tenant_uplink_set()];
-        let mut shared_rules = Vec::new();
-        for (family, shares) in [(IpFamily::V4, 3), (IpFamily::V6, 2)] {
-            let endpoints = [Source, Destination]
-                .map(|end| [SetKeyField::Address(family, end), SetKeyField::Port(end)])
-                .concat();
-            let key = Vec::from_iter(endpoints.iter().map(|field| field.key_type()));
-            let set = NftSet::new_with_timeouts(
-                NftSet::name_with_family_suffix(SHARED_QUOTA_CHAIN, family),
-                &key,
-                Some(shares * burst),
-            );
-            let tcp = NftExpr::Protocol(L4Protocol::Tcp as u8);
-            shared_rules.push(rule!("the table has room" => NftExpr::IsFamily(family), tcp, NftExpr::Track(set.name.clone(), endpoints, CONNTRACK_TIME_WAIT_SECS), return_verdict()));
-            sets.push(set);
-        }
-        shared_rules.push(rule!("for doctor" => NftExpr::TrackAndCount(drops_by_tenant_uplink_set().name, uplink(), DROP_HISTORY_TIMEOUT.as_secs() as u32)));
-        shared_rules.push(rule!("too many new connections" => NftExpr::Drop));
-
-        (
-            [
-                regular_chain(RATE_LIMIT_CHAIN, rate_rules),
-                regular_chain(SHARED_QUOTA_CHAIN, shared_rules),
-            ],
-            sets,
-        )
+        rules.push(rule!("above the tenant's rate" => over_default_rate, goto_shared_quota()));
+        rules
     }
+}
+
+/// Returns the rules that admit a connection while the shared quota has room, and the sets that
+/// hold the admitted connections.
+fn build_shared_quota_rules_and_sets(default_burst: u32) -> (Vec<NftRule>, Vec<NftSet>) {
+    let mut rules = Vec::new();
+    let mut sets = Vec::new();
+
+    for (family, bursts) in SHARED_QUOTA_IN_BURSTS {
+        let endpoints = [Source, Destination]
+            .map(|end| [SetKeyField::Address(family, end), SetKeyField::Port(end)])
+            .concat();
+        let key = Vec::from_iter(endpoints.iter().map(|field| field.key_type()));
+        let name = NftSet::name_with_family_suffix(SHARED_QUOTA_CHAIN, family);
+        let set = NftSet::new_with_timeouts(name, &key, Some(bursts * default_burst));
+
+        let tcp = NftExpr::Protocol(L4Protocol::Tcp as u8);
+        let add_to_set = NftExpr::Track(set.name.clone(), endpoints, CONNTRACK_TIME_WAIT_SECS);
+        rules.push(rule!("the table has room" => NftExpr::IsFamily(family), tcp, add_to_set, return_verdict()));
+        sets.push(set);
+    }
+
+    let count_drop = NftExpr::TrackAndCount(
+        drops_by_tenant_uplink_set().name,
+        uplink_key(),
+        DROP_HISTORY_TIMEOUT.as_secs() as u32,
+    );
+    rules.push(rule!("for doctor" => count_drop));
+    rules.push(rule!("too many new connections" => NftExpr::Drop));
+    (rules, sets)
+}
+
+fn return_verdict() -> NftExpr {
+    NftExpr::Verdict(NftVerdict::Return)
+}
+
+/// Returns the set key that identifies a tenant: the link on which the packet arrived.
+fn uplink_key() -> Vec<SetKeyField> {
+    vec![SetKeyField::Link(Source)]
 }
 
 fn drops_by_tenant_uplink_set() -> NftSet {

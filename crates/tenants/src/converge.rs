@@ -187,41 +187,15 @@ fn converge_without_journal_recovery(ctx: &Context, scope: ConvergeScope<'_>) ->
         ConvergeScope::UnusedRouter { tenant, force } => {
             remove_router_if_unused(ctx, tenant, force)
         }
-        ConvergeScope::UnusedNat => {
-            let managed_networks = lookup::read_managed_networks(ctx)?;
-            let has_leftovers = !managed_networks.nat_config().is_needed()
-                && has_nat_drift(ctx, &managed_networks)?;
-            Ok(has_leftovers
-                && converge_nat_and_router(ctx, None, None, &[], RouterCreateOrRemovePolicy::None)?)
-        }
+        ConvergeScope::UnusedNat => remove_nat_if_unused(ctx),
         ConvergeScope::ForRequest(request) => ensure_gateway_for_request(ctx, request),
         ConvergeScope::ForRecord(record) => converge_router_and_nat_for_attachment(ctx, record),
-        ConvergeScope::HostRouting if nat_undo::state_file_exists(ctx) => {
-            Ok(converge_host_nat(ctx, Some(&[]))? | access::converge_host_address_sets(ctx)?)
-        }
-        ConvergeScope::HostRouting => Ok(ctx.fabric_overlay().is_some()
-            && converge(ctx, ConvergeScope::Component(&ConvergeComponentId::Hub))?),
+        ConvergeScope::HostRouting => converge_after_host_routing_change(ctx),
         ConvergeScope::HostGateway => converge_docker_host_gateway_dnat(ctx, &[]),
         ConvergeScope::Networks(before, after) => converge_changed_networks(ctx, before, after),
-        ConvergeScope::NewAttachments(records) => {
-            let changed = create_missing_routers(ctx, records)?
-                | converge_host_member_if_affected(ctx, records)?;
-            let changed = changed
-                | address_reuse::block_for_lagging_hosts(ctx, records)?
-                | access::converge_attachment_access_lists(ctx, records, true)?;
-            Ok(changed
-                | services::sync_services_of_local_attachments(ctx, records)?
-                | converge_port_forwards(ctx, records)?)
-        }
-        ConvergeScope::Linked(records) => Ok(converge_host_member_if_affected(ctx, records)?
-            | services::sync_services_of_local_attachments(ctx, records)?),
-        ConvergeScope::Attachments(records) => {
-            let changed = access::converge_attachment_access_lists(ctx, records, false)?
-                | services::sync_services_of_local_attachments(ctx, records)?;
-            Ok(changed
-                | converge_port_forwards(ctx, records)?
-                | converge_host_member_if_affected(ctx, records)?)
-        }
+        ConvergeScope::NewAttachments(records) => converge_new_attachments(ctx, records),
+        ConvergeScope::Linked(records) => converge_linked_attachments(ctx, records),
+        ConvergeScope::Attachments(records) => converge_changed_attachments(ctx, records),
         ConvergeScope::Renamed(before, after) => {
             Ok(access::converge_renamed_attachment(ctx, before, after)?
                 | address_reuse::unblock_ip_traffic_if_same_owner(ctx, after)?)
@@ -231,12 +205,63 @@ fn converge_without_journal_recovery(ctx: &Context, scope: ConvergeScope<'_>) ->
         }
         ConvergeScope::Leaving(record) => services::withdraw_backend(ctx, record),
         ConvergeScope::Services => services::converge_all_routers(ctx),
-        ConvergeScope::Mesh(tenant, mesh_changes) => {
-            let changed = update_remote_container_routes(ctx, tenant, mesh_changes)?
-                | access::apply_remote_container_name_changes(ctx, tenant, mesh_changes)?;
-            Ok(changed | services::apply_mesh_changes_to_frontends(ctx, tenant, mesh_changes)?)
-        }
+        ConvergeScope::Mesh(tenant, mesh_changes) => apply_mesh_changes(ctx, tenant, mesh_changes),
     }
+}
+
+fn remove_nat_if_unused(ctx: &Context) -> Result<bool> {
+    let managed_networks = lookup::read_managed_networks(ctx)?;
+    if managed_networks.nat_config().is_needed() || !has_nat_drift(ctx, &managed_networks)? {
+        return Ok(false);
+    }
+    converge_nat_and_router(ctx, None, None, &[], RouterCreateOrRemovePolicy::None)
+}
+
+fn converge_after_host_routing_change(ctx: &Context) -> Result<bool> {
+    if nat_undo::state_file_exists(ctx) {
+        let nat_changed = converge_host_nat(ctx, Some(&[]))?;
+        let sets_changed = access::converge_host_address_sets(ctx)?;
+        Ok(nat_changed || sets_changed)
+    } else if ctx.fabric_overlay().is_some() {
+        converge(ctx, ConvergeScope::Component(&ConvergeComponentId::Hub))
+    } else {
+        Ok(false)
+    }
+}
+
+fn converge_new_attachments(ctx: &Context, records: &[&AttachmentRecord]) -> Result<bool> {
+    let changed = [
+        create_missing_routers(ctx, records)?,
+        converge_host_member_if_affected(ctx, records)?,
+        address_reuse::block_for_lagging_hosts(ctx, records)?,
+        access::converge_attachment_access_lists(ctx, records, true)?,
+        services::sync_services_of_local_attachments(ctx, records)?,
+        converge_port_forwards(ctx, records)?,
+    ];
+    Ok(changed.contains(&true))
+}
+
+fn converge_linked_attachments(ctx: &Context, records: &[&AttachmentRecord]) -> Result<bool> {
+    let host_changed = converge_host_member_if_affected(ctx, records)?;
+    let services_changed = services::sync_services_of_local_attachments(ctx, records)?;
+    Ok(host_changed || services_changed)
+}
+
+fn converge_changed_attachments(ctx: &Context, records: &[&AttachmentRecord]) -> Result<bool> {
+    let changed = [
+        access::converge_attachment_access_lists(ctx, records, false)?,
+        services::sync_services_of_local_attachments(ctx, records)?,
+        converge_port_forwards(ctx, records)?,
+        converge_host_member_if_affected(ctx, records)?,
+    ];
+    Ok(changed.contains(&true))
+}
+
+fn apply_mesh_changes(ctx: &Context, tenant: &TenantName, changes: &[MeshChange]) -> Result<bool> {
+    let routes_changed = update_remote_container_routes(ctx, tenant, changes)?;
+    let names_changed = access::apply_remote_container_name_changes(ctx, tenant, changes)?;
+    let frontends_changed = services::apply_mesh_changes_to_frontends(ctx, tenant, changes)?;
+    Ok(routes_changed || names_changed || frontends_changed)
 }
 
 /// Updates NAT after a change to the host's links, addresses or routes. NAT enables forwarding on
@@ -261,10 +286,9 @@ fn update_remote_container_routes(
     let mut outcome = Ok(false);
     for change in changes {
         if let MeshChange::Route(ip, route) = change {
-            outcome = outcome.and(
-                overlay::set_or_delete_remote_container_route(&router, *ip, route.as_ref())
-                    .map(|()| true),
-            );
+            let result =
+                overlay::set_or_delete_remote_container_route(&router, *ip, route.as_ref());
+            outcome = outcome.and(result.map(|()| true));
         }
     }
     outcome
@@ -294,20 +318,25 @@ pub fn wait_for_running_commands(ctx: &Context, component: &ConvergeComponentId)
 }
 
 fn converge_whole_host(ctx: &Context) -> Result<bool> {
-    let changed = converge_host_nat(ctx, Some(&[]))?
-        | converge_tenant_routers_or_warn(ctx, lookup::tenant_names_with_network_or_router(ctx)?)?;
-    Ok(changed
-        | converge(ctx, ConvergeScope::Component(&ConvergeComponentId::Hub))?
-        | host_member::compare::converge_host_member(ctx)?)
+    let changed = [
+        converge_host_nat(ctx, Some(&[]))?,
+        converge_tenant_routers_or_warn(ctx, lookup::tenant_names_with_network_or_router(ctx)?)?,
+        converge(ctx, ConvergeScope::Component(&ConvergeComponentId::Hub))?,
+        host_member::compare::converge_host_member(ctx)?,
+    ];
+    Ok(changed.contains(&true))
 }
 
 /// Updates the host's own filter rules and routes for tenants' networks, if one of `records`
 /// attaches the host itself to such a network.
 fn converge_host_member_if_affected(ctx: &Context, records: &[&AttachmentRecord]) -> Result<bool> {
-    let attaches_host = records.iter().any(|record| record.is_host_target());
-    Ok(attaches_host
-        && (host_member::compare::converge_host_member(ctx)?
-            | converge_docker_host_gateway_dnat(ctx, records)?))
+    if !records.iter().any(|record| record.is_host_target()) {
+        return Ok(false);
+    }
+
+    let member_changed = host_member::compare::converge_host_member(ctx)?;
+    let dnat_changed = converge_docker_host_gateway_dnat(ctx, records)?;
+    Ok(member_changed || dnat_changed)
 }
 
 fn converge_docker_host_gateway_dnat(
@@ -354,6 +383,7 @@ fn remove_router_if_unused(ctx: &Context, tenant: &TenantName, force: bool) -> R
         return Ok(false);
     }
 
+    // Check again under the locks, because a container may have been attached in the meantime.
     let (mut managed_networks, _locks) = lock_and_read_networks(ctx, Some(tenant), &[])?;
     if !lookup::is_router_unused(ctx, &managed_networks, tenant)? {
         return Ok(false);
@@ -362,9 +392,9 @@ fn remove_router_if_unused(ctx: &Context, tenant: &TenantName, force: bool) -> R
     let networks = managed_networks.networks_of_tenant(tenant);
     let removed_networks =
         Vec::from_iter(networks.map(|(name, spec)| (name.clone(), spec.clone())));
-    if let Some((router, number)) =
-        lookup::open_router_netns(ctx, tenant)?.zip(managed_networks.tenants.remove(tenant))
-    {
+    let router = lookup::open_router_netns(ctx, tenant)?;
+    let number = managed_networks.tenants.remove(tenant);
+    if let (Some(router), Some(number)) = (router, number) {
         router::connection_limit::remember_if_limit_was_hit(&router, number);
     }
 
@@ -410,9 +440,12 @@ fn ensure_gateway_for_request(ctx: &Context, request: &AttachRequest) -> Result<
     {
         let managed_networks = lookup::read_managed_networks(ctx)?;
         let tenant = spec.tenant.as_ref();
-        let has_router = tenant.map_or(Ok(true), |name| {
-            router::compare::router_has_links_and_nft_table(ctx, &managed_networks, name)
-        })?;
+        let has_router = match tenant {
+            Some(tenant) => {
+                router::compare::router_has_links_and_nft_table(ctx, &managed_networks, tenant)?
+            }
+            None => true,
+        };
         if !has_router || has_nat_drift(ctx, &managed_networks)? {
             changed |= converge_nat_and_router(
                 ctx,
@@ -454,16 +487,20 @@ fn converge_router_and_nat_for_attachment(
         )?,
         _ => false,
     };
-    let changed = !skips_router
-        && converge_nat_and_router(
+    let gateway_changed = if skips_router {
+        false
+    } else {
+        converge_nat_and_router(
             ctx,
             tenant,
             Some(from_ref(name)),
             &[],
             RouterCreateOrRemovePolicy::Repair,
-        )?;
+        )?
+    };
 
-    Ok(changed | converge(ctx, ConvergeScope::Attachments(&[record]))?)
+    let attachment_changed = converge(ctx, ConvergeScope::Attachments(&[record]))?;
+    Ok(gateway_changed || attachment_changed)
 }
 
 /// Converges NAT and the routers after network records have changed. A network that moves to
@@ -479,9 +516,8 @@ fn converge_changed_networks(
 
     let mut changed = false;
     let new_tenant = new_networks.first().map(|(_, spec)| &spec.tenant);
-    if let Some((_, old)) = removed_networks
-        .first()
-        .filter(|(_, old)| Some(&old.tenant) != new_tenant)
+    if let Some((_, old)) = removed_networks.first()
+        && Some(&old.tenant) != new_tenant
     {
         changed = converge_nat_and_router(
             ctx,
@@ -589,14 +625,14 @@ fn converge_port_forwards(ctx: &Context, records: &[&AttachmentRecord]) -> Resul
     } else {
         ConvergePlan::from(changes).apply(ctx, None)?
     };
-    Ok(changed
-        | nat::compare::plan_published_port_changes(
-            ctx,
-            &managed_networks,
-            &published,
-            forwards.host,
-        )?
-        .apply(ctx, None)?)
+    let nat_plan = nat::compare::plan_published_port_changes(
+        ctx,
+        &managed_networks,
+        &published,
+        forwards.host,
+    )?;
+    let nat_changed = nat_plan.apply(ctx, None)?;
+    Ok(changed || nat_changed)
 }
 
 /// Converges the host's NAT and a tenant's router. `removed_networks` are networks whose links and
@@ -636,14 +672,14 @@ fn converge_nat_and_router(
         )?;
         apply_tenant_router_changes(ctx, name, changes, fatal_networks)
     };
+    // NAT's rules protect the host from the uplinks. So they are installed before a router is
+    // created, and removed after a router is deleted.
+    let is_nat_first = |name: &TenantName| {
+        managed_networks.tenants.contains_key(name) && managed_networks.nat_config().is_needed()
+    };
     let changed = match tenant {
         None => converge_nat()?,
-        Some(name)
-            if managed_networks.tenants.contains_key(name)
-                && managed_networks.nat_config().is_needed() =>
-        {
-            converge_nat()? | converge_router(name)?
-        }
+        Some(name) if is_nat_first(name) => converge_nat()? | converge_router(name)?,
         Some(name) => converge_router(name)? | converge_nat()?,
     };
 

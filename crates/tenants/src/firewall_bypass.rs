@@ -44,10 +44,12 @@ pub(crate) fn find_chain_with_bypassed_rule(
     let matching_chains = simulator.find_chains_that_may_drop(&flow, true)?;
 
     let container_ip = router_forward.to.ip();
-    for destination in [container_ip]
-        .into_iter()
-        .chain(container_ip.is_ipv4().then_some(SAMPLE_DOCKER_CONTAINER_IP))
-    {
+    let mut destinations = vec![container_ip];
+    if container_ip.is_ipv4() {
+        destinations.push(SAMPLE_DOCKER_CONTAINER_IP);
+    }
+
+    for destination in destinations {
         let direct = SimulatedFlow {
             destination,
             service: translated_protocol_and_port(router_forward),
@@ -57,23 +59,25 @@ pub(crate) fn find_chain_with_bypassed_rule(
         // Count a rule as bypassed only if it cannot match the published port at all. A final
         // REJECT matches both flows, even though an earlier rule accepts the published port.
         let reached_by_direct = simulator.find_chains_that_may_drop(&direct, false)?;
-        let drops_only_direct =
-            find_chain_not_in_others(reached_by_direct, &reached_chains).is_some();
-        if drops_only_direct
-            && let Some(chain) = find_chain_not_in_others(
-                simulator.find_chains_that_may_drop(&direct, true)?,
-                &matching_chains,
-            )
-        {
-            let output = PLACEHOLDER_LINK_NAME.to_owned();
-            let chains_for_any_link =
-                simulator.find_chains_that_may_drop(&SimulatedFlow { output, ..flow }, true)?;
-            return Ok(
-                find_chain_not_in_others(matching_chains, &chains_for_any_link)
-                    .is_none()
-                    .then_some(chain),
-            );
+        if find_chain_not_in_others(reached_by_direct, &reached_chains).is_none() {
+            continue;
         }
+        let matching_direct = simulator.find_chains_that_may_drop(&direct, true)?;
+        let Some(chain) = find_chain_not_in_others(matching_direct, &matching_chains) else {
+            continue;
+        };
+
+        // A rule that stops matching when the flow leaves through another link is for the uplinks.
+        let output = PLACEHOLDER_LINK_NAME.to_owned();
+        let chains_for_any_link =
+            simulator.find_chains_that_may_drop(&SimulatedFlow { output, ..flow }, true)?;
+        let has_rule_for_uplinks =
+            find_chain_not_in_others(matching_chains, &chains_for_any_link).is_some();
+        return Ok(if has_rule_for_uplinks {
+            None
+        } else {
+            Some(chain)
+        });
     }
     Ok(None)
 }

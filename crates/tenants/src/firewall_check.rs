@@ -2,10 +2,12 @@
 //! ports.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 
 use crate::firewall_bypass;
 use crate::managed_network::ManagedNetworks;
 use crate::ports::desired::PortForwardMaps;
+use ipnetwork::IpNetwork;
 use netpipe_base::Result;
 use netpipe_context::{Context, tenant_snat_range};
 use netpipe_host::firewall_check::{
@@ -14,7 +16,7 @@ use netpipe_host::firewall_check::{
 };
 use netpipe_plan::router::{PortForward, names};
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{NetworkName, NetworkSpec};
+use netpipe_spec::{IfName, NetworkName, NetworkSpec};
 use netpipe_sys::firewall::{
     AllowRuleLinksAndSubnets, FilterHook, FirewallBlockerAdvice, IpFamily, SimulatedFlow,
 };
@@ -68,57 +70,72 @@ fn build_outbound_test_flows(
     let mut flows = Vec::new();
     for &network_subnet in &spec.subnets {
         let ipv6 = network_subnet.is_ipv6();
-        // All tenants share the uplink name pattern and subnet, so one firewall rule allows them
-        // all.
-        let (source_description, (link, sample), (link_pattern, subnet)) =
-            match (number, &spec.bridge) {
-                (Some(number), _) => (
-                    "tenants".to_owned(),
-                    (
-                        names::host_uplink_ifname(number),
-                        managed_networks
-                            .snat_range
-                            .tenant_address(number, IpFamily::from_is_ipv6(ipv6)),
-                    ),
-                    (
-                        names::UPLINK_IFNAME_PATTERN,
-                        managed_networks
-                            .snat_range
-                            .subnet(IpFamily::from_is_ipv6(ipv6)),
-                    ),
-                ),
-                (None, Some(bridge)) => (
-                    format!("network `{name}`"),
-                    (bridge.clone(), sample_address_in_subnet(network_subnet)),
-                    (bridge.as_str(), network_subnet),
-                ),
-                (None, None) => continue,
-            };
-
-        let family = usize::from(ipv6);
-        if collector.default_route_links[family].is_none() {
-            collector.default_route_links[family] =
-                Some(collector.look_up_route(sample_external_address(ipv6))?.0);
-        }
-        let exit = collector.default_route_links[family]
-            .as_deref()
-            .unwrap_or_default();
-
-        flows.push(SimulatedFlow {
-            description: format!(
-                "{} from {source_description} to an external network",
-                IpFamily::from_ip(sample)
-            ),
-            scope: AllowRuleLinksAndSubnets {
-                input: Some(link_pattern.to_owned()),
-                source: Some(subnet),
-                ..AllowRuleLinksAndSubnets::default()
+        let family = IpFamily::from_is_ipv6(ipv6);
+        let source = match (number, &spec.bridge) {
+            // All tenants share the uplink name pattern and subnet, so one firewall rule allows
+            // them all.
+            (Some(number), _) => OutboundSource {
+                description: "tenants".to_owned(),
+                link: names::host_uplink_ifname(number),
+                address: managed_networks.snat_range.tenant_address(number, family),
+                rule_link_pattern: names::UPLINK_IFNAME_PATTERN,
+                rule_subnet: managed_networks.snat_range.subnet(family),
             },
-            gets_rule: true,
-            ..SimulatedFlow::new_routed(link.as_str(), sample, exit, sample_external_address(ipv6))
-        });
+            (None, Some(bridge)) => OutboundSource {
+                description: format!("network `{name}`"),
+                link: bridge.clone(),
+                address: sample_address_in_subnet(network_subnet),
+                rule_link_pattern: bridge.as_str(),
+                rule_subnet: network_subnet,
+            },
+            (None, None) => continue,
+        };
+        flows.push(build_outbound_flow(collector, &source, ipv6)?);
     }
     Ok(flows)
+}
+
+/// Where the host sees a network's outbound traffic come from.
+struct OutboundSource<'a> {
+    description: String,
+    link: IfName,
+    address: IpAddr,
+    /// The links that a suggested firewall rule should allow.
+    rule_link_pattern: &'a str,
+    /// The source addresses that a suggested firewall rule should allow.
+    rule_subnet: IpNetwork,
+}
+
+/// Returns a sample flow from `source` to an external address, through the default route's link.
+fn build_outbound_flow(
+    collector: &mut FirewallBlockerCollector<'_>,
+    source: &OutboundSource<'_>,
+    ipv6: bool,
+) -> Result<SimulatedFlow> {
+    let destination = sample_external_address(ipv6);
+    let family_index = usize::from(ipv6);
+    if collector.default_route_links[family_index].is_none() {
+        let (link, _) = collector.look_up_route(destination)?;
+        collector.default_route_links[family_index] = Some(link);
+    }
+    let output = collector.default_route_links[family_index]
+        .as_deref()
+        .unwrap_or_default();
+
+    let source_description = &source.description;
+    Ok(SimulatedFlow {
+        description: format!(
+            "{} from {source_description} to an external network",
+            IpFamily::from_ip(source.address)
+        ),
+        scope: AllowRuleLinksAndSubnets {
+            input: Some(source.rule_link_pattern.to_owned()),
+            source: Some(source.rule_subnet),
+            ..AllowRuleLinksAndSubnets::default()
+        },
+        gets_rule: true,
+        ..SimulatedFlow::new_routed(source.link.as_str(), source.address, output, destination)
+    })
 }
 
 /// Checks that the host's firewall allows a network's outbound traffic, if netpipe provides NAT for
@@ -176,7 +193,7 @@ pub fn check_published_ports(
         collector,
         managed_networks,
         name,
-        managed_networks.build_port_forwards(&[record]),
+        &managed_networks.build_port_forwards(&[record]),
     )
 }
 
@@ -203,7 +220,7 @@ pub fn check_ports_published_on_all_hosts(
             ..PortForwardMaps::default()
         };
         if !forwards.host.is_empty() {
-            collect_port_forward_blockers(collector, managed_networks, name, forwards)?;
+            collect_port_forward_blockers(collector, managed_networks, name, &forwards)?;
         }
     }
     Ok(())
@@ -213,16 +230,15 @@ fn collect_port_forward_blockers(
     collector: &mut FirewallBlockerCollector<'_>,
     managed_networks: &ManagedNetworks,
     name: &NetworkName,
-    forwards: PortForwardMaps,
+    forwards: &PortForwardMaps,
 ) -> Result<()> {
     let outbound = build_outbound_test_flows(collector, managed_networks, name)?;
     let public_forwards = forwards
         .host
-        .into_iter()
+        .iter()
         .filter(|port| !port.address.is_some_and(|address| address.is_loopback()));
     for forward in public_forwards.take(MAX_CHECKED_PORTS) {
         let destination_ip = forward.to.ip();
-        let port = forward.to.port();
         let covers_destination = |flow: &&SimulatedFlow| {
             flow.scope
                 .source
@@ -234,43 +250,46 @@ fn collect_port_forward_blockers(
 
         let flow = SimulatedFlow {
             destination: destination_ip,
-            service: firewall_bypass::translated_protocol_and_port(&forward),
+            service: firewall_bypass::translated_protocol_and_port(forward),
             ..build_published_port_test_flow(flow, name)
         };
         let mut findings = collector.find_blocking_rules(&flow)?;
 
-        let is_router_forward = |router_forward: &&PortForward| {
-            (
-                router_forward.transport,
-                router_forward.port,
-                router_forward.to.is_ipv6(),
-            ) == (forward.transport, port, destination_ip.is_ipv6())
-        };
-        let fabric_forwards = forwards
-            .backends
-            .values()
-            .flatten()
-            .map(|(_, forward)| forward);
-        let router_forward = forwards
-            .routers
-            .values()
-            .flatten()
-            .chain(fabric_forwards)
-            .find(is_router_forward);
+        // If no rule blocks the port, look for a rule that was meant to block it but does not match.
         if findings.is_empty()
-            && let Some(router_forward) = router_forward
-        {
-            let chain = firewall_bypass::find_chain_with_bypassed_rule(
+            && let Some(router_forward) = find_router_forward(forwards, forward)
+            && let Some(chain) = firewall_bypass::find_chain_with_bypassed_rule(
                 &mut collector.simulator,
                 &flow,
                 router_forward,
-            )?;
-            findings.extend(chain.map(|chain| {
-                FirewallBlockerAdvice::from_bypassed_rule(&flow, &chain, forward.port)
-            }));
+            )?
+        {
+            findings.push(FirewallBlockerAdvice::from_bypassed_rule(
+                &flow,
+                &chain,
+                forward.port,
+            ));
         }
 
         collector.add_findings(findings);
     }
     Ok(())
+}
+
+/// Returns the DNAT entry by which a router passes the connections of `host_forward` on.
+fn find_router_forward<'f>(
+    forwards: &'f PortForwardMaps,
+    host_forward: &PortForward,
+) -> Option<&'f PortForward> {
+    let local_forwards = forwards.routers.values().flatten();
+    let fabric_forwards = forwards
+        .backends
+        .values()
+        .flatten()
+        .map(|(_, forward)| forward);
+    local_forwards.chain(fabric_forwards).find(|forward| {
+        forward.transport == host_forward.transport
+            && forward.port == host_forward.to.port()
+            && forward.to.is_ipv6() == host_forward.to.is_ipv6()
+    })
 }

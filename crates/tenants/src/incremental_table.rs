@@ -21,8 +21,11 @@ pub(crate) struct PatchableNftTableDefinition {
     pub name: &'static str,
     /// What the table holds, as a singular noun for messages.
     pub noun: &'static str,
+    /// Builds the table's fixed part, which does not depend on the attachments.
     pub layout: fn(StoreId) -> NftTable,
+    /// Describes a patch for the user.
     pub describe: fn(&NftTablePatch) -> String,
+    /// Returns the connections and set elements that a patch makes stale.
     pub stale: fn(&NftTablePatch) -> StaleFlowsAndSetElements,
 }
 
@@ -80,13 +83,18 @@ impl PatchableNftTableDefinition {
         let layout = (self.layout)(store);
         let Self { name, noun, .. } = self;
 
-        let snapshot = table.map(|mut table| table.read_snapshot(&layout));
-        let snapshot = snapshot
-            .transpose()
-            .or_fail_with(self.read_error_message())?;
-        let exists = snapshot.is_some();
-        let has_layout = matches!(snapshot, Some(Some(_)));
-        let mut snapshot = snapshot.flatten().unwrap_or_default();
+        let (exists, snapshot) = match table {
+            Some(mut table) => (
+                true,
+                table
+                    .read_snapshot(&layout)
+                    .or_fail_with(self.read_error_message())?,
+            ),
+            None => (false, None),
+        };
+        // An existing table has no snapshot if it differs from the layout.
+        let has_layout = snapshot.is_some();
+        let mut snapshot = snapshot.unwrap_or_default();
 
         Ok(match build_desired(&mut snapshot)? {
             None => exists.then(|| self.plan_deletion(store, tenant)),

@@ -49,11 +49,9 @@ pub fn has_this_host_applied_networks(
     }
 
     for component in &components {
-        if plan_component_convergence(ctx, component)?
-            .changes
-            .iter()
-            .any(|change| change.steps.is_ok())
-        {
+        let plan = plan_component_convergence(ctx, component)?;
+        let has_pending_change = plan.changes.iter().any(|change| change.steps.is_ok());
+        if has_pending_change {
             return Ok(false);
         }
     }
@@ -65,10 +63,8 @@ pub fn has_this_host_applied_networks(
 pub(crate) fn wait_and_warn_of_lagging_hosts(ctx: &Context, tenant: &TenantName) {
     // Do not wait in the agent: the agent changes networks on behalf of a container engine, which
     // must not be delayed.
-    if ctx.fabric_overlay().is_none()
-        || ctx.records.config().cache.is_some()
-        || netpipe_exec::dry_run::is_enabled()
-    {
+    let is_agent = ctx.records.config().cache.is_some();
+    if ctx.fabric_overlay().is_none() || is_agent || netpipe_exec::dry_run::is_enabled() {
         return;
     }
 
@@ -88,26 +84,29 @@ pub(crate) fn wait_and_warn_of_lagging_hosts(ctx: &Context, tenant: &TenantName)
     }
 }
 
+/// Waits for the hosts that run the tenant's containers to apply the latest change to the tenant's
+/// networks. Returns the hosts that have not done so in time.
 fn wait_for_hosts_to_apply(ctx: &Context, tenant: &TenantName) -> Result<BTreeSet<String>> {
     let managed_networks = lookup::read_managed_networks(ctx)?;
-    let mut revision = 0;
     let names = Vec::from_iter(
         managed_networks
             .networks_of_tenant(tenant)
             .map(|(name, _)| name),
     );
+
+    let mut latest_revision = 0;
     for name in &names {
-        let entry = ctx.records.kv()?.get(&keys::network_key(name))?;
-        revision = entry.map_or(revision, |entry| entry.mod_revision.max(revision));
+        if let Some(entry) = ctx.records.kv()?.get(&keys::network_key(name))? {
+            latest_revision = entry.mod_revision.max(latest_revision);
+        }
     }
 
-    let locations = mesh::read_hosts_and_container_locations(ctx, &names)?
-        .mesh
+    let mesh = mesh::read_hosts_and_container_locations(ctx, &names)?.mesh;
+    let hosts = mesh
         .locations
-        .into_values();
-    let hosts = locations
+        .into_values()
         .flat_map(|hosts_by_ip| hosts_by_ip.into_values())
         .collect();
     ctx.records
-        .wait_for_hosts_to_apply(hosts, revision, &ctx.interrupt)
+        .wait_for_hosts_to_apply(hosts, latest_revision, &ctx.interrupt)
 }

@@ -93,10 +93,10 @@ pub(crate) fn host_needs_router_for_networks(
     managed_networks: &ManagedNetworks,
     tenant: &TenantName,
 ) -> Result<bool> {
-    let (Some(_), Some(number)) = (
-        &managed_networks.overlay,
-        managed_networks.tenants.get(tenant),
-    ) else {
+    if managed_networks.overlay.is_none() {
+        return Ok(true);
+    }
+    let Some(number) = managed_networks.tenants.get(tenant) else {
         return Ok(true);
     };
 
@@ -104,11 +104,11 @@ pub(crate) fn host_needs_router_for_networks(
     let specs = managed_networks.networks_of_tenant(tenant);
     for bridge in specs.filter_map(|(_, spec)| spec.bridge.as_ref()) {
         let belongs_to_tenant = |record: &AttachmentRecord| record.tenant.as_ref() == Some(tenant);
-        if is_user_created_bridge(ctx, bridge)?
-            || !registry
-                .find_attachments_on_link(bridge, belongs_to_tenant)?
-                .is_empty()
-        {
+        if is_user_created_bridge(ctx, bridge)? {
+            return Ok(true);
+        }
+        let attachments = registry.find_attachments_on_link(bridge, belongs_to_tenant)?;
+        if !attachments.is_empty() {
             return Ok(true);
         }
     }
@@ -125,22 +125,22 @@ pub(crate) fn reject_reuse_of_removed_tenants_router(
     tenant: &TenantName,
     router_state: &RouterNetlinkDump,
 ) -> Result<()> {
+    // The VNI of the router's tunnel reveals the tenant number for which the router was created.
     let tunnel = router_state.link_by_name(&names::routed_vxlan_ifname());
-    let vni = tunnel.and_then(|link| router_state.encaps.get(&link.index)?.id);
-    let former_number = vni.map(names::vni_to_tenant_number);
-    let Some(former_number) =
-        former_number.filter(|number| managed_networks.tenants.get(tenant) != Some(number))
-    else {
+    let Some(vni) = tunnel.and_then(|link| router_state.encaps.get(&link.index)?.id) else {
         return Ok(());
     };
+    let former_number = names::vni_to_tenant_number(vni);
+    if managed_networks.tenants.get(tenant) == Some(&former_number) {
+        return Ok(());
+    }
 
     let belongs_to_tenant = |record: &AttachmentRecord| record.tenant.as_ref() == Some(tenant);
     let uplink = names::host_uplink_ifname(former_number);
-    if ctx
+    let attachments = ctx
         .registry()?
-        .find_attachments_on_link(&uplink, belongs_to_tenant)?
-        .is_empty()
-    {
+        .find_attachments_on_link(&uplink, belongs_to_tenant)?;
+    if attachments.is_empty() {
         return Ok(());
     }
 
@@ -182,7 +182,8 @@ pub fn require_router_attach_point(
 ) -> Result<(IfName, RouterAttachPoint)> {
     if let Some(name) = network
         && let Some(record) = ctx.registry()?.network_record(name)?
-        && let Some(number) = record.router.filter(|_| record.spec.is_routed())
+        && record.spec.is_routed()
+        && let Some(number) = record.router
         && let Some(gateway) = managed_network::network_to_router_attach_point(
             name,
             record.spec,
@@ -208,10 +209,10 @@ pub fn require_router_attach_point(
 /// TCP segment size that fits.
 fn host_route_mtu_if_below_1500(ctx: &Context) -> Option<u32> {
     let mut host = ctx.open_host_netlink().ok()?;
-    let route = [false, true]
-        .into_iter()
-        .map(sample_external_address)
-        .find_map(|destination| route_get::lookup_route_to_ip(&mut host, destination, None).ok())?;
+    let [ipv4_destination, ipv6_destination] = [false, true].map(sample_external_address);
+    let route = route_get::lookup_route_to_ip(&mut host, ipv4_destination, None)
+        .or_else(|_| route_get::lookup_route_to_ip(&mut host, ipv6_destination, None))
+        .ok()?;
     let link = link::get_by_index(&mut host, route.link).ok()??;
     let mtu = route
         .mtu

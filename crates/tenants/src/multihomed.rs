@@ -47,15 +47,13 @@ pub fn add_reply_routes_to_request(request: &mut AttachRequest, network: &Networ
     }
 
     let static_addresses = request.static_addresses().map(|address| address.ip);
-    let auto_subnets = network
-        .subnets
-        .iter()
-        .filter(|_| request.wants_auto_address());
-    let routes = build_default_routes_for_table(
-        static_addresses.chain(auto_subnets.copied()),
-        network,
-        REPLY_ROUTING_TABLE,
-    );
+    let auto_subnets: &[IpNetwork] = if request.wants_auto_address() {
+        &network.subnets
+    } else {
+        &[]
+    };
+    let addresses = static_addresses.chain(auto_subnets.iter().copied());
+    let routes = build_default_routes_for_table(addresses, network, REPLY_ROUTING_TABLE);
     request.routes.extend(routes);
 }
 
@@ -71,17 +69,17 @@ pub fn build_backend_reply_routes(
 
     // Add no routes for an engine's internal network: only the lack of a default route keeps its
     // containers from reaching the outside.
-    if record
+    let is_internal_in_engine = record
         .engine_network
         .as_ref()
-        .is_some_and(|engine_network| engine_network.internal)
-        && !network.internal
-    {
+        .is_some_and(|engine_network| engine_network.internal);
+    if is_internal_in_engine && !network.internal {
         return Vec::new();
     }
 
-    let table = (REPLY_ROUTING_TABLE << 16)
-        | (link_creation_group_for_owner_mark(&format!("{name} {first_address}")) & 0xffff);
+    // The upper half of the table's ID marks it as netpipe's. The lower half is a hash.
+    let link_hash = link_creation_group_for_owner_mark(&format!("{name} {first_address}"));
+    let table = (REPLY_ROUTING_TABLE << 16) | (link_hash & 0xffff);
     build_default_routes_for_table(record.addresses.iter().copied(), network, table)
 }
 
@@ -98,13 +96,14 @@ pub fn add_reply_routes_to_record(record: &mut AttachmentRecord, network: &Netwo
 /// The highest metric of a backend's routes to its own service addresses. Each later link of the
 /// container gets the next lower metric.
 const MAX_SERVICE_ROUTE_METRIC: u32 = 0x6e70;
+const MIN_SERVICE_ROUTE_METRIC: u32 = MAX_SERVICE_ROUTE_METRIC - 256;
 
 /// Returns whether `route` was created by [`add_service_routes_to_record`].
 pub fn is_host_route_to_service_ip(route: &RouteSpec) -> bool {
     let is_host_route = route.destination == IpNetwork::from(route.destination.ip());
     is_host_route
         && route.metric.is_some_and(|metric| {
-            (MAX_SERVICE_ROUTE_METRIC - 256..=MAX_SERVICE_ROUTE_METRIC).contains(&metric)
+            (MIN_SERVICE_ROUTE_METRIC..=MAX_SERVICE_ROUTE_METRIC).contains(&metric)
         })
 }
 
@@ -155,51 +154,58 @@ pub(crate) fn update_derived_routes_in_record(
     old: &NetworkSpec,
     new: &NetworkSpec,
 ) {
-    let build_reply_tables = |record: &AttachmentRecord, spec| {
-        [
-            build_default_routes_for_table(
-                record.addresses.iter().copied(),
-                spec,
-                REPLY_ROUTING_TABLE,
-            ),
-            build_backend_reply_routes(record, spec),
-        ]
-    };
-    for (old_table, new_table) in build_reply_tables(before, old)
-        .into_iter()
-        .zip(build_reply_tables(updated, new))
-    {
-        if let Some(start) = updated
-            .routes
-            .iter()
-            .position(|route| old_table.contains(route))
-        {
-            updated.routes.retain(|route| !old_table.contains(route));
-            updated.routes.splice(start..start, new_table);
-        }
+    let old_tables = build_reply_tables(before, old);
+    let new_tables = build_reply_tables(updated, new);
+    for (old_table, new_table) in old_tables.into_iter().zip(new_tables) {
+        replace_routes_in_place(&mut updated.routes, &old_table, new_table);
     }
 
-    let addresses = &updated.addresses;
-    let old_subnet_routes = managed_network::ipv6_subnet_routes_via_gateway(old);
-    let mut subnet_routes = managed_network::ipv6_subnet_routes_via_gateway(new);
-    subnet_routes.retain(|route| {
-        addresses
+    replace_ipv6_subnet_routes(updated, old, new);
+    update_gateways_of_service_routes(updated, new);
+}
+
+/// Returns the routes of both kinds of reply table: for published ports, and for a service backend.
+fn build_reply_tables(record: &AttachmentRecord, network: &NetworkSpec) -> [Vec<RouteSpec>; 2] {
+    let addresses = record.addresses.iter().copied();
+    [
+        build_default_routes_for_table(addresses, network, REPLY_ROUTING_TABLE),
+        build_backend_reply_routes(record, network),
+    ]
+}
+
+/// Puts `new` in the place of the `old` routes. Does nothing if `routes` contains none of `old`.
+fn replace_routes_in_place(routes: &mut Vec<RouteSpec>, old: &[RouteSpec], new: Vec<RouteSpec>) {
+    if let Some(start) = routes.iter().position(|route| old.contains(route)) {
+        routes.retain(|route| !old.contains(route));
+        routes.splice(start..start, new);
+    }
+}
+
+fn replace_ipv6_subnet_routes(record: &mut AttachmentRecord, old: &NetworkSpec, new: &NetworkSpec) {
+    let old_routes = managed_network::ipv6_subnet_routes_via_gateway(old);
+    let mut new_routes = managed_network::ipv6_subnet_routes_via_gateway(new);
+    new_routes.retain(|route| {
+        record
+            .addresses
             .iter()
             .any(|address| address.contains(route.destination.ip()))
     });
-    updated
-        .routes
-        .retain(|route| !old_subnet_routes.contains(route));
-    updated.routes.splice(..0, subnet_routes);
 
-    updated.routes.retain_mut(|route| {
+    record.routes.retain(|route| !old_routes.contains(route));
+    record.routes.splice(..0, new_routes);
+}
+
+/// Points each service route at the network's gateway, and deletes those that have no gateway.
+fn update_gateways_of_service_routes(record: &mut AttachmentRecord, network: &NetworkSpec) {
+    let addresses = &record.addresses;
+    record.routes.retain_mut(|route| {
         if !is_host_route_to_service_ip(route) {
             return true;
         }
         let link_address = addresses
             .iter()
             .find(|address| address.is_ipv4() == route.destination.is_ipv4());
-        route.via = link_address.and_then(|address| new.gateway_for(*address));
+        route.via = link_address.and_then(|address| network.gateway_for(*address));
         route.via.is_some()
     });
 }
@@ -271,18 +277,20 @@ pub fn ports_lose_default_route_warning(
     steps: &[Step],
     records: &[AttachmentRecord],
 ) -> Option<String> {
-    let loses_default_route = |ifname: &IfName| {
-        steps.iter().any(
-            |step| matches!(step, Step::DelRoute(deletion) if deletion.route.is_default() && deletion.dev == *ifname),
-        )
+    let deletes_default_route_of = |step: &Step, ifname: &IfName| match step {
+        Step::DelRoute(deletion) => deletion.route.is_default() && deletion.dev == *ifname,
+        _ => false,
     };
+    let ifname = port_publishers_without_reply_table(records)
+        .map(|record| &record.owner.ifname)
+        .find(|ifname| {
+            steps
+                .iter()
+                .any(|step| deletes_default_route_of(step, ifname))
+        })?;
 
-    let mut publishers =
-        port_publishers_without_reply_table(records).map(|record| &record.owner.ifname);
-    publishers.find(|ifname| loses_default_route(ifname)).map(|ifname| {
-        format!(
-            "the published ports of `{ifname}` lose their default route, and cannot answer: attach \
+    Some(format!(
+        "the published ports of `{ifname}` lose their default route, and cannot answer: attach \
              `{ifname}` with `--route default,via=GATEWAY,table=N`, or publish all on one network"
-        )
-    })
+    ))
 }

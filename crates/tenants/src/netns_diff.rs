@@ -21,12 +21,14 @@ pub(crate) fn is_not_loopback_or_link_local6(address: &InterfaceAddress) -> bool
 /// Plans the creation of a missing network namespace, first deleting a leftover name that no longer
 /// refers to a namespace.
 pub(crate) fn plan_empty_netns_creation(name: &str) -> PlannedChange {
-    let delete_leftover = named_netns::exists(name).then(|| Step::DelNetns { name: name.into() });
-    let steps = delete_leftover
-        .into_iter()
-        .chain([Step::AddNetns { name: name.into() }]);
+    let mut steps = Vec::new();
+    if named_netns::exists(name) {
+        steps.push(Step::DelNetns { name: name.into() });
+    }
+    steps.push(Step::AddNetns { name: name.into() });
+
     let description = format!("its network namespace `{name}` is missing");
-    PlannedChange::new(description, steps.collect())
+    PlannedChange::new(description, steps)
 }
 
 /// Returns the names of the links for which `predicate` is true.
@@ -67,46 +69,40 @@ fn netlink_dump_to_config_objects(router_state: &RouterNetlinkDump) -> BTreeSet<
         }
     }
 
-    let addresses = router_state
-        .addresses
-        .iter()
-        .filter(|address| is_not_loopback_or_link_local6(address));
-    objects.extend(addresses.filter_map(|address| {
-        Some(NetnsConfigObject::Address(
-            name_of(address.link)?,
-            address.ip,
-        ))
-    }));
+    for address in &router_state.addresses {
+        if is_not_loopback_or_link_local6(address)
+            && let Some(link) = name_of(address.link)
+        {
+            objects.insert(NetnsConfigObject::Address(link, address.ip));
+        }
+    }
 
-    objects.extend(router_state.routes.iter().filter_map(|route| {
-        let link = route
-            .link
-            .map_or(Some(None), |index| name_of(index).map(Some))?;
-        Some(NetnsConfigObject::Route(route.with_link(link)))
-    }));
-    objects.extend(router_state.marked.iter().filter_map(|(mark, route)| {
-        Some(NetnsConfigObject::MarkedRoute(
-            *mark,
-            route.with_link(Some(name_of(route.link?)?)),
-        ))
-    }));
+    for route in &router_state.routes {
+        let link = route.link.and_then(name_of);
+        let has_unknown_link = route.link.is_some() && link.is_none();
+        if !has_unknown_link {
+            objects.insert(NetnsConfigObject::Route(route.with_link(link)));
+        }
+    }
+    for (mark, route) in &router_state.marked {
+        if let Some(link) = route.link.and_then(name_of) {
+            objects.insert(NetnsConfigObject::MarkedRoute(
+                *mark,
+                route.with_link(Some(link)),
+            ));
+        }
+    }
 
-    objects.extend(
-        router_state
-            .fdb
-            .iter()
-            .filter_map(|(link, mac, destination)| {
-                Some(NetnsConfigObject::Fdb(name_of(*link)?, *mac, *destination))
-            }),
-    );
-    objects.extend(
-        router_state
-            .neighbours
-            .iter()
-            .filter_map(|(link, ip, mac)| {
-                Some(NetnsConfigObject::Neighbour(name_of(*link)?, *ip, *mac))
-            }),
-    );
+    for (index, mac, destination) in &router_state.fdb {
+        if let Some(link) = name_of(*index) {
+            objects.insert(NetnsConfigObject::Fdb(link, *mac, *destination));
+        }
+    }
+    for (index, ip, mac) in &router_state.neighbours {
+        if let Some(link) = name_of(*index) {
+            objects.insert(NetnsConfigObject::Neighbour(link, *ip, *mac));
+        }
+    }
     objects
 }
 
@@ -120,9 +116,10 @@ fn blocks_adding_desired_address(
         // IPv4 address of a subnet also deletes its secondary addresses (`__inet_del_ifa` in
         // net/ipv4/devinet.c).
         (NetnsConfigObject::Address(link, old), NetnsConfigObject::Address(new_link, new)) => {
-            let is_same_subnet = old.prefix() == new.prefix() && old.contains(new.ip());
-            new_link == link
-                && (old.is_ipv6() && new.ip() == old.ip() || old.is_ipv4() && is_same_subnet)
+            let is_same_ipv6_address = old.is_ipv6() && new.ip() == old.ip();
+            let is_same_ipv4_subnet =
+                old.is_ipv4() && old.prefix() == new.prefix() && old.contains(new.ip());
+            new_link == link && (is_same_ipv6_address || is_same_ipv4_subnet)
         }
         // The route to the new address's subnet would replace the old route, and the kernel's own
         // subnet route would remain as well.
@@ -195,12 +192,17 @@ impl NetnsDiff {
                 continue;
             }
 
-            let delete_existing = existing.map(|_| RouterStep::DelPort(name.clone()));
-            let steps = delete_existing
-                .into_iter()
-                .chain([RouterStep::AddTunnel(tunnel.clone())]);
-            let problem = existing.map_or("is missing", |_| "has other settings");
-            let steps = steps.map(|step| self.netns.wrap_step(step)).collect();
+            let mut steps = Vec::new();
+            if existing.is_some() {
+                steps.push(self.netns.wrap_step(RouterStep::DelPort(name.clone())));
+            }
+            steps.push(self.netns.wrap_step(RouterStep::AddTunnel(tunnel.clone())));
+
+            let problem = if existing.is_some() {
+                "has other settings"
+            } else {
+                "is missing"
+            };
             changes.push(PlannedChange::new(
                 format!("its tunnel `{name}` {problem}"),
                 steps,
@@ -217,22 +219,16 @@ impl NetnsDiff {
         let obstacles = Vec::from_iter(self.actual.extract_if(.., is_obstacle));
 
         // The kernel deletes a link's IPv4 routes together with the link's last IPv4 address.
-        let is_ipv4 = |object: &&NetnsConfigObject| matches!(object, NetnsConfigObject::Address(_, ip) if ip.is_ipv4());
-        for link in obstacles
-            .iter()
-            .filter(is_ipv4)
-            .map(NetnsConfigObject::link_name)
-        {
-            if !self
+        for address in obstacles.iter().filter(|object| is_ipv4_address(object)) {
+            let link = address.link_name();
+            let is_on_link = |object: &NetnsConfigObject| object.link_name() == link;
+            let has_other_ipv4_address = self
                 .actual
                 .iter()
-                .filter(is_ipv4)
-                .any(|remaining| remaining.link_name() == link)
-            {
-                self.actual.retain(|remaining| {
-                    remaining.link_name() != link
-                        || !matches!(remaining, NetnsConfigObject::Route(route) if route.to.is_ipv4())
-                });
+                .any(|object| is_ipv4_address(object) && is_on_link(object));
+            if !has_other_ipv4_address {
+                self.actual
+                    .retain(|object| !(is_on_link(object) && is_ipv4_route(object)));
             }
         }
 
@@ -246,69 +242,94 @@ impl NetnsDiff {
     /// `is_current` says whether the records of the other hosts are up to date; if not, the
     /// existing routes, neighbours and FDB entries on tunnels are kept.
     pub fn plan_remaining_changes(mut self, is_current: bool) -> Vec<PlannedChange> {
-        let recreated_links = std::mem::take(&mut self.recreated_links);
-        let is_on_recreated_link = |object: &NetnsConfigObject| {
-            object
-                .link_name()
-                .is_some_and(|link| recreated_links.contains(link))
-        };
-        self.actual.retain(|object| !is_on_recreated_link(object));
-
-        let is_on_tunnel = |object: &NetnsConfigObject| {
-            object
-                .link_name()
-                .is_some_and(|link| names::is_tunnel_ifname(link.as_str()))
-        };
-        let replacement_keys = |objects: &BTreeSet<NetnsConfigObject>| {
-            objects
-                .iter()
-                .filter_map(NetnsConfigObject::replacement_key)
-                .collect::<BTreeSet<_>>()
-        };
+        self.actual
+            .retain(|object| !is_on_any_link(object, &self.recreated_links));
 
         let mut changes = self.plan_address_conflict_removal();
-        let occupied_keys = if is_current {
+        changes.extend(self.plan_additions(is_current));
+        changes.extend(self.plan_deletions(is_current));
+        changes
+    }
+
+    /// Plans to add the missing objects, except namespace-wide sysctls.
+    fn plan_additions(&self, is_current: bool) -> Vec<PlannedChange> {
+        // Outdated records must not replace an existing entry on a tunnel.
+        let protected_keys: BTreeSet<_> = if is_current {
             BTreeSet::new()
         } else {
-            replacement_keys(&self.actual)
+            self.actual
+                .iter()
+                .filter_map(NetnsConfigObject::replacement_key)
+                .collect()
         };
+
+        let mut changes = Vec::new();
         for object in self.desired.difference(&self.actual) {
-            if object.is_global_sysctl()
-                || is_on_tunnel(object)
-                    && object
-                        .replacement_key()
-                        .is_some_and(|key| occupied_keys.contains(&key))
-            {
+            let replaces_protected_entry = is_on_tunnel(object)
+                && object
+                    .replacement_key()
+                    .is_some_and(|key| protected_keys.contains(&key));
+            if object.is_global_sysctl() || replaces_protected_entry {
                 continue;
             }
-            let change = PlannedChange::for_missing_object(&self.netns, object);
-            changes.push(if is_on_recreated_link(object) {
-                change.without_description()
-            } else {
-                change
-            });
-        }
 
-        // Keep the addresses and routes of a port that has no record, because the port itself is
-        // kept too.
+            let change = PlannedChange::for_missing_object(&self.netns, object);
+            if is_on_any_link(object, &self.recreated_links) {
+                changes.push(change.without_description());
+            } else {
+                changes.push(change);
+            }
+        }
+        changes
+    }
+
+    /// Plans to delete the surplus objects, except those that adding a desired object replaces.
+    fn plan_deletions(&self, is_current: bool) -> Vec<PlannedChange> {
         let desired_links: BTreeSet<_> = self
             .desired
             .iter()
             .filter_map(NetnsConfigObject::link_name)
             .collect();
-        let replaced_keys = replacement_keys(&self.desired);
-        let is_surplus = |object: &&NetnsConfigObject| {
-            object
-                .link_name()
-                .is_none_or(|link| desired_links.contains(link))
-                && object
-                    .replacement_key()
-                    .is_none_or(|key| !replaced_keys.contains(&key))
-                && (is_current || !is_on_tunnel(object))
-        };
+        let replaced_keys: BTreeSet<_> = self
+            .desired
+            .iter()
+            .filter_map(NetnsConfigObject::replacement_key)
+            .collect();
 
-        let surplus = self.actual.difference(&self.desired).filter(is_surplus);
-        changes.extend(surplus.map(|object| PlannedChange::for_extra_object(&self.netns, object)));
+        let mut changes = Vec::new();
+        for object in self.actual.difference(&self.desired) {
+            // Keep the addresses and routes of a port that has no record, because the port itself
+            // is kept too.
+            let is_on_unrecorded_port = object
+                .link_name()
+                .is_some_and(|link| !desired_links.contains(link));
+            let is_replaced = object
+                .replacement_key()
+                .is_some_and(|key| replaced_keys.contains(&key));
+            let may_be_newer_than_records = !is_current && is_on_tunnel(object);
+            if is_on_unrecorded_port || is_replaced || may_be_newer_than_records {
+                continue;
+            }
+            changes.push(PlannedChange::for_extra_object(&self.netns, object));
+        }
         changes
     }
+}
+
+fn is_ipv4_address(object: &NetnsConfigObject) -> bool {
+    matches!(object, NetnsConfigObject::Address(_, ip) if ip.is_ipv4())
+}
+
+fn is_ipv4_route(object: &NetnsConfigObject) -> bool {
+    matches!(object, NetnsConfigObject::Route(route) if route.to.is_ipv4())
+}
+
+fn is_on_tunnel(object: &NetnsConfigObject) -> bool {
+    object
+        .link_name()
+        .is_some_and(|link| names::is_tunnel_ifname(link.as_str()))
+}
+
+fn is_on_any_link(object: &NetnsConfigObject, links: &BTreeSet<IfName>) -> bool {
+    object.link_name().is_some_and(|link| links.contains(link))
 }

@@ -8,7 +8,7 @@ use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_plan::router::PortForward;
 use netpipe_plan::{HostOrRouterNetns, RouterStep};
 use netpipe_sys::firewall::{
-    NftFamily, NftTable, NftTableDiff, NftTableSnapshot, SetElementChanges,
+    NftFamily, NftReadScope, NftTable, NftTableDiff, NftTableSnapshot, SetElementChanges,
 };
 use netpipe_sys::netns::Netns;
 
@@ -18,7 +18,12 @@ pub(crate) fn read_table(
     name: &'static str,
     with_elements: bool,
 ) -> Result<Option<NftTableSnapshot>> {
-    NftTableSnapshot::read(NftFamily::Inet, name, with_elements)
+    let scope = if with_elements {
+        NftReadScope::ChainsAndSets
+    } else {
+        NftReadScope::Chains
+    };
+    NftTableSnapshot::read(NftFamily::Inet, name, scope)
         .or_fail_with(|| format!("cannot read the nftables table `{name}`"))
 }
 
@@ -31,20 +36,17 @@ pub(crate) fn plan_rules_only_table_change(
 ) -> Result<Option<PlannedChange>> {
     let family = table.family;
     let name = table.name;
-    let read_result =
-        netns.map(|netns| netns.run_inside(|| NftTableSnapshot::read(family, name, false)));
-    let existing = read_result.transpose()?.transpose();
-    let existing = existing.or_fail_with(|| format!("cannot read the nftables table `{name}`"))?;
+    let Some(netns) = netns else {
+        return Ok(plan_table_change(step_netns, None, table, Vec::new()));
+    };
 
-    if existing == Some(None) && family != NftFamily::Inet && !family.is_supported() {
+    let existing = netns
+        .run_inside(|| NftTableSnapshot::read(family, name, NftReadScope::Chains))?
+        .or_fail_with(|| format!("cannot read the nftables table `{name}`"))?;
+    if existing.is_none() && family != NftFamily::Inet && !family.is_supported() {
         return Ok(None);
     }
-    Ok(plan_table_change(
-        step_netns,
-        existing.flatten(),
-        table,
-        Vec::new(),
-    ))
+    Ok(plan_table_change(step_netns, existing, table, Vec::new()))
 }
 
 /// Plans to replace the table, or to edit its set elements if only those differ. `translated` lists

@@ -130,30 +130,37 @@ pub fn release_and_delete_if_last_user(
 
         if !usage.is_removed_when_released_by(user, is_creator) {
             let remaining_users = usage.users_after_release(user, is_creator);
-            let Some(record) = record.filter(|_| remaining_users != recorded) else {
+            let Some(record) = record else {
                 return Ok(false);
             };
+            if remaining_users == recorded {
+                return Ok(false);
+            }
             // Loop again after the write, to notice a user on another host that has left in the
             // meantime.
             write_object_users_if_unchanged(ctx, &record, remaining_users)?;
             continue;
         }
 
-        match (object, record, usage_reader.all_hosts_records) {
+        // An unmanaged network is only a record. Deleting it fails, and is retried, if any host has
+        // started to use the network since its usage was read.
+        let is_network = matches!(object, NetworkBridgeOrTunnelName::Network(_));
+        match (record, usage_reader.all_hosts_records) {
             (
-                _,
                 Some(NetworkBridgeOrTunnelRecord::Network(name, record)),
                 Some(usage_on_all_hosts),
             ) if !record.spec.is_managed() => {
-                if ctx
-                    .registry()?
-                    .delete_network_if_unused(&name, &record, &usage_on_all_hosts)?
-                {
+                let is_deleted = ctx.registry()?.delete_network_if_unused(
+                    &name,
+                    &record,
+                    &usage_on_all_hosts,
+                )?;
+                if is_deleted {
                     setup::sync_cdi_and_podman_networks_or_warn(ctx);
                     return Ok(true);
                 }
             }
-            (NetworkBridgeOrTunnelName::Network(_), None, _) => return Ok(false),
+            (None, _) if is_network => return Ok(false),
             _ => return delete_object_despite_claims(ctx, object),
         }
     }

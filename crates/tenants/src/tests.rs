@@ -44,6 +44,12 @@ fn sample_attachment(network: &str, address: &str, ports: &[&str]) -> Attachment
     serde_json::from_value(fields).unwrap()
 }
 
+/// Returns the networks of a host with the single network `shop` of tenant `acme`.
+fn one_tenant_networks() -> ManagedNetworks {
+    let records = network_records_from_json(&[("shop", routed_network_json("acme", 1, 0))]);
+    ManagedNetworks::from_records(records)
+}
+
 fn sample_store_id() -> StoreId {
     "0123abcd".parse().unwrap()
 }
@@ -62,6 +68,11 @@ fn sample_overlay(mtu: u32) -> LocalOverlayConfig {
 
 #[test]
 fn five_thousand_hosts_take_a_route_for_each_container_and_a_next_hop_for_each_host() {
+    const HOSTS: u16 = 5000;
+    const OTHER_HOSTS: u32 = HOSTS as u32 - 1;
+    const CONTAINERS: u32 = 50_000;
+    const FIRST_CONTAINER_IP: std::net::Ipv4Addr = std::net::Ipv4Addr::new(10, 1, 0, 2);
+
     let host_entry = |number: u16| {
         let [high, low] = number.to_be_bytes();
         let node =
@@ -75,37 +86,33 @@ fn five_thousand_hosts_take_a_route_for_each_container_and_a_next_hop_for_each_h
             serde_json::from_value(json!([node, vtep])).unwrap(),
         )
     };
+    // This host is h1. The containers are spread over the other hosts.
     let container_location = |nth: u32| {
-        let ip = std::net::Ipv4Addr::from_bits(0x0a01_0002 + nth);
-        (IpAddr::from(ip), format!("h{}", 2 + nth % 4999))
+        let ip = std::net::Ipv4Addr::from_bits(FIRST_CONTAINER_IP.to_bits() + nth);
+        (IpAddr::from(ip), format!("h{}", 2 + nth % OTHER_HOSTS))
     };
 
+    let locations = (0..CONTAINERS).map(container_location).collect();
     let mesh = Mesh {
-        hosts: FabricHosts((1..=5000).map(host_entry).collect()),
-        locations: [(
-            "shop".parse().unwrap(),
-            (0..50_000).map(container_location).collect(),
-        )]
-        .into(),
+        hosts: FabricHosts((1..=HOSTS).map(host_entry).collect()),
+        locations: [("shop".parse().unwrap(), locations)].into(),
         ..Mesh::default()
     };
     let overlay = sample_overlay(1500);
     let managed_networks = ManagedNetworks {
         overlay: Some(overlay),
-        ..ManagedNetworks::from_records(network_records_from_json(&[(
-            "shop",
-            routed_network_json("acme", 1, 0),
-        )]))
+        ..one_tenant_networks()
     };
 
     let objects = BTreeSet::from_iter(
         managed_networks.build_remote_routing_objects(&"acme".parse().unwrap(), &mesh),
     );
-    assert_eq!(objects.len(), 50_000 + 2 * 4999);
+    // A host's next hop consists of a neighbour entry and an FDB entry.
+    assert_eq!(objects.len(), (CONTAINERS + 2 * OTHER_HOSTS) as usize);
 
     // The route to one container is computed from that container's host alone, and equals the route
     // in the full set.
-    let (ip, name) = container_location(49_999);
+    let (ip, name) = container_location(CONTAINERS - 1);
     assert!(objects.contains(&NetnsConfigObject::Route(
         overlay.remote_container_route(ip, &mesh.hosts.0[&name])
     )));
@@ -113,10 +120,7 @@ fn five_thousand_hosts_take_a_route_for_each_container_and_a_next_hop_for_each_h
 
 #[test]
 fn a_further_routed_tenant_changes_nothing_on_the_host_but_its_uplink() {
-    let one_tenant = ManagedNetworks::from_records(network_records_from_json(&[(
-        "shop",
-        routed_network_json("acme", 1, 0),
-    )]));
+    let one_tenant = one_tenant_networks();
     let two_tenants = ManagedNetworks::from_records(network_records_from_json(&[
         ("shop", routed_network_json("acme", 1, 0)),
         ("blog", routed_network_json("emca", 2, 0)),
@@ -170,15 +174,13 @@ fn a_network_without_a_valid_number_has_no_router() {
 
 #[test]
 fn one_port_at_two_addresses_reaches_two_containers_of_a_tenant() {
-    let managed_networks = ManagedNetworks::from_records(network_records_from_json(&[(
-        "shop",
-        routed_network_json("acme", 1, 0),
-    )]));
+    let managed_networks = one_tenant_networks();
     let forwards = managed_networks.build_port_forwards(&[
         sample_attachment("shop", "10.1.0.5/24", &["192.0.2.1:80:81", "65535:1"]),
         sample_attachment("shop", "10.1.0.6/24", &["192.0.2.2:80:82"]),
     ]);
 
+    // Each forward survives the conversion to an nftables map element and back.
     let router_forwards = forwards.routers.values().next().unwrap();
     for forward in forwards.host.iter().chain(router_forwards) {
         assert_eq!(
@@ -187,6 +189,7 @@ fn one_port_at_two_addresses_reaches_two_containers_of_a_tenant() {
         );
     }
 
+    // The host forwards a port to the router's uplink, and the router forwards it to the container.
     let follow_forward = |outer: &PortForward| {
         assert_eq!(outer.to.ip(), "169.254.64.3".parse::<IpAddr>().unwrap());
         let inner = router_forwards
@@ -219,16 +222,14 @@ fn one_port_at_two_addresses_reaches_two_containers_of_a_tenant() {
 
 #[test]
 fn uplinks_stay_in_their_range() {
-    for (number, ipv6) in [
-        (1, false),
-        (names::MAX_TENANTS, false),
-        (names::MAX_TENANTS, true),
+    for (number, family) in [
+        (1, IpFamily::V4),
+        (names::MAX_TENANTS, IpFamily::V4),
+        (names::MAX_TENANTS, IpFamily::V6),
     ] {
-        let [host, router] = names::uplink_address_pair(number, IpFamily::from_is_ipv6(ipv6));
-        assert!(
-            names::uplink_supernet(IpFamily::from_is_ipv6(ipv6)).contains(router.ip())
-                && host.contains(router.ip())
-        );
+        let [host, router] = names::uplink_address_pair(number, family);
+        assert!(names::uplink_supernet(family).contains(router.ip()));
+        assert!(host.contains(router.ip()));
     }
 }
 
@@ -280,10 +281,7 @@ fn an_uplink_has_a_fabrics_jumbo_frames_and_never_less_than_usual() {
     for (path_mtu, uplink_mtu) in [(9000, 8950), (1400, 1500)] {
         let managed_networks = ManagedNetworks {
             overlay: Some(sample_overlay(path_mtu)),
-            ..ManagedNetworks::from_records(network_records_from_json(&[(
-                "shop",
-                routed_network_json("acme", 1, 0),
-            )]))
+            ..one_tenant_networks()
         };
 
         let router =

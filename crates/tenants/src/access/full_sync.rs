@@ -69,9 +69,9 @@ pub(super) fn is_base_ruleset_intact(
         let comments = table
             .read_rule_comments(chain)
             .or_fail_with(ACCESS_TABLE.read_error_message())?;
-        actual
-            .chains
-            .extend(comments.map(|comments| (chain.clone(), comments)));
+        if let Some(comments) = comments {
+            actual.chains.insert(chain.clone(), comments);
+        }
     }
     for set in access::desired::lan_and_host_sets() {
         actual.elements.extend(
@@ -197,13 +197,8 @@ pub fn recheck_open_connections(ctx: &Context) -> Result<()> {
             let description =
                 "open connections have not been checked against the lists since the agent started"
                     .into();
-            ConvergePlan::from(vec![ACCESS_TABLE.patch_to_change(
-                store,
-                &tenant,
-                description,
-                patch,
-            )])
-            .apply(ctx, None)?;
+            let change = ACCESS_TABLE.patch_to_change(store, &tenant, description, patch);
+            ConvergePlan::from(vec![change]).apply(ctx, None)?;
         }
     }
     Ok(())

@@ -28,8 +28,8 @@ fn read_nft_entries_for_ip(
     ip: IpAddr,
 ) -> KernelResult<(Option<AddressOwnerAndNames>, NftTableSnapshot)> {
     let mut actual = NftTableSnapshot::default();
-    for (set, key) in (0..).map(|position| access::desired::owner_map_key_at_position(ip, position))
-    {
+    for position in 0.. {
+        let (set, key) = access::desired::owner_map_key_at_position(ip, position);
         let Some(element) = table.get_element(&set, &key)? else {
             break;
         };
@@ -41,15 +41,15 @@ fn read_nft_entries_for_ip(
         .iter()
         .flat_map(|ownership| ownership.name_set_keys(ip));
     for (set, key) in name_keys.chain(access::desired::nft_set_keys_for_address(ip)) {
-        actual.elements.extend(table.get_element(&set, &key)?);
+        if let Some(element) = table.get_element(&set, &key)? {
+            actual.elements.insert(element);
+        }
     }
 
     for chain in access::desired::chain_names_for_address(ip) {
-        actual.chains.extend(
-            table
-                .read_rule_comments(&chain)?
-                .map(|comments| (chain, comments)),
-        );
+        if let Some(comments) = table.read_rule_comments(&chain)? {
+            actual.chains.insert(chain, comments);
+        }
     }
 
     Ok((ownership, actual))
@@ -81,11 +81,12 @@ fn delete_flows_of_detached(
     tenant: &TenantName,
     records: &[&AttachmentRecord],
 ) -> Result<()> {
+    if dry_run::is_enabled() {
+        return Ok(());
+    }
+
     let mut vacated = BTreeSet::new();
-    for record in records
-        .iter()
-        .filter(|record| record.detaching && !dry_run::is_enabled())
-    {
+    for record in records.iter().filter(|record| record.detaching) {
         let lost = ctx.registry()?.find_lost_addresses(record)?;
         vacated.extend(
             record
@@ -194,52 +195,13 @@ fn patch_table_for_attachments(
         }
     }
 
-    let mut addresses = BTreeMap::new();
-    let former_records = records.iter().map(|record| (*record, None));
-    for (record, current_owner) in
-        former_records.chain(current_records.iter().map(|record| (record, Some(record))))
-    {
-        for address in record.routed_addresses() {
-            addresses.insert(address.ip(), current_owner);
-        }
-    }
-
-    let mut actual = NftTableSnapshot::default();
-    let mut desired = DesiredChainsAndElements::default();
-    for (ip, record) in addresses {
-        let (ownership, mut entries) = read_nft_entries_for_ip(&mut table, ip)
-            .or_fail_with(ACCESS_TABLE.read_error_message())?;
-        let is_among_records = |owner_hash: &AddressOwnerHash| {
-            records
-                .iter()
-                .any(|record| owner_hash.matches_attachment(&record.owner, true))
-        };
-        let other_owner = ownership
-            .map(|ownership| ownership.owner)
-            .filter(|owner_hash| !is_among_records(owner_hash));
-
-        match (other_owner, record) {
-            // The address has passed to another attachment.
-            (Some(_), None) => continue,
-            (Some(other_owner), Some(record))
-                if store_confirms_ip_has_other_owner(ctx, record, ip, other_owner)? =>
-            {
-                continue;
-            }
-            (_, Some(record)) => {
-                collect_desired_nft_entries_for_ip(
-                    &mut desired,
-                    &mut entries,
-                    &managed_networks,
-                    record,
-                    ip,
-                );
-            }
-            (None, None) => {}
-        }
-        actual.chains.extend(entries.chains);
-        actual.elements.extend(entries.elements);
-    }
+    let (actual, desired) = read_and_build_entries(
+        ctx,
+        &mut table,
+        &managed_networks,
+        records,
+        &current_records,
+    )?;
 
     // The table may be unneeded now. Check `had_lists` too, because an interrupted change may have
     // removed the chains but not the table.
@@ -260,6 +222,75 @@ fn patch_table_for_attachments(
         changes.push(ACCESS_TABLE.plan_deletion(store, tenant));
     }
     ConvergePlan::from(changes).apply(ctx, None)
+}
+
+/// Returns the table's actual entries and its desired entries, for each address that `records` had
+/// or that `current_records` have. Skips the addresses that have passed to other attachments.
+fn read_and_build_entries(
+    ctx: &Context,
+    table: &mut OpenNftTable,
+    managed_networks: &ManagedNetworks,
+    records: &[&AttachmentRecord],
+    current_records: &[AttachmentRecord],
+) -> Result<(NftTableSnapshot, DesiredChainsAndElements)> {
+    let is_among_records = |owner_hash: &AddressOwnerHash| {
+        records
+            .iter()
+            .any(|record| owner_hash.matches_attachment(&record.owner, true))
+    };
+    let mut actual = NftTableSnapshot::default();
+    let mut desired = DesiredChainsAndElements::default();
+
+    for (ip, record) in current_record_by_address(records, current_records) {
+        let (ownership, mut entries) =
+            read_nft_entries_for_ip(table, ip).or_fail_with(ACCESS_TABLE.read_error_message())?;
+        let other_owner = ownership
+            .map(|ownership| ownership.owner)
+            .filter(|owner_hash| !is_among_records(owner_hash));
+        let has_passed_to_other_owner = match (other_owner, record) {
+            (None, _) => false,
+            (Some(_), None) => true,
+            (Some(owner), Some(record)) => {
+                store_confirms_ip_has_other_owner(ctx, record, ip, owner)?
+            }
+        };
+        if has_passed_to_other_owner {
+            continue;
+        }
+
+        if let Some(record) = record {
+            collect_desired_nft_entries_for_ip(
+                &mut desired,
+                &mut entries,
+                managed_networks,
+                record,
+                ip,
+            );
+        }
+        actual.chains.extend(entries.chains);
+        actual.elements.extend(entries.elements);
+    }
+    Ok((actual, desired))
+}
+
+/// Maps each address of `current_records` to its record. Maps to `None` each address that only
+/// `former_records` have.
+fn current_record_by_address<'r>(
+    former_records: &[&AttachmentRecord],
+    current_records: &'r [AttachmentRecord],
+) -> BTreeMap<IpAddr, Option<&'r AttachmentRecord>> {
+    let mut by_address = BTreeMap::new();
+    for record in former_records {
+        for address in record.routed_addresses() {
+            by_address.insert(address.ip(), None);
+        }
+    }
+    for record in current_records {
+        for address in record.routed_addresses() {
+            by_address.insert(address.ip(), Some(record));
+        }
+    }
+    by_address
 }
 
 /// Adds the desired chains and elements for one address of a local attachment to `desired`. Removes
@@ -290,11 +321,8 @@ pub fn attachment_has_access_list_drift(ctx: &Context, record: &AttachmentRecord
     };
 
     let managed_networks = lookup::read_managed_networks(ctx)?;
-    for ip in record
-        .routed_addresses()
-        .into_iter()
-        .map(|address| address.ip())
-    {
+    for address in record.routed_addresses() {
+        let ip = address.ip();
         let (_, mut actual) = read_nft_entries_for_ip(&mut table, ip)
             .or_fail_with(ACCESS_TABLE.read_error_message())?;
         let mut desired = DesiredChainsAndElements::default();
@@ -305,10 +333,8 @@ pub fn attachment_has_access_list_drift(ctx: &Context, record: &AttachmentRecord
             record,
             ip,
         );
-        if ACCESS_TABLE
-            .plan_patch(store, tenant, &actual, desired)
-            .is_some()
-        {
+        let patch = ACCESS_TABLE.plan_patch(store, tenant, &actual, desired);
+        if patch.is_some() {
             return Ok(true);
         }
     }
@@ -376,9 +402,9 @@ pub(crate) fn apply_remote_container_name_changes(
         if !ownerships.contains_key(ip) {
             let (current, entries) = read_nft_entries_for_ip(&mut table, *ip)
                 .or_fail_with(ACCESS_TABLE.read_error_message())?;
-            if !entries.chains.is_empty()
-                || current.as_ref().is_some_and(|entry| entry.owner.is_local())
-            {
+            let is_local_address = !entries.chains.is_empty()
+                || current.as_ref().is_some_and(|entry| entry.owner.is_local());
+            if is_local_address {
                 if disputed_ip.is_none() && matches!(change, MeshChange::Named(..)) {
                     disputed_ip = Some(ip);
                 }
@@ -388,28 +414,15 @@ pub(crate) fn apply_remote_container_name_changes(
             ownerships.insert(*ip, current);
         }
 
-        let ownership = ownerships.entry(*ip).or_default();
-        match change {
-            MeshChange::Named(_, member) => {
-                *ownership = Some(AddressOwnerAndNames::new(member, false));
-            }
-            // Clear the names only if this attachment still owns the address: a renamed record is
-            // written before its former key is deleted.
-            MeshChange::Unnamed(_, owner) => {
-                drop(ownership.take_if(|entry| entry.owner.matches_attachment(owner, false)));
-            }
-            _ => {}
-        }
+        apply_name_change(ownerships.entry(*ip).or_default(), change);
     }
     drop(table);
 
     let mut desired = DesiredChainsAndElements::default();
     for (ip, ownership) in ownerships {
-        desired.elements.extend(
-            ownership
-                .iter()
-                .flat_map(|entry| entry.build_set_elements(ip)),
-        );
+        if let Some(ownership) = ownership {
+            desired.elements.extend(ownership.build_set_elements(ip));
+        }
     }
 
     let change = ACCESS_TABLE.plan_patch(ctx.store_id()?, tenant, &actual, desired);
@@ -417,5 +430,23 @@ pub(crate) fn apply_remote_container_name_changes(
     match disputed_ip {
         Some(ip) => Err(Error::conflict(format!("this host has {ip} too"))),
         None => Ok(changed),
+    }
+}
+
+/// Applies a change on another host to the owner and names of the change's address.
+fn apply_name_change(ownership: &mut Option<AddressOwnerAndNames>, change: &MeshChange) {
+    match change {
+        MeshChange::Named(_, member) => *ownership = Some(AddressOwnerAndNames::new(member, false)),
+        MeshChange::Unnamed(_, owner) => {
+            // Clear the names only if this attachment still owns the address: a renamed record is
+            // written before its former key is deleted.
+            let is_owner = ownership
+                .as_ref()
+                .is_some_and(|entry| entry.owner.matches_attachment(owner, false));
+            if is_owner {
+                *ownership = None;
+            }
+        }
+        _ => {}
     }
 }

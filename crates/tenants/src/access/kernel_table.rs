@@ -15,7 +15,6 @@ use netpipe_plan::router::names;
 use netpipe_plan::router::stale::StaleFlowsAndSetElements;
 use netpipe_spec::TenantName;
 use netpipe_sys::addr::InterfaceAddress;
-use netpipe_sys::firewall::OpenNftTable;
 use netpipe_sys::netlink::NetlinkSocket;
 
 pub(super) const ACCESS_TABLE: PatchableNftTableDefinition = PatchableNftTableDefinition {
@@ -70,6 +69,7 @@ pub fn update_resolved_ips(
         return Ok(());
     };
 
+    // Keep an address whose timeout exceeds that of a newly written element, because it is in use.
     expired.retain(|element| {
         matches!(
             table.expires_later_than(element, RESOLVED_IP_TIMEOUT),
@@ -93,12 +93,14 @@ pub fn filter_dns_answers_in_nft_set(
     mut answers: Vec<AllowedDnsAnswer>,
 ) -> Result<Vec<AllowedDnsAnswer>> {
     let mut table = ACCESS_TABLE.open_in_netns(open_named_netns_if_exists(router)?.as_ref())?;
+    let Some(table) = &mut table else {
+        return Ok(Vec::new());
+    };
+
     answers.retain(|answer| {
-        let time_left = table
-            .as_mut()
-            .zip(answer.to_set_element())
-            .map(|(table, element)| table.time_until_expiry(&element));
-        matches!(time_left, Some(Ok(Some(_))))
+        answer
+            .to_set_element()
+            .is_some_and(|element| matches!(table.time_until_expiry(&element), Ok(Some(_))))
     });
     Ok(answers)
 }
@@ -128,11 +130,12 @@ pub fn read_deny_counters(
     ctx: &Context,
     tenant: &TenantName,
 ) -> Result<Option<DeniedPacketTotals>> {
-    let read_totals = |mut table: OpenNftTable| {
-        DeniedPacketTotals::from_chain_counters(|chain| table.read_chain_packet_count(chain))
+    let Some(mut table) = ACCESS_TABLE.open_for_tenant(ctx, tenant)? else {
+        return Ok(None);
     };
-    let totals = ACCESS_TABLE.open_for_tenant(ctx, tenant)?.map(read_totals);
+    let totals =
+        DeniedPacketTotals::from_chain_counters(|chain| table.read_chain_packet_count(chain));
     totals
-        .transpose()
+        .map(Some)
         .or_fail_with(ACCESS_TABLE.read_error_message())
 }

@@ -140,7 +140,8 @@ fn transfer_ownership_to_other_services(
             && claim.name == other_claim.name
             && is_first_in_list_sharing_object(others, other, claimed_bridge_name)
         {
-            (other_claim.created, other_claim.index) = (true, claim.index);
+            other_claim.created = true;
+            other_claim.index = claim.index;
             // An interface index identifies the bridge only together with the boot ID.
             updated.boot_id.clone_from(&record.boot_id);
         }
@@ -221,15 +222,14 @@ fn release_reserved_addresses(
     for (ip, _) in registry.compose_reservations(record, &claim.name)? {
         let description = format!("address {ip} of {}", claim.name);
         let freed = registry.free_compose_reservation(record, &claim.name, ip)?;
-        match freed.map(|address_record| address_record.owner) {
-            Some(Some(owner)) => {
-                let AttachmentId { target, ifname, .. } = owner;
-                let message = format!("{description}, to `{ifname}` of `{target}`");
-                outcome.handed_over.push(message);
-                fault_injection::inject_if_due("a removal")?;
-            }
-            freed => drop(outcome.record_removal_result(description, Ok(freed.is_some()))?),
+        let was_reserved = freed.is_some();
+        if let Some(AttachmentId { target, ifname, .. }) = freed.and_then(|address| address.owner) {
+            let message = format!("{description}, to `{ifname}` of `{target}`");
+            outcome.handed_over.push(message);
+        } else if was_reserved {
+            outcome.removed.push(description);
         }
+        fault_injection::inject_if_due("a removal")?;
     }
     Ok(())
 }
@@ -248,6 +248,7 @@ fn release_tunnel_and_delete_if_unused(
         return Ok(true);
     }
 
+    // If the recorded encapsulation differs from the claimed one, someone has replaced the tunnel.
     let tunnel = ctx.registry()?.tunnel(name)?;
     let is_replaced = record.edit.is_none()
         && tunnel
@@ -377,6 +378,7 @@ fn remove_unshared_bridge_addresses(
         requests_address(record, ip) && !users.iter().any(|user| requests_address(user, ip))
     };
 
+    // Consider the recorded addresses that the bridge lacks, and then the addresses that it has.
     let recorded = bridge_record::find(ctx, &claim.name)?.and_then(|bridge| bridge.config);
     let mut to_remove = recorded.map(|config| config.addresses).unwrap_or_default();
     to_remove.retain(|ip| !existing.addresses.contains(ip));

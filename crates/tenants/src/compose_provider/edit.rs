@@ -77,24 +77,9 @@ pub(super) fn apply_changed_options_or_roll_back(
     }
     ctx.registry()?.update_record(existing, &record)?;
 
-    fault_injection::inject_if_due("the mark of the edit")
-        .and_then(|()| edit.apply(record))
-        .map_err(|error| {
-            let ctx = &ctx.to_uninterruptible();
-            let undo = ServiceEdit {
-                ctx,
-                updater,
-                from: to,
-                to: from,
-            };
-            match undo.restore_service(existing) {
-                Ok(()) => error.with_hint("the service keeps its previous options"),
-                Err(undo_error) => error.with_hint(format!(
-                    "the edit could not be undone ({undo_error}): run `netpipe check --repair`, or \
-                 `docker compose down`"
-                )),
-            }
-        })
+    let result =
+        fault_injection::inject_if_due("the mark of the edit").and_then(|()| edit.apply(record));
+    result.map_err(|error| edit.roll_back(existing, error))
 }
 
 /// Restores the recorded options of a service whose edit was killed. The caller must hold the
@@ -110,14 +95,13 @@ pub(super) fn restore_options_after_killed_edit(
 
     let from = &resolve_link_altnames(ctx, updater.parse_options(edited)?)?;
     let to = &read_recorded_service_options(ctx, updater, &record)?;
-    Ok(ServiceEdit {
+    let edit = ServiceEdit {
         ctx,
         updater,
         from,
         to,
-    }
-    .apply(record)?
-    .record)
+    };
+    Ok(edit.apply(record)?.record)
 }
 
 /// Returns a service's recorded options, with the addresses that `auto` has chosen, and without the
@@ -148,22 +132,48 @@ fn read_recorded_service_options(
         options.addresses.clear();
     }
 
-    if let Some((name, _)) = &options.network {
-        let mut reservations = ctx.registry()?.compose_reservations(record, name)?;
-        reservations.retain(|(ip, _)| options.addresses.iter().all(|fixed| fixed.ip != Some(*ip)));
-        for auto in options
-            .addresses
-            .iter_mut()
-            .filter(|address| address.ip.is_none())
-        {
-            let position = reservations
+    fill_in_auto_addresses(ctx, record, &mut options)?;
+    Ok(options)
+}
+
+/// Replaces each `auto` address in `options` with the address that is reserved under its label.
+fn fill_in_auto_addresses(
+    ctx: &Context,
+    record: &ComposeServiceRecord,
+    options: &mut DeclaredNetworkResources,
+) -> Result<()> {
+    let Some((name, _)) = &options.network else {
+        return Ok(());
+    };
+    let mut reservations = ctx.registry()?.compose_reservations(record, name)?;
+    reservations.retain(|(ip, _)| options.addresses.iter().all(|fixed| fixed.ip != Some(*ip)));
+
+    for address in &mut options.addresses {
+        if address.ip.is_none()
+            && let Some(position) = reservations
                 .iter()
-                .position(|(_, label)| *label == auto.label);
-            auto.ip = position.map(|position| reservations.remove(position).0);
+                .position(|(_, label)| *label == address.label)
+        {
+            let (ip, _) = reservations.remove(position);
+            address.ip = Some(ip);
         }
     }
+    Ok(())
+}
 
-    Ok(options)
+/// Returns whether `object` is a bridge that `declared` declares without any options.
+fn is_bridge_without_options(
+    object: &NetworkBridgeOrTunnelName,
+    declared: &DeclaredNetworkResources,
+) -> bool {
+    let NetworkBridgeOrTunnelName::Bridge(name) = object else {
+        return false;
+    };
+    let default_config = DesiredBridgeConfig {
+        compose: true,
+        ..DesiredBridgeConfig::with_defaults(name)
+    };
+    declared_bridge_config(declared) == Some(default_config)
 }
 
 /// Returns the configuration of the bridge that a service declares. Returns `None` if the service
@@ -249,7 +259,10 @@ impl ServiceEdit<'_> {
         }
 
         let mut others = usage.users();
-        others.retain(|user| !matches!(user, ObjectUser::Provider { project, .. } if *project == record.project));
+        others.retain(|user| match user {
+            ObjectUser::Provider { project, .. } => *project != record.project,
+            _ => true,
+        });
 
         // Count a service of the same project only if its options for the object match neither the
         // old nor the new options. Each service may declare its own addresses on a bridge, or VLANs
@@ -261,12 +274,10 @@ impl ServiceEdit<'_> {
             }
 
             let sibling_options = read_recorded_service_options(self.ctx, self.updater, &sibling)?;
-            let has_default_options = matches!(object, NetworkBridgeOrTunnelName::Bridge(name)
-                if declared_bridge_config(&sibling_options) == Some(DesiredBridgeConfig { compose: true, ..DesiredBridgeConfig::with_defaults(name) }));
-            if !has_default_options
-                && !object_has_same_options_in_both(object, &sibling_options, self.from)
-                && !object_has_same_options_in_both(object, &sibling_options, self.to)
-            {
+            let agrees_with_edit = is_bridge_without_options(object, &sibling_options)
+                || object_has_same_options_in_both(object, &sibling_options, self.from)
+                || object_has_same_options_in_both(object, &sibling_options, self.to);
+            if !agrees_with_edit {
                 others.push(user);
             }
         }
@@ -326,50 +337,23 @@ impl ServiceEdit<'_> {
         let ctx = self.ctx;
         let others = self.find_other_users(record, object)?;
         if others.is_empty() {
-            let siblings = ObjectUsageReader::new(ctx)
-                .read_usage(object)?
-                .users_besides(&record.into());
-            if !siblings.is_empty() {
-                ctx.warn(format!(
-                    "the edit of {object} also affects {}, whose options must agree",
-                    join_with_commas(&siblings)
-                ));
-            }
+            return self.validate_change_of_unshared_object(record, object);
         }
 
+        // An object that has other users is never changed, so it must match the new options already.
         let already_matches = match (object, &self.to.network, &self.to.tunnel) {
             (NetworkBridgeOrTunnelName::Network(name), Some((_, spec)), _) => {
-                let differing = ctx
-                    .registry()?
-                    .network_record(name)?
-                    .filter(|network| network.spec != *spec);
-                match differing {
-                    None => return Ok(()),
-                    Some(network) if others.is_empty() => {
-                        return validate_network_change(ctx, name, &network, spec, &[])
-                            .map(drop)
-                            .map_err(|error| {
-                                error.with_hint(format!("or {COMPOSE_DOWN_FIRST_HINT}"))
-                            });
-                    }
-                    Some(_) => false,
+                let network = ctx.registry()?.network_record(name)?;
+                if network.is_none_or(|network| network.spec == *spec) {
+                    return Ok(());
                 }
+                false
             }
-            _ if others.is_empty() => return Ok(()),
             (NetworkBridgeOrTunnelName::Tunnel(_), _, Some(spec)) => {
                 tunnel::dry_run_add(ctx, spec, tunnel::ExistingTunnelPolicy::Respect)
                     .is_ok_and(|steps| steps.is_empty())
             }
-            // `up` never changes a bridge that a command created; it only checks that the bridge
-            // has what the service needs.
-            _ if others == [ObjectUser::Command]
-                && record.bridge.as_ref().is_some_and(|claim| !claim.created) =>
-            {
-                true
-            }
-            _ => self.desired_bridge(record).is_some_and(|config| {
-                bridge::dry_run_add(ctx, &config).is_ok_and(|steps| steps.is_empty())
-            }),
+            _ => self.shared_bridge_needs_no_change(record, &others),
         };
 
         let others = join_with_commas(&others);
@@ -388,6 +372,54 @@ impl ServiceEdit<'_> {
                  --dry-run`",
         )
         .with_hint("or remove its other users first"))
+    }
+
+    /// Validates a change to an object that only services of this project use, and warns if other
+    /// services are affected.
+    fn validate_change_of_unshared_object(
+        &self,
+        record: &ComposeServiceRecord,
+        object: &NetworkBridgeOrTunnelName,
+    ) -> Result<()> {
+        let ctx = self.ctx;
+        let siblings = ObjectUsageReader::new(ctx)
+            .read_usage(object)?
+            .users_besides(&record.into());
+        if !siblings.is_empty() {
+            ctx.warn(format!(
+                "the edit of {object} also affects {}, whose options must agree",
+                join_with_commas(&siblings)
+            ));
+        }
+
+        if let NetworkBridgeOrTunnelName::Network(name) = object
+            && let Some((_, spec)) = &self.to.network
+            && let Some(network) = ctx.registry()?.network_record(name)?
+            && network.spec != *spec
+        {
+            validate_network_change(ctx, name, &network, spec, &[])
+                .map_err(|error| error.with_hint(format!("or {COMPOSE_DOWN_FIRST_HINT}")))?;
+        }
+        Ok(())
+    }
+
+    fn shared_bridge_needs_no_change(
+        &self,
+        record: &ComposeServiceRecord,
+        other_users: &[ObjectUser],
+    ) -> bool {
+        // `up` never changes a bridge that a command created; it only checks that the bridge has
+        // what the service needs.
+        let is_created_by_command = other_users == [ObjectUser::Command]
+            && record.bridge.as_ref().is_some_and(|claim| !claim.created);
+        if is_created_by_command {
+            return true;
+        }
+
+        let Some(config) = self.desired_bridge(record) else {
+            return false;
+        };
+        bridge::dry_run_add(self.ctx, &config).is_ok_and(|steps| steps.is_empty())
     }
 
     fn desired_bridge(&self, record: &ComposeServiceRecord) -> Option<DesiredBridgeConfig> {
@@ -493,6 +525,24 @@ impl ServiceEdit<'_> {
             ..before.clone()
         };
         self.updater.change_network(self.ctx, name, &before, &after)
+    }
+
+    /// Undoes this edit after it has failed with `error`. Returns `error` with a hint that says
+    /// whether the undo has succeeded.
+    fn roll_back(&self, before: &ComposeServiceRecord, error: Error) -> Error {
+        let undo = ServiceEdit {
+            ctx: &self.ctx.to_uninterruptible(),
+            updater: self.updater,
+            from: self.to,
+            to: self.from,
+        };
+        match undo.restore_service(before) {
+            Ok(()) => error.with_hint("the service keeps its previous options"),
+            Err(undo_error) => error.with_hint(format!(
+                "the edit could not be undone ({undo_error}): run `netpipe check --repair`, or \
+                     `docker compose down`"
+            )),
+        }
     }
 
     /// Runs this edit to undo a failed edit. `before` is the service's record from before the

@@ -52,9 +52,8 @@ pub fn ensure_service_network_objects(
             Some(record) => undo_unfinished_operation(ctx, updater, record, declared)?,
             None => None,
         };
-        if let Some(existing) = existing
-            .as_ref()
-            .filter(|existing| has_changed_options(existing, declared))
+        if let Some(existing) = &existing
+            && has_changed_options(existing, declared)
         {
             return edit::apply_changed_options_or_roll_back(ctx, updater, existing, declared);
         }
@@ -77,7 +76,8 @@ fn undo_unfinished_operation(
     record: ComposeServiceRecord,
     declared: &DeclaredNetworkResources,
 ) -> Result<Option<ComposeServiceRecord>> {
-    if *record.edit.as_ref().unwrap_or(&record.raw_options) == declared.raw_options {
+    let latest_options = record.edit.as_ref().unwrap_or(&record.raw_options);
+    if *latest_options == declared.raw_options {
         return Ok(Some(record));
     }
 
@@ -124,15 +124,14 @@ fn resolve_link_altnames(
         bridge.link.name = ctx.canonical_link_name(&bridge.link.name)?;
     }
 
-    let network_bridge = declared
-        .network
-        .iter_mut()
-        .filter_map(|(_, spec)| spec.bridge.as_mut());
-    let tunnel_bridge = declared
-        .tunnel
-        .iter_mut()
-        .filter_map(|spec| spec.bridge.as_mut());
-    for name in network_bridge.chain(tunnel_bridge) {
+    if let Some((_, spec)) = &mut declared.network
+        && let Some(name) = &mut spec.bridge
+    {
+        *name = ctx.canonical_link_name(name)?;
+    }
+    if let Some(spec) = &mut declared.tunnel
+        && let Some(name) = &mut spec.bridge
+    {
         *name = ctx.canonical_link_name(name)?;
     }
     Ok(declared)
@@ -193,10 +192,8 @@ pub fn list_objects_down_would_remove(
     let mut usage_reader = ObjectUsageReader::new(ctx);
     let mut objects = Vec::new();
     for (object, is_creator) in object_claims::network_objects_of_compose_service(record) {
-        if usage_reader
-            .read_usage(&object)?
-            .is_removed_when_released_by(&record.into(), is_creator)
-        {
+        let usage = usage_reader.read_usage(&object)?;
+        if usage.is_removed_when_released_by(&record.into(), is_creator) {
             objects.push(object);
         }
     }
@@ -219,12 +216,8 @@ pub fn list_services_of_all_projects(ctx: &Context) -> Result<Vec<ComposeService
 /// Removes the objects that stopped Compose services left behind because the objects were in use.
 /// Runs after a detach.
 pub fn delete_all_stopped_service_leftovers(ctx: &Context) -> Result<()> {
-    for record in ctx
-        .registry()?
-        .list_compose_records()?
-        .into_iter()
-        .flatten()
-    {
+    let records = ctx.registry()?.list_compose_records()?;
+    for record in records.into_iter().flatten() {
         if record.leaving {
             delete_stopped_service_leftovers(&ctx.to_uninterruptible(), &record)?;
         }
@@ -251,11 +244,9 @@ pub fn delete_stopped_service_leftovers(
     }
 
     let leaving_record = down::mark_service_record_for_removal(ctx, &record)?;
-    Ok(
-        down::delete_unused_objects_and_record(&ctx.to_uninterruptible(), &leaving_record)?
-            .still_in_use
-            .is_empty(),
-    )
+    let outcome =
+        down::delete_unused_objects_and_record(&ctx.to_uninterruptible(), &leaving_record)?;
+    Ok(outcome.still_in_use.is_empty())
 }
 
 /// Returns a service's record. Fails if the service is up in another network namespace of this

@@ -53,22 +53,22 @@ pub(super) fn create_missing_network_objects(
     }
 
     let mut operation = UpOperation::new(ctx, record);
-    match operation.create_and_commit(declared, was_up) {
-        Ok(()) => {
-            if let (Some(bridge), Some((_, spec))) = (&declared.bridge, &declared.network)
-                && declared
-                    .addresses
-                    .iter()
-                    .any(|address| address.ip.is_none())
-            {
-                let segment =
-                    netpipe_registry::segment::Segment::new(&bridge.link.name, declared.vlan);
-                netpipe_host::ipam_warning::warn_if_tunnel_peers_may_reuse_ip(ctx, &segment, spec);
-            }
-            Ok(operation.outcome)
-        }
-        Err(error) => Err(operation.roll_back(existing.filter(|_| was_up), error)),
+    if let Err(error) = operation.create_and_commit(declared, was_up) {
+        let record_to_restore = if was_up { existing } else { None };
+        return Err(operation.roll_back(record_to_restore, error));
     }
+
+    let has_auto_address = declared
+        .addresses
+        .iter()
+        .any(|address| address.ip.is_none());
+    if has_auto_address
+        && let (Some(bridge), Some((_, spec))) = (&declared.bridge, &declared.network)
+    {
+        let segment = netpipe_registry::segment::Segment::new(&bridge.link.name, declared.vlan);
+        netpipe_host::ipam_warning::warn_if_tunnel_peers_may_reuse_ip(ctx, &segment, spec);
+    }
+    Ok(operation.outcome)
 }
 
 /// Creates the objects that an edit adds, and commits the edit. On failure, the caller undoes the
@@ -349,11 +349,7 @@ impl<'a> UpOperation<'a> {
         let mut active_record = self.outcome.record.clone();
         active_record.state = RecordState::Active;
         active_record.edit = None;
-        if let Some((claim, (_, spec))) = active_record
-            .network
-            .as_mut()
-            .zip(declared.network.as_ref())
-        {
+        if let (Some(claim), Some((_, spec))) = (&mut active_record.network, &declared.network) {
             claim.spec.clone_from(spec);
         }
         active_record.raw_options.clone_from(&declared.raw_options);
@@ -372,53 +368,31 @@ impl<'a> UpOperation<'a> {
                 None => AddressSelection::default(),
             };
 
-            if registry.commit_compose_record(
+            let is_committed = registry.commit_compose_record(
                 &self.stored,
                 &active_record,
                 &chosen.to_reserve,
                 &chosen.to_free,
-            )? {
-                self.outcome.created.extend(
-                    chosen
-                        .to_reserve
-                        .iter()
-                        .map(|(ip, _)| format!("address {ip}")),
-                );
-                self.outcome.addresses = chosen.addresses;
-                self.outcome.record = active_record;
-                return Ok(());
+            )?;
+            if !is_committed {
+                // Another process took one of the addresses. The retry chooses a different one, or
+                // rejects a fixed address.
+                continue;
             }
-            // Another process took one of the addresses. The retry chooses a different one, or
-            // rejects a fixed address.
+
+            for (ip, _) in &chosen.to_reserve {
+                self.outcome.created.push(format!("address {ip}"));
+            }
+            self.outcome.addresses = chosen.addresses;
+            self.outcome.record = active_record;
+            return Ok(());
         }
     }
 
     /// Removes the objects that this operation created, and returns the original error. A service
     /// that was already up keeps its objects, since it still declares them.
     fn roll_back(&self, before: Option<&ComposeServiceRecord>, error: Error) -> Error {
-        let undo = || {
-            let ctx = self.ctx.to_uninterruptible();
-            let registry = ctx.registry()?;
-            let mut leaving = self.outcome.record.clone();
-            if let Some(before) = before {
-                return registry
-                    .roll_back_record(before, Some(before))
-                    .map(|()| Vec::new());
-            }
-
-            if let Some(claim) = leaving.bridge.as_mut().filter(|claim| claim.index != 0) {
-                // A bridge that existed before and is still automatic belongs to its attachments,
-                // so do not remove it.
-                claim.created &= super::find_claimed_bridge(&ctx, claim)?
-                    .is_none_or(|observed| observed.is_permanent);
-            }
-            leaving.leaving = true;
-            registry.roll_back_record(&leaving, Some(&leaving))?;
-            down::delete_unused_objects_and_record(&ctx, &leaving)
-                .map(|outcome| outcome.still_in_use)
-        };
-
-        match undo() {
+        match self.undo_changes(before) {
             Ok(reasons) => reasons.iter().fold(error, |error, reason| {
                 error.with_hint(format!(
                     "the rollback was incomplete: {reason}; `netpipe gc` removes it once it is \
@@ -429,6 +403,33 @@ impl<'a> UpOperation<'a> {
                 "not everything could be removed again ({undo_error}): run `netpipe gc`"
             )),
         }
+    }
+
+    /// Restores the record `before` or, without one, removes the service. Returns a message for
+    /// each object that is still in use.
+    fn undo_changes(&self, before: Option<&ComposeServiceRecord>) -> Result<Vec<String>> {
+        let ctx = self.ctx.to_uninterruptible();
+        let registry = ctx.registry()?;
+        if let Some(before) = before {
+            registry.roll_back_record(before, Some(before))?;
+            return Ok(Vec::new());
+        }
+
+        let mut leaving = self.outcome.record.clone();
+        if let Some(claim) = &mut leaving.bridge
+            && claim.index != 0
+        {
+            // A bridge that existed before and is still automatic belongs to its attachments, so do
+            // not remove it.
+            let observed = super::find_claimed_bridge(&ctx, claim)?;
+            if observed.is_some_and(|bridge| !bridge.is_permanent) {
+                claim.created = false;
+            }
+        }
+
+        leaving.leaving = true;
+        registry.roll_back_record(&leaving, Some(&leaving))?;
+        Ok(down::delete_unused_objects_and_record(&ctx, &leaving)?.still_in_use)
     }
 }
 
@@ -477,16 +478,12 @@ impl AddressSelection {
         )?);
 
         for request in &declared.addresses {
-            let satisfies_request = |(ip, label): &(IpAddr, Option<String>)| {
-                let ip_matches = request
-                    .ip
-                    .map_or(!fixed.contains(ip), |fixed_ip| fixed_ip == *ip);
-                *label == request.label && ip_matches
-            };
-            let reserved_ip = reservations
-                .iter()
-                .position(satisfies_request)
-                .map(|position| reservations.swap_remove(position).0);
+            let reserved_ip = take_matching_reservation(
+                &mut reservations,
+                request.ip,
+                request.label.as_deref(),
+                &fixed,
+            );
             let ip = match (reserved_ip, request.ip) {
                 (Some(ip), _) => ip,
                 (None, Some(ip)) => reclaim_and_require_ip_free(ctx, record, name, spec, ip)?,
@@ -511,6 +508,25 @@ impl AddressSelection {
             .collect();
         Ok(chosen)
     }
+}
+
+/// Removes the reservation that satisfies a request from `reservations`, and returns its address. A
+/// request for `auto` never takes one of the service's `fixed` addresses.
+fn take_matching_reservation(
+    reservations: &mut Vec<(IpAddr, Option<String>)>,
+    requested_ip: Option<IpAddr>,
+    requested_label: Option<&str>,
+    fixed: &[IpAddr],
+) -> Option<IpAddr> {
+    let position = reservations.iter().position(|(ip, label)| {
+        let ip_matches = match requested_ip {
+            Some(requested_ip) => requested_ip == *ip,
+            None => !fixed.contains(ip),
+        };
+        ip_matches && label.as_deref() == requested_label
+    })?;
+    let (ip, _) = reservations.swap_remove(position);
+    Some(ip)
 }
 
 fn find_free_address(
@@ -574,13 +590,9 @@ fn require_bridge_has_ips_and_ports(
         )));
     }
 
+    let has_port = |name: &str| observed.ports.iter().any(|port| port == name);
     let mut ports = declared_bridge.ports.iter();
-    if let Some(port) = ports.find(|port| {
-        !observed
-            .ports
-            .iter()
-            .any(|existing_port| existing_port == port.as_str())
-    }) {
+    if let Some(port) = ports.find(|port| !has_port(port.as_str())) {
         return Err(Error::conflict(format!(
             "the bridge `{name}` already existed, and has no port `{port}`"
         ))

@@ -57,16 +57,33 @@ fn is_connection_idle(connection: &AcceptedConnection) -> bool {
     }
 }
 
+/// A TCP connection that a container has accepted.
+struct ClientConnection {
+    socket: AcceptedConnection,
+    client_uses_discovery: bool,
+}
+
+impl ClientConnection {
+    /// Returns whether a proxy keeps the connection only for reuse. A drain does not wait for such
+    /// a connection.
+    fn is_idle_proxy_connection(&self) -> bool {
+        self.client_uses_discovery && is_connection_idle(&self.socket)
+    }
+}
+
+/// Opens an attachment's network namespace. Returns `None` if the namespace cannot be found.
+fn open_attachment_netns(ctx: &Context, record: &AttachmentRecord, boot_id: &str) -> Option<Netns> {
+    let path = ctx.find_netns_path(record.netns_cookie)?;
+    let netns = Netns::open(&path).ok()?;
+    let cookie = netns.cookie().ok()?;
+    record.is_in_netns(boot_id, cookie).then_some(netns)
+}
+
 /// Calls `visit` for each health-tracked container on this host, with the connections that matter
-/// for a drain: all connections of a backend, and otherwise only those from discovery clients. Each
-/// connection is paired with whether its client uses discovery.
+/// for a drain: all connections of a backend, and otherwise only those from discovery clients.
 fn visit_drain_relevant_tcp_sockets(
     ctx: &Context,
-    mut visit: impl FnMut(
-        &AttachmentRecord,
-        Option<&Netns>,
-        Vec<(bool, AcceptedConnection)>,
-    ) -> Result<()>,
+    mut visit: impl FnMut(&AttachmentRecord, Option<&Netns>, Vec<ClientConnection>) -> Result<()>,
 ) -> Result<()> {
     let mut discovery_clients = ctx.registry()?.attachments_with_listing()?;
     discovery_clients.retain(|attachment| {
@@ -77,19 +94,8 @@ fn visit_drain_relevant_tcp_sockets(
     });
 
     for record in ctx.registry()?.health_tracked_attachments()? {
-        let boot = ctx.boot_id()?;
-        let cookie = record.netns_cookie;
-        let is_container_netns = |netns: &Netns| {
-            netns
-                .cookie()
-                .is_ok_and(|netns_cookie| record.is_in_netns(boot, netns_cookie))
-        };
-        let path = ctx.find_netns_path(cookie);
-        let netns = path
-            .and_then(|path| Netns::open(&path).ok())
-            .filter(is_container_netns);
-
-        let mut connections = match &netns {
+        let netns = open_attachment_netns(ctx, &record, ctx.boot_id()?);
+        let sockets = match &netns {
             Some(netns) => netns
                 .run_inside(tcp_connections::list_accepted)?
                 .or_fail_with(|| "cannot list a container's connections".into())?,
@@ -98,20 +104,24 @@ fn visit_drain_relevant_tcp_sockets(
 
         let has_address =
             |attachment: &AttachmentRecord, ip| attachment.has_address(record.network.as_ref(), ip);
-        connections.retain(|connection| {
-            has_address(&record, connection.server) && !has_address(&record, connection.client)
-        });
-        let uses_discovery = |ip| {
-            discovery_clients
+        let mut connections = Vec::new();
+        for socket in sockets {
+            let is_inbound =
+                has_address(&record, socket.server) && !has_address(&record, socket.client);
+            if !is_inbound {
+                continue;
+            }
+            let client_uses_discovery = discovery_clients
                 .iter()
-                .any(|client| has_address(client, ip))
-        };
-        let mut connections = Vec::from_iter(
-            connections
-                .into_iter()
-                .map(|connection| (uses_discovery(connection.client), connection)),
-        );
-        connections.retain(|(uses_discovery, _)| *uses_discovery || record.backend.is_some());
+                .any(|client| has_address(client, socket.client));
+            if client_uses_discovery || record.backend.is_some() {
+                connections.push(ClientConnection {
+                    socket,
+                    client_uses_discovery,
+                });
+            }
+        }
+
         visit(&record, netns.as_ref(), connections)?;
     }
     Ok(())
@@ -125,27 +135,17 @@ pub(super) fn count_connections_blocking_host_drain(
 ) -> Result<Vec<BackendConnectionCounts>> {
     let mut counts = Vec::new();
     visit_drain_relevant_tcp_sockets(ctx, |record, _, connections| {
-        let mut clients = BTreeMap::<IpAddr, OpenAndIdleCounts>::new();
-        let mut idle_proxy_connections = 0;
-        for (uses_discovery, connection) in &connections {
-            if *uses_discovery && is_connection_idle(connection) {
-                idle_proxy_connections += 1;
-            } else if clients.len() < MAX_REPORTED_CLIENTS
-                || clients.contains_key(&connection.client)
-            {
-                let client = clients.entry(connection.client).or_default();
-                client.open += 1;
-                client.idle += usize::from(is_connection_idle(connection));
-                client.uses_discovery = *uses_discovery;
-            }
-        }
+        let idle_proxy_connections = connections
+            .iter()
+            .filter(|connection| connection.is_idle_proxy_connection())
+            .count();
 
         let tracked = tracked.iter().find(|backend| backend.owner == record.owner);
         // Count at least the discovery clients' sockets: a router that has lost a connection's
         // conntrack entry recreates it only at the next packet.
         let proxy_connections = connections
             .iter()
-            .filter(|(uses_discovery, _)| *uses_discovery)
+            .filter(|connection| connection.client_uses_discovery)
             .count();
         let open = tracked.map_or(connections.len(), |backend| {
             backend.open.max(proxy_connections)
@@ -154,7 +154,7 @@ pub(super) fn count_connections_blocking_host_drain(
             counts.push(BackendConnectionCounts {
                 owner: record.owner.clone(),
                 open: open - idle_proxy_connections,
-                clients,
+                clients: count_connections_of_first_clients(&connections),
             });
         }
         Ok(())
@@ -162,14 +162,33 @@ pub(super) fn count_connections_blocking_host_drain(
     Ok(counts)
 }
 
+/// Counts the connections of up to `MAX_REPORTED_CLIENTS` clients, except idle proxy connections.
+fn count_connections_of_first_clients(
+    connections: &[ClientConnection],
+) -> BTreeMap<IpAddr, OpenAndIdleCounts> {
+    let mut clients = BTreeMap::<IpAddr, OpenAndIdleCounts>::new();
+    for connection in connections {
+        let ip = connection.socket.client;
+        let is_reported = clients.len() < MAX_REPORTED_CLIENTS || clients.contains_key(&ip);
+        if is_reported && !connection.is_idle_proxy_connection() {
+            let counts = clients.entry(ip).or_default();
+            counts.open += 1;
+            counts.idle += usize::from(is_connection_idle(&connection.socket));
+            counts.uses_discovery = connection.client_uses_discovery;
+        }
+    }
+    clients
+}
+
 /// Resets the connections that delay this host's drain, and returns how many were reset.
 pub(super) fn close_connections_blocking_host_drain(ctx: &Context) -> Result<usize> {
     let mut count = 0;
-    visit_drain_relevant_tcp_sockets(ctx, |_, netns, mut connections| {
-        connections.retain(|(uses_discovery, connection)| {
-            !(*uses_discovery && is_connection_idle(connection))
-        });
-        let to_reset = Vec::from_iter(connections.into_iter().map(|(_, connection)| connection));
+    visit_drain_relevant_tcp_sockets(ctx, |_, netns, connections| {
+        let to_reset: Vec<_> = connections
+            .into_iter()
+            .filter(|connection| !connection.is_idle_proxy_connection())
+            .map(|connection| connection.socket)
+            .collect();
         if let Some(netns) = netns {
             count += netpipe_exec::connections::reset_tcp_connections(netns, &to_reset)?;
         }

@@ -40,20 +40,29 @@ pub struct HostConnectionCountsReport {
 impl HostConnectionCountsReport {
     fn collect_and_close_if_requested(ctx: &Context, query_kind: HostQueryKind) -> Result<Self> {
         let is_drained = ctx.registry()?.drained_hosts()?.contains_key(&ctx.host);
-        let closed = (is_drained && query_kind == HostQueryKind::Close)
-            .then(|| clients::close_connections_blocking_host_drain(ctx));
-        let describe_error =
-            |error: Error| [&[error.to_string()], error.hints()].concat().join("; ");
+        let closed =
+            if is_drained && query_kind == HostQueryKind::Close {
+                let result = clients::close_connections_blocking_host_drain(ctx);
+                Some(result.map_err(|error: Error| {
+                    [&[error.to_string()], error.hints()].concat().join("; ")
+                }))
+            } else {
+                None
+            };
 
         let connections = count_backend_connections(ctx)?;
-        let awaited =
-            is_drained.then(|| clients::count_connections_blocking_host_drain(ctx, &connections));
+        // If the kernel cannot list sockets, report `None`, so that the drain waits for all tracked
+        // connections.
+        let awaited = if is_drained {
+            clients::count_connections_blocking_host_drain(ctx, &connections).ok()
+        } else {
+            None
+        };
+
         Ok(Self {
             version: RECORD_VERSION,
-            // If the kernel cannot list sockets, report `None`, so that the drain waits for all
-            // tracked connections.
-            awaited: awaited.and_then(Result::ok),
-            closed: closed.map(|result| result.map_err(describe_error)),
+            awaited,
+            closed,
             connections,
             conflicts: fabric_ports::find_ports_taken_on_this_host(ctx)?,
         })
@@ -97,10 +106,9 @@ fn count_router_flows_by_server(
 /// Closes the connections that delay a drain if the query asks for that, and writes this host's
 /// report to the store for the querying hosts.
 pub fn close_if_asked_and_publish_report(ctx: &Context, query_kind: HostQueryKind) -> Result<()> {
-    let value = encode(&HostConnectionCountsReport::collect_and_close_if_requested(
-        ctx, query_kind,
-    )?)?;
-    ctx.records.publish_query_response(query_kind, value)
+    let report = HostConnectionCountsReport::collect_and_close_if_requested(ctx, query_kind)?;
+    ctx.records
+        .publish_query_response(query_kind, encode(&report)?)
 }
 
 /// Returns the connection reports of `hosts`: this host's from its kernel, and the other hosts'

@@ -59,6 +59,8 @@ fn build_drain_record(
     }
 }
 
+/// Replaces a host's drain record with the result of `update`, and updates this host's routers.
+/// Restores the record if the routers cannot be updated. Returns whether the record has changed.
 fn write_host_drain_and_converge(
     ctx: &Context,
     host: &str,
@@ -79,7 +81,8 @@ fn write_host_drain_and_converge(
             .as_ref()
             .and_then(|entry| decode(&key, &entry.value).ok());
         let after = update(before.as_ref());
-        if after == before && entry.is_some() == after.is_some() {
+        let is_unreadable = entry.is_some() && before.is_none();
+        if after == before && !is_unreadable {
             // Converge although the record is unchanged: an earlier command may have been killed
             // after writing the record but before updating the routers.
             return converge(ctx, ConvergeScope::Services).map(|_| false);
@@ -89,7 +92,13 @@ fn write_host_drain_and_converge(
         let txn = unchanged_since(entry.as_ref().map_or(0, |entry| entry.mod_revision));
         let response = kv.txn(&txn.then([write_op(value)]))?;
         if response.succeeded {
-            break (entry, after.map_or(0, |_| response.revision));
+            // The revision of a key that does not exist is 0.
+            let written_revision = if after.is_some() {
+                response.revision
+            } else {
+                0
+            };
+            break (entry, written_revision);
         }
         ctx.interrupt.fail_if_interrupted()?;
     };
@@ -98,7 +107,9 @@ fn write_host_drain_and_converge(
         return Ok(true);
     };
 
-    kv.txn(&unchanged_since(written_revision).then([write_op(before.map(|entry| entry.value))]))?;
+    // Roll back, unless another command has changed the record since.
+    let restore = write_op(before.map(|entry| entry.value));
+    kv.txn(&unchanged_since(written_revision).then([restore]))?;
     // Ignore a failure here: a router that rejected the change may reject the rollback too, but
     // then it still has the earlier backends.
     let _ = converge(&ctx.to_uninterruptible(), ConvergeScope::Services);

@@ -37,7 +37,8 @@ pub struct HostDrainImpactOnServices {
     /// The containers in `awaited` that have a ready replica on another host. The replica counts
     /// even if this host cannot reach its host, because clients elsewhere may reach it.
     pub replaced: BTreeSet<AttachmentId>,
-    /// The services whose only healthy backends are on the drained host.
+    /// The services that lose their last backend: they have a healthy or drained backend on this
+    /// host, and no healthy backend on another reachable host.
     pub services_without_backend: Vec<ServiceId>,
     /// The names of the containers that discovery lists and that have no replica on another host.
     containers_without_replica: BTreeSet<String>,
@@ -61,6 +62,7 @@ impl HostDrainImpactOnServices {
                 .map(|backend| backend.owner.clone())
                 .collect();
 
+            // Pass no unreachable hosts, because clients elsewhere may still reach a replica.
             let is_healthy = |backend: &&AttachmentRecord| {
                 catalog.backend_state(backend, &BTreeSet::new()) == BackendState::Healthy
             };
@@ -74,11 +76,12 @@ impl HostDrainImpactOnServices {
                     BackendState::Healthy | BackendState::Drained
                 )
             };
-            if on_host.iter().any(was_serving)
-                && !others
+            let has_reachable_replica = || {
+                others
                     .iter()
                     .any(|backend| state_of(backend) == BackendState::Healthy)
-            {
+            };
+            if on_host.iter().any(was_serving) && !has_reachable_replica() {
                 impact.services_without_backend.push(name.clone());
             }
             impact.backends.extend(running);
@@ -107,20 +110,22 @@ impl HostDrainImpactOnServices {
             listed.partition(|(attachment, _)| attachment.owner.host == host);
         others.retain(|(attachment, _)| !catalog.drained.contains_key(&attachment.owner.host));
 
-        for (record, listing) in on_host
-            .into_iter()
-            .filter(|(_, listing)| !listing.uses_discovery)
-        {
+        for (record, listing) in on_host {
+            if listing.uses_discovery {
+                continue;
+            }
             self.awaited.insert(record.owner.clone());
-            let mut same_network = others
-                .iter()
-                .filter(|(attachment, _)| attachment.network == record.network);
-            if same_network.any(|(_, other)| other.container.is_replica_of(&listing.container)) {
-                self.replaced.insert(record.owner.clone())
+
+            let has_replica = others.iter().any(|(other, other_listing)| {
+                other.network == record.network
+                    && other_listing.container.is_replica_of(&listing.container)
+            });
+            if has_replica {
+                self.replaced.insert(record.owner.clone());
             } else {
                 self.containers_without_replica
-                    .insert(escape_and_truncate(&listing.container.name))
-            };
+                    .insert(escape_and_truncate(&listing.container.name));
+            }
         }
     }
 
@@ -207,19 +212,15 @@ impl ConnectionsLeftOnDrainedHost {
                 let client_record = same_tenant
                     .clone()
                     .find(|attachment| attachment.has_address(attachment.network.as_ref(), *ip));
-                let client_name = client_record.map_or(ip.to_string(), |attachment| {
-                    format!(
-                        "`{}` on host `{}`",
-                        attachment.owner.target,
-                        escape_and_truncate(&attachment.owner.host)
-                    )
-                });
+                let client_name = client_record.map_or(ip.to_string(), describe_container);
 
                 let open = client.open;
-                let reason = match (client.idle == open, client.uses_discovery) {
-                    (true, _) => "idle, and kept for reuse; shorten that client's keep-alive time",
-                    (_, true) => "a request is running or has just ended; raise --timeout",
-                    _ => "in use; if that client is a proxy, point it at `tasks.SERVICE`",
+                let reason = if client.idle == open {
+                    "idle, and kept for reuse; shorten that client's keep-alive time"
+                } else if client.uses_discovery {
+                    "a request is running or has just ended; raise --timeout"
+                } else {
+                    "in use; if that client is a proxy, point it at `tasks.SERVICE`"
                 };
                 sentences.push(format!(
                     "{open} from {client_name} to `{}`: {reason}",
@@ -231,6 +232,14 @@ impl ConnectionsLeftOnDrainedHost {
         sentences.truncate(MAX_NAMES_IN_MESSAGE);
         sentences
     }
+}
+
+fn describe_container(attachment: &AttachmentRecord) -> String {
+    format!(
+        "`{}` on host `{}`",
+        attachment.owner.target,
+        escape_and_truncate(&attachment.owner.host)
+    )
 }
 
 /// The options for waiting until a drained host has no connections.
@@ -301,12 +310,16 @@ pub fn close_connections_on_drained_host(
         HostQueryKind::Close,
         &BTreeSet::from([host.to_owned()]),
     )?;
-    let closed = report.into_values().next().and_then(|report| report.closed);
-    let no_answer = || Err("the host's agent does not respond, or runs an earlier release".into());
-    let to_message =
-        |reason: String| format!("cannot close the connections: {}", reason.escape_debug());
-    let closed = closed.unwrap_or_else(no_answer).map_err(to_message);
-    let closed = closed.map_err(Error::failed)?;
+    let result = match report.into_values().next().and_then(|report| report.closed) {
+        Some(result) => result,
+        None => Err("the host's agent does not respond, or runs an earlier release".into()),
+    };
+    let closed = result.map_err(|reason| {
+        Error::failed(format!(
+            "cannot close the connections: {}",
+            reason.escape_debug()
+        ))
+    })?;
 
     ctx.interrupt.sleep_for(CONNECTION_POLL_INTERVAL)?;
     Ok((closed, query_remaining_connections(ctx, host, backends)?))
@@ -341,15 +354,14 @@ fn query_remaining_connections(
         reports => reports?.remove(host),
     };
 
-    let is_awaited =
-        |backend: &BackendConnectionCounts| backend.open > 0 && backends.contains(&backend.owner);
-    let open = report.map(|report| report.awaited.unwrap_or(report.connections));
-    let open = open.map(|backends| backends.into_iter().filter(is_awaited).collect());
+    let Some(report) = report else {
+        // Do not wait for an unreachable host: its connections will never close by themselves, and
+        // no request on them can succeed.
+        let is_dead = unreachable_hosts::read_from_state_file(&ctx.state_dir).contains(host);
+        return Ok(ConnectionsLeftOnDrainedHost(is_dead.then(Vec::new)));
+    };
 
-    // Do not wait for an unreachable host: its connections will never close by themselves, and no
-    // request on them can succeed.
-    let is_dead = || unreachable_hosts::read_from_state_file(&ctx.state_dir).contains(host);
-    Ok(ConnectionsLeftOnDrainedHost(
-        open.or_else(|| is_dead().then(Vec::new)),
-    ))
+    let mut counts = report.awaited.unwrap_or(report.connections);
+    counts.retain(|backend| backend.open > 0 && backends.contains(&backend.owner));
+    Ok(ConnectionsLeftOnDrainedHost(Some(counts)))
 }

@@ -1,5 +1,6 @@
 //! Compares the host's nftables table, routing rules and routes for the tenants' exits with the
-//! desired state.
+//! desired state. An exit is the source address or the link that all of a tenant's outbound traffic
+//! must use.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -39,30 +40,22 @@ pub(crate) fn read_host_routing_state(
 
     routes.extend(others.into_iter().map(|route| route.route));
     let default_links = [false, true].map(|ipv6| {
-        Some(
-            route_get::lookup_route_to_ip(&mut host, sample_external_address(ipv6), None)
-                .ok()?
-                .link,
-        )
+        let route = route_get::lookup_route_to_ip(&mut host, sample_external_address(ipv6), None);
+        route.ok().map(|route| route.link)
     });
 
     let addresses = links::list_non_tenant_addresses(&mut host)?;
+    // Look up the links that exits name, and then the links that have an exit's address.
+    let selectors = managed_networks.exits.values();
+    let link_names = BTreeSet::from_iter(selectors.clone().filter_map(TenantExitSelector::link));
     let mut exit_links = Vec::new();
-    for name in BTreeSet::from_iter(
-        managed_networks
-            .exits
-            .values()
-            .filter_map(TenantExitSelector::link),
-    ) {
-        exit_links.extend(links::find(&mut host, name)?);
+    for name in link_names {
+        if let Some(link) = links::find(&mut host, name)? {
+            exit_links.push(link);
+        }
     }
 
-    let exit_ips = BTreeSet::from_iter(
-        managed_networks
-            .exits
-            .values()
-            .flat_map(TenantExitSelector::addresses),
-    );
+    let exit_ips = BTreeSet::from_iter(selectors.flat_map(TenantExitSelector::addresses));
     let exit_addresses = addresses
         .iter()
         .filter(|address| exit_ips.contains(&address.ip.ip()));
@@ -89,7 +82,8 @@ pub fn read_and_resolve_exits(
     if managed_networks.exits.is_empty() {
         return Ok(Vec::new());
     }
-    Ok(managed_networks.resolve_exits(&read_host_routing_state(ctx, managed_networks)?.0))
+    let (state, _) = read_host_routing_state(ctx, managed_networks)?;
+    Ok(managed_networks.resolve_exits(&state))
 }
 
 /// The changes for the tenants' exits, which become part of the NAT plan.
@@ -132,7 +126,8 @@ pub(crate) fn plan_exit_changes(
             nft_diff::plan_table_change(&HostOrRouterNetns::Host, existing, table, Vec::new());
         (change, after)
     };
-    let flow_deletion = plan_stale_flow_deletion(managed_networks, &exits, &(&before ^ &after));
+    let changed_elements = &before ^ &after;
+    let flow_deletion = plan_stale_flow_deletion(managed_networks, &exits, &changed_elements);
 
     // Without `src_valid_mark`, `rp_filter` would look up the reverse path of the exit's packets in
     // the main table.
@@ -178,21 +173,20 @@ fn plan_stale_flow_deletion(
             .filter_map(exit::desired::parse_uplink_from_set_element),
     );
 
+    // Map each tenant address to the source address that its connections must have from now on.
     let mut sources = BTreeMap::new();
-    let numbers = managed_networks.tenants.values().copied();
-    for number in
-        numbers.filter(|number| changed.contains(names::host_uplink_ifname(*number).as_str()))
-    {
-        for address in
-            IpFamily::ALL.map(|family| managed_networks.snat_range.tenant_address(number, family))
-        {
+    for &number in managed_networks.tenants.values() {
+        if !changed.contains(names::host_uplink_ifname(number).as_str()) {
+            continue;
+        }
+        for family in IpFamily::ALL {
+            let address = managed_networks.snat_range.tenant_address(number, family);
             let exit = exits.iter().find(|exit| exit.address == address);
             let source = exit.and_then(|exit| Some(exit.egress_path.as_ref().ok()?.source));
             sources.insert(address, source);
-            sources.extend(
-                tenant_snat_range::private_to_link_local(address)
-                    .map(|old_address| (old_address, None)),
-            );
+            if let Some(old_address) = tenant_snat_range::private_to_link_local(address) {
+                sources.insert(old_address, None);
+            }
         }
     }
 
@@ -233,10 +227,10 @@ fn plan_exit_route_changes(
     }
 
     let existing = BTreeSet::from_iter(existing.iter().map(route_key));
-    for (exit, egress) in exits
-        .iter()
-        .filter_map(|exit| Some((exit, exit.required_egress_link()?)))
-    {
+    for exit in exits {
+        let Some(egress) = exit.required_egress_link() else {
+            continue;
+        };
         for missing in exit
             .desired_routes()
             .filter(|route| !existing.contains(&route_key(route)))

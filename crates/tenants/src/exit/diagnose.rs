@@ -1,5 +1,5 @@
-//! Explains why a tenant's exit does not work on this host. The faults are in the host's
-//! configuration, which no repair changes.
+//! Explains why a tenant's exit (the address or link for its outbound traffic) does not work on
+//! this host. The faults are in the host's configuration, which no repair changes.
 
 use std::net::SocketAddr;
 
@@ -29,30 +29,11 @@ impl ExitFault {
         let tenant = &exit.tenant;
         let family = IpFamily::from_ip(exit.address);
         let no_access = format!("tenant `{tenant}` has no outbound access over {family}");
-        let set_exit_command = format!("netpipe tenant set {tenant} --exit");
-
         let (message, hint) = match (&exit.egress_path, exit.required_egress_link()) {
-            (Err(reason), _) => {
-                let hint = match reason {
-                    ExitUnavailable::NoLink(_) => {
-                        format!("create the link, or choose another exit: {set_exit_command} EXIT")
-                    }
-                    ExitUnavailable::Down(name) => {
-                        format!("bring it up: ip link set {} up", escape_and_truncate(name))
-                    }
-                    ExitUnavailable::NoAddressOn(_) => {
-                        format!("give it one if the tenant needs {family}")
-                    }
-                    ExitUnavailable::NoAddressOfFamily | ExitUnavailable::AddressNotOnHost => {
-                        format!(
-                            "add an address of this host to the exit: {set_exit_command} \
-                             {},ADDRESS",
-                            exit.exit
-                        )
-                    }
-                };
-                (format!("{no_access}: {reason}"), hint)
-            }
+            (Err(reason), _) => (
+                format!("{no_access}: {reason}"),
+                hint_for_unavailable_exit(exit, reason),
+            ),
             (_, Some(egress)) if !egress.has_carrier => (
                 format!("{no_access}: `{}` has no carrier", egress.link),
                 "check its cable, or start the program of its VPN".into(),
@@ -70,6 +51,26 @@ impl ExitFault {
             _ => return None,
         };
         Some(Self { message, hint })
+    }
+}
+
+fn hint_for_unavailable_exit(exit: &ResolvedExit, reason: &ExitUnavailable) -> String {
+    let tenant = &exit.tenant;
+    let family = IpFamily::from_ip(exit.address);
+    let set_exit_command = format!("netpipe tenant set {tenant} --exit");
+
+    match reason {
+        ExitUnavailable::NoLink(_) => {
+            format!("create the link, or choose another exit: {set_exit_command} EXIT")
+        }
+        ExitUnavailable::Down(name) => {
+            format!("bring it up: ip link set {} up", escape_and_truncate(name))
+        }
+        ExitUnavailable::NoAddressOn(_) => format!("give it one if the tenant needs {family}"),
+        ExitUnavailable::NoAddressOfFamily | ExitUnavailable::AddressNotOnHost => format!(
+            "add an address of this host to the exit: {set_exit_command} {},ADDRESS",
+            exit.exit
+        ),
     }
 }
 
@@ -110,19 +111,13 @@ pub fn diagnose_exits_on_this_host(
         }
 
         let tenant_exits = Vec::from_iter(exits.iter().filter(|exit| exit.tenant == *tenant));
-        let describe_path = |exit: &&ResolvedExit| {
-            let link_suffix = exit
-                .required_egress_link()
-                .map(|egress| format!(" by `{}`", egress.link));
-            Some(format!(
-                "as {}{}",
-                exit.egress_path.as_ref().ok()?.source,
-                link_suffix.unwrap_or_default()
-            ))
-        };
         reports.push(ExitStatusReport {
             tenant: tenant.clone(),
-            egress_paths: tenant_exits.iter().filter_map(describe_path).collect(),
+            egress_paths: tenant_exits
+                .iter()
+                .copied()
+                .filter_map(describe_egress_path)
+                .collect(),
             faults: tenant_exits
                 .iter()
                 .copied()
@@ -138,6 +133,33 @@ pub fn diagnose_exits_on_this_host(
     Ok(reports)
 }
 
+/// Describes an exit's source address and link. Returns `None` if the exit is unavailable.
+fn describe_egress_path(exit: &ResolvedExit) -> Option<String> {
+    let source = exit.egress_path.as_ref().ok()?.source;
+    let link_suffix = exit
+        .required_egress_link()
+        .map(|egress| format!(" by `{}`", egress.link));
+    Some(format!("as {}{}", source, link_suffix.unwrap_or_default()))
+}
+
+/// Returns false if `exit` cannot carry packets to `server`.
+fn exit_may_reach(state: &HostRoutingState, exit: &ResolvedExit, server: &SocketAddr) -> bool {
+    if exit.egress_path.is_err() || exit.address.is_ipv6() != server.is_ipv6() {
+        return false;
+    }
+    let Some(egress) = exit.required_egress_link() else {
+        return true;
+    };
+
+    // A server in a directly connected subnet is only reachable through that subnet's link.
+    let is_direct_route = |route: &&Route| {
+        !route.is_default() && route.gateway.is_none() && route.destination.contains(server.ip())
+    };
+    let direct_routes: Vec<_> = state.routes.iter().filter(is_direct_route).collect();
+    let is_exit_link = |link| egress.routes.iter().any(|route| route.link == link);
+    direct_routes.is_empty() || direct_routes.iter().any(|route| is_exit_link(route.link))
+}
+
 /// Returns a fault if the exit reaches none of the host's DNS `servers`, for example because each
 /// is in the subnet of another link.
 fn detect_unreachable_dns_servers(
@@ -146,35 +168,8 @@ fn detect_unreachable_dns_servers(
     servers: &[SocketAddr],
 ) -> Option<ExitFault> {
     let tenant = &exits.iter().find(|exit| exit.egress_path.is_ok())?.tenant;
-    let may_reach = |server: &SocketAddr, exit: &ResolvedExit| {
-        let is_direct_route = |route: &Route| {
-            !route.is_default()
-                && route.gateway.is_none()
-                && route.destination.contains(server.ip())
-        };
-        let is_on_link = state.routes.iter().any(is_direct_route);
-        exit.egress_path.is_ok()
-            && exit.address.is_ipv6() == server.is_ipv6()
-            && exit.required_egress_link().is_none_or(|egress| {
-                let uses_exit_link = |route: &&Route| {
-                    egress
-                        .routes
-                        .iter()
-                        .any(|exit_route| exit_route.link == route.link)
-                };
-                !is_on_link
-                    || state
-                        .routes
-                        .iter()
-                        .filter(uses_exit_link)
-                        .any(is_direct_route)
-            })
-    };
-
-    if servers
-        .iter()
-        .any(|server| exits.iter().any(|exit| may_reach(server, exit)))
-    {
+    let is_reachable = |server| exits.iter().any(|exit| exit_may_reach(state, exit, server));
+    if servers.iter().any(is_reachable) {
         return None;
     }
 

@@ -1,5 +1,5 @@
-//! Validates a tenant's exit, and keeps the exit identical in the records of all the tenant's
-//! networks.
+//! Validates a tenant's exit (the address or link for its outbound traffic), and keeps the exit
+//! identical in the records of all the tenant's networks.
 
 use std::collections::BTreeSet;
 
@@ -32,7 +32,8 @@ fn find_exit_in_networks<'a>(
 
 /// Returns a tenant's current exit, or `None` if it has no exit.
 pub fn read_tenant_exit(ctx: &Context, tenant: &TenantName) -> Result<Option<TenantExitSelector>> {
-    Ok(find_exit_in_networks(&ctx.registry()?.networks_with_revision()?.1, Some(tenant)).cloned())
+    let (_, networks) = ctx.registry()?.networks_with_revision()?;
+    Ok(find_exit_in_networks(&networks, Some(tenant)).cloned())
 }
 
 /// Fails if the tenant has an exit that differs from `requested`, the exit of a network that is
@@ -103,52 +104,48 @@ pub fn require_host_has_exit_link_or_ip(ctx: &Context, exit: &TenantExitSelector
             && !names::uplink_supernet(IpFamily::from_ip(ip)).contains(ip)
     });
 
-    let (message, kind, candidates) = match exit {
-        TenantExitSelector::Link(name) if links::find(&mut host, name)?.is_some() => return Ok(()),
+    match exit {
         TenantExitSelector::Link(name) => {
-            let mut host_links = links::list(&mut host)?;
-            host_links.retain(|link| {
-                !link.is_loopback()
-                    && host_addresses
-                        .iter()
-                        .any(|address| address.link == link.index)
-            });
-            let host_links = BTreeSet::from_iter(
-                host_links
-                    .iter()
-                    .map(|link| escape_and_truncate(&link.name)),
-            );
-            (
-                format!("this host has no link `{name}`"),
-                "links",
-                host_links,
-            )
+            if links::find(&mut host, name)?.is_some() {
+                return Ok(());
+            }
+
+            let has_address = |index| host_addresses.iter().any(|address| address.link == index);
+            let candidates = links::list(&mut host)?
+                .iter()
+                .filter(|link| !link.is_loopback() && has_address(link.index))
+                .map(|link| escape_and_truncate(&link.name))
+                .collect();
+            let message = format!("this host has no link `{name}`");
+            Err(missing_exit_error(&message, "links", &candidates))
         }
         TenantExitSelector::Addresses(exit_ips) => {
-            let is_missing = |ip: &&std::net::IpAddr| {
-                host_addresses.iter().all(|address| address.ip.ip() != **ip)
-            };
-            let Some(ip) = exit_ips.iter().find(is_missing) else {
+            let host_ips: Vec<_> = host_addresses
+                .iter()
+                .map(|address| address.ip.ip())
+                .collect();
+            let Some(ip) = exit_ips.iter().find(|ip| !host_ips.contains(ip)) else {
                 return Ok(());
             };
-            let same_family = host_addresses
-                .iter()
-                .filter(|address| address.ip.is_ipv6() == ip.is_ipv6());
-            let same_family =
-                BTreeSet::from_iter(same_family.map(|address| address.ip.ip().to_string()));
-            (
-                format!("this host has no address {ip}"),
-                "addresses",
-                same_family,
-            )
-        }
-    };
 
+            let candidates = host_ips
+                .iter()
+                .filter(|host_ip| host_ip.is_ipv6() == ip.is_ipv6())
+                .map(ToString::to_string)
+                .collect();
+            let message = format!("this host has no address {ip}");
+            Err(missing_exit_error(&message, "addresses", &candidates))
+        }
+    }
+}
+
+/// Returns the error for an exit that this host lacks. `kind` is the plural noun for `candidates`.
+fn missing_exit_error(message: &str, kind: &str, candidates: &BTreeSet<String>) -> Error {
     let hint = match join_with_commas(candidates.iter().take(MAX_CANDIDATES_IN_HINT)) {
         list if list.is_empty() => "add it to the host first".into(),
         list => format!("add it to the host first, or choose one of these {kind}: {list}"),
     };
-    Err(Error::not_found(format!("cannot use the exit: {message}")).with_hint(hint))
+    Error::not_found(format!("cannot use the exit: {message}")).with_hint(hint)
 }
 
 /// Copies the tenant's exit into `spec` if the network is joining the tenant and has no exit.

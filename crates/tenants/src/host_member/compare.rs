@@ -18,7 +18,7 @@ use netpipe_host::dns::upstream::UpstreamDnsConfig;
 use netpipe_plan::HostOrRouterNetns;
 use netpipe_plan::router::NetnsConfigObject;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{Target, escape_and_truncate, subnets_overlap};
+use netpipe_spec::{IfName, Target, escape_and_truncate, subnets_overlap};
 use netpipe_sys::firewall::IpFamily;
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::route::{policy_routing, route_get, static_route};
@@ -124,14 +124,12 @@ pub(crate) fn plan_host_filter_and_route_changes(ctx: &Context) -> Result<Vec<Pl
         let addresses = links::list_addresses(&mut host)?;
         let must_keep =
             is_foreign || !links::find_host_ifindexes_in_tenants(&mut host, &addresses)?.is_empty();
-        return Ok(match existing {
-            Some(table) if !must_keep => vec![nft_diff::plan_host_table_deletion(
-                TABLE_NAME,
-                table,
-                "no attachment of the host",
-            )],
-            _ => Vec::new(),
-        });
+        if !must_keep && let Some(table) = existing {
+            let deletion =
+                nft_diff::plan_host_table_deletion(TABLE_NAME, table, "no attachment of the host");
+            return Ok(vec![deletion]);
+        }
+        return Ok(Vec::new());
     }
 
     if is_foreign {
@@ -213,50 +211,66 @@ fn plan_host_routes_to_tenant_subnets(
             .any(|address| address.link == link.index && address.ip == ip)
     };
     let has_route = |destination| existing.iter().any(|route| route.to == destination);
-    if !member.addresses.iter().copied().all(has_address)
-        || !member
-            .routes
-            .iter()
-            .all(|recorded| has_route(recorded.destination))
-    {
+    let has_all_addresses = member.addresses.iter().copied().all(has_address);
+    let has_all_routes = member
+        .routes
+        .iter()
+        .all(|recorded| has_route(recorded.destination));
+    if !has_all_addresses || !has_all_routes {
         return Ok(Vec::new());
     }
 
-    existing.retain(|route| {
+    // The routes in the attachment's record belong to the attachment, and are not compared here.
+    let is_recorded = |destination| {
         member
             .routes
             .iter()
-            .all(|recorded| recorded.destination != route.to)
-    });
+            .any(|recorded| recorded.destination == destination)
+    };
+    existing.retain(|route| !is_recorded(route.to));
+
     let mut desired = managed_networks.host_routes_to_tenant_subnets(member, link.index);
     if !desired.is_empty() {
         let used_destinations = list_destinations_used_by_host(ctx, member)?;
-        let taken_subnets = used_destinations
-            .iter()
-            .map(|(destination, _)| destination)
-            .chain(planned_subnets.iter());
+        let mut taken_subnets = planned_subnets.clone();
+        taken_subnets.extend(
+            used_destinations
+                .iter()
+                .map(|(destination, _)| *destination),
+        );
         desired.retain(|route| {
             !taken_subnets
-                .clone()
-                .any(|destination| subnets_overlap(*destination, route.to))
+                .iter()
+                .any(|taken| subnets_overlap(*taken, route.to))
         });
         planned_subnets.extend(desired.iter().map(|route| route.to));
     }
 
+    Ok(plan_route_differences(name, &existing, &desired))
+}
+
+/// Plans to delete the surplus routes on the host's `link`, and then to add the missing routes.
+fn plan_route_differences(
+    link: &IfName,
+    existing: &[static_route::StaticRoute<u32>],
+    desired: &[static_route::StaticRoute<u32>],
+) -> Vec<PlannedChange> {
+    let host = HostOrRouterNetns::Host;
     let to_object = |route: &static_route::StaticRoute<u32>| {
-        NetnsConfigObject::Route(route.with_link(Some(name.clone())))
+        NetnsConfigObject::Route(route.with_link(Some(link.clone())))
     };
-    let surplus = existing
-        .iter()
-        .filter(|route| !desired.contains(route))
-        .map(|route| PlannedChange::for_extra_object(&HostOrRouterNetns::Host, &to_object(route)));
-    let missing = desired
-        .iter()
-        .filter(|route| !existing.contains(route))
-        .map(|route| {
-            PlannedChange::for_missing_object(&HostOrRouterNetns::Host, &to_object(route))
-        });
-    Ok(surplus.chain(missing).collect())
+
+    let mut changes = Vec::new();
+    for surplus in existing.iter().filter(|route| !desired.contains(route)) {
+        changes.push(PlannedChange::for_extra_object(&host, &to_object(surplus)));
+    }
+    for missing in desired.iter().filter(|route| !existing.contains(route)) {
+        changes.push(PlannedChange::for_missing_object(
+            &host,
+            &to_object(missing),
+        ));
+    }
+    changes
 }
 
 /// Converges the host's table and routes for its membership in tenants' networks, and returns

@@ -28,6 +28,19 @@ use netpipe_sys::firewall::{
 
 const TABLE_NAME: &str = "netpipe-host-gateway";
 const PUBLISHED_PORTS_SET: &str = "published";
+/// A range of ports, with both ends included.
+struct OpenPortRange {
+    /// The IP protocol number.
+    protocol: u8,
+    first: u16,
+    last: u16,
+}
+
+impl OpenPortRange {
+    fn contains(&self, protocol: u8, port: u16) -> bool {
+        self.protocol == protocol && (self.first..=self.last).contains(&port)
+    }
+}
 
 /// Plans the change to the `host-gateway` DNAT table of a tenant's router. `records` must include
 /// the host's attachment, if there is one.
@@ -88,8 +101,9 @@ pub fn find_dnat_destination(
 ) -> Result<Option<IpAddr>> {
     let tcp = to_l4_protocol(PortProtocol::Tcp) as u8;
     let port = destination.port();
-    let has_port = |&(protocol, first, last): &_| protocol == tcp && (first..=last).contains(&port);
-    let is_open = allowed_inbound_port_ranges(member).iter().any(has_port);
+    let is_open = allowed_inbound_port_ranges(member)
+        .iter()
+        .any(|range| range.contains(tcp, port));
     if !is_open || port == DNS_PORT {
         return Ok(None);
     }
@@ -124,27 +138,26 @@ fn read_dnat_table_in_router(
     }
 }
 
-/// Returns the port ranges that the host's inbound list opens to at least one client, each as its
-/// IP protocol, first port and last port.
-fn allowed_inbound_port_ranges(member: &AttachmentRecord) -> Vec<(u8, u16, u16)> {
-    let entries = member.inbound.iter().flat_map(|list| &list.entries);
-    if member.inbound.iter().any(|list| list.watch)
-        || entries.clone().any(|entry| entry.ports.is_empty())
-    {
-        return Vec::from(
-            PortProtocol::ALL.map(|protocol| (to_l4_protocol(protocol) as u8, 1, u16::MAX)),
-        );
+/// Returns the port ranges that the host's inbound list opens to at least one client.
+fn allowed_inbound_port_ranges(member: &AttachmentRecord) -> Vec<OpenPortRange> {
+    let Some(list) = &member.inbound else {
+        return Vec::new();
+    };
+    let open_range = |protocol, first, last| OpenPortRange {
+        protocol: to_l4_protocol(protocol) as u8,
+        first,
+        last,
+    };
+
+    let opens_all_ports = list.watch || list.entries.iter().any(|entry| entry.ports.is_empty());
+    if opens_all_ports {
+        return Vec::from(PortProtocol::ALL.map(|protocol| open_range(protocol, 1, u16::MAX)));
     }
 
-    entries
+    list.entries
+        .iter()
         .flat_map(|entry| &entry.ports)
-        .map(|range| {
-            (
-                to_l4_protocol(range.protocol) as u8,
-                range.first,
-                range.last,
-            )
-        })
+        .map(|range| open_range(range.protocol, range.first, range.last))
         .collect()
 }
 
@@ -170,20 +183,16 @@ fn list_published_ports_exempt_from_dnat(
     published.extend(claims.map(|(protocol, port)| (to_l4_protocol(protocol) as u8, port..=port)));
 
     let mut elements = Vec::new();
-    for (protocol, first, last) in allowed_inbound_port_ranges(member) {
-        let element = |port| {
-            SetElement::new(
-                PUBLISHED_PORTS_SET,
-                &[NftValue::Protocol(protocol), NftValue::Port(port)],
-                &[],
-            )
-        };
-        let ports = published
-            .iter()
-            .filter(|(published_protocol, _)| *published_protocol == protocol)
-            .flat_map(|(_, range)| range.clone())
-            .filter(|port| (first..=last).contains(port));
-        elements.extend(ports.map(element));
+    for open_range in allowed_inbound_port_ranges(member) {
+        for (protocol, ports) in &published {
+            for port in ports
+                .clone()
+                .filter(|port| open_range.contains(*protocol, *port))
+            {
+                let key = [NftValue::Protocol(*protocol), NftValue::Port(port)];
+                elements.push(SetElement::new(PUBLISHED_PORTS_SET, &key, &[]));
+            }
+        }
     }
     Ok(elements)
 }
@@ -193,60 +202,72 @@ fn build_host_gateway_dnat_table(
     tenant: TenantNameAndManagedNetworks<'_>,
     member: &AttachmentRecord,
 ) -> Result<NftTable> {
-    let ports = |first, last| NftExpr::Connection(ConntrackExpr::Ports(Destination, first, last));
-    let mut rules =
-        vec![rule!("from outside" => match_ifname(Source, ROUTER_UPLINK_IFNAME), Accept)];
+    let chain = base_chain(
+        "host",
+        NfHook::Prerouting,
+        DSTNAT_PRIORITY,
+        build_dnat_rules(member),
+    );
+    let mut table = build_table(TABLE_NAME, ctx.store_id()?, vec![chain]);
+    let port_key = [NftDataType::Protocol, NftDataType::Port];
+    table.sets = vec![NftSet::new(PUBLISHED_PORTS_SET, &port_key, &[])];
+
+    // Redirect Docker's addresses unless the tenant uses them too, and the tenant's gateways.
+    let mut redirected_ips = find_docker_host_gateway_ips(ctx)?;
+    for (_, spec) in tenant.managed_networks.networks_of_tenant(tenant.name) {
+        redirected_ips.retain(|ip| !spec.subnets.iter().any(|subnet| subnet.contains(*ip)));
+        redirected_ips.extend(&spec.gateways);
+    }
+
+    for family in IpFamily::ALL {
+        let map = redirect_map_name(family);
+        let data_type = [NftDataType::Address(family)];
+        table.sets.push(NftSet::new(&map, &data_type, &data_type));
+
+        let is_of_family = |ip: &IpAddr| IpFamily::from_ip(*ip) == family;
+        let mut member_ips = member.addresses.iter().map(|address| address.ip());
+        let Some(member_ip) = member_ips.find(is_of_family) else {
+            continue;
+        };
+        for ip in redirected_ips.iter().copied().filter(is_of_family) {
+            let element = SetElement::new(
+                &map,
+                &[NftValue::Address(ip)],
+                &[NftValue::Address(member_ip)],
+            );
+            table.elements.insert(element);
+        }
+    }
+    Ok(table)
+}
+
+/// Returns the name of the map from a redirected address to the host's address in the tenant.
+fn redirect_map_name(family: IpFamily) -> String {
+    NftSet::name_with_family_suffix("host", family)
+}
+
+/// Builds the rules that redirect connections to the host's open ports, after the exceptions.
+fn build_dnat_rules(member: &AttachmentRecord) -> Vec<firewall::NftRule> {
+    let from_uplink = match_ifname(Source, ROUTER_UPLINK_IFNAME);
+    let mut rules = vec![rule!("from outside" => from_uplink, Accept)];
     for protocol in PortProtocol::ALL.map(to_l4_protocol) {
-        rules.push(
-            rule!("the gateway's DNS" => NftExpr::Port(protocol, Destination, DNS_PORT), ToLocal, Accept),
-        );
+        let to_dns_port = NftExpr::Port(protocol, Destination, DNS_PORT);
+        rules.push(rule!("the gateway's DNS" => to_dns_port, ToLocal, Accept));
     }
     let key = vec![SetKeyField::Protocol, SetKeyField::Port(Destination)];
     rules.push(rule!("published ports" => NftExpr::In(PUBLISHED_PORTS_SET.into(), key), Accept));
 
-    let mut table = build_table(TABLE_NAME, ctx.store_id()?, Vec::new());
-    let mut addresses = find_docker_host_gateway_ips(ctx)?;
-    for (_, spec) in tenant.managed_networks.networks_of_tenant(tenant.name) {
-        addresses.retain(|ip| !spec.subnets.iter().any(|subnet| subnet.contains(*ip)));
-        addresses.extend(&spec.gateways);
-    }
-
-    table.sets = vec![NftSet::new(
-        PUBLISHED_PORTS_SET,
-        &[NftDataType::Protocol, NftDataType::Port],
-        &[],
-    )];
     for family in IpFamily::ALL {
-        let map = NftSet::name_with_family_suffix("host", family);
-        let data_type = [NftDataType::Address(family)];
-        let is_of_family = |ip: &IpAddr| IpFamily::from_ip(*ip) == family;
-        let member_ip = member
-            .addresses
-            .iter()
-            .map(|address| address.ip())
-            .find(is_of_family);
-        let value = |ip| [NftValue::Address(ip)];
-        let element = |ip| Some(SetElement::new(&map, &value(ip), &value(member_ip?)));
-        let keys = addresses.iter().copied().filter(is_of_family);
-        table.elements.extend(keys.filter_map(element));
-        table.sets.push(NftSet::new(&map, &data_type, &data_type));
-
-        let dnat =
-            NftExpr::DnatAddressMap(family, map, vec![SetKeyField::Address(family, Destination)]);
-        for (protocol, first, last) in allowed_inbound_port_ranges(member) {
-            rules.push(
-                rule!("an open port" => NftExpr::Protocol(protocol), ports(first, last), dnat.clone()),
-            );
+        let key = vec![SetKeyField::Address(family, Destination)];
+        let dnat = NftExpr::DnatAddressMap(family, redirect_map_name(family), key);
+        for range in allowed_inbound_port_ranges(member) {
+            let protocol = NftExpr::Protocol(range.protocol);
+            let ports =
+                NftExpr::Connection(ConntrackExpr::Ports(Destination, range.first, range.last));
+            rules.push(rule!("an open port" => protocol, ports, dnat.clone()));
         }
     }
-
-    table.chains = vec![base_chain(
-        "host",
-        NfHook::Prerouting,
-        DSTNAT_PRIORITY,
-        rules,
-    )];
-    Ok(table)
+    rules
 }
 
 /// Returns the host's addresses that Docker may use as `host-gateway`. Docker's API does not report
@@ -260,8 +281,8 @@ fn find_docker_host_gateway_ips(ctx: &Context) -> Result<Vec<IpAddr>> {
     let bridge = links::find(&mut host, &"docker0".parse()?)?.map(|link| link.index);
     let mut addresses = links::list_non_tenant_addresses(&mut host)?;
     addresses.retain(|address| {
-        Some(address.link) == bridge && !address.link_scope
-            || configured_ips.contains(&address.ip.ip())
+        let is_on_docker_bridge = Some(address.link) == bridge && !address.link_scope;
+        is_on_docker_bridge || configured_ips.contains(&address.ip.ip())
     });
     Ok(addresses.iter().map(|address| address.ip.ip()).collect())
 }

@@ -1,5 +1,5 @@
-//! Compares the hub namespace, and the host's nftables rules for the fabric's transport, with the
-//! desired state.
+//! Compares the hub namespace with the desired state. The hub holds the tunnels between a fabric's
+//! hosts. Also compares the host's nftables rules that protect those tunnels.
 
 use super::desired::DesiredHub;
 use super::wireguard_sync;
@@ -34,11 +34,10 @@ pub(crate) fn converge_fabric_hub_netns(ctx: &Context) -> Result<bool> {
 pub(crate) fn plan_fabric_hub_netns_changes(ctx: &Context) -> Result<Vec<PlannedChange>> {
     let name = names::fabric_hub_netns_name(ctx.store_id()?);
     let mut handle = RouterNetnsHandle::open(&name)?;
-    let hub_state = handle
-        .as_mut()
-        .map(RouterNetnsHandle::read_snapshot)
-        .transpose()?
-        .unwrap_or_default();
+    let hub_state = match &mut handle {
+        Some(handle) => handle.read_snapshot()?,
+        None => RouterNetlinkDump::default(),
+    };
     let Some(overlay) = ctx.fabric_overlay() else {
         return plan_hub_netns_and_tunnel_removal(ctx, name, &hub_state);
     };
@@ -82,8 +81,8 @@ pub(crate) fn plan_fabric_hub_netns_changes(ctx: &Context) -> Result<Vec<Planned
     let mut netns_changes = diff.plan_global_sysctls();
     netns_changes.extend(diff.plan_tunnel_changes(&hub.tunnels, &hub_state));
     if overlay.transport == FabricTransport::Wireguard {
-        let netns_with_link =
-            netns.filter(|_| !diff.recreated_links.contains(&names::wireguard_ifname()));
+        let is_link_recreated = diff.recreated_links.contains(&names::wireguard_ifname());
+        let netns_with_link = if is_link_recreated { None } else { netns };
         netns_changes.extend(wireguard_sync::plan_wireguard_change(
             ctx,
             &overlay,
@@ -94,10 +93,16 @@ pub(crate) fn plan_fabric_hub_netns_changes(ctx: &Context) -> Result<Vec<Planned
     }
     netns_changes.extend(diff.plan_remaining_changes(is_current));
 
-    changes.extend(netns_changes.into_iter().map(|change| match handle {
-        Some(_) => change,
-        None => change.without_description(),
-    }));
+    if handle.is_some() {
+        changes.extend(netns_changes);
+    } else {
+        // The message about the missing namespace covers everything inside it.
+        changes.extend(
+            netns_changes
+                .into_iter()
+                .map(PlannedChange::without_description),
+        );
+    }
     Ok(changes)
 }
 

@@ -76,6 +76,7 @@ pub fn build_desired_hub_netns_config(
         .map(|tunnel| NetnsConfigObject::Up(tunnel.name.clone()));
     hub.items.extend(carriers_up);
 
+    // Hosts probe each other on the routed VXLAN link of number 0, which no tenant has.
     let (probe_tunnel, probe_objects) = overlay.desired_routed_vxlan(0, store);
     hub.tunnels.push(probe_tunnel);
     hub.items.extend(probe_objects);
@@ -149,9 +150,13 @@ fn add_desired_wireguard_tunnel(
             link.clone(),
             path,
         ));
-        if peer.ping.1 != names::host_inner_tunnel_ip(node.number) {
-            hub.items
-                .insert(build_route_object(peer.ping.1.into(), Some(&link), None));
+        let (_, ping_destination) = peer.ping;
+        if ping_destination != names::host_inner_tunnel_ip(node.number) {
+            hub.items.insert(build_route_object(
+                ping_destination.into(),
+                Some(&link),
+                None,
+            ));
         }
     }
 }

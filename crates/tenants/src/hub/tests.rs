@@ -60,11 +60,16 @@ fn hosts_behind_nat_talk_directly_or_through_the_same_relay() {
             .map(|(from, to)| next_hop_peer(&hosts, from, to).unwrap())
     };
 
+    // Before any host answers, the first relay is used.
     assert_eq!(next_hops([&[], &[], &[]]), [1, 1, 1, 1, 2, 3]);
+
+    // Host 3 reaches host 4, but not the reverse, so both still use the relay.
     assert_eq!(
         next_hops([&[1, 2, 4], &[1, 2], &[1, 2]]),
         [1, 1, 1, 1, 2, 3]
     );
+
+    // Hosts 3 and 4 reach each other directly, and host 2 is the only relay that host 5 reaches.
     assert_eq!(
         next_hops([&[1, 2, 4], &[1, 2, 3], &[2]]),
         [4, 3, 2, 2, 2, 3]
@@ -92,7 +97,8 @@ fn a_removed_host_is_neither_relayed_nor_a_relay() {
 fn a_host_of_an_older_release_keeps_its_peers_and_relays_nothing() {
     let mut hosts = sample_fabric_hosts([&[1, 2], &[1, 2], &[1, 2]]);
     for old in ["1", "5"] {
-        hosts.0.get_mut(old).unwrap().1.port = None;
+        let (_, vtep) = hosts.0.get_mut(old).unwrap();
+        vtep.port = None;
     }
 
     assert_eq!(
@@ -120,7 +126,8 @@ fn only_a_host_in_a_home_tries_the_lan() {
 #[test]
 fn the_route_to_a_host_has_the_mtu_of_the_narrowest_on_the_way() {
     let mut hosts = sample_fabric_hosts([&[1], &[1], &[1]]);
-    hosts.0.get_mut("1").unwrap().1.mtu = 1400;
+    let (_, relay_vtep) = hosts.0.get_mut("1").unwrap();
+    relay_vtep.mtu = 1400;
 
     let items =
         desired::build_desired_hub_netns_config(&sample_overlay(3), &hosts, StoreId::random())
@@ -137,5 +144,6 @@ fn the_route_to_a_host_has_the_mtu_of_the_narrowest_on_the_way() {
         route.unwrap().mtu
     };
 
+    // Host 4 is reached through host 1. WireGuard's headers take 60 bytes.
     assert_eq!([1, 2, 4].map(mtu), [Some(1340), None, Some(1340)]);
 }

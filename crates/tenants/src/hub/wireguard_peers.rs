@@ -60,10 +60,12 @@ pub fn choose_relay_between_hosts<'h>(
     b: &NodeAndVtepRecords,
     relays: &[&'h NodeAndVtepRecords],
 ) -> Option<&'h NodeAndVtepRecords> {
-    let reaches = |host: &NodeAndVtepRecords, target: &NodeAndVtepRecords| {
-        host.1.reachable_hosts.contains(&target.0.number)
+    let reaches = |(_, vtep): &NodeAndVtepRecords, (target, _): &NodeAndVtepRecords| {
+        vtep.reachable_hosts.contains(&target.number)
     };
-    if !may_need_relay(&a.1, &b.1) || reaches(a, b) && reaches(b, a) {
+    let ((_, a_vtep), (_, b_vtep)) = (a, b);
+    let has_direct_path = reaches(a, b) && reaches(b, a);
+    if !may_need_relay(a_vtep, b_vtep) || has_direct_path {
         return None;
     }
 
@@ -93,55 +95,21 @@ pub fn build_desired_peers(
     let mut peers = BTreeMap::new();
     let mut next_hops = Vec::new();
 
-    for host @ (node, vtep) in overlay.peer_hosts(hosts) {
-        let Some((key, port)) = vtep.wireguard.zip(vtep.port.or(overlay.fabric_port)) else {
-            continue;
-        };
-
-        let lan_address = match local_host {
-            Some((_, local_vtep)) if vtep.behind_nat => guess_peer_lan_address(local_vtep, vtep),
-            _ => None,
-        };
-        let address = if vtep.behind_nat {
-            lan_address
-        } else {
-            Some(vtep.address)
-        };
-        // A host on a non-default port must send keepalives too: no firewall has opened a port that
-        // the host chose itself, and older releases do not know the port.
-        let sends_keepalives =
-            overlay.behind_nat || lan_address.is_some() || overlay.port != overlay.fabric_port;
-        let may_be_unreachable =
-            local_host.is_some_and(|(_, local_vtep)| may_need_relay(local_vtep, vtep));
-        let inner_ip = if may_be_unreachable {
-            names::unrelayed_path_probe_ip
-        } else {
-            names::host_inner_tunnel_ip
-        };
-
+    let local_vtep = local_host.map(|(_, vtep)| vtep);
+    for host @ (node, _) in overlay.peer_hosts(hosts) {
         let is_relay = relays.iter().any(|(relay, _)| relay.number == node.number);
-        let peer = WireguardPeer {
-            settings: KernelWireguardPeer {
-                key,
-                allowed: BTreeSet::from([inner_ip(node.number).into()]),
-                endpoint: address.map(|ip| SocketAddr::new(ip, port)),
-                keepalive: if sends_keepalives {
-                    KEEPALIVE_INTERVAL_SECS
-                } else {
-                    0
-                },
-            },
-            ping: (inner_ip(overlay.number), inner_ip(node.number)),
-            is_watched: overlay.behind_nat
-                && (is_relay || may_be_unreachable && lan_address.is_some()),
+        let Some(peer) = build_peer(overlay, local_vtep, host, is_relay) else {
+            continue;
         };
         peers.insert(node.number, peer);
 
-        let next_hop =
+        let relay =
             local_host.and_then(|local_host| choose_relay_between_hosts(local_host, host, &relays));
-        next_hops.push((node.number, next_hop.unwrap_or(host).0.number));
+        let (next_hop, _) = relay.unwrap_or(host);
+        next_hops.push((node.number, next_hop.number));
     }
 
+    // Allow each host's tunnel address on the peer through which its packets pass.
     for (destination, next_hop) in next_hops {
         if let Some(peer) = peers.get_mut(&next_hop) {
             peer.settings
@@ -150,4 +118,53 @@ pub fn build_desired_peers(
         }
     }
     peers
+}
+
+/// Builds the peer for one other host. Returns `None` if the host's key or port is unknown.
+fn build_peer(
+    overlay: &LocalOverlayConfig,
+    local_vtep: Option<&VtepRecord>,
+    (node, vtep): &NodeAndVtepRecords,
+    is_relay: bool,
+) -> Option<WireguardPeer> {
+    let key = vtep.wireguard?;
+    let port = vtep.port.or(overlay.fabric_port)?;
+    let lan_address = match local_vtep {
+        Some(local_vtep) if vtep.behind_nat => guess_peer_lan_address(local_vtep, vtep),
+        _ => None,
+    };
+    let address = if vtep.behind_nat {
+        lan_address
+    } else {
+        Some(vtep.address)
+    };
+
+    // A host on a non-default port must send keepalives too: no firewall has opened a port that the
+    // host chose itself, and older releases do not know the port.
+    let sends_keepalives =
+        overlay.behind_nat || lan_address.is_some() || overlay.port != overlay.fabric_port;
+    let keepalive = if sends_keepalives {
+        KEEPALIVE_INTERVAL_SECS
+    } else {
+        0
+    };
+
+    let may_be_unreachable = local_vtep.is_some_and(|local_vtep| may_need_relay(local_vtep, vtep));
+    let inner_ip = if may_be_unreachable {
+        names::unrelayed_path_probe_ip
+    } else {
+        names::host_inner_tunnel_ip
+    };
+    let may_have_lan_path = may_be_unreachable && lan_address.is_some();
+
+    Some(WireguardPeer {
+        settings: KernelWireguardPeer {
+            key,
+            allowed: BTreeSet::from([inner_ip(node.number).into()]),
+            endpoint: address.map(|ip| SocketAddr::new(ip, port)),
+            keepalive,
+        },
+        ping: (inner_ip(overlay.number), inner_ip(node.number)),
+        is_watched: overlay.behind_nat && (is_relay || may_have_lan_path),
+    })
 }

@@ -74,6 +74,29 @@ fn read_saved_private_key(ctx: &Context) -> Option<HexBytes32> {
     text.trim().parse().ok().map(wireguard::clamp_private_key)
 }
 
+/// Returns the numbers of the peers that have moved to another endpoint and answer there. The kernel
+/// updates the endpoint of a peer that sends from a new address, and that is not drift.
+fn find_roaming_peers(
+    netns: &Netns,
+    hub: &DesiredHub,
+    device: &WireguardDevice,
+) -> Result<BTreeSet<u16>> {
+    let mut moved_peers = hub.peers.clone();
+    moved_peers.retain(|_, WireguardPeer { settings, .. }| {
+        let actual = device
+            .peers
+            .get(&settings.key)
+            .and_then(|peer| peer.endpoint);
+        let endpoints = actual.zip(settings.endpoint);
+        endpoints.is_some_and(|(actual, desired)| actual != desired)
+    });
+
+    if moved_peers.is_empty() {
+        return Ok(BTreeSet::new());
+    }
+    ping_peers_in_tunnel_without_relay(netns, &moved_peers)
+}
+
 /// Plans the changes to the WireGuard link's key, port and peers. `netns` is the hub's namespace,
 /// or `None` if the link does not exist yet or is about to be recreated.
 pub(crate) fn plan_wireguard_change(
@@ -84,25 +107,13 @@ pub(crate) fn plan_wireguard_change(
     mesh_snapshot: &mesh::MeshSnapshot,
 ) -> Result<Option<PlannedChange>> {
     let mut device = read_wireguard_device(netns)?;
-    let mut moved_peers = hub.peers.clone();
-    moved_peers.retain(|_, WireguardPeer { settings, .. }| {
-        let actual = device
-            .peers
-            .get(&settings.key)
-            .and_then(|peer| peer.endpoint);
-        let endpoints = actual.zip(settings.endpoint);
-        mesh_snapshot.is_current && endpoints.is_some_and(|(actual, desired)| actual != desired)
-    });
-
-    // The kernel updates the endpoint of a peer that sends from a new address. That is only drift
-    // if the peer does not answer at the new endpoint.
     let roaming = match netns {
-        Some(netns) if !moved_peers.is_empty() => {
-            ping_peers_in_tunnel_without_relay(netns, &moved_peers)?
-        }
+        Some(netns) if mesh_snapshot.is_current => find_roaming_peers(netns, hub, &device)?,
         _ => BTreeSet::new(),
     };
 
+    // Take each desired peer out of `device`, so that only surplus peers remain. If the records may
+    // be outdated, only add missing peers.
     let mut changed_peers = Vec::new();
     for (number, peer) in &hub.peers {
         let mut desired = peer.settings.clone();
@@ -111,9 +122,10 @@ pub(crate) fn plan_wireguard_change(
             if keeps_endpoint {
                 desired.endpoint = None;
             }
-            let is_same =
-                (&actual.allowed, actual.keepalive) == (&desired.allowed, desired.keepalive);
-            if !mesh_snapshot.is_current || is_same && desired.endpoint.is_none() {
+            let is_up_to_date = actual.allowed == desired.allowed
+                && actual.keepalive == desired.keepalive
+                && desired.endpoint.is_none();
+            if is_up_to_date || !mesh_snapshot.is_current {
                 continue;
             }
         }
@@ -196,13 +208,10 @@ pub(crate) fn repair_private_key_file(ctx: &Context) -> Result<()> {
     let kernel_key_is_published =
         published.map_or(saved_key.is_none(), |key| key == device.public_key);
 
-    let key = match (
-        device.private_key.filter(|_| kernel_key_is_published),
-        saved_key,
-    ) {
-        (Some(key), _) => key,
-        (None, Some(_)) => return Ok(()),
-        (None, None) => generate_private_key()?,
+    let key = match device.private_key {
+        Some(key) if kernel_key_is_published => key,
+        _ if saved_key.is_some() => return Ok(()),
+        _ => generate_private_key()?,
     };
     FabricFileName::WireguardKey.write(&ctx.state_dir, key.to_string())
 }

@@ -27,6 +27,7 @@ pub struct ContainerAddressRequest<'a> {
     /// The text that identifies the container in its reservations.
     note: &'a str,
     networks: Vec<(NetworkName, NetworkSpec)>,
+    /// The address spaces on the network's segment, in which an address must also be free.
     spaces: Vec<NetworkName>,
     /// The host's link on the network's segment, or `None` if the host has no link there.
     host_link: Option<Link>,
@@ -110,21 +111,27 @@ impl<'a> ContainerAddressRequest<'a> {
 
         // Reserve before the slow duplicate probe, so that containers that start at the same time
         // choose other addresses.
-        let mut written_count = 0;
-        let write_result = ips.iter().try_for_each(|ip| {
-            network::write_address_reservation(ctx, name, *ip, Some(self.note))
-                .map(|()| written_count += 1)
-        });
-        if let Err(error) = write_result
-            .and_then(|()| self.probe_for_duplicates(&mut host, &self.to_address_request(ips)))
-        {
-            for ip in &ips[..written_count] {
+        let mut written = Vec::new();
+        let result = self
+            .write_reservations(ips, &mut written)
+            .and_then(|()| self.probe_for_duplicates(&mut host, &self.to_address_request(ips)));
+        if let Err(error) = result {
+            for ip in written {
                 ctx.registry()?
-                    .free_reservation_with_note(name, *ip, self.note)?;
+                    .free_reservation_with_note(name, ip, self.note)?;
             }
             return Err(error);
         }
         Ok(addresses)
+    }
+
+    /// Reserves `ips` in order, and appends each address that it has reserved to `written`.
+    fn write_reservations(&self, ips: &[IpAddr], written: &mut Vec<IpAddr>) -> Result<()> {
+        for &ip in ips {
+            network::write_address_reservation(self.ctx, self.name, ip, Some(self.note))?;
+            written.push(ip);
+        }
+        Ok(())
     }
 
     /// Fails if the host or another machine now uses `ip`, an address that was kept for a stopped
@@ -148,17 +155,18 @@ impl<'a> ContainerAddressRequest<'a> {
         host: &mut NetlinkSocket,
         query: &AddressConflictQuery<'_>,
     ) -> Result<()> {
-        match &self.host_link {
-            Some(link) if neighbour_probe::may_reach_unrecorded_hosts(self.ctx, host, link)? => {
-                let probe_links = std::slice::from_ref(link);
-                let probe_query = AddressConflictQuery {
-                    probe_links,
-                    ..*query
-                };
-                address::reclaim_probe_and_check_free(self.ctx, host, &probe_query)
-            }
-            _ => Ok(()),
+        let Some(link) = &self.host_link else {
+            return Ok(());
+        };
+        if !neighbour_probe::may_reach_unrecorded_hosts(self.ctx, host, link)? {
+            return Ok(());
         }
+
+        let probe_query = AddressConflictQuery {
+            probe_links: std::slice::from_ref(link),
+            ..*query
+        };
+        address::reclaim_probe_and_check_free(self.ctx, host, &probe_query)
     }
 
     /// Reserves a free address in each subnet, avoiding the addresses in `used` and those taken in
@@ -206,8 +214,11 @@ impl<'a> ContainerAddressRequest<'a> {
                 result => return result,
             }
 
+            // Unless the probe found a machine with the address, another process was faster.
             let probed_in_use = ctx.probes.addresses_in_use();
-            lost_races += u32::from(!ips.iter().any(|ip| probed_in_use.contains(ip)));
+            if !ips.iter().any(|ip| probed_in_use.contains(ip)) {
+                lost_races += 1;
+            }
             used.extend(probed_in_use);
         }
         Err(Error::failed("the chosen addresses are all in use")

@@ -59,6 +59,7 @@ pub fn create_or_join_network(
             }
         };
 
+        // On success, the next round finds this user in the record and returns.
         // Retry if the record has changed, because another host won the race. Any other failure is
         // final.
         if write_result.is_err() && registry.network_record(name)? == before {
@@ -75,30 +76,33 @@ fn require_network_matches_request(
     request: &NetworkRequest,
 ) -> Result<()> {
     let requested = &request.spec;
-    let has_ipv6 = existing.subnets.iter().any(ipnetwork::IpNetwork::is_ipv6);
-    let mismatch = if existing.tenant != requested.tenant {
+    if existing.tenant != requested.tenant {
         return Err(network::owned_by_other_tenant_error(name, existing));
-    } else if existing.internal != requested.internal {
+    }
+
+    let has_ipv6 = existing.subnets.iter().any(ipnetwork::IpNetwork::is_ipv6);
+    let missing_subnet = requested
+        .subnets
+        .iter()
+        .find(|subnet| !existing.subnets.contains(subnet));
+    let missing_gateway = requested
+        .gateways
+        .iter()
+        .find(|gateway| !existing.gateways.contains(gateway));
+
+    let mismatch = if existing.internal != requested.internal {
         let not = if existing.internal { "" } else { "not " };
         format!("is {not}internal")
     } else if request.ipv6 && !has_ipv6 {
         format!(
             "has no IPv6, which `netpipe network add {name} --ipv6` adds once the project is down"
         )
-    } else if let Some(other) = requested
-        .subnets
-        .iter()
-        .find(|subnet| !existing.subnets.contains(subnet))
-    {
+    } else if let Some(other) = missing_subnet {
         format!(
             "has the subnet {}, not {other}",
             join_with_commas(&existing.subnets)
         )
-    } else if let Some(other) = requested
-        .gateways
-        .iter()
-        .find(|gateway| !existing.gateways.contains(gateway))
-    {
+    } else if let Some(other) = missing_gateway {
         format!(
             "has the gateway {}, not {other}",
             join_with_commas(&existing.gateways)
@@ -168,36 +172,41 @@ fn network_user_exists(ctx: &Context, user: &str) -> Result<bool> {
     }
 }
 
+fn has_existing_user(ctx: &Context, record: &NetworkRecord) -> Result<bool> {
+    for user in &record.users {
+        if network_user_exists(ctx, user)? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
 /// Returns the Docker-declared or temporary networks that have no users left, and no addresses
 /// except those of services.
 pub fn find_unused_networks(ctx: &Context) -> Result<Vec<(NetworkName, NetworkRecord)>> {
     let registry = ctx.registry()?;
     let mut unused = Vec::new();
     let mut usage_reader = ObjectUsageReader::new(ctx);
-    'networks: for (name, record) in registry.network_record_results()? {
-        let Some(record) = record
-            .ok()
-            .filter(|record| record.is_declared_by_docker() || record.sharing.inherited)
-        else {
+    for (name, record) in registry.network_record_results()? {
+        let Ok(record) = record else {
             continue;
         };
-
+        let is_removable = record.is_declared_by_docker() || record.sharing.inherited;
         // Check the listed users first: finding one avoids reading the records of all hosts.
-        for user in &record.users {
-            if network_user_exists(ctx, user)? {
-                continue 'networks;
-            }
+        if !is_removable || has_existing_user(ctx, &record)? {
+            continue;
         }
 
         let used_addresses = registry.used_addresses(Some(&name))?;
-        if used_addresses
+        let has_only_service_addresses = used_addresses
             .iter()
-            .all(|(.., address_record)| address_record.service_name().is_some())
-            && usage_reader
-                .read_usage(&NetworkBridgeOrTunnelName::Network(name.clone()))?
-                .users()
-                .is_empty()
-        {
+            .all(|(.., address_record)| address_record.service_name().is_some());
+        if !has_only_service_addresses {
+            continue;
+        }
+
+        let usage = usage_reader.read_usage(&NetworkBridgeOrTunnelName::Network(name.clone()))?;
+        if usage.users().is_empty() {
             unused.push((name, record));
         }
     }

@@ -16,6 +16,7 @@ use netpipe_spec::{NetworkName, escape_and_truncate};
 /// can be restored.
 pub(super) struct ReleasedReservationsUndoLog<'c> {
     ctx: &'c Context,
+    /// The network, address and note of each released reservation.
     reservations: RefCell<Vec<(NetworkName, IpAddr, String)>>,
     services: RefCell<Vec<(ServiceId, ServiceRecord)>>,
 }
@@ -26,11 +27,10 @@ pub(super) fn with_reservation_rollback<T>(
     ctx: &Context,
     change: impl FnOnce(&ReleasedReservationsUndoLog<'_>) -> Result<T>,
 ) -> Result<T> {
-    let (reservations, services) = Default::default();
     let undo_log = ReleasedReservationsUndoLog {
         ctx,
-        reservations,
-        services,
+        reservations: RefCell::default(),
+        services: RefCell::default(),
     };
     change(&undo_log).map_err(|error| match undo_log.restore() {
         Ok(()) => error,

@@ -26,7 +26,9 @@ pub fn find_inherited_settings(
     let original = original?;
     let inherits_gateways = original.default_route || record.default_route;
     let mut own_gateways = record.gateways.clone();
-    own_gateways.retain(|ip| !inherits_gateways || !original.gateways.contains(ip));
+    if inherits_gateways {
+        own_gateways.retain(|ip| !original.gateways.contains(ip));
+    }
     Some(InheritedAndOwnSettings {
         settings: original.clone(),
         own_addresses: Vec::new(),
@@ -68,7 +70,7 @@ pub(super) fn settings_inherited_by_old_attachments(
 
     // If an attachment had port security before its network enabled the feature, treat port
     // security as the attachment's own setting.
-    current.port_security &= original.port_security;
+    current.port_security = current.port_security && original.port_security;
     Some(current)
 }
 
@@ -113,14 +115,18 @@ pub fn list_subnets_needing_address(
     inherited: &InheritedAndOwnSettings,
     network: &NetworkSpec,
 ) -> Vec<IpNetwork> {
+    if !inherits_ip_families(record, inherited) {
+        return Vec::new();
+    }
+
     let mut subnets = network.subnets.clone();
     subnets.retain(|subnet| {
-        inherits_ip_families(record, inherited)
-            && !includes_ip_family_of(&inherited.settings.subnets, subnet.ip())
-            && !record
-                .all_addresses()
-                .any(|address| subnet.contains(address.ip()))
-            && (subnet.is_ipv4() || member_supports_ipv6(record))
+        let is_new_family = !includes_ip_family_of(&inherited.settings.subnets, subnet.ip());
+        let has_address = record
+            .all_addresses()
+            .any(|address| subnet.contains(address.ip()));
+        let is_supported = subnet.is_ipv4() || member_supports_ipv6(record);
+        is_new_family && is_supported && !has_address
     });
     subnets
 }
@@ -177,11 +183,13 @@ pub fn build_updated_attachment_record(
         }
     }
 
-    if network.port_security && !inherited.settings.port_security {
-        updated.port_security.get_or_insert(true);
+    let was_enabled = inherited.settings.port_security;
+    if network.port_security && !was_enabled && updated.port_security.is_none() {
+        updated.port_security = Some(true);
     }
-    if !network.port_security && inherited.settings.port_security && !inherited.own_port_security {
-        updated.port_security.take_if(|is_on| *is_on);
+    let loses_port_security = was_enabled && !network.port_security && !inherited.own_port_security;
+    if loses_port_security && updated.port_security == Some(true) {
+        updated.port_security = None;
     }
     updated
 }
@@ -226,11 +234,15 @@ fn sort_static_addresses_first(
     network: &NetworkSpec,
 ) {
     record.addresses.sort_by_key(|address| {
-        let position = network
+        // `None` sorts before every position.
+        let ip = address.ip();
+        if inherited.own_addresses.contains(&ip) {
+            return None;
+        }
+        network
             .subnets
             .iter()
-            .position(|subnet| subnet.contains(address.ip()));
-        position.filter(|_| !inherited.own_addresses.contains(&address.ip()))
+            .position(|subnet| subnet.contains(ip))
     });
 }
 
@@ -265,9 +277,16 @@ fn replace_inherited_gateways_in_record(
     let inherited_gateways = |record: &AttachmentRecord,
                               spec: &NetworkSpec,
                               gives_default_route: bool| {
-        let wants_gateways = record.default_route || gives_default_route && !inherited.own_routes;
-        let addresses = record.addresses.iter().filter(|_| wants_gateways);
-        Vec::from_iter(addresses.filter_map(|address| spec.gateway_for(*address)))
+        let wants_gateways = record.default_route || (gives_default_route && !inherited.own_routes);
+        if !wants_gateways {
+            return Vec::new();
+        }
+        Vec::from_iter(
+            record
+                .addresses
+                .iter()
+                .filter_map(|address| spec.gateway_for(*address)),
+        )
     };
 
     let old_network = inherited.settings.spec_with_addressing(network);

@@ -60,29 +60,52 @@ pub fn add_on_behalf_of_engine(
         validate_new_network_and_reclaim_ips(ctx, name, spec)
     };
 
-    let (existing, mut spec) = match network_records::store_network_and_converge_host(
+    let no_members_to_update = |_: &Context| Ok(());
+    let outcome = network_records::store_network_and_converge_host(
         ctx,
         name,
         &request,
         None,
         &record,
         validate,
-        &|_| Ok(()),
-    )? {
+        &no_members_to_update,
+    )?;
+    let is_added_by_user = users.is_empty();
+    let (existing, requested) = match outcome {
         NetworkWriteOutcome::AlreadyExists(specs) => *specs,
         NetworkWriteOutcome::Written(spec) => {
-            let spec = *spec;
-            sync_cdi_and_warn_of_network_problems(ctx, name, &spec, users.is_empty());
+            sync_cdi_and_warn_of_network_problems(ctx, name, &spec, is_added_by_user);
             return Ok(true);
         }
     };
 
-    if spec.tenant.is_none()
-        && existing
-            .tenant
-            .as_ref()
-            .is_some_and(|tenant| tenant.as_str() == name.as_str())
-    {
+    // The network exists already. Converge anyway, to finish an earlier command that was killed.
+    let spec = require_same_definition(ctx, name, existing, requested)?;
+    if is_added_by_user {
+        network_records::mark_network_permanent(ctx, name)?;
+    }
+    if spec.is_managed() {
+        let networks = [(name.clone(), spec.clone())];
+        crate::converge(ctx, ConvergeScope::Networks(&[], &networks))?;
+        firewall_check::warn_if_network_blocked(ctx, name, &spec);
+    }
+
+    Ok(false)
+}
+
+/// Fails unless `spec` repeats the definition of the `existing` network. Returns `spec`, completed
+/// with the access lists and the exit that it omits.
+fn require_same_definition(
+    ctx: &Context,
+    name: &NetworkName,
+    existing: NetworkSpec,
+    mut spec: NetworkSpec,
+) -> Result<NetworkSpec> {
+    let is_named_after_tenant = existing
+        .tenant
+        .as_ref()
+        .is_some_and(|tenant| tenant.as_str() == name.as_str());
+    if spec.tenant.is_none() && is_named_after_tenant {
         let hint = format!(
             "to change that network, add --tenant {name} --exact; otherwise choose another name"
         );
@@ -93,32 +116,19 @@ pub fn add_on_behalf_of_engine(
     }
 
     spec.exit = spec.exit.or_else(|| existing.exit.clone());
-    let spec = spec.with_access_lists(
-        spec.default_access_lists()
-            .with_defaults(existing.default_access_lists()),
-    );
+    let lists = spec
+        .default_access_lists()
+        .with_defaults(existing.default_access_lists());
+    let spec = spec.with_access_lists(lists);
     let existing = resolve_bridge_altname(ctx, existing)?;
-    if existing != spec {
-        let differences = existing.describe_differences(&spec).join("; ");
-        return Err(Error::conflict(format!(
-            "network `{name}` already exists with other settings: {differences}"
-        ))
-        .with_hint(format!(
-            "to change it: {} --exact",
-            spec.format_add_command(name)
-        )));
+    if existing == spec {
+        return Ok(spec);
     }
 
-    if users.is_empty() {
-        network_records::mark_network_permanent(ctx, name)?;
-    }
-    if spec.is_managed() {
-        let networks = [(name.clone(), spec.clone())];
-        crate::converge(ctx, ConvergeScope::Networks(&[], &networks))?;
-        firewall_check::warn_if_network_blocked(ctx, name, &spec);
-    }
-
-    Ok(false)
+    let differences = existing.describe_differences(&spec).join("; ");
+    let message = format!("network `{name}` already exists with other settings: {differences}");
+    let hint = format!("to change it: {} --exact", spec.format_add_command(name));
+    Err(Error::conflict(message).with_hint(hint))
 }
 
 /// Returns the error for a network name that is in use outside the caller's tenant. The hint must
@@ -396,10 +406,10 @@ fn resolve_network_to_link(ctx: &Context, name: NetworkName) -> Result<ResolvedA
                 (LinkKind::Bridge, bridge)
             }
         }
-        None if spec.is_routed() => (
-            LinkKind::Routed,
-            lookup::require_router_attach_point(ctx, Some(&name))?.0,
-        ),
+        None if spec.is_routed() => {
+            let (uplink, _) = lookup::require_router_attach_point(ctx, Some(&name))?;
+            (LinkKind::Routed, uplink)
+        }
         None => {
             return Err(Error::usage(format!("network `{name}` has no bridge"))
                 .with_hint("specify the link itself, with --network for the addresses")
@@ -439,41 +449,36 @@ pub fn choose_network_name_by_link_and_vlan(
         return Ok(default_name);
     }
 
-    let on_link: Vec<NetworkName> = networks
+    let on_link: Vec<_> = networks
         .iter()
         .filter(|(_, spec)| spec.bridge.as_ref() == Some(link) && spec.vlan == vlan)
-        .map(|(name, _)| name.clone())
         .collect();
     match on_link.as_slice() {
-        [] => Ok(default_name),
-        [only] => Ok(only.clone()),
-        several => {
-            // With several candidates, a static address selects its network. Only `auto` is
-            // ambiguous.
-            let static_ip = request.addresses.iter().find_map(|address| match address {
-                AddressSpec::Static(address) => Some(address.ip.ip()),
-                _ => None,
-            });
-            if let Some(ip) = static_ip {
-                let contains_ip =
-                    |spec: &NetworkSpec| spec.subnets.iter().any(|subnet| subnet.contains(ip));
-                return Ok(networks
-                    .iter()
-                    .filter(|(name, _)| several.contains(name))
-                    .find(|(_, spec)| contains_ip(spec))
-                    .map_or(default_name, |(name, _)| name.clone()));
-            }
-
-            if !request.wants_auto_address() {
-                return Ok(default_name);
-            }
-            let names = join_with_commas(several);
-            Err(Error::usage(format!(
-                "several networks are registered for the bridge `{link}`: {names}"
-            ))
-            .with_hint("specify one with --network, or as the link: `net:NAME`"))
-        }
+        [] => return Ok(default_name),
+        [(only, _)] => return Ok(only.clone()),
+        _ => {}
     }
+
+    // With several candidates, a static address selects its network. Only `auto` is ambiguous.
+    let static_ip = request.addresses.iter().find_map(|address| match address {
+        AddressSpec::Static(address) => Some(address.ip.ip()),
+        _ => None,
+    });
+    if let Some(ip) = static_ip {
+        let containing = on_link
+            .iter()
+            .find(|(_, spec)| spec.subnets.iter().any(|subnet| subnet.contains(ip)));
+        return Ok(containing.map_or(default_name, |(name, _)| name.clone()));
+    }
+    if !request.wants_auto_address() {
+        return Ok(default_name);
+    }
+
+    let names = join_with_commas(on_link.iter().map(|(name, _)| name));
+    Err(Error::usage(format!(
+        "several networks are registered for the bridge `{link}`: {names}"
+    ))
+    .with_hint("specify one with --network, or as the link: `net:NAME`"))
 }
 
 /// Loads the alternative names of a network's link into the context's cache, because the network's
@@ -582,6 +587,7 @@ pub fn list_allocated_addresses(
     let registry = ctx.registry()?;
     let networks = registry.readable_networks()?;
     let mut used = registry.used_addresses(name)?;
+    // The host's own addresses on the network's link are recorded in a separate address space.
     let spec = networks.iter().find(|(other, _)| Some(other) == name);
     let segment = name.and_then(|name| Segment::from_network(name, spec.map(|(_, spec)| spec)));
     if let Some(Segment { link, vlan: None }) =
@@ -619,6 +625,6 @@ pub fn list_allocated_addresses(
         }
     }
 
-    allocated.sort_by(|a, b| (&a.0, a.1).cmp(&(&b.0, b.1)));
+    allocated.sort_by(|(a_name, a_ip, _), (b_name, b_ip, _)| (a_name, a_ip).cmp(&(b_name, b_ip)));
     Ok(allocated)
 }

@@ -29,14 +29,11 @@ pub fn store_network_access_lists_exit_ipv6(
     with_error_context(&format!("cannot change network `{name}`"), || {
         lists.check_enforceable_on_link(Some((name, &before.spec)))?;
         let mut request = NetworkRequest::from(before.spec.with_access_lists(lists));
-        (request.spec.exit, request.ipv6) = (exit, ipv6);
+        request.spec.exit = exit;
+        request.ipv6 = ipv6;
+        let (_, networks) = ctx.registry()?.networks_with_revision()?;
         let after = NetworkRecord {
-            spec: resolve_request::complete_network_spec(
-                ctx,
-                name,
-                request,
-                &ctx.registry()?.networks_with_revision()?.1,
-            )?,
+            spec: resolve_request::complete_network_spec(ctx, name, request, &networks)?,
             ..before.clone()
         };
         if after.spec.subnets != before.spec.subnets {
@@ -69,17 +66,14 @@ pub fn warn_of_kept_access_lists_and_exit(
     requested: &NetworkSpec,
     stored: &NetworkSpec,
 ) -> Result<()> {
-    let lists = AccessLists {
-        inbound: stored
-            .inbound
-            .clone()
-            .filter(|_| requested.inbound.is_none()),
-        outbound: stored
-            .outbound
-            .clone()
-            .filter(|_| requested.outbound.is_none()),
-    };
-    let mut kept = lists.to_shell_options();
+    let mut omitted_lists = AccessLists::default();
+    if requested.inbound.is_none() {
+        omitted_lists.inbound.clone_from(&stored.inbound);
+    }
+    if requested.outbound.is_none() {
+        omitted_lists.outbound.clone_from(&stored.outbound);
+    }
+    let mut kept = omitted_lists.to_shell_options();
 
     if let (Some(tenant), Some(exit), None) = (&stored.tenant, &stored.exit, &requested.exit) {
         if tenant_has_other_networks(ctx, name, stored)? {

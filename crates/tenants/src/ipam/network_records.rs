@@ -52,20 +52,18 @@ pub(super) fn store_network_and_converge_host(
         let before_with_exit = before.map(|previous| {
             exit::validate::clone_network_record_with_exit(previous, spec.exit.as_ref())
         });
-        match &existing {
-            _ if existing.as_ref() == before || existing == before_with_exit => {}
-            Some(existing) if before.is_none() => {
-                return Ok(NetworkWriteOutcome::AlreadyExists(Box::new((
-                    existing.spec.clone(),
+        let is_unchanged = existing.as_ref() == before || existing == before_with_exit;
+        if !is_unchanged {
+            return match (existing, before) {
+                (Some(existing), None) => Ok(NetworkWriteOutcome::AlreadyExists(Box::new((
+                    existing.spec,
                     spec,
-                ))));
-            }
-            _ => {
-                return Err(
+                )))),
+                _ => Err(
                     Error::failed(format!("another process has changed network `{name}`"))
                         .with_hint("try again"),
-                );
-            }
+                ),
+            };
         }
 
         if spec.is_managed() || before.is_some_and(|previous| previous.spec.is_managed()) {
@@ -73,13 +71,17 @@ pub(super) fn store_network_and_converge_host(
         }
         validate(&spec)?;
 
+        // Take the settings that a tenant's networks share from the tenant's other networks.
         let siblings =
             exit::validate::inherit_exit_find_stale_networks(name, &mut spec, before, &networks);
-        let number_choice = spec
-            .tenant
-            .as_ref()
-            .map(|tenant| recycle_and_choose_tenant_number(ctx, tenant, &networks));
-        let (router, numbers) = number_choice.transpose()?.unzip();
+        let (router, updated_numbers) = match &spec.tenant {
+            Some(tenant) => {
+                let (number, updated_numbers) =
+                    recycle_and_choose_tenant_number(ctx, tenant, &networks)?;
+                (Some(number), updated_numbers)
+            }
+            None => (None, None),
+        };
         let record = NetworkRecord {
             segment: allocation::choose_layer2_segment_number(name, &spec, &networks),
             max_connections: networks
@@ -91,6 +93,7 @@ pub(super) fn store_network_and_converge_host(
             ..record.clone()
         };
 
+        // Write the records, or start over if any network has changed in the meantime.
         ctx.interrupt.fail_if_interrupted()?;
         let mut written = vec![(name.clone(), record.clone())];
         for (name, sibling) in &siblings {
@@ -98,7 +101,7 @@ pub(super) fn store_network_and_converge_host(
                 exit::validate::clone_network_record_with_exit(sibling, record.spec.exit.as_ref());
             written.push((name.clone(), sibling));
         }
-        if !registry.put_networks(&written, numbers.flatten().as_ref(), revision)? {
+        if !registry.put_networks(&written, updated_numbers.as_ref(), revision)? {
             continue;
         }
 
@@ -127,14 +130,9 @@ fn recycle_and_choose_tenant_number(
     networks: &[NamedNetworkRecord],
 ) -> Result<(u16, Option<UsedOrRetiredTenantNumbers>)> {
     if ctx.fabric_overlay().is_none() {
-        return Ok((
-            allocation::choose_tenant_number(
-                tenant,
-                networks,
-                &UsedOrRetiredTenantNumbers::default(),
-            )?,
-            None,
-        ));
+        let no_retired_numbers = UsedOrRetiredTenantNumbers::default();
+        let number = allocation::choose_tenant_number(tenant, networks, &no_retired_numbers)?;
+        return Ok((number, None));
     }
 
     let registry = ctx.registry()?;
@@ -156,8 +154,13 @@ fn recycle_and_choose_tenant_number(
     recycle(&mut numbers)?;
     // If no number is free, still store the recycling state, so that the waiting period for a
     // retired number starts now.
-    let number = allocation::choose_tenant_number(tenant, networks, &numbers)
-        .or_else(|error| registry.update_tenant_numbers(recycle).and(Err(error)))?;
+    let number = match allocation::choose_tenant_number(tenant, networks, &numbers) {
+        Ok(number) => number,
+        Err(error) => {
+            registry.update_tenant_numbers(recycle)?;
+            return Err(error);
+        }
+    };
     numbers.mark_used([number]);
     Ok((number, (numbers != before).then_some(numbers)))
 }
@@ -275,21 +278,22 @@ fn converge_or_roll_back(
     update_members: &dyn Fn(&Context) -> Result<()>,
 ) -> Result<()> {
     let is_change = !old.is_empty() && !new.is_empty();
-    if !is_change
-        && !old
-            .iter()
-            .chain(new)
-            .any(|(_, record)| record.spec.is_managed())
-    {
+    let is_managed = old
+        .iter()
+        .chain(new)
+        .any(|(_, record)| record.spec.is_managed());
+    if !is_change && !is_managed {
         return Ok(());
     }
 
     let spec = new.first().map(|(_, record)| &record.spec);
     let has_other_exit =
         |(_, record): &NamedNetworkRecord| spec.is_some_and(|spec| spec.exit != record.spec.exit);
-    let tenant_with_new_exit = spec
-        .and_then(|spec| spec.tenant.as_ref())
-        .filter(|_| old.iter().chain(siblings).any(has_other_exit));
+    let changes_exit = old.iter().chain(siblings).any(has_other_exit);
+    let tenant_with_new_exit = match spec {
+        Some(spec) if changes_exit => spec.tenant.as_ref(),
+        _ => None,
+    };
     let apply = |ctx: &Context, from: &[NamedNetworkRecord], to: &[NamedNetworkRecord]| {
         converge_network_change(ctx, from, to)?;
         update_members(ctx)?;
@@ -306,25 +310,31 @@ fn converge_or_roll_back(
     };
 
     let ctx = ctx.to_uninterruptible();
-    let rollback = ctx.registry().and_then(|registry| {
-        if old.is_empty() {
-            registry.delete_networks(&new.iter().map(|(name, _)| name).collect::<Vec<_>>())?;
-        } else {
-            for record in old {
-                restore_network_record(&ctx, record)?;
-            }
-        }
-        for record in siblings {
-            restore_network_record(&ctx, record)?;
-        }
-        apply(&ctx, new, old)
-    });
+    let rollback = restore_records(&ctx, old, new, siblings).and_then(|()| apply(&ctx, new, old));
     Err(match rollback {
         Ok(()) => error.with_hint("nothing has changed"),
         Err(rollback_error) => error.with_hint(format!(
             "the rollback was incomplete ({rollback_error}): netpipe check --repair"
         )),
     })
+}
+
+/// Writes the `old` records and `siblings` back. Deletes the `new` records if they replaced nothing.
+fn restore_records(
+    ctx: &Context,
+    old: &[NamedNetworkRecord],
+    new: &[NamedNetworkRecord],
+    siblings: &[NamedNetworkRecord],
+) -> Result<()> {
+    let registry = ctx.registry()?;
+    if old.is_empty() {
+        let names: Vec<_> = new.iter().map(|(name, _)| name).collect();
+        registry.delete_networks(&names)?;
+    }
+    for record in old.iter().chain(siblings) {
+        restore_network_record(ctx, record)?;
+    }
+    Ok(())
 }
 
 /// Writes a network's earlier record back. Renumbers the record if a new tenant has taken its

@@ -46,9 +46,9 @@ pub fn replace_network_and_update_members(
     idle_reservations::with_reservation_rollback(ctx, |undo_log| {
         let validate = |new: &NetworkSpec| {
             let released = validate_network_change(ctx, name, before, new, moving)?;
-            if old.router_bypass_reason().is_none()
-                && (old.tenant != new.tenant || new.router_bypass_reason().is_some())
-            {
+            let supported_services = old.router_bypass_reason().is_none();
+            let loses_services = old.tenant != new.tenant || new.router_bypass_reason().is_some();
+            if supported_services && loses_services {
                 undo_log.remove_affected_services(&[name], |_| true)?;
             }
             if old.is_managed() {
@@ -205,12 +205,24 @@ pub fn validate_network_change(
         }
     }
 
-    let Some(((member, obstacle), others)) = blocked.split_first() else {
-        reject_loss_of_docker_static_ips(ctx, name, new)?;
-        return Ok(released);
-    };
+    if let Some(((member, obstacle), others)) = blocked.split_first() {
+        let error = blocked_by_member_error(ctx, name, member, obstacle);
+        return Err(add_blocked_change_hints(ctx, error, old, new, others));
+    }
 
-    let mut error = blocked_by_member_error(ctx, name, member, obstacle);
+    reject_loss_of_docker_static_ips(ctx, name, new)?;
+    Ok(released)
+}
+
+/// Adds hints to the error about the first member that blocks a change. `others` are the remaining
+/// members that block it, each with its reason.
+fn add_blocked_change_hints(
+    ctx: &Context,
+    mut error: Error,
+    old: &NetworkSpec,
+    new: &NetworkSpec,
+    others: &[(AttachmentRecord, String)],
+) -> Error {
     if let (Some(tenant), None) = (&old.tenant, &new.tenant) {
         error = error.replace_hints(format!(
             "to keep the tenant, specify it: --tenant {tenant}; to remove it, detach all \
@@ -230,7 +242,7 @@ pub fn validate_network_change(
             join_with_commas(names)
         ));
     }
-    Err(error)
+    error
 }
 
 /// Rejects a change that removes an address that a Docker container requests with `--ip`. A stopped
@@ -305,7 +317,8 @@ fn reject_change_to_docker_network(
         return Ok(());
     };
 
-    let id = escape_and_truncate(docker.id.get(..12).unwrap_or(&docker.id));
+    const SHORT_ID_LEN: usize = 12;
+    let id = escape_and_truncate(docker.id.get(..SHORT_ID_LEN).unwrap_or(&docker.id));
     Err(Error::conflict(format!(
         "Docker on host `{}` has a copy of network `{name}`, and cannot change it",
         escape_and_truncate(&docker.host)

@@ -22,6 +22,8 @@ use netpipe_sys::{link, ovsdb};
 /// The shortest prefix that is a route to a specific subnet. Shorter prefixes, such as a VPN's, act
 /// as default routes.
 const MIN_NON_DEFAULT_PREFIX_LEN: u8 = 8;
+/// The VLAN IDs that `auto` chooses from. VLAN 1 is the default VLAN of every bridge.
+const AUTO_VLAN_IDS: std::ops::RangeInclusive<u16> = 2..=4094;
 
 /// Resolves a request to a complete network spec, given all registered `networks`. An existing
 /// network of the same name supplies what the request leaves open, so that repeating a request
@@ -46,92 +48,143 @@ pub fn complete_network_spec(
     let existing = specs()
         .find(|(other, _)| *other == name)
         .map(|(_, spec)| spec);
-    let others = || specs().filter(|(other, _)| *other != name);
+    let resolver = RequestResolver {
+        ctx,
+        name,
+        existing,
+        others: specs().filter(|(other, _)| *other != name).collect(),
+    };
 
     let mut host = ctx.open_host_netlink()?;
     if auto_vlan && let Some(bridge) = &spec.bridge {
-        let is_on_bridge = |other: &&NetworkSpec| other.bridge.as_ref() == Some(bridge);
-        let used_vlans = others()
-            .map(|(_, spec)| spec)
-            .filter(is_on_bridge)
-            .filter_map(|spec| spec.vlan);
-        spec.vlan = Some(
-            match existing.filter(is_on_bridge).and_then(|spec| spec.vlan) {
-                Some(id) => id,
-                None => find_free_vlan(ctx, &mut host, bridge, used_vlans.collect())?,
-            },
-        );
+        spec.vlan = Some(resolver.choose_vlan(&mut host, bridge)?);
     }
 
-    if spec.is_managed() {
-        let needs_subnet = [
-            spec.subnets.is_empty() || ipv4 && !spec.subnets.iter().any(IpNetwork::is_ipv4),
-            ipv6 && !spec.subnets.iter().any(IpNetwork::is_ipv6),
-        ];
-        let mut host_usage = HostAddressUsage::read(&mut host, &spec, needs_subnet)?;
-        if let Some(existing) = existing {
-            carry_over_gateways_on_subnet_resize(ctx, name, existing, &mut spec)?;
-            // Ignore the old gateways of a NAT network that is being changed, because the host will
-            // release them.
-            let old_gateways = Vec::from_iter(
-                crate::managed_network::gateway_addresses(existing).filter(|_| existing.nat),
-            );
+    if !spec.is_managed() {
+        if existing != Some(&spec) {
+            allocation::reject_subnet_or_vlan_conflict(&spec, resolver.others.iter().copied())?;
+        }
+        return Ok(spec);
+    }
+
+    let needs_ipv4 =
+        spec.subnets.is_empty() || (ipv4 && !spec.subnets.iter().any(IpNetwork::is_ipv4));
+    let needs_ipv6 = ipv6 && !spec.subnets.iter().any(IpNetwork::is_ipv6);
+    let mut host_usage = HostAddressUsage::read(&mut host, &spec, [needs_ipv4, needs_ipv6])?;
+    if let Some(existing) = existing {
+        carry_over_gateways_on_subnet_resize(ctx, name, existing, &mut spec)?;
+        if existing.nat {
+            // Ignore the old gateways of the NAT network, because the host will release them.
+            let old_gateways = Vec::from_iter(crate::managed_network::gateway_addresses(existing));
             host_usage
                 .addresses
                 .retain(|address| !old_gateways.contains(&address.ip));
         }
+    }
 
-        for (ipv6, _) in [false, true]
-            .into_iter()
-            .zip(needs_subnet)
-            .filter(|(_, is_needed)| *is_needed)
-        {
-            let previous = existing
-                .iter()
-                .flat_map(|spec| &spec.subnets)
-                .find(|subnet| subnet.is_ipv6() == ipv6)
-                .copied();
-            let taken = others().flat_map(|(_, spec)| spec.subnets.iter().copied());
-            let find_free = || {
-                host_usage.find_free_subnet(
-                    &mut host,
-                    ipv6,
-                    taken.chain(read_lan_subnets_of_fabric_hosts(ctx)?),
-                )
-            };
-            spec.subnets.push(previous.map_or_else(find_free, Ok)?);
+    for (ipv6, is_needed) in [(false, needs_ipv4), (true, needs_ipv6)] {
+        if is_needed {
+            spec.subnets
+                .push(resolver.choose_subnet(&mut host, &host_usage, ipv6)?);
         }
+    }
+    resolver.add_missing_gateways(&mut spec, &host_usage);
 
-        for subnet in spec.subnets.clone() {
-            let previous = existing.filter(|spec| spec.subnets.contains(&subnet));
-            if spec.gateway_for(subnet).is_none() {
-                let gateway = previous
-                    .and_then(|spec| spec.gateway_for(subnet))
-                    .or_else(|| host_usage.bridge_address_in_subnet(subnet));
-                spec.gateways.push(
-                    gateway.unwrap_or_else(|| allocation::default_gateway_for_subnet(subnet)),
-                );
-            }
-        }
-
-        spec = spec.validated()?;
-        if !existing.is_some_and(|existing| existing.eq_ignoring_access_and_exit(&spec)) {
-            allocation::reject_subnet_or_vlan_conflict(&spec, others())?;
-            require_fabric_mtu_for_ipv6(ctx, &spec)?;
-            // Check only new subnets: the host already has addresses in the existing subnets of a
-            // NAT network that is being changed.
-            let is_new = |subnet: &&IpNetwork| {
-                !existing.is_some_and(|existing| existing.nat && existing.subnets.contains(subnet))
-            };
-            for subnet in spec.subnets.iter().filter(is_new) {
-                host_usage.reject_overlapping_subnet(&mut host, *subnet)?;
-            }
-            reject_vlan_used_by_host_or_container(ctx, &mut host, name, &spec)?;
-        }
-    } else if existing != Some(&spec) {
-        allocation::reject_subnet_or_vlan_conflict(&spec, others())?;
+    let spec = spec.validated()?;
+    if !existing.is_some_and(|existing| existing.eq_ignoring_access_and_exit(&spec)) {
+        resolver.reject_conflicts(&mut host, &host_usage, &spec)?;
     }
     Ok(spec)
+}
+
+/// The registered networks, against which the request for the network `name` is resolved.
+struct RequestResolver<'a> {
+    ctx: &'a Context,
+    name: &'a NetworkName,
+    /// The registered network of the same name, if any.
+    existing: Option<&'a NetworkSpec>,
+    others: Vec<(&'a NetworkName, &'a NetworkSpec)>,
+}
+
+impl RequestResolver<'_> {
+    /// Returns the existing network's VLAN on `bridge`, or else a free VLAN.
+    fn choose_vlan(&self, host: &mut NetlinkSocket, bridge: &IfName) -> Result<VlanId> {
+        let vlan_on_bridge = |spec: &NetworkSpec| {
+            if spec.bridge.as_ref() == Some(bridge) {
+                spec.vlan
+            } else {
+                None
+            }
+        };
+        if let Some(id) = self.existing.and_then(vlan_on_bridge) {
+            return Ok(id);
+        }
+
+        let used = self
+            .others
+            .iter()
+            .filter_map(|(_, spec)| vlan_on_bridge(spec));
+        find_free_vlan(self.ctx, host, bridge, used.collect())
+    }
+
+    /// Returns the existing network's subnet of this IP family, or else a free subnet.
+    fn choose_subnet(
+        &self,
+        host: &mut NetlinkSocket,
+        host_usage: &HostAddressUsage,
+        ipv6: bool,
+    ) -> Result<IpNetwork> {
+        let mut existing_subnets = self.existing.iter().flat_map(|spec| &spec.subnets);
+        if let Some(subnet) = existing_subnets.find(|subnet| subnet.is_ipv6() == ipv6) {
+            return Ok(*subnet);
+        }
+
+        let other_subnets = self
+            .others
+            .iter()
+            .flat_map(|(_, spec)| spec.subnets.iter().copied());
+        let lan_subnets = read_lan_subnets_of_fabric_hosts(self.ctx)?;
+        host_usage.find_free_subnet(host, ipv6, other_subnets.chain(lan_subnets))
+    }
+
+    /// Gives each subnet without a gateway its previous gateway, or else the bridge's address, or
+    /// else the default gateway address.
+    fn add_missing_gateways(&self, spec: &mut NetworkSpec, host_usage: &HostAddressUsage) {
+        for subnet in spec.subnets.clone() {
+            if spec.gateway_for(subnet).is_some() {
+                continue;
+            }
+            let gateway = self
+                .existing
+                .filter(|existing| existing.subnets.contains(&subnet))
+                .and_then(|existing| existing.gateway_for(subnet))
+                .or_else(|| host_usage.bridge_address_in_subnet(subnet))
+                .unwrap_or_else(|| allocation::default_gateway_for_subnet(subnet));
+            spec.gateways.push(gateway);
+        }
+    }
+
+    /// Rejects a managed network that conflicts with another network or with the host.
+    fn reject_conflicts(
+        &self,
+        host: &mut NetlinkSocket,
+        host_usage: &HostAddressUsage,
+        spec: &NetworkSpec,
+    ) -> Result<()> {
+        allocation::reject_subnet_or_vlan_conflict(spec, self.others.iter().copied())?;
+        require_fabric_mtu_for_ipv6(self.ctx, spec)?;
+
+        for subnet in &spec.subnets {
+            // The host already has addresses in the existing subnets of a NAT network.
+            let is_existing_nat_subnet = self
+                .existing
+                .is_some_and(|existing| existing.nat && existing.subnets.contains(subnet));
+            if !is_existing_nat_subnet {
+                host_usage.reject_overlapping_subnet(host, *subnet)?;
+            }
+        }
+        reject_vlan_used_by_host_or_container(self.ctx, host, self.name, spec)
+    }
 }
 
 /// Keeps the gateway of a subnet that is resized while in use, even if the gateway is no longer the
@@ -142,10 +195,11 @@ fn carry_over_gateways_on_subnet_resize(
     existing: &NetworkSpec,
     spec: &mut NetworkSpec,
 ) -> Result<()> {
-    if existing
+    let keeps_all_subnets = existing
         .subnets
         .iter()
-        .all(|subnet| spec.subnets.contains(subnet))
+        .all(|subnet| spec.subnets.contains(subnet));
+    if keeps_all_subnets
         || spec.subnets.is_empty()
         || ctx.registry()?.used_addresses(Some(name))?.is_empty()
     {
@@ -198,12 +252,14 @@ impl HostAddressUsage {
     /// Reads the host's addresses and routes for each IP family in which the network has a subnet
     /// or needs one. `needs_subnet` is `[IPv4, IPv6]`.
     fn read(host: &mut NetlinkSocket, spec: &NetworkSpec, needs_subnet: [bool; 2]) -> Result<Self> {
-        let bridge = spec.bridge.as_ref().filter(|_| spec.nat);
-        let bridge = bridge.map(|name| links::find(host, name)).transpose()?;
+        let bridge = match &spec.bridge {
+            Some(name) if spec.nat => links::find(host, name)?,
+            _ => None,
+        };
         let mut usage = Self {
             addresses: Vec::new(),
             routes: Vec::new(),
-            bridge: bridge.flatten().map(|link| link.index),
+            bridge: bridge.map(|link| link.index),
         };
 
         for (ipv6, is_needed) in [false, true].into_iter().zip(needs_subnet) {
@@ -312,9 +368,11 @@ fn read_bridge_port_vlans(
 ) -> Result<Vec<(bool, PortVlans)>> {
     let Some(link) = links::find(host, bridge)? else {
         // The kernel puts a new bridge and its ports into VLAN 1.
-        let default_vlans = (!ovs_bridge::name_refers_to_ovs(ctx, bridge)?)
-            .then(|| PortVlans::from_default_pvid(VlanId::new(1)));
-        return Ok(Vec::from_iter(default_vlans.map(|vlans| (true, vlans))));
+        if ovs_bridge::name_refers_to_ovs(ctx, bridge)? {
+            return Ok(Vec::new());
+        }
+        let default_vlans = PortVlans::from_default_pvid(VlanId::new(1));
+        return Ok(vec![(true, default_vlans)]);
     };
 
     if link.is_bridge() {
@@ -371,7 +429,7 @@ fn find_free_vlan(
         used.insert(id);
     }
 
-    let mut free = (2..4095)
+    let mut free = AUTO_VLAN_IDS
         .filter_map(VlanId::new)
         .filter(|id| !used.contains(*id));
     let vlan = free

@@ -146,7 +146,8 @@ fn write_connection_limit(
         networks.retain(|(_, record)| record.spec.tenant.as_ref() == Some(name));
         let mut before = None;
         for (_, record) in &mut networks {
-            before = std::mem::replace(&mut record.max_connections, limit).or(before);
+            before = record.max_connections.or(before);
+            record.max_connections = limit;
         }
         if registry.put_networks(&networks, None, revision)? {
             return Ok(before);

@@ -30,7 +30,7 @@ pub(super) fn why_member_blocks_update(
 
     let is_in_new = new.bridge.as_ref() == Some(&member.link) && new.vlan == member.access_vlan();
     let gains_bridge = old.bridge.is_none() && new.bridge.is_some();
-    if is_on_old_bridge_or_vlan(member, &old.into(), new) || gains_bridge && !is_in_new {
+    if is_on_old_bridge_or_vlan(member, &old.into(), new) || (gains_bridge && !is_in_new) {
         let vlan = member
             .access_vlan()
             .map(|id| format!("VLAN {id} of "))
@@ -38,22 +38,14 @@ pub(super) fn why_member_blocks_update(
         return Some(format!("would stay behind in {vlan}`{}`", member.link));
     }
 
-    let mut addresses = updated.addresses.iter();
-    if let Some(reason) =
-        addresses.find_map(|address| why_address_blocks_update(member, address.ip(), old, new))
-    {
-        return Some(reason);
+    let address_reason = updated
+        .addresses
+        .iter()
+        .find_map(|address| why_address_blocks_update(member, address.ip(), old, new));
+    if address_reason.is_some() {
+        return address_reason;
     }
-
-    let reaches =
-        |record: &AttachmentRecord, ip| find_containing_subnet(&record.addresses, ip).is_some();
-    let next_hops = updated.routes.iter().filter_map(|route| route.via);
-    let mut routers = next_hops.chain(updated.gateways.iter().copied());
-    let has_moved =
-        |ip| old.is_managed() && old.gateways.contains(&ip) && !new.gateways.contains(&ip);
-    if let Some(ip) =
-        routers.find(|ip| has_moved(*ip) || reaches(member, *ip) && !reaches(updated, *ip))
-    {
+    if let Some(ip) = find_lost_next_hop(member, updated, old, new) {
         return Some(format!("would no longer reach its own gateway {ip}"));
     }
 
@@ -85,6 +77,28 @@ pub(super) fn why_member_blocks_update(
         .to_link_config()
         .check_port_security(Some(member.kind));
     port_security_check.err().map(|error| error.to_string())
+}
+
+/// Returns a next hop or gateway of `updated` that the network no longer provides, or that is no
+/// longer in the member's subnets.
+fn find_lost_next_hop(
+    member: &AttachmentRecord,
+    updated: &AttachmentRecord,
+    old: &NetworkSpec,
+    new: &NetworkSpec,
+) -> Option<IpAddr> {
+    let reaches =
+        |record: &AttachmentRecord, ip| find_containing_subnet(&record.addresses, ip).is_some();
+    let next_hops = updated.routes.iter().filter_map(|route| route.via);
+
+    next_hops
+        .chain(updated.gateways.iter().copied())
+        .find(|&ip| {
+            let has_moved =
+                old.is_managed() && old.gateways.contains(&ip) && !new.gateways.contains(&ip);
+            let becomes_unreachable = reaches(member, ip) && !reaches(updated, ip);
+            has_moved || becomes_unreachable
+        })
 }
 
 /// Returns the reason to reject an update whose addresses would newly overlap the subnet of another

@@ -75,12 +75,20 @@ impl ManagedNetworks {
                 managed.segments.insert(name.clone(), number);
             }
 
-            let limit = record.max_connections.filter(|limit| *limit > 0);
-            managed.limits.extend(record.spec.tenant.clone().zip(limit));
-            let NetworkRecord { spec, router, .. } = record;
-            managed
-                .exits
-                .extend(spec.tenant.clone().zip(spec.exit.clone()));
+            let NetworkRecord {
+                spec,
+                router,
+                max_connections,
+                ..
+            } = record;
+            if let Some(tenant) = &spec.tenant {
+                if let Some(limit @ 1..) = max_connections {
+                    managed.limits.insert(tenant.clone(), limit);
+                }
+                if let Some(exit) = &spec.exit {
+                    managed.exits.insert(tenant.clone(), exit.clone());
+                }
+            }
 
             match (&spec.tenant, router) {
                 (Some(tenant), Some(number @ 1..=names::MAX_TENANTS)) => {
@@ -173,8 +181,10 @@ pub fn ipv6_subnet_routes_via_gateway(spec: &NetworkSpec) -> Vec<RouteSpec> {
         let (IpNetwork::V6(v6), Some(gateway)) = (subnet, spec.gateway_for(*subnet)) else {
             continue;
         };
-        let length = v6.prefix().saturating_add(1).min(128);
-        let upper = Ipv6Addr::from_bits(v6.network().to_bits() | 1 << (128 - length));
+        // The upper half starts at the address whose first bit after the prefix is set.
+        let length = v6.prefix().saturating_add(1).min(Ipv6Addr::BITS as u8);
+        let upper_half_bit = 1 << (Ipv6Addr::BITS - u32::from(length));
+        let upper = Ipv6Addr::from_bits(v6.network().to_bits() | upper_half_bit);
         let route_for_half = |first| {
             RouteSpec::new(
                 names::build_ip_network(IpAddr::V6(first), length),

@@ -1,14 +1,14 @@
 //! Computes the host's NAT configuration, for all routers' uplinks and for the bridges on which the
 //! host is the gateway.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use ipnetwork::IpNetwork;
 
 use super::{ManagedNetworks, gateway_addresses};
 use crate::connection_rate_limit::ConntrackSizeAndTenantShares;
 use netpipe_plan::router::names;
-use netpipe_spec::{IfName, NetworkName};
+use netpipe_spec::{IfName, NetworkName, NetworkSpec};
 use netpipe_sys::firewall::IpFamily;
 use netpipe_sys::firewall::{LinkAndSubnetMatch, MatchDirection};
 
@@ -33,50 +33,71 @@ pub struct HostNatConfig {
 
 impl ManagedNetworks {
     pub fn nat_config(&self) -> HostNatConfig {
-        let mut nat = HostNatConfig::default();
+        let mut nat = HostNatConfig {
+            rates: self.connection_rate_inputs(),
+            ..HostNatConfig::default()
+        };
         for (name, spec) in &self.networks {
-            let subnets = spec.subnets.iter().copied();
             match &spec.bridge {
-                Some(bridge) if spec.nat => {
-                    let gateways =
-                        gateway_addresses(spec).map(|ip| (name.clone(), bridge.clone(), ip));
-                    nat.gateways.extend(gateways);
-                    if self.routable_from_outside.contains(name) {
-                        nat.routable_from_outside.extend(subnets.clone());
-                    }
-                    nat.sources
-                        .extend(subnets.map(|subnet| (bridge.to_string(), subnet)));
-                    continue;
-                }
-                Some(bridge) => nat
-                    .bridged
-                    .extend(subnets.clone().map(|subnet| (bridge.clone(), subnet))),
-                None => {}
+                Some(bridge) if spec.nat => self.add_nat_network(&mut nat, name, spec, bridge),
+                _ => self.add_tenant_network(&mut nat, spec),
             }
-            if spec.has_outbound_nat() {
-                nat.sources.extend(subnets.map(|subnet| {
-                    let range = self.snat_range.subnet(IpFamily::from_ip(subnet.ip()));
-                    (names::UPLINK_IFNAME_PATTERN.to_owned(), range)
-                }));
-            }
-        }
-
-        if let Some(size) = self
-            .conntrack_size
-            .filter(|size| ConntrackSizeAndTenantShares::default_tenant_burst(*size) > 0)
-        {
-            let larger_limits = self.tenants.iter().filter_map(|(name, number)| {
-                let limit = *self.limits.get(name)?;
-                (limit > ConntrackSizeAndTenantShares::default_tenant_burst(size))
-                    .then(|| (names::host_uplink_ifname(*number), limit))
-            });
-            let larger_limits = larger_limits.collect();
-            nat.rates = Some(ConntrackSizeAndTenantShares {
-                size,
-                larger_limits,
-            });
         }
         nat
+    }
+
+    /// Adds a network whose gateway is the host's own `bridge`.
+    fn add_nat_network(
+        &self,
+        nat: &mut HostNatConfig,
+        name: &NetworkName,
+        spec: &NetworkSpec,
+        bridge: &IfName,
+    ) {
+        for gateway in gateway_addresses(spec) {
+            nat.gateways.push((name.clone(), bridge.clone(), gateway));
+        }
+        for &subnet in &spec.subnets {
+            nat.sources.insert((bridge.to_string(), subnet));
+        }
+        if self.routable_from_outside.contains(name) {
+            nat.routable_from_outside.extend(&spec.subnets);
+        }
+    }
+
+    /// Adds a network whose gateway is a tenant's router.
+    fn add_tenant_network(&self, nat: &mut HostNatConfig, spec: &NetworkSpec) {
+        for &subnet in &spec.subnets {
+            if let Some(bridge) = &spec.bridge {
+                nat.bridged.insert((bridge.clone(), subnet));
+            }
+            if spec.has_outbound_nat() {
+                let range = self.snat_range.subnet(IpFamily::from_ip(subnet.ip()));
+                nat.sources
+                    .insert((names::UPLINK_IFNAME_PATTERN.to_owned(), range));
+            }
+        }
+    }
+
+    fn connection_rate_inputs(&self) -> Option<ConntrackSizeAndTenantShares> {
+        let size = self.conntrack_size?;
+        let default_burst = ConntrackSizeAndTenantShares::default_tenant_burst(size);
+        if default_burst == 0 {
+            return None;
+        }
+
+        let mut larger_limits = BTreeMap::new();
+        for (name, &number) in &self.tenants {
+            if let Some(&limit) = self.limits.get(name)
+                && limit > default_burst
+            {
+                larger_limits.insert(names::host_uplink_ifname(number), limit);
+            }
+        }
+        Some(ConntrackSizeAndTenantShares {
+            size,
+            larger_limits,
+        })
     }
 }
 

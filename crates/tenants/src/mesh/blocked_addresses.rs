@@ -52,14 +52,12 @@ pub(crate) fn write_reused_ip_blocklist_file(
 ) -> Result<()> {
     let bytes = encode(blocklist)?;
     let fallback_dir = per_boot_state_dir_path(&ctx.state_dir, "blocked");
-    let needs_write = has_changed || fallback_dir.exists();
-    if needs_write
-        && FabricFileName::Blocked
-            .write(&ctx.state_dir, &bytes)
-            .is_err()
-    {
-        ensure_state_dir(&fallback_dir)?;
-        return FabricFileName::Blocked.write(&fallback_dir, &bytes);
+    if has_changed || fallback_dir.exists() {
+        let write_result = FabricFileName::Blocked.write(&ctx.state_dir, &bytes);
+        if write_result.is_err() {
+            ensure_state_dir(&fallback_dir)?;
+            return FabricFileName::Blocked.write(&fallback_dir, &bytes);
+        }
     }
     remove_dir_with_retries(&fallback_dir)
 }
@@ -92,35 +90,36 @@ pub(crate) fn build_reused_ip_nft_drop_rules() -> ([NftRule; 2], [NftChain; 2]) 
     // Drop a packet that would be forwarded from one host to another: after that detour, it would
     // appear to come from the wrong host.
     let drop_detour = rule!("the address has moved" => overlay(Destination), NftExpr::Drop);
-    let mut chains = [
-        regular_chain(CHAIN_NAMES[0], vec![drop_detour]),
-        regular_chain(CHAIN_NAMES[1], Vec::new()),
-    ];
+    let mut arriving = vec![drop_detour];
+    let mut leaving = Vec::new();
 
     for family in IpFamily::ALL {
-        let keys = [
-            [
-                SetKeyField::SenderMac,
-                SetKeyField::Address(family, Destination),
-            ],
-            [
-                SetKeyField::NextHop(family),
-                SetKeyField::Address(family, Source),
-            ],
+        let [arriving_set, leaving_set] = build_host_and_reused_ip_sets(family);
+        let drop_if_in = |set: NftSet, key| rule!("a reused address" => NftExpr::In(set.name, key), NftExpr::Drop);
+
+        let sender_and_destination = vec![
+            SetKeyField::SenderMac,
+            SetKeyField::Address(family, Destination),
         ];
-        for ((set, key), chain) in build_host_and_reused_ip_sets(family)
-            .into_iter()
-            .zip(keys)
-            .zip(&mut chains)
-        {
-            let blocked =
-                rule!("a reused address" => NftExpr::In(set.name, key.into()), NftExpr::Drop);
-            chain.rules.push(blocked);
-        }
+        arriving.push(drop_if_in(arriving_set, sender_and_destination));
+        let next_hop_and_source = vec![
+            SetKeyField::NextHop(family),
+            SetKeyField::Address(family, Source),
+        ];
+        leaving.push(drop_if_in(leaving_set, next_hop_and_source));
     }
 
-    let jump = |side| rule!("reused addresses" => overlay(side), NftExpr::Jump(CHAIN_NAMES[side as usize]));
-    ([Source, Destination].map(jump), chains)
+    let [arriving_chain, leaving_chain] = CHAIN_NAMES;
+    let jump = |side, chain| rule!("reused addresses" => overlay(side), NftExpr::Jump(chain));
+    let jumps = [
+        jump(Source, arriving_chain),
+        jump(Destination, leaving_chain),
+    ];
+    let chains = [
+        regular_chain(arriving_chain, arriving),
+        regular_chain(leaving_chain, leaving),
+    ];
+    (jumps, chains)
 }
 
 /// Returns the elements that a tenant's router needs in its sets of blocked pairs of host and
@@ -129,27 +128,24 @@ pub(crate) fn build_host_and_reused_ip_elements(
     ctx: &Context,
     tenant: &TenantName,
 ) -> Result<Vec<SetElement>> {
+    let mut blocklist = read_reused_ip_blocklist_file(ctx)?;
     let mut elements = Vec::new();
-    for (ip, hosts) in read_reused_ip_blocklist_file(ctx)?
-        .remove(tenant)
-        .unwrap_or_default()
-    {
+    for (ip, hosts) in blocklist.remove(tenant).unwrap_or_default() {
+        let family = IpFamily::from_ip(ip);
         for host in hosts.into_keys() {
-            let host_keys = [
-                NftValue::Mac(names::host_overlay_mac(host)),
-                NftValue::Address(names::overlay_next_hop_ip_of_host(
-                    host,
-                    IpFamily::from_ip(ip),
-                )),
-            ];
-            let sets_with_keys = build_host_and_reused_ip_sets(IpFamily::from_ip(ip))
-                .into_iter()
-                .zip(host_keys);
-            elements.extend(
-                sets_with_keys.map(|(set, host)| {
-                    SetElement::new(set.name, &[host, NftValue::Address(ip)], &[])
-                }),
-            );
+            let [arriving_set, leaving_set] = build_host_and_reused_ip_sets(family);
+            let sender = NftValue::Mac(names::host_overlay_mac(host));
+            let next_hop = NftValue::Address(names::overlay_next_hop_ip_of_host(host, family));
+            elements.push(SetElement::new(
+                arriving_set.name,
+                &[sender, NftValue::Address(ip)],
+                &[],
+            ));
+            elements.push(SetElement::new(
+                leaving_set.name,
+                &[next_hop, NftValue::Address(ip)],
+                &[],
+            ));
         }
     }
     Ok(elements)

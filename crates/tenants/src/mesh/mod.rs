@@ -45,7 +45,8 @@ fn decode_address_locations<'k>(
         let record: AddressRecord = decode(key, value.as_ref()).ok()?;
         let host = remote_host_of_address(&record, own_host)
             .or_else(|| record.has_owner_on_host(own_host).then_some(own_host));
-        Some((keys::parse_network_and_ip(key)?.1, host?.to_owned()))
+        let (_, ip) = keys::parse_network_and_ip(key)?;
+        Some((ip, host?.to_owned()))
     });
     locations.collect()
 }
@@ -152,6 +153,20 @@ enum OptionalMeshData {
     Services,
 }
 
+/// Returns the mesh from the agent's cache or, without a filled cache, from the state directory.
+fn read_mesh_during_outage(ctx: &Context, with_members: bool) -> Mesh {
+    match ctx.records.config().cache.as_ref() {
+        Some(cache) if cache.has_initial_list() => {
+            let copied = cache.read_contents(|contents| {
+                UndecodedMesh::copy_from_cache(contents, &ctx.state_dir, &ctx.host, with_members)
+            });
+            let (decoded, _) = copied.decode(cache, &ctx.state_dir, &ctx.host);
+            decoded.mesh
+        }
+        _ => read_saved_mesh(&ctx.state_dir).unwrap_or_default(),
+    }
+}
+
 fn read_from_store_or_cache(
     ctx: &Context,
     networks: &[&NetworkName],
@@ -160,28 +175,14 @@ fn read_from_store_or_cache(
     let kv = ctx.records.kv()?;
     let with_members = extra == Some(OptionalMeshData::Members);
     if ctx.records.is_offline() {
-        let cache = ctx
-            .records
-            .config()
-            .cache
-            .as_ref()
-            .filter(|cache| cache.has_initial_list());
-        let mesh = cache.map(|cache| {
-            let copied = cache.read_contents(|contents| {
-                UndecodedMesh::copy_from_cache(contents, &ctx.state_dir, &ctx.host, with_members)
-            });
-            copied.decode(cache, &ctx.state_dir, &ctx.host).0.mesh
-        });
         return Ok(MeshSnapshot {
-            mesh: mesh
-                .or_else(|| read_saved_mesh(&ctx.state_dir))
-                .unwrap_or_default(),
+            mesh: read_mesh_during_outage(ctx, with_members),
             is_current: false,
         });
     }
 
     let entries = kv.get_prefix(&keys::fabric_prefix())?;
-    let key = keys::last_restore_key();
+    let restore_key = keys::last_restore_key();
     let mut mesh = Mesh {
         hosts: FabricHosts::from_key_values(
             entries.iter().map(|entry| (&entry.key[..], &entry.value)),
@@ -189,13 +190,16 @@ fn read_from_store_or_cache(
         ..Mesh::default()
     };
 
+    // After a store restore, find the hosts that have not republished their records yet.
     let restored = entries
         .iter()
-        .find(|entry| entry.key == key)
+        .find(|entry| entry.key == restore_key)
         .and_then(RestoreRecord::from_key_value);
     let mut awaited =
         restored.map(|restored| HostsPendingRepublish::read(&ctx.state_dir, &restored));
-    if let Some(awaited) = awaited.as_mut().filter(|awaited| !awaited.is_empty()) {
+    if let Some(awaited) = &mut awaited
+        && !awaited.is_empty()
+    {
         // Read the running agents before the addresses, so that the addresses of those agents'
         // hosts are complete.
         let agents = host::list_running_agents(kv)?;

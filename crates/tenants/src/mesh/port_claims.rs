@@ -171,12 +171,12 @@ fn reject_ports_of_other_service(
     publishers: &[AttachmentRecord],
 ) -> Result<()> {
     for record in publishers {
-        let mut claimed = FabricPortClaims::from_backends([record])
-            .0
-            .into_iter()
-            .filter(|(port, service)| claims.0.get(port) == Some(service));
-        if let Some(((protocol, port), _)) = claimed.find(|(port, _)| new.0.contains_key(port)) {
-            return Err(published_port_taken_error(protocol, port, record));
+        for (port, service) in FabricPortClaims::from_backends([record]).0 {
+            let is_claimed_by_this_service = claims.0.get(&port) == Some(&service);
+            if is_claimed_by_this_service && new.0.contains_key(&port) {
+                let (protocol, number) = port;
+                return Err(published_port_taken_error(protocol, number, record));
+            }
         }
     }
     Ok(())
@@ -204,12 +204,12 @@ pub fn find_backends_missing_claims(ctx: &Context) -> Result<Vec<AttachmentRecor
 /// Claims the ports of the backends from [`find_backends_missing_claims`]. Tries every backend
 /// before returning the first error.
 pub fn restore_missing_claims(ctx: &Context) -> Result<()> {
-    let outcomes = Vec::from_iter(
-        find_backends_missing_claims(ctx)?
-            .iter()
-            .map(|record| claim_fabric_ports(ctx, record)),
-    );
-    outcomes.into_iter().collect()
+    let mut outcome = Ok(());
+    for record in find_backends_missing_claims(ctx)? {
+        let result = claim_fabric_ports(ctx, &record);
+        outcome = outcome.and(result);
+    }
+    outcome
 }
 
 /// Removes the port claims that no backend on any host publishes, and returns them.
@@ -217,7 +217,7 @@ pub fn delete_unused_claims(ctx: &Context) -> Result<FabricPortClaims> {
     while let Some(registry) = ctx.records.up_to_date_registry()? {
         ctx.interrupt.fail_if_interrupted()?;
         let (claims, revision) = registry.read_port_claims()?;
-        if claims.is_empty() || ctx.fabric_overlay().is_some() && may_store_be_incomplete(ctx)? {
+        if claims.is_empty() || (ctx.fabric_overlay().is_some() && may_store_be_incomplete(ctx)?) {
             break;
         }
 

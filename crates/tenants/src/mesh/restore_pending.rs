@@ -66,8 +66,10 @@ impl HostsPendingRepublish {
         MeshStateFileContents { mesh, moment }: MeshStateFileContents,
         restored: &RestoreRecord,
     ) -> Self {
-        let is_newer_than_backup =
-            |moment: (u64, _)| moment.0 != restored.at && restored.backup_is_older_than(moment);
+        // The saved mesh is only useful if it predates the restore and is newer than the backup.
+        let is_newer_than_backup = |moment @ (last_restore, _): (u64, _)| {
+            last_restore != restored.at && restored.backup_is_older_than(moment)
+        };
         let mesh = if moment.is_none_or(is_newer_than_backup) {
             mesh
         } else {
@@ -115,6 +117,7 @@ impl HostsPendingRepublish {
                 }
             });
 
+        // Forget the containers and backends of the hosts that are no longer awaited.
         self.unknown.retain(|name| hosts.0.contains_key(name));
         locations.retain(|_, entries| {
             entries.retain(|_, host| hosts.0.contains_key(host));
@@ -137,9 +140,13 @@ impl HostsPendingRepublish {
     /// `mesh` comes from the store, and must still include this host's own addresses.
     pub fn merge_into_mesh(&self, mesh: &mut Mesh) {
         let awaited = &self.mesh.hosts.0;
-        for (name, records) in awaited {
-            let stored = mesh.hosts.0.entry(name.clone());
-            stored.or_insert_with(|| records.clone()).1 = records.1.clone();
+        for (name, (node, vtep)) in awaited {
+            let (_, stored_vtep) = mesh
+                .hosts
+                .0
+                .entry(name.clone())
+                .or_insert_with(|| (node.clone(), vtep.clone()));
+            stored_vtep.clone_from(vtep);
         }
 
         for (network, before) in &self.mesh.locations {
@@ -249,12 +256,14 @@ mod tests {
         let expected = sample_mesh(&[1, 2, 3, 4], &[(5, 2), (6, 3), (7, 4), (8, 1)]);
         assert_eq!(merged, expected);
 
+        // h2 republishes, so its saved address 10.0.0.5 is dropped.
         let merged = merge_pending_hosts(pending, sample_mesh(&[1, 2, 3, 4], &[]), "h2", 1000);
         assert_eq!(
             merged,
             sample_mesh(&[1, 2, 3, 4], &[(6, 3), (7, 4), (8, 3)])
         );
 
+        // h3 and h4 are removed from the fabric.
         let merged = merge_pending_hosts(pending, sample_mesh(&[1, 2], &[]), "", 1000);
         assert_eq!(merged, sample_mesh(&[1, 2], &[]));
         assert!(pending.is_empty());

@@ -42,7 +42,10 @@ impl MeshBackend {
 
     /// Converts an attachment's record. Returns `None` unless the attachment is a healthy backend.
     pub fn from_record_if_healthy(record: &AttachmentRecord) -> Option<Self> {
-        Self::from_record(record).filter(|_| record.is_healthy_backend())
+        if !record.is_healthy_backend() {
+            return None;
+        }
+        Self::from_record(record)
     }
 }
 

@@ -76,6 +76,7 @@ pub(crate) fn plan_nat_changes(
         return Ok(ConvergePlan::default());
     }
 
+    // Another state directory's table is never changed, and is treated as missing.
     let owner = table_owner_comment(ctx.store_id()?);
     let is_foreign_table = existing
         .take_if(|table| table.has_other_owner(&owner))
@@ -87,6 +88,7 @@ pub(crate) fn plan_nat_changes(
         ));
     }
 
+    // Keep unneeded NAT while a router exists whose tenant has no network records.
     let is_orphan = |tenant| !managed_networks.tenants.contains_key(&tenant);
     if !is_needed
         && lookup::list_tenants_with_router(ctx)?
@@ -105,19 +107,19 @@ pub(crate) fn plan_nat_changes(
     } else {
         None
     };
-    let mut undo_state = before
-        .clone()
-        .map_or_else(|| NatUndoState::empty(ctx), Ok)?;
+    let mut undo_state = match &before {
+        Some(state) => state.clone(),
+        None => NatUndoState::empty(ctx)?,
+    };
     let mut host = ctx.open_host_netlink()?;
     let (mut other_changes, failed_bridges) =
         plan_bridge_gateway_addresses(ctx, &mut host, &nat, &mut undo_state)?;
 
+    // Collect the sysctls that forwarding, ports on 127.0.0.1 and exits need.
     let mut sysctls = forwarding::required_forwarding_sysctls(&mut host, &nat, before.as_ref())?;
-    sysctls.extend(
-        forwards
-            .iter()
-            .flat_map(|forwards| required_route_localnet_sysctls(&nat, forwards)),
-    );
+    if let Some(forwards) = &forwards {
+        sysctls.extend(required_route_localnet_sysctls(&nat, forwards));
+    }
     let exits = if is_foreign_table {
         exit::compare::ExitPlan::default()
     } else {
@@ -149,6 +151,7 @@ pub(crate) fn plan_nat_changes(
         &mut undo_state,
     )?);
 
+    // Plan the remaining changes outside nftables: unused bridges, iptables rules and routes.
     if let Some(before) = &before {
         other_changes.extend(plan_former_bridge_deletions(ctx, &mut host, &nat, before)?);
     }
@@ -390,6 +393,28 @@ fn read_link_addresses(host: &mut NetlinkSocket, name: &IfName) -> Result<Vec<Ip
     Ok(addresses.iter().map(|address| address.ip).collect())
 }
 
+/// Returns the steps that add a gateway address to a bridge. On a bridge that netpipe has created,
+/// first enables IPv6 if the gateway needs it.
+fn plan_gateway_addition(link: &IfName, ip: IpNetwork, is_netpipe_bridge: bool) -> Vec<Step> {
+    let mut steps = Vec::new();
+    if is_netpipe_bridge && ip.is_ipv6() {
+        // A bridge that does not exist yet will get the default value.
+        let key = format!("net/ipv6/conf/{link}/disable_ipv6");
+        let value = sysctl::get(&key).or_else(|| sysctl::get("net/ipv6/conf/default/disable_ipv6"));
+        if value.is_some_and(|value| value != "0") {
+            steps.push(Step::new_set_sysctl(
+                NetnsSide::Host,
+                Sysctl::new(key, "0"),
+                "1",
+            ));
+        }
+    }
+
+    let address = NetnsConfigObject::Address(link.clone(), ip);
+    steps.push(HostOrRouterNetns::Host.wrap_step(RouterStep::Add(address)));
+    steps
+}
+
 /// Plans to add the gateway addresses to their bridges, and to remove the gateways that netpipe
 /// added but no network needs any more. Also returns the bridges whose setup could not be planned.
 fn plan_bridge_gateway_addresses(
@@ -424,24 +449,7 @@ fn plan_bridge_gateway_addresses(
         if let Ok(steps) = &mut steps
             && !read_link_addresses(host, link)?.contains(ip)
         {
-            let disable_ipv6_key = format!("net/ipv6/conf/{link}/disable_ipv6");
-            let read_disable_ipv6 = || {
-                sysctl::get(&disable_ipv6_key)
-                    .or_else(|| sysctl::get("net/ipv6/conf/default/disable_ipv6"))
-            };
-            if is_netpipe_bridge
-                && ip.is_ipv6()
-                && read_disable_ipv6().is_some_and(|value| value != "0")
-            {
-                steps.push(Step::new_set_sysctl(
-                    NetnsSide::Host,
-                    Sysctl::new(disable_ipv6_key, "0"),
-                    "1",
-                ));
-            }
-            steps.push(HostOrRouterNetns::Host.wrap_step(RouterStep::Add(
-                NetnsConfigObject::Address(link.clone(), *ip),
-            )));
+            steps.extend(plan_gateway_addition(link, *ip, is_netpipe_bridge));
             undo_state.addresses.insert((link.clone(), *ip));
         }
 

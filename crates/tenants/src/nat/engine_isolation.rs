@@ -9,6 +9,7 @@ use std::path::Path;
 
 use crate::managed_network::nat::HostNatConfig;
 use crate::nft::{match_link_kind_bridge, regular_chain, rule};
+use ipnetwork::IpNetwork;
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::{Context, links};
 use netpipe_host::dns::server::is_engine_bridge;
@@ -60,48 +61,16 @@ impl EngineBridgeFilter {
     ) -> Result<Self> {
         let mut host = ctx.open_host_netlink()?;
         let mut simulator = FirewallSimulator::open()?;
-        let mut subnets = Vec::new();
-        let mut default_route_links = Vec::new();
-
-        for ipv6 in [false, true] {
-            let (addresses, routes) = links::list_addresses_and_routes(&mut host, ipv6)?;
-            subnets.extend(addresses.iter().map(|address| (address.link, address.ip)));
-            subnets.extend(routes.iter().map(|route| (route.link, route.destination)));
-            default_route_links.extend(
-                routes
-                    .iter()
-                    .filter(|route| route.is_default())
-                    .map(|route| route.link),
-            );
-            // CNI's `firewall` plugin has rules for individual containers, so also simulate the
-            // firewall with those containers' addresses.
-            if let Some(sample_ip) = addresses.first().map(|address| address.ip.ip())
-                && let jumps = simulator.certain_verdicts_in_chain(
-                    &SimulatedFlow::new_routed("", sample_ip, "", sample_ip),
-                    "filter",
-                    "FORWARD",
-                )?
-                && jumps.contains(&NftVerdict::Jump(CNI_FORWARD_CHAIN.into()))
-            {
-                for (side, ip) in
-                    firewall::addresses_in_foreign_rules(IpFamily::from_ip(sample_ip))?
-                {
-                    let containing = addresses
-                        .iter()
-                        .filter(|address| side == Source && address.ip.contains(ip));
-                    let nearest = containing.max_by_key(|address| address.ip.prefix());
-                    subnets.extend(nearest.map(|address| (address.link, ip.into())));
-                }
-            }
-        }
-
+        let mut host_subnets = HostSubnets::read(&mut host, &mut simulator)?;
         let [_, link_local] = crate::nft::link_local_subnets();
         let gateways = undo_state
             .iter()
             .flat_map(|state| &state.addresses)
             .map(|(_, ip)| ip);
         for skipped in gateways.chain([&link_local]) {
-            subnets.retain(|(_, subnet)| subnet.network() != skipped.network());
+            host_subnets
+                .by_link
+                .retain(|(_, subnet)| subnet.network() != skipped.network());
         }
 
         let mut allowed = Vec::from_iter(nat.gateways.iter().map(|(_, link, _)| link.to_string()));
@@ -112,33 +81,36 @@ impl EngineBridgeFilter {
         for link in
             link::list_bridges(&mut host).or_fail_with(|| "cannot list the bridges".into())?
         {
-            let bridge_subnets = subnets.iter().filter(|(index, _)| *index == link.index);
-            let samples = Vec::from_iter(bridge_subnets.map(|(_, subnet)| subnet.ip()));
+            let samples = host_subnets.sample_ips_on_link(link.index);
             // An engine may share the bridge of the host's LAN or a netpipe bridge, which must stay
             // reachable.
-            let is_shared =
-                default_route_links.contains(&link.index) || allowed.contains(&link.name);
-            let mut owner = identify_bridge_owner_by_rules(&mut simulator, &link.name, &samples)?;
-            owner = owner.or_else(|| identify_bridge_owner_by_name(&link.name));
-            if owner.is_none() && !samples.is_empty() && !is_shared && !links::has_owner_mark(&link)
-            {
+            let is_shared = host_subnets.default_route_links.contains(&link.index)
+                || allowed.contains(&link.name);
+
+            let mut owner = identify_bridge_owner_by_rules(&mut simulator, &link.name, &samples)?
+                .or_else(|| identify_bridge_owner_by_name(&link.name));
+            let may_belong_to_engine =
+                !samples.is_empty() && !is_shared && !links::has_owner_mark(&link);
+            if owner.is_none() && may_belong_to_engine {
                 if has_docker_veth_port(&mut host, &link)? {
                     owner = Some(BridgeOwner::UnguardedDocker);
                 } else if podman_bridges.contains(&link.name) {
                     owner = Some(BridgeOwner::OtherEngine);
                 }
             }
+            if let Some(owner) = owner {
+                owners.push(owner);
+            }
 
-            owners.extend(owner);
+            // The NAT table already blocks these bridges by name pattern.
+            let is_blocked_by_name = ["docker", "podman"]
+                .iter()
+                .any(|prefix| link.name.starts_with(prefix));
             match owner {
                 _ if is_shared => allowed.push(link.name),
                 None if samples.is_empty() => {}
                 None | Some(BridgeOwner::GuardedDocker) => allowed.push(link.name),
-                // The NAT table already blocks these bridges by name pattern.
-                Some(_)
-                    if ["docker", "podman"]
-                        .iter()
-                        .any(|prefix| link.name.starts_with(prefix)) => {}
+                Some(_) if is_blocked_by_name => {}
                 Some(_) => blocked.push(link.name),
             }
         }
@@ -171,6 +143,74 @@ impl EngineBridgeFilter {
             rule!("an engine's network" => match_link_kind_bridge(Destination), is_blocked, Drop);
         regular_chain(name, vec![rule])
     }
+}
+
+/// The destinations behind the host's links. Links are identified by their index.
+#[derive(Default)]
+struct HostSubnets {
+    by_link: Vec<(u32, IpNetwork)>,
+    default_route_links: Vec<u32>,
+}
+
+impl HostSubnets {
+    fn read(host: &mut NetlinkSocket, simulator: &mut FirewallSimulator) -> Result<Self> {
+        let mut subnets = Self::default();
+        for ipv6 in [false, true] {
+            let (addresses, routes) = links::list_addresses_and_routes(host, ipv6)?;
+            subnets
+                .by_link
+                .extend(addresses.iter().map(|address| (address.link, address.ip)));
+            for route in &routes {
+                subnets.by_link.push((route.link, route.destination));
+                if route.is_default() {
+                    subnets.default_route_links.push(route.link);
+                }
+            }
+
+            let Some(first_address) = addresses.first() else {
+                continue;
+            };
+            for ip in list_cni_container_ips(simulator, first_address.ip.ip())? {
+                let nearest = addresses
+                    .iter()
+                    .filter(|address| address.ip.contains(ip))
+                    .max_by_key(|address| address.ip.prefix());
+                if let Some(address) = nearest {
+                    subnets.by_link.push((address.link, ip.into()));
+                }
+            }
+        }
+        Ok(subnets)
+    }
+
+    fn sample_ips_on_link(&self, link: u32) -> Vec<IpAddr> {
+        self.by_link
+            .iter()
+            .filter(|(index, _)| *index == link)
+            .map(|(_, subnet)| subnet.ip())
+            .collect()
+    }
+}
+
+/// Returns the source addresses in the firewall's rules, if CNI's `firewall` plugin is active in the
+/// IP family of `sample_ip`. That plugin has rules for individual containers, so the firewall must
+/// be simulated with those containers' addresses.
+fn list_cni_container_ips(
+    simulator: &mut FirewallSimulator,
+    sample_ip: IpAddr,
+) -> Result<Vec<IpAddr>> {
+    let flow = SimulatedFlow::new_routed("", sample_ip, "", sample_ip);
+    let verdicts = simulator.certain_verdicts_in_chain(&flow, "filter", "FORWARD")?;
+    if !verdicts.contains(&NftVerdict::Jump(CNI_FORWARD_CHAIN.into())) {
+        return Ok(Vec::new());
+    }
+
+    let addresses = firewall::addresses_in_foreign_rules(IpFamily::from_ip(sample_ip))?;
+    Ok(addresses
+        .into_iter()
+        .filter(|(side, _)| *side == Source)
+        .map(|(_, ip)| ip)
+        .collect())
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

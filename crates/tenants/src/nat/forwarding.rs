@@ -58,10 +58,13 @@ fn list_links_needing_forwarding(
     for index in BTreeSet::from_iter(address_links.chain(routes.iter().map(|route| route.link))) {
         let link = link::get_by_index(host, index)
             .or_fail_with(|| "cannot look up the host's links".into())?;
-        link_names.extend(
-            link.filter(|link| !link.is_loopback() && !names::is_host_member_ifname(&link.name))
-                .and_then(|link| link.name.parse().ok()),
-        );
+        if let Some(link) = link
+            && !link.is_loopback()
+            && !names::is_host_member_ifname(&link.name)
+            && let Ok(name) = link.name.parse()
+        {
+            link_names.insert(name);
+        }
     }
     Ok(link_names)
 }
@@ -236,8 +239,10 @@ pub(crate) fn plan_global_ipv6_forwarding(
     let route = direct_route::list_readable_records(ctx)?
         .into_iter()
         .find(|route| route.subnet.is_ipv6());
-    let turns_on = nat.needs_forwarding(true) && is_sysctl_off(global_sysctl_key(true));
-    if !turns_on && (nat.needs_forwarding(true) || route.is_some()) {
+    let needs_forwarding = nat.needs_forwarding(true);
+    let turns_on = needs_forwarding && is_sysctl_off(global_sysctl_key(true));
+    let must_stay_on = needs_forwarding || route.is_some();
+    if !turns_on && must_stay_on {
         // A direct route may have turned forwarding on, so take over the sysctl values that it
         // saved.
         if undo_state.ipv6.is_empty()

@@ -44,6 +44,15 @@ pub struct LinksForwardingOnlyForNat {
     pub all_ipv6_but: Option<BTreeSet<IfName>>,
 }
 
+/// Builds the rules that DNAT the host's own connections to published ports.
+fn build_output_dnat_rules() -> Vec<NftRule> {
+    // Do not DNAT connections to ::1, because the kernel cannot send from ::1 to another link. The
+    // client is refused at once, and then tries 127.0.0.1.
+    let ipv6_loopback = build_ip_network(Ipv6Addr::LOCALHOST.into(), 128);
+    let [_, link_local] = link_local_subnets();
+    published_port_dnat_rules(&[ipv6_loopback, link_local])
+}
+
 impl HostNatConfig {
     pub fn build_nft_table(
         &self,
@@ -51,60 +60,29 @@ impl HostNatConfig {
         nat_only: &LinksForwardingOnlyForNat,
         bridges: &EngineBridgeFilter,
     ) -> NftTable {
-        let [_, link_local] = link_local_subnets();
-        // Do not DNAT packets for 127.0.0.1 from other machines: after translation the kernel would
-        // no longer drop them as martians.
-        let mut publish = published_port_dnat_rules(&[ipv4_loopback_subnet(), link_local]);
-
-        let (limit_chains, limit_sets) = self
+        let rate_limit = self
             .rates
             .as_ref()
-            .map(connection_rate_limit::ConntrackSizeAndTenantShares::build_chains_and_sets)
-            .unzip();
-        // Check the rate limit in the NAT chain, which sees only the first packet of each
-        // connection.
-        let jump_to_limits = limit_chains
-            .iter()
-            .map(|_| rule!("new connections" => match_ifname(Source, UPLINK_IFNAME_PATTERN), NftExpr::Jump(connection_rate_limit::RATE_LIMIT_CHAIN)));
-        publish.splice(..0, jump_to_limits);
-
-        // Do not DNAT connections to ::1, because the kernel cannot send from ::1 to another link.
-        // The client is refused at once, and then tries 127.0.0.1.
-        let publish_own = published_port_dnat_rules(&[
-            build_ip_network(Ipv6Addr::LOCALHOST.into(), 128),
-            link_local,
-        ]);
-        let input =
-            build_unsolicited_input_drop_rules(UPLINK_IFNAME_PATTERN, "the host's own services");
-
+            .map(|rates| rates.build_chains_and_sets());
         let tunnel_chain = tunnel_guard::build_drop_from_containers_chain();
-        let jump_to_tunnel_chain = |name| {
-            let is_not_tcp = NftExpr::NotProtocol(L4Protocol::Tcp as u8);
-            rule!("tunnels" => is_not_tcp, match_ifname(Source, name), NftExpr::Jump(tunnel_chain.name))
-        };
-        let mut leaving = Vec::from_iter(
-            self.uplink_and_bridge_names()
-                .into_iter()
-                .map(jump_to_tunnel_chain),
-        );
-
+        let engine_chain = bridges.build_drop_chain();
         let inter_bridge_chain = nat_only
             .all_ipv6_but
             .as_ref()
             .map(|direct_route_links| self.build_inter_bridge_ipv6_chain(direct_route_links));
-        leaving.extend(inter_bridge_chain.iter().map(|chain| {
-            rule!("routed" => match_ipv6(), match_link_kind_bridge(Source), match_link_kind_bridge(Destination), NftExpr::Jump(chain.name))
-        }));
 
-        let engine_chain = bridges.build_drop_chain();
+        let source = self.build_raw_prerouting_rules();
+        let publish = self.build_prerouting_dnat_rules();
+        let publish_own = build_output_dnat_rules();
+        let input =
+            build_unsolicited_input_drop_rules(UPLINK_IFNAME_PATTERN, "the host's own services");
         let forward = self.build_forward_rules(nat_only, engine_chain.name);
+        let clients = self.build_keep_source_ip_rules();
+        let translate = self.build_masquerade_rules();
+        let leaving = self.build_rules_after_snat(&tunnel_chain, inter_bridge_chain.as_ref());
+
         let mut chains = vec![
-            base_chain(
-                "source",
-                NfHook::Prerouting,
-                RAW_PRIORITY,
-                self.build_raw_prerouting_rules(),
-            ),
+            base_chain("source", NfHook::Prerouting, RAW_PRIORITY, source),
             base_chain("publish", NfHook::Prerouting, DSTNAT_PRIORITY, publish),
             base_chain("publish_own", NfHook::Output, DSTNAT_PRIORITY, publish_own),
             base_chain("input", NfHook::Input, FILTER_PRIORITY, input),
@@ -113,13 +91,13 @@ impl HostNatConfig {
                 "clients",
                 NfHook::Postrouting,
                 EARLY_SRCNAT_PRIORITY,
-                self.build_keep_source_ip_rules(),
+                clients,
             ),
             base_chain(
                 "translate",
                 NfHook::Postrouting,
                 LATE_SRCNAT_PRIORITY,
-                self.build_masquerade_rules(),
+                translate,
             ),
             base_chain(
                 "leaving",
@@ -130,23 +108,64 @@ impl HostNatConfig {
             tunnel_chain,
             engine_chain,
         ];
-        chains.extend(
-            inter_bridge_chain
-                .into_iter()
-                .chain(limit_chains.into_iter().flatten()),
-        );
+        if let Some(chain) = inter_bridge_chain {
+            chains.push(chain);
+        }
+
+        let mut sets = DnatPortMapKind::build_all_nft_maps();
+        sets.extend(tunnel_guard::build_nft_sets());
+        sets.push(NftSet::new(BRIDGES_SET, &[NftDataType::Link], &[]));
+        if let Some((limit_chains, limit_sets)) = rate_limit {
+            chains.extend(limit_chains);
+            sets.extend(limit_sets);
+        }
 
         NftTable {
-            sets: [
-                DnatPortMapKind::build_all_nft_maps(),
-                tunnel_guard::build_nft_sets(),
-                vec![NftSet::new(BRIDGES_SET, &[NftDataType::Link], &[])],
-                limit_sets.unwrap_or_default(),
-            ]
-            .concat(),
+            sets,
             elements: bridges.elements.iter().cloned().collect(),
             ..build_table(NAT_TABLE, store, chains)
         }
+    }
+
+    /// Builds the rules that DNAT connections from other machines and containers to published ports.
+    fn build_prerouting_dnat_rules(&self) -> Vec<NftRule> {
+        let mut rules = Vec::new();
+        // Check the rate limit in this NAT chain, which sees only the first packet of each
+        // connection.
+        if self.rates.is_some() {
+            let jump_to_limits = NftExpr::Jump(connection_rate_limit::RATE_LIMIT_CHAIN);
+            let from_uplink = match_ifname(Source, UPLINK_IFNAME_PATTERN);
+            rules.push(rule!("new connections" => from_uplink, jump_to_limits));
+        }
+
+        // Do not DNAT packets for 127.0.0.1 from other machines: after translation the kernel would
+        // no longer drop them as martians.
+        let [_, link_local] = link_local_subnets();
+        rules.extend(published_port_dnat_rules(&[
+            ipv4_loopback_subnet(),
+            link_local,
+        ]));
+        rules
+    }
+
+    /// Builds the jumps to the chains that must see a packet after source NAT.
+    fn build_rules_after_snat(
+        &self,
+        tunnel_chain: &NftChain,
+        inter_bridge_chain: Option<&NftChain>,
+    ) -> Vec<NftRule> {
+        let mut rules = Vec::new();
+        for name in self.uplink_and_bridge_names() {
+            let is_not_tcp = NftExpr::NotProtocol(L4Protocol::Tcp as u8);
+            let from = match_ifname(Source, name);
+            rules.push(rule!("tunnels" => is_not_tcp, from, NftExpr::Jump(tunnel_chain.name)));
+        }
+        if let Some(chain) = inter_bridge_chain {
+            let [from_bridge, to_bridge] = [Source, Destination].map(match_link_kind_bridge);
+            let jump = NftExpr::Jump(chain.name);
+            rules.push(rule!("routed" => match_ipv6(), from_bridge, to_bridge, jump));
+        }
+        rules
     }
 
     /// Returns the uplinks' name pattern, and the names of the bridges that have a gateway.
@@ -196,6 +215,7 @@ impl HostNatConfig {
             rule!("no way in" => match_ifname(Destination, UPLINK_IFNAME_PATTERN), Drop),
         ];
 
+        // Block new connections into NAT networks, except routed connections into CNI's networks.
         for (bridge, subnet) in self.masqueraded_bridge_subnets() {
             let inbound_rule = |comment, from, verdict| {
                 let to = match_ifname(Destination, bridge);
@@ -221,6 +241,7 @@ impl HostNatConfig {
             }
         }
 
+        // Keep containers out of the engines' networks.
         for name in self.uplink_and_bridge_names() {
             let from = || match_ifname(Source, name);
             let to_other_link = match_not_ifname(Destination, name);
@@ -236,6 +257,7 @@ impl HostNatConfig {
             rules.push(rule!("other bridges" => from(), NftExpr::Jump(engine_chain)));
         }
 
+        // Stop the links that forward only for NAT from routing other traffic.
         for (name, family) in &nat_only.links {
             let from = match_ifname(Source, name.as_str());
             let to_other_link = match_not_ifname(Destination, name.as_str());
@@ -306,10 +328,9 @@ impl HostNatConfig {
         let from_subnet = |(ip, length)| Within(Source, build_ip_network(ip, length));
         let keep_source =
             |term, family| rule!("keeps its address" => term, NftExpr::KeepSource(family));
-        rules.extend(
-            TAILSCALE_SUBNETS
-                .map(|subnet| keep_source(from_subnet(subnet), IpFamily::from_ip(subnet.0))),
-        );
+        for subnet @ (ip, _) in TAILSCALE_SUBNETS {
+            rules.push(keep_source(from_subnet(subnet), IpFamily::from_ip(ip)));
+        }
         rules.extend(
             access::desired::PRIVATE_SUBNETS
                 .map(from_subnet)

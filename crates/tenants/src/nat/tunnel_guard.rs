@@ -21,6 +21,12 @@ const TUNNEL_PEERS_SET: &str = "tunnel_peers";
 
 /// The nftables set that contains the GRE protocol number if the host has a GRE tunnel.
 const TUNNEL_PROTOCOLS_SET: &str = "tunnel_protocols";
+/// The first bytes of a VXLAN header, and their offset in the UDP packet: the flags, of which only
+/// the I flag is set (RFC 7348 section 5).
+const VXLAN_SIGNATURE: (u32, &[u8]) = (8, &[8, 0, 0, 0]);
+
+/// Geneve's protocol type for Ethernet, and its offset in the UDP packet (RFC 8926 section 3.4).
+const GENEVE_SIGNATURE: (u32, &[u8]) = (10, &[0x65, 0x58]);
 
 pub(crate) fn build_nft_sets() -> Vec<NftSet> {
     let peer_set = |family| {
@@ -62,19 +68,19 @@ pub(crate) fn build_drop_from_containers_chain() -> NftChain {
         for side in [Destination, Source] {
             let peer = SetKeyField::Address(family, Destination);
             let key = vec![peer, SetKeyField::Protocol, SetKeyField::Port(side)];
-            rules.push(rule!(comment => NftExpr::In(NftSet::name_with_family_suffix(TUNNEL_PEERS_SET, family), key), Drop));
+            let set = NftSet::name_with_family_suffix(TUNNEL_PEERS_SET, family);
+            rules.push(rule!(comment => NftExpr::In(set, key), Drop));
         }
     }
 
     // A remote end may have more addresses, and a multicast group's members are unknown. So also
-    // match the tunnel header: VXLAN's flags (RFC 7348 section 5), and Geneve's protocol type for
-    // Ethernet (RFC 8926 section 3.4).
-    for (offset, header) in [(8, vec![8, 0, 0, 0]), (10, vec![0x65, 0x58])] {
+    // match the tunnel header.
+    for (offset, signature) in [VXLAN_SIGNATURE, GENEVE_SIGNATURE] {
         let port = NftExpr::In(
             TUNNEL_PORTS_SET.into(),
             vec![SetKeyField::Protocol, SetKeyField::Port(Destination)],
         );
-        let header = NftExpr::Bits(offset, vec![0xff; header.len()], header);
+        let header = NftExpr::Bits(offset, vec![0xff; signature.len()], signature.to_vec());
         rules.push(rule!(comment => port, header, Drop));
     }
     regular_chain("tunnels", rules)

@@ -19,6 +19,7 @@ use netpipe_plan::router::tenant_snat_range::{TenantSnatRange, is_tenant_router_
 use netpipe_plan::router::{NetnsConfigObject, names};
 use netpipe_sys::firewall::IpFamily;
 use netpipe_sys::firewall::{self, PacketSide};
+use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::route::routing_rule::RoutingRule;
 use netpipe_sys::route::{policy_routing, static_route};
 
@@ -105,22 +106,7 @@ fn choose_tenant_snat_range(
         return Ok(link_local);
     }
 
-    let mut used = list_host_route_destinations(ctx)?;
-    used.extend(
-        links::list_addresses(&mut host)?
-            .iter()
-            .map(|address| address.ip),
-    );
-    used.extend(UpstreamDnsConfig::read_nameserver_ips().map(IpNetwork::from));
-    if ctx.fabric_overlay().is_some() {
-        let hosts = mesh::read_fabric_hosts(ctx)?.0.into_values();
-        used.extend(hosts.map(|(_, vtep)| IpNetwork::from(vtep.address)));
-    }
-    let host_networks = managed_networks
-        .networks
-        .values()
-        .filter(|spec| spec.tenant.is_none());
-    used.extend(host_networks.flat_map(|spec| &spec.subnets));
+    let used = list_subnets_used_on_host(ctx, &mut host, managed_networks)?;
     let private = TenantSnatRange::choose_unused(&used);
 
     // Simulate the firewall for both ranges: a rule may accept the link-local range as part of a
@@ -143,6 +129,32 @@ fn choose_tenant_snat_range(
     })
 }
 
+/// Returns the subnets and addresses that the host must still reach outside the tenants' range.
+fn list_subnets_used_on_host(
+    ctx: &Context,
+    host: &mut NetlinkSocket,
+    managed_networks: &ManagedNetworks,
+) -> Result<Vec<IpNetwork>> {
+    let mut used = list_host_route_destinations(ctx)?;
+    used.extend(
+        links::list_addresses(host)?
+            .iter()
+            .map(|address| address.ip),
+    );
+    used.extend(UpstreamDnsConfig::read_nameserver_ips().map(IpNetwork::from));
+    if ctx.fabric_overlay().is_some() {
+        let hosts = mesh::read_fabric_hosts(ctx)?.0.into_values();
+        used.extend(hosts.map(|(_, vtep)| IpNetwork::from(vtep.address)));
+    }
+
+    let host_networks = managed_networks
+        .networks
+        .values()
+        .filter(|spec| spec.tenant.is_none());
+    used.extend(host_networks.flat_map(|spec| &spec.subnets));
+    Ok(used)
+}
+
 /// Returns whether a firewall or routing rule mentions the link-local range. A rule for all
 /// link-local sources counts only on a host that already had NAT, because many such rules are meant
 /// for forged packets from outside.
@@ -151,7 +163,8 @@ fn admin_rules_use_link_local_range(ctx: &Context) -> Result<bool> {
     let was_used = nat_undo::state_file_exists(ctx);
     let all_link_local = IpAddr::from([169, 254, 0, 0]);
     let refers_to_range = |(side, ip): (PacketSide, IpAddr)| {
-        range.contains(ip) || was_used && side == PacketSide::Source && ip == all_link_local
+        let is_any_link_local_source = side == PacketSide::Source && ip == all_link_local;
+        range.contains(ip) || (was_used && is_any_link_local_source)
     };
 
     let rules = policy_routing::list_rules_except_tenant_exits(&mut ctx.open_host_netlink()?)
@@ -201,19 +214,23 @@ pub(crate) fn plan_missing_routes_to_snat_ips(
         BTreeMap::from_iter(addresses.iter().map(|address| (address.ip, address.link)));
     for number in managed_networks.tenants.values().copied() {
         let [host_address, _] = names::uplink_address_pair(number, IpFamily::V4);
-        let is_missing = |object: &NetnsConfigObject| matches!(object, NetnsConfigObject::Route(route) if !existing.contains(&route.to));
-        if let Some(route) = managed_networks
-            .snat_range
-            .host_route_to_tenant(number)
-            .filter(is_missing)
-            && let Some(index) = link_by_address.get(&host_address)
-            && let Some(link) = links::find(&mut host, &names::host_uplink_ifname(number))?
-            && link.up
-            && link.index == *index
-        {
+        let route = managed_networks.snat_range.host_route_to_tenant(number);
+        let Some(route_object @ NetnsConfigObject::Route(route)) = &route else {
+            continue;
+        };
+        if existing.contains(&route.to) {
+            continue;
+        }
+
+        // The route's gateway is only reachable once the uplink is up and has its address.
+        let Some(index) = link_by_address.get(&host_address) else {
+            continue;
+        };
+        let uplink = links::find(&mut host, &names::host_uplink_ifname(number))?;
+        if uplink.is_some_and(|link| link.up && link.index == *index) {
             changes.push(PlannedChange::for_missing_object(
                 &HostOrRouterNetns::Host,
-                &route,
+                route_object,
             ));
         }
     }

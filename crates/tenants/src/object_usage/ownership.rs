@@ -120,11 +120,18 @@ impl ObjectUsage {
     /// command claims it.
     pub(crate) fn users_after_claim(&self, topology: Option<&TopologyName>) -> RecordedObjectUsers {
         let mut users = self.recorded.clone();
+        if !self.is_removed_with_last_user() {
+            return users;
+        }
+
         match topology {
-            _ if !self.is_removed_with_last_user() => {}
             None => users.sharing.permanent = true,
-            Some(name) if self.users().contains(&ObjectUser::Topology(name.clone())) => {}
-            Some(name) => users.sharing.topologies.push(name.clone()),
+            Some(name) => {
+                let is_user = self.users().contains(&ObjectUser::Topology(name.clone()));
+                if !is_user {
+                    users.sharing.topologies.push(name.clone());
+                }
+            }
         }
         users
     }
@@ -136,9 +143,13 @@ impl ObjectUsage {
         is_creator: bool,
     ) -> RecordedObjectUsers {
         let mut users = self.recorded.clone();
-        users.sharing.inherited |= is_creator && !users.sharing.permanent;
+        if is_creator && !users.sharing.permanent {
+            users.sharing.inherited = true;
+        }
         if let ObjectUser::Topology(name) = user {
-            users.owner.take_if(|owner| owner == name);
+            if users.owner.as_ref() == Some(name) {
+                users.owner = None;
+            }
             users.sharing.topologies.retain(|other| other != name);
         }
 

@@ -50,9 +50,12 @@ impl NetworkBridgeOrTunnelRecord {
             sharing: sharing.clone(),
         };
         if let Self::Network(_, record) = self {
-            users.sharing.inherited |= record.compose
+            let is_temporary = record.compose
                 || record.users == [NetworkRecord::PLACEHOLDER_USER]
                 || record.is_declared_by_docker();
+            if is_temporary {
+                users.sharing.inherited = true;
+            }
         }
         users
     }
@@ -106,17 +109,7 @@ impl<'a> ObjectUsageReader<'a> {
             ..ObjectUsage::default()
         };
 
-        for service in &engines.services {
-            if let Some((_, is_creator)) = network_objects_of_compose_service(service)
-                .iter()
-                .find(|(claimed, _)| claimed == object)
-            {
-                usage.is_created_by_engine |= is_creator;
-                if !service.leaving {
-                    usage.engines.push(service.into());
-                }
-            }
-        }
+        add_compose_users(&mut usage, &engines.services, object);
 
         for docker in &engines.docker_networks {
             let is_user = match (object, record) {
@@ -126,26 +119,16 @@ impl<'a> ObjectUsageReader<'a> {
                 (NetworkBridgeOrTunnelName::Network(_), _) => false,
                 _ => links_of_docker_network(ctx, docker)?.contains(object),
             };
-            usage.is_created_by_engine |= is_created_by_docker_network(docker, object);
+            if is_created_by_docker_network(docker, object) {
+                usage.is_created_by_engine = true;
+            }
             if is_user && !docker.unfinished {
                 usage.engines.push(ObjectUser::Driver(docker.id.clone()));
             }
         }
 
         if let Some(NetworkBridgeOrTunnelRecord::Network(_, network)) = record {
-            usage.is_created_by_engine |= !network.users.is_empty();
-            let is_pool = |user: &str| {
-                user != NetworkRecord::PLACEHOLDER_USER
-                    && DockerNetworkRecord::user_id_to_key(user).is_none()
-            };
-            usage.engines.extend(
-                network
-                    .users
-                    .iter()
-                    .filter(|user| is_pool(user))
-                    .cloned()
-                    .map(ObjectUser::Pool),
-            );
+            add_address_pool_users(&mut usage, network);
         }
 
         let name = match object {
@@ -175,30 +158,61 @@ impl<'a> ObjectUsageReader<'a> {
     }
 }
 
+fn add_compose_users(
+    usage: &mut ObjectUsage,
+    services: &[ComposeServiceRecord],
+    object: &NetworkBridgeOrTunnelName,
+) {
+    for service in services {
+        let claims = network_objects_of_compose_service(service);
+        let Some((_, is_creator)) = claims.iter().find(|(claimed, _)| claimed == object) else {
+            continue;
+        };
+        if *is_creator {
+            usage.is_created_by_engine = true;
+        }
+        if !service.leaving {
+            usage.engines.push(service.into());
+        }
+    }
+}
+
+fn add_address_pool_users(usage: &mut ObjectUsage, network: &NetworkRecord) {
+    for user in &network.users {
+        usage.is_created_by_engine = true;
+        let is_pool = user != NetworkRecord::PLACEHOLDER_USER
+            && DockerNetworkRecord::user_id_to_key(user).is_none();
+        if is_pool {
+            usage.engines.push(ObjectUser::Pool(user.clone()));
+        }
+    }
+}
+
 /// Returns a Compose service's objects in the order of their removal, each with whether it was
 /// created for the service.
 pub fn network_objects_of_compose_service(
     record: &ComposeServiceRecord,
 ) -> Vec<(NetworkBridgeOrTunnelName, bool)> {
-    let tunnel = record.tunnel.iter().map(|claim| {
-        (
+    let mut objects = Vec::new();
+    if let Some(claim) = &record.tunnel {
+        objects.push((
             NetworkBridgeOrTunnelName::Tunnel(claim.name.clone()),
             claim.created,
-        )
-    });
-    let network = record.network.iter().map(|claim| {
-        (
+        ));
+    }
+    if let Some(claim) = &record.network {
+        objects.push((
             NetworkBridgeOrTunnelName::Network(claim.name.clone()),
             claim.created,
-        )
-    });
-    let bridge = record.bridge.iter().map(|claim| {
-        (
+        ));
+    }
+    if let Some(claim) = &record.bridge {
+        objects.push((
             NetworkBridgeOrTunnelName::Bridge(claim.name.clone()),
             claim.created,
-        )
-    });
-    tunnel.chain(network).chain(bridge).collect()
+        ));
+    }
+    objects
 }
 
 /// Returns the tunnels, bridge and networks that a Docker network uses, each with whether it was

@@ -133,6 +133,7 @@ impl ManagedNetworks {
         let by_port = self.publishers_by_host_port(attachments);
         let mut assigned = BTreeSet::new();
         let mut forwards = PortForwardMaps::default();
+        // Reserve each tenant's own port numbers, so that none of them is chosen as a spare port.
         let requested: BTreeSet<_> = by_port
             .iter()
             .map(|(&(ipv6, transport, port, _), publishers)| {
@@ -141,7 +142,7 @@ impl ManagedNetworks {
             .collect();
 
         for (&(ipv6, transport, host_port, _), publishers) in &by_port {
-            let forward = publishers.forwards[0].1;
+            let (_, forward) = publishers.forwards[0];
             let tenant_and_number = publishers
                 .tenant
                 .and_then(|tenant| self.tenants.get_key_value(tenant));
@@ -157,9 +158,10 @@ impl ManagedNetworks {
                 .rev()
                 .filter(|port| !requested.contains(&at_router(*port)));
             let mut ports = std::iter::once(host_port).chain(spare);
-            let Some(port) = ports.find(|port| assigned.insert(at_router(*port))) else {
+            let Some(port) = ports.find(|port| !assigned.contains(&at_router(*port))) else {
                 continue;
             };
+            assigned.insert(at_router(port));
 
             let uplink_address = SocketAddr::new(
                 self.snat_range

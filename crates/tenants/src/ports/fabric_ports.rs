@@ -104,17 +104,10 @@ impl LocalFabricPorts {
         };
         for ((protocol, port), (tenant, service)) in claims.0 {
             let forwards = managed_networks.port_forwards_to_router(&tenant, protocol, port);
-            let publishes_port = |record: &&AttachmentRecord| {
-                !record.detaching
-                    && record
-                        .publish
-                        .iter()
-                        .filter(|mapping| !mapping.fabric)
-                        .any(|mapping| {
-                            mapping.protocol == protocol && mapping.host_ports().contains(&port)
-                        })
-            };
-            let (local_user, is_open) = match published.iter().find(publishes_port) {
+            let publisher = published
+                .iter()
+                .find(|record| publishes_on_this_host(record, protocol, port));
+            let (local_user, is_open) = match publisher {
                 Some(record) => (Some(port_claims::describe_attachment(record)), false),
                 // Keep a port that is already forwarded to the service: otherwise any user of the
                 // host could take the port away from the service by binding a socket.
@@ -126,7 +119,9 @@ impl LocalFabricPorts {
             };
 
             if is_open {
-                local_ports.needs_nat_update |= !forwards.iter().all(is_in_nat_table);
+                if !forwards.iter().all(is_in_nat_table) {
+                    local_ports.needs_nat_update = true;
+                }
                 local_ports.forwards.extend(forwards);
             }
             if let Some(holder) = local_user {
@@ -157,6 +152,14 @@ impl LocalFabricPorts {
             nat.as_ref(),
         )
     }
+}
+
+/// Returns whether an attachment publishes `port` on this host only.
+fn publishes_on_this_host(record: &AttachmentRecord, protocol: PortProtocol, port: u16) -> bool {
+    !record.detaching
+        && record.publish.iter().any(|mapping| {
+            !mapping.fabric && mapping.protocol == protocol && mapping.host_ports().contains(&port)
+        })
 }
 
 /// Returns whether the fabric, or a backend on this host, has any fabric-wide port.
@@ -201,12 +204,14 @@ pub(crate) fn plan_ingress_table_change(
 ) -> Result<Option<PlannedChange>> {
     let store = ctx.store_id()?;
     let step_netns = HostOrRouterNetns::Router(names::router_netns_name(tenant, store));
-    let existing =
-        netns.map(|netns| netns.run_inside(|| nft_diff::read_table(TABLE_NAME, false))?);
+    let existing = match netns {
+        Some(netns) => netns.run_inside(|| nft_diff::read_table(TABLE_NAME, false))??,
+        None => None,
+    };
     let desired =
         hosts.and_then(|hosts| managed_networks.build_ingress_table(tenant, hosts, store));
 
-    Ok(match (desired, existing.transpose()?.flatten()) {
+    Ok(match (desired, existing) {
         // Leave an existing table alone while the host list may be stale: the table may have rules
         // for hosts that the list lacks.
         (_, Some(_)) if !is_current => None,
@@ -232,11 +237,12 @@ pub(crate) fn plan_ingress_setup_or_teardown(
     managed_networks: &ManagedNetworks,
     tenant: &TenantName,
 ) -> Result<Vec<PlannedChange>> {
-    let Some(netns) =
-        lookup::open_router_netns(ctx, tenant)?.filter(|_| managed_networks.overlay.is_some())
-    else {
+    let Some(netns) = lookup::open_router_netns(ctx, tenant)? else {
         return Ok(Vec::new());
     };
+    if managed_networks.overlay.is_none() {
+        return Ok(Vec::new());
+    }
 
     let needs_table = port_claims::read_fabric_port_claims(ctx)?.has_tenant(tenant);
     let has_table = netns

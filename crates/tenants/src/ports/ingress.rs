@@ -110,14 +110,15 @@ impl ManagedNetworks {
         }
 
         let mut routes = Vec::new();
-        for peer in overlay.peer_hosts(hosts) {
-            routes.extend(unspecified_ips.iter().map(|ip| {
-                let route = StaticRoute {
+        for peer @ (node, _) in overlay.peer_hosts(hosts) {
+            let mark = connmark_for_ingress_host(node.number);
+            for ip in &unspecified_ips {
+                let default_route = StaticRoute {
                     to: names::build_ip_network(*ip, 0),
                     ..overlay.remote_container_route(*ip, peer)
                 };
-                NetnsConfigObject::MarkedRoute(connmark_for_ingress_host(peer.0.number), route)
-            }));
+                routes.push(NetnsConfigObject::MarkedRoute(mark, default_route));
+            }
         }
         routes
     }
@@ -131,70 +132,63 @@ impl ManagedNetworks {
         store: StoreId,
     ) -> Option<NftTable> {
         let overlay = self.overlay.as_ref()?;
-
-        // Recognise an external client by its route: no address of the tenant, not even a free one,
-        // is routed through the uplink.
-        let outside = FwmarkExpr::SourceBehind(ROUTER_UPLINK_IFNAME);
-        let mark = FwmarkExpr::Set(PUBLISHED_PORT_CONNMARK);
-        let source = rule!("clients at other hosts' ports" => match_overlay_link(Source), NftExpr::Mark(outside), NftExpr::Mark(mark));
-
-        // Let containers send to other hosts only from the tenant's subnets. The receiving host
-        // would mistake any other source address for an external client.
-        let accept_subnets = self
-            .networks_of_tenant(tenant)
-            .flat_map(|(_, spec)| &spec.subnets)
-            .map(|subnet| rule!("members" => Within(Source, *subnet), Accept));
-        let drop_rest = rule!("nobody sends as a client" => Drop);
-        let members = regular_chain("members", accept_subnets.chain([drop_rest]).collect());
-        let leaving = rule!("to other hosts" => match_overlay_link(Destination), match_not_ifname(Source, ROUTER_UPLINK_IFNAME), Jump(members.name));
-
-        // Clear the fwmark, which would otherwise influence the host's route for the tunnel packet.
-        let unmark = rule!("the mark stays here" => match_overlay_link(Destination), NftExpr::Mark(FwmarkExpr::Set(0)));
-
         let senders = build_ingress_connmark_chain(overlay, hosts);
         let zones = build_conntrack_zone_chain(overlay, hosts);
-        let is_client = NftExpr::Mark(FwmarkExpr::Is(PUBLISHED_PORT_CONNMARK));
-        let assign_zone =
-            rule!("each host's clients" => match_overlay_link(Source), is_client, Jump(zones.name));
+        let members = self.build_member_source_check_chain(tenant);
+
+        let source = build_external_client_rules(zones.name);
+        let arriving = build_prerouting_set_mark_nft_rules(senders.name);
+        let output = vec![build_reply_fwmark_rule()];
+        let translate = build_local_client_snat_rules(overlay);
+
+        let to_other_host = || match_overlay_link(Destination);
+        let from_container = match_not_ifname(Source, ROUTER_UPLINK_IFNAME);
+        let forward =
+            vec![rule!("to other hosts" => to_other_host(), from_container, Jump(members.name))];
+        // Clear the fwmark, which would otherwise influence the host's route for the tunnel packet.
+        let clear_fwmark = NftExpr::Mark(FwmarkExpr::Set(0));
+        let leaving = vec![rule!("the mark stays here" => to_other_host(), clear_fwmark)];
 
         let chains = vec![
-            base_chain(
-                "source",
-                NfHook::Prerouting,
-                RAW_PRIORITY - 1,
-                vec![source, assign_zone],
-            ),
-            base_chain(
-                "arriving",
-                NfHook::Prerouting,
-                MANGLE_PRIORITY,
-                build_prerouting_set_mark_nft_rules(senders.name),
-            ),
-            base_chain(
-                "own",
-                NfHook::Output,
-                MANGLE_PRIORITY,
-                vec![build_reply_fwmark_rule()],
-            ),
-            base_chain("forward", NfHook::Forward, FILTER_PRIORITY, vec![leaving]),
-            base_chain(
-                "leaving",
-                NfHook::Postrouting,
-                MANGLE_PRIORITY,
-                vec![unmark],
-            ),
-            base_chain(
-                "translate",
-                NfHook::Postrouting,
-                SRCNAT_PRIORITY,
-                build_local_client_snat_rules(overlay),
-            ),
+            base_chain("source", NfHook::Prerouting, RAW_PRIORITY - 1, source),
+            base_chain("arriving", NfHook::Prerouting, MANGLE_PRIORITY, arriving),
+            base_chain("own", NfHook::Output, MANGLE_PRIORITY, output),
+            base_chain("forward", NfHook::Forward, FILTER_PRIORITY, forward),
+            base_chain("leaving", NfHook::Postrouting, MANGLE_PRIORITY, leaving),
+            base_chain("translate", NfHook::Postrouting, SRCNAT_PRIORITY, translate),
             senders,
             zones,
             members,
         ];
         Some(build_table(TABLE_NAME, store, chains))
     }
+
+    /// Builds the chain that lets containers send to other hosts only from the tenant's subnets. The
+    /// receiving host would mistake any other source address for an external client.
+    fn build_member_source_check_chain(&self, tenant: &TenantName) -> NftChain {
+        let mut rules: Vec<_> = self
+            .networks_of_tenant(tenant)
+            .flat_map(|(_, spec)| &spec.subnets)
+            .map(|subnet| rule!("members" => Within(Source, *subnet), Accept))
+            .collect();
+        rules.push(rule!("nobody sends as a client" => Drop));
+        regular_chain("members", rules)
+    }
+}
+
+/// Builds the rules that mark the packets of external clients that arrive from another host, and
+/// send them to the chain `zones`.
+fn build_external_client_rules(zones: &'static str) -> Vec<NftRule> {
+    let from_other_host = || match_overlay_link(Source);
+    // Recognise an external client by its route: no address of the tenant, not even a free one, is
+    // routed through the uplink.
+    let is_external = NftExpr::Mark(FwmarkExpr::SourceBehind(ROUTER_UPLINK_IFNAME));
+    let set_mark = NftExpr::Mark(FwmarkExpr::Set(PUBLISHED_PORT_CONNMARK));
+    let has_mark = NftExpr::Mark(FwmarkExpr::Is(PUBLISHED_PORT_CONNMARK));
+    vec![
+        rule!("clients at other hosts' ports" => from_other_host(), is_external, set_mark),
+        rule!("each host's clients" => from_other_host(), has_mark, Jump(zones)),
+    ]
 }
 
 fn build_reply_fwmark_rule() -> NftRule {
@@ -253,19 +247,17 @@ fn build_conntrack_zone_chain(overlay: &LocalOverlayConfig, hosts: &FabricHosts)
 /// loopback and its containers have the same source addresses on every host, so a backend could not
 /// otherwise distinguish their connections.
 fn build_local_client_snat_rules(overlay: &LocalOverlayConfig) -> Vec<NftRule> {
-    let translations = [
-        NftExpr::Masquerade,
-        NftExpr::Snat6(local_client_snat_address(overlay.number)),
-    ];
-    let snat_rule = |(ipv6, translation)| {
-        let from = Within(Source, names::uplink_supernet(IpFamily::from_is_ipv6(ipv6)));
-        rule!("the host's own clients" => match_overlay_link(Destination), match_ifname(Source, ROUTER_UPLINK_IFNAME), from, translation)
+    let snat_rule = |family, translation| {
+        let to_other_host = match_overlay_link(Destination);
+        let from_uplink = match_ifname(Source, ROUTER_UPLINK_IFNAME);
+        let from_this_host = Within(Source, names::uplink_supernet(family));
+        rule!("the host's own clients" => to_other_host, from_uplink, from_this_host, translation)
     };
-    [false, true]
-        .into_iter()
-        .zip(translations)
-        .map(snat_rule)
-        .collect()
+    let ipv6_source = local_client_snat_address(overlay.number);
+    vec![
+        snat_rule(IpFamily::V4, NftExpr::Masquerade),
+        snat_rule(IpFamily::V6, NftExpr::Snat6(ipv6_source)),
+    ]
 }
 
 #[cfg(test)]

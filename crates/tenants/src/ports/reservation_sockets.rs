@@ -54,13 +54,13 @@ impl Drop for PortReservationGuard {
         );
 
         for (&(protocol, address), socket) in sockets.iter() {
-            if !handed_over.contains(&(protocol, address.port())) {
-                continue;
+            if handed_over.contains(&(protocol, address.port()))
+                && let Some(socket) = socket
+            {
+                let name = fd_store_name(protocol, address);
+                // Forget the guard, because dropping it would remove the socket from the store.
+                std::mem::forget(fd_store::store_fd_for_next_process(&name, socket.as_fd()));
             }
-            let hand_over = |fd: &OwnedFd| {
-                fd_store::store_fd_for_next_process(&fd_store_name(protocol, address), fd.as_fd())
-            };
-            std::mem::forget(socket.as_ref().map(hand_over));
         }
     }
 }
@@ -70,7 +70,9 @@ impl Drop for PortReservationGuard {
 fn choose_ports_for_fd_store(ports: BTreeSet<(L4Protocol, u16)>) -> BTreeSet<(L4Protocol, u16)> {
     let ports = Vec::from_iter(ports);
     let mut ranges: Vec<_> = ports
-        .chunk_by(|a, b| a.0 == b.0 && a.1 + 1 == b.1)
+        .chunk_by(|(protocol, port), (next_protocol, next_port)| {
+            protocol == next_protocol && port + 1 == *next_port
+        })
         .collect();
     ranges.sort_by_key(|range| range.len());
 
@@ -95,11 +97,13 @@ fn list_ports_to_bind(ctx: &Context, published: &[AttachmentRecord]) -> Result<P
     // Skip a fabric-wide port that a local server already uses, so that the server can also bind it
     // in the other IP family.
     for protocol in PortProtocol::ALL {
-        if claims.keys().any(|key| key.0 == protocol) {
+        if claims.keys().any(|(claimed, _)| *claimed == protocol) {
             let taken = listeners::list_bound_ports_matching(to_l4_protocol(protocol), &|port| {
                 claims.contains_key(&(protocol, port))
             });
-            claims.retain(|key, _| key.0 != protocol || !taken.contains(&key.1));
+            for port in taken {
+                claims.remove(&(protocol, port));
+            }
         }
     }
 
@@ -118,14 +122,20 @@ fn list_ports_to_bind(ctx: &Context, published: &[AttachmentRecord]) -> Result<P
 
     ranges.sort_by_key(|(.., ports)| ports.len());
     let sockets = ranges.into_iter().flat_map(|(protocol, address, ports)| {
-        let ips = [IpAddr::from([0; 4]), [0; 8].into()].map(|any| address.unwrap_or(any));
+        // A port without an address needs a wildcard socket in each IP family.
+        let wildcards = [IpAddr::from([0; 4]), IpAddr::from([0_u16; 8])];
+        let ips = wildcards.map(|wildcard| address.unwrap_or(wildcard));
         ports.flat_map(move |port| {
-            ips.map(|ip| ((to_l4_protocol(protocol), (ip, port).into()), None))
+            ips.map(|ip| (to_l4_protocol(protocol), SocketAddr::new(ip, port)))
         })
     });
 
+    // Use at most a quarter of the process's file descriptors.
     let limit = MAX_SOCKETS.min(procfile::raise_fd_limit() / 4);
-    Ok(sockets.take(limit as usize).collect())
+    Ok(sockets
+        .take(limit as usize)
+        .map(|key| (key, None))
+        .collect())
 }
 
 /// Returns whether the agent has a socket for each of the `published` ports, and no other sockets.

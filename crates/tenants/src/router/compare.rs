@@ -20,6 +20,7 @@ use netpipe_plan::router::{
     NetnsConfigObject, PortForward, desired_objects_for_container_port, names, tenant_snat_range,
 };
 use netpipe_plan::{HostOrRouterNetns, RouterStep, Step};
+use netpipe_registry::fabric::FabricHosts;
 use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{IfName, TenantName};
@@ -75,18 +76,21 @@ pub fn is_container_veth_or_lo_in_sync(
 ) -> Result<bool> {
     let name = names::router_netns_name(tenant, ctx.store_id()?);
     let managed_networks = lookup::read_managed_networks(ctx)?;
-    let read =
-        |mut handle: RouterNetnsHandle| Some((handle.read_link_snapshot(index)?, handle.netns));
-    let Some((router_state, netns)) = RouterNetnsHandle::open(&name)?.and_then(read) else {
+    let Some(mut handle) = RouterNetnsHandle::open(&name)? else {
         return Ok(false);
     };
+    let Some(router_state) = handle.read_link_snapshot(index) else {
+        return Ok(false);
+    };
+    let netns = handle.netns;
+    drop(handle.netlink);
 
     let link = &router_state.links[&index];
     if link.is_loopback() {
         let gateways = Vec::from_iter(
             managed_networks
                 .networks_of_tenant(tenant)
-                .flat_map(|network| &network.1.gateways),
+                .flat_map(|(_, spec)| &spec.gateways),
         );
         let mut addresses = router_state
             .addresses
@@ -150,11 +154,10 @@ pub(crate) fn plan_router_changes(
 
     // Read the kernel before the records, so that everything that a command has created already has
     // its record.
-    let router_state = handle
-        .as_mut()
-        .map(RouterNetnsHandle::read_snapshot)
-        .transpose()?
-        .unwrap_or_default();
+    let router_state = match &mut handle {
+        Some(handle) => handle.read_snapshot()?,
+        None => RouterNetlinkDump::default(),
+    };
     let desired = managed_networks.build_desired_router(tenant, store);
     let mut changes = plan_extra_link_deletion(
         ctx,
@@ -187,40 +190,44 @@ pub(crate) fn plan_router_changes(
         )?,
     };
 
+    let router_changes = plan_router_contents(ctx, &snapshot, desired, policy)?;
+    for change in router_changes {
+        // If the namespace is missing, that explains all other differences, so do not describe them.
+        if handle.is_none() && change.steps.is_ok() {
+            changes.push(change.without_description());
+        } else {
+            changes.push(change);
+        }
+    }
+    Ok(changes)
+}
+
+/// Plans everything inside a router: its access lists, links, routes, services and other tables.
+fn plan_router_contents(
+    ctx: &Context,
+    snapshot: &RouterSnapshot<'_>,
+    desired: DesiredRouter,
+    policy: RouterCreateOrRemovePolicy,
+) -> Result<Vec<PlannedChange>> {
     // Install the access lists before anything that forwards packets. A caller that handles a
     // single attachment converges that attachment's lists separately, and needs no full comparison.
     let full_comparison = matches!(
         policy,
         RouterCreateOrRemovePolicy::None | RouterCreateOrRemovePolicy::Force
     );
-    let mut router_changes = Vec::from_iter(access::plan_access_table_change(
-        ctx,
-        &snapshot,
-        full_comparison,
-    )?);
-    router_changes.extend(plan_links_routes_and_tables(ctx, &snapshot, desired)?);
+    let access_change = access::plan_access_table_change(ctx, snapshot, full_comparison)?;
+    let mut changes = Vec::from_iter(access_change);
+    changes.extend(plan_links_routes_and_tables(ctx, snapshot, desired)?);
 
     // Insert the services before the router's main table, which must come last because its
     // existence shows that the router is complete.
-    let table_position = router_changes
+    let table_position = changes
         .iter()
         .rposition(PlannedChange::writes_nft_table)
-        .unwrap_or(router_changes.len());
-    let service_changes = services::plan_service_changes(
-        ctx,
-        &snapshot,
-        full_comparison || policy == RouterCreateOrRemovePolicy::Create,
-    )?;
-    router_changes.splice(table_position..table_position, service_changes);
-
-    // If the namespace is missing, that explains all other differences, so do not describe them.
-    changes.extend(router_changes.into_iter().map(|change| {
-        if handle.is_none() && change.steps.is_ok() {
-            change.without_description()
-        } else {
-            change
-        }
-    }));
+        .unwrap_or(changes.len());
+    let compares_all_services = full_comparison || policy == RouterCreateOrRemovePolicy::Create;
+    let service_changes = services::plan_service_changes(ctx, snapshot, compares_all_services)?;
+    changes.splice(table_position..table_position, service_changes);
     Ok(changes)
 }
 
@@ -337,83 +344,124 @@ fn desired_container_veth_config(
 fn plan_links_routes_and_tables(
     ctx: &Context,
     snapshot: &RouterSnapshot<'_>,
-    mut router: DesiredRouter,
+    router: DesiredRouter,
 ) -> Result<Vec<PlannedChange>> {
     let RouterSnapshot {
         managed_networks,
-        tenant,
         netns,
         router_state,
         routed_attachments: routed,
+        ..
     } = *snapshot;
     let mut host = ctx.open_host_netlink()?;
+
     let mut desired =
         &router.inside | &desired_container_veth_config(managed_networks, routed, router_state);
-    let mut is_current = true;
     // Keep the existing routes of service addresses: they are compared together with the service
     // table.
     desired.extend(services::existing_service_routes(router_state));
-
-    // `hosts` is set to the fabric's hosts if the tenant has a fabric-wide port.
-    let mut hosts = None;
-    if managed_networks.overlay.is_some() {
-        lookup::reject_reuse_of_removed_tenants_router(
-            ctx,
-            managed_networks,
-            tenant,
-            router_state,
-        )?;
-        let networks: Vec<_> = managed_networks
-            .networks_of_tenant(tenant)
-            .map(|(name, _)| name)
-            .collect();
-        let mesh_snapshot = mesh::read_hosts_and_container_locations(ctx, &networks)?;
-
-        // An address that a local container has stays routed locally, whatever the store says.
-        let local_keys: BTreeSet<_> = desired
-            .iter()
-            .filter_map(NetnsConfigObject::replacement_key)
-            .collect();
-        let remote_objects = managed_networks
-            .build_remote_routing_objects(tenant, &mesh_snapshot.mesh)
-            .into_iter();
-        desired.extend(remote_objects.filter(|object| {
-            object
-                .replacement_key()
-                .is_none_or(|key| !local_keys.contains(&key))
-        }));
-
-        is_current = mesh_snapshot.is_current;
-        if port_claims::read_fabric_port_claims(ctx)?.has_tenant(tenant) {
-            desired.extend(
-                managed_networks.reply_routes_via_ingress_hosts(tenant, &mesh_snapshot.mesh.hosts),
-            );
-            hosts = Some(mesh_snapshot.mesh.hosts);
-        }
-    }
+    let fabric = add_desired_routes_to_other_hosts(ctx, snapshot, &mut desired)?;
 
     let mut diff = NetnsDiff::new(&router.netns, desired, netns, router_state)?;
     let mut changes = diff.plan_global_sysctls();
+    changes.extend(plan_veth_pairs_to_host(
+        ctx,
+        &mut host,
+        &router,
+        router_state,
+        &mut diff,
+    )?);
+    changes.extend(diff.plan_tunnel_changes(&router.tunnels, router_state));
+    changes.extend(diff.plan_remaining_changes(fabric.is_current));
+    changes.extend(plan_small_nft_tables(ctx, snapshot, router, &fabric)?);
+    Ok(changes)
+}
+
+/// What planning a router has read about the other hosts of the fabric.
+struct FabricView {
+    /// False if the records of the other hosts may be stale.
+    is_current: bool,
+    /// The fabric's hosts, if the tenant has a fabric-wide port.
+    ingress_hosts: Option<FabricHosts>,
+}
+
+/// Adds the routes and entries that lead to the other hosts and their containers to `desired`. Adds
+/// nothing outside a fabric.
+fn add_desired_routes_to_other_hosts(
+    ctx: &Context,
+    snapshot: &RouterSnapshot<'_>,
+    desired: &mut BTreeSet<NetnsConfigObject>,
+) -> Result<FabricView> {
+    let RouterSnapshot {
+        managed_networks,
+        tenant,
+        router_state,
+        ..
+    } = *snapshot;
+    if managed_networks.overlay.is_none() {
+        return Ok(FabricView {
+            is_current: true,
+            ingress_hosts: None,
+        });
+    }
+
+    lookup::reject_reuse_of_removed_tenants_router(ctx, managed_networks, tenant, router_state)?;
+    let networks: Vec<_> = managed_networks
+        .networks_of_tenant(tenant)
+        .map(|(name, _)| name)
+        .collect();
+    let mesh::MeshSnapshot { mesh, is_current } =
+        mesh::read_hosts_and_container_locations(ctx, &networks)?;
+
+    // An address that a local container has stays routed locally, whatever the store says.
+    let local_keys: BTreeSet<_> = desired
+        .iter()
+        .filter_map(NetnsConfigObject::replacement_key)
+        .collect();
+    for object in managed_networks.build_remote_routing_objects(tenant, &mesh) {
+        let is_local = object
+            .replacement_key()
+            .is_some_and(|key| local_keys.contains(&key));
+        if !is_local {
+            desired.insert(object);
+        }
+    }
+
+    let has_fabric_port = port_claims::read_fabric_port_claims(ctx)?.has_tenant(tenant);
+    if has_fabric_port {
+        desired.extend(managed_networks.reply_routes_via_ingress_hosts(tenant, &mesh.hosts));
+    }
+    Ok(FabricView {
+        is_current,
+        ingress_hosts: has_fabric_port.then_some(mesh.hosts),
+    })
+}
+
+/// Plans the router's uplink and its links into VLANs. Records in `diff` which of them are
+/// recreated, and which cannot be configured.
+fn plan_veth_pairs_to_host(
+    ctx: &Context,
+    host: &mut NetlinkSocket,
+    router: &DesiredRouter,
+    router_state: &RouterNetlinkDump,
+    diff: &mut NetnsDiff,
+) -> Result<Vec<PlannedChange>> {
+    let mut changes = Vec::new();
     if let Some(pair) = &router.uplink {
-        let host_end = veth_pair::plan_veth_pair(
-            &mut host,
-            &router,
-            router_state,
-            pair,
-            RouterToHostVethPair::DEFAULT_MTU,
-        )?;
+        let mtu = RouterToHostVethPair::DEFAULT_MTU;
+        let host_end = veth_pair::plan_veth_pair(host, router, router_state, pair, mtu)?;
         if host_end.link.is_none() {
             diff.recreated_links.insert(pair.inside.clone());
         }
-        changes.extend(plan_uplink_changes(&mut host, &router, host_end)?);
+        changes.extend(plan_uplink_changes(host, router, host_end)?);
     }
 
     let mut planned_bridges = vlan_link::AlreadyPlannedBridges::new();
     for vlan in &router.vlan_links {
         let (change, is_new) = vlan_link::plan_veth_into_bridge_vlan(
             ctx,
-            &mut host,
-            &router,
+            host,
+            router,
             router_state,
             vlan,
             &mut planned_bridges,
@@ -422,58 +470,71 @@ fn plan_links_routes_and_tables(
         if is_new {
             diff.recreated_links.insert(link.clone());
         }
-        if change.as_ref().is_some_and(|change| change.steps.is_err()) {
-            diff.desired
-                .retain(|object| object.link_name() != Some(link));
+        if let Some(change) = change {
+            if change.steps.is_err() {
+                diff.desired
+                    .retain(|object| object.link_name() != Some(link));
+            }
+            changes.push(change);
         }
-        changes.extend(change);
     }
+    Ok(changes)
+}
 
-    changes.extend(diff.plan_tunnel_changes(&router.tunnels, router_state));
-    changes.extend(diff.plan_remaining_changes(is_current));
-
-    let forwards = managed_networks.build_port_forwards(&read_port_publishing_attachments(
-        ctx,
-        managed_networks.tenants.get(tenant),
-        &router,
-    )?);
-    let step_netns = HostOrRouterNetns::Router(router.netns.clone());
+/// Plans all of a router's nftables tables except those for access lists and services. The main
+/// table comes last.
+fn plan_small_nft_tables(
+    ctx: &Context,
+    snapshot: &RouterSnapshot<'_>,
+    mut router: DesiredRouter,
+    fabric: &FabricView,
+) -> Result<Vec<PlannedChange>> {
+    let RouterSnapshot {
+        managed_networks,
+        tenant,
+        netns,
+        router_state,
+        routed_attachments: routed,
+    } = *snapshot;
+    let tenant_networks = managed_networks.for_tenant(tenant);
+    let publishers =
+        read_port_publishing_attachments(ctx, managed_networks.tenants.get(tenant), &router)?;
+    let forwards = managed_networks.build_port_forwards(&publishers);
     adapt_rules_to_outdated_agent(ctx, &mut router);
+
+    let mut changes = Vec::new();
+    let step_netns = HostOrRouterNetns::Router(router.netns.clone());
     for table in std::mem::take(&mut router.rules_only_tables) {
-        changes.extend(nft_diff::plan_rules_only_table_change(
+        changes.push(nft_diff::plan_rules_only_table_change(
             &step_netns,
             netns,
             table,
         )?);
     }
 
-    if managed_networks.overlay.is_some()
-        || router_state
-            .link_by_name(&names::routed_vxlan_ifname())
-            .is_some()
-    {
-        let tenant_networks = managed_networks.for_tenant(tenant);
-        let table = fabric_ports::plan_ingress_table_change(
+    let has_tunnel = router_state
+        .link_by_name(&names::routed_vxlan_ifname())
+        .is_some();
+    if managed_networks.overlay.is_some() || has_tunnel {
+        changes.push(fabric_ports::plan_ingress_table_change(
             ctx,
             tenant_networks,
             netns,
-            hosts.as_ref(),
-            is_current,
-        )?;
-        changes.extend(table);
+            fabric.ingress_hosts.as_ref(),
+            fabric.is_current,
+        )?);
     }
 
-    let gateway = host_member::host_gateway::plan_router_dnat_table_change(
+    changes.push(host_member::host_gateway::plan_router_dnat_table_change(
         ctx,
-        managed_networks.for_tenant(tenant),
+        tenant_networks,
         routed,
         true,
-    )?;
-    changes.extend(gateway);
-    changes.extend(plan_router_nft_table_change(
+    )?);
+    changes.push(plan_router_nft_table_change(
         ctx, tenant, router, netns, &forwards,
     )?);
-    Ok(changes)
+    Ok(changes.into_iter().flatten().collect())
 }
 
 /// Leaves out the router's VXLAN sender checks while an agent of release 0.2 or earlier runs. That
@@ -485,6 +546,27 @@ fn adapt_rules_to_outdated_agent(ctx: &Context, router: &mut DesiredRouter) {
     }
 }
 
+/// Plans to turn off IPv6 forwarding on the uplink of a tenant without IPv6. An interrupted change
+/// may have turned on the forwarding and nothing else.
+fn plan_ipv6_forwarding_reset(router: &DesiredRouter, uplink: &IfName) -> Option<PlannedChange> {
+    let ipv6_sysctl =
+        |name, value| NetnsConfigObject::new_link_sysctl("ipv6/conf", uplink, name, value);
+    let is_forwarding = |link: &str| {
+        sysctl::get(&format!("net/ipv6/conf/{link}/force_forwarding"))
+            .is_some_and(|value| value == "1")
+    };
+    let needs_reset = router.outside.contains(&ipv6_sysctl("disable_ipv6", "1"))
+        && is_forwarding(uplink.as_str())
+        && !is_forwarding("default");
+    if !needs_reset {
+        return None;
+    }
+
+    let reset = ipv6_sysctl("force_forwarding", "0");
+    Some(PlannedChange::for_missing_object(&HostOrRouterNetns::Host, &reset).without_description())
+}
+
+/// Plans the changes to the uplink's end on the host.
 fn plan_uplink_changes(
     host: &mut NetlinkSocket,
     router: &DesiredRouter,
@@ -508,6 +590,7 @@ fn plan_uplink_changes(
         return Ok(changes);
     };
 
+    // Read what the existing link has.
     let name: IfName = link.name.parse()?;
     let addresses = addr::list_on_link(host, link.index)
         .or_fail_with(|| format!("cannot read the addresses of `{name}`"))?;
@@ -533,22 +616,8 @@ fn plan_uplink_changes(
         .map(|route| NetnsConfigObject::Route(route.with_link(Some(name.clone()))));
     actual.extend(routes.clone());
 
-    // Turn off IPv6 forwarding on the uplink of a tenant without IPv6. An interrupted change may
-    // have turned on the forwarding and nothing else.
-    let without_ipv6 = NetnsConfigObject::new_link_sysctl("ipv6/conf", &name, "disable_ipv6", "1");
-    let is_forwarding = |link: &str| {
-        sysctl::get(&format!("net/ipv6/conf/{link}/force_forwarding"))
-            .is_some_and(|value| value == "1")
-    };
-    if router.outside.contains(&without_ipv6)
-        && is_forwarding(name.as_str())
-        && !is_forwarding("default")
-    {
-        let reset = NetnsConfigObject::new_link_sysctl("ipv6/conf", &name, "force_forwarding", "0");
-        changes.push(
-            PlannedChange::for_missing_object(&HostOrRouterNetns::Host, &reset)
-                .without_description(),
-        );
+    if let Some(reset) = plan_ipv6_forwarding_reset(router, &name) {
+        changes.push(reset);
     }
 
     let missing = router.outside.difference(&actual);
@@ -556,6 +625,7 @@ fn plan_uplink_changes(
         missing.map(|object| PlannedChange::for_missing_object(&HostOrRouterNetns::Host, object)),
     );
 
+    // Delete the surplus addresses and routes, unless adding a desired object replaces them.
     let configured = addresses
         .iter()
         .filter(|address| is_not_loopback_or_link_local6(address))
@@ -642,13 +712,16 @@ fn plan_router_nft_table_change(
             )?);
     }
 
-    let read_result =
-        netns.map(|netns| netns.run_inside(|| nft_diff::read_table(ROUTER_TABLE, true))?);
-    // A new router has no connections that began without NAT, so there are no stale flows to
-    // delete.
-    let translated = netns.map_or(Vec::new(), |_| router.translated);
+    let (existing, translated) = match netns {
+        Some(netns) => (
+            netns.run_inside(|| nft_diff::read_table(ROUTER_TABLE, true))??,
+            router.translated,
+        ),
+        // A new router has no connections that began without NAT, so there are no stale flows to
+        // delete.
+        None => (None, Vec::new()),
+    };
     let step_netns = HostOrRouterNetns::Router(router.netns);
-    let existing = read_result.transpose()?.flatten();
     Ok(nft_diff::plan_table_change(
         &step_netns,
         existing,

@@ -99,7 +99,108 @@ impl DesiredRouter {
     }
 }
 
+/// The parts of a router that its networks contribute.
+#[derive(Default)]
+struct NetworkParts {
+    inside: BTreeSet<NetnsConfigObject>,
+    tunnels: Vec<DesiredOverlayLink>,
+    vlan_links: Vec<RouterVlanLink>,
+}
+
+impl NetworkParts {
+    /// Adds the router's link into a network's VLAN, if the network has a VLAN. The link gets the
+    /// gateway addresses, unless it becomes a port of `router_bridge`.
+    fn add_vlan_link(
+        &mut self,
+        network: &NetworkName,
+        spec: &NetworkSpec,
+        router_bridge: Option<&IfName>,
+        mark: &str,
+    ) {
+        let (Some(bridge), Some(vlan)) = (&spec.bridge, spec.vlan) else {
+            return;
+        };
+
+        let name = names::vlan_link_ifname(network);
+        match router_bridge {
+            Some(router_bridge) => self
+                .inside
+                .extend(port_master_and_up_objects(&name, router_bridge)),
+            None => self
+                .inside
+                .extend(gateway_addresses(spec).flat_map(|ip| address_and_subnet_route(&name, ip))),
+        }
+        self.inside.insert(NetnsConfigObject::Up(name.clone()));
+        self.vlan_links.push(RouterVlanLink {
+            network: network.clone(),
+            pair: RouterToHostVethPair::for_bridge_port(mark, name),
+            bridge: bridge.clone(),
+            vlan,
+        });
+    }
+
+    /// Adds the gateway addresses and the routes of a network whose containers have routed ports.
+    fn add_routed_network(&mut self, spec: &NetworkSpec) {
+        for &gateway in &spec.gateways {
+            self.inside.insert(NetnsConfigObject::Address(
+                names::lo_ifname(),
+                gateway.into(),
+            ));
+        }
+        // Add a blackhole route for each subnet, so that the router drops packets for unassigned
+        // addresses and does not answer ARP for them.
+        for &subnet in &spec.subnets {
+            self.inside.insert(build_route_object(subnet, None, None));
+        }
+    }
+}
+
 impl ManagedNetworks {
+    /// Builds the links, addresses and routes that a tenant's networks need inside the router.
+    fn build_network_parts(
+        &self,
+        tenant: &TenantName,
+        number: u16,
+        mark: &str,
+        store: StoreId,
+    ) -> NetworkParts {
+        let mut parts = NetworkParts::default();
+        if let Some(overlay) = &self.overlay {
+            let (tunnel, objects) = overlay.desired_routed_vxlan(number, store);
+            parts.tunnels.push(tunnel);
+            parts.inside.extend(objects);
+        }
+
+        for (network, spec) in self.networks_of_tenant(tenant) {
+            // A stretched network is one layer 2 segment across all hosts of the fabric.
+            let stretched = self.overlay.as_ref().zip(self.segments.get(network));
+            let router_bridge =
+                (spec.layer2 || stretched.is_some()).then(|| names::layer2_bridge_ifname(network));
+            if let Some(bridge) = &router_bridge {
+                parts
+                    .inside
+                    .extend(desired_in_router_bridge_objects(bridge, spec));
+                if let Some((overlay, segment)) = stretched {
+                    // Every host's gateway has the same MAC, and VXLAN drops frames from its own
+                    // MAC, so containers see only their local gateway.
+                    let name = names::layer2_vxlan_ifname(network);
+                    let vni = names::tenant_segment_to_vni(number, *segment);
+                    parts
+                        .inside
+                        .extend(port_master_and_up_objects(&name, bridge));
+                    let tunnel = overlay.desired_vxlan(name, vni, names::ROUTER_PORT_MAC, store);
+                    parts.tunnels.push(tunnel);
+                }
+            }
+
+            parts.add_vlan_link(network, spec, router_bridge.as_ref(), mark);
+            if spec.is_routed() && !spec.layer2 {
+                parts.add_routed_network(spec);
+            }
+        }
+        parts
+    }
+
     /// Builds the desired state of a tenant's router. Returns `None` if the tenant has no networks.
     pub fn build_desired_router(
         &self,
@@ -108,74 +209,21 @@ impl ManagedNetworks {
     ) -> Option<DesiredRouter> {
         let number = *self.tenants.get(tenant)?;
         let mark = names::router_owner_mark(tenant, store);
-        let mut inside = BTreeSet::from([NetnsConfigObject::Up(names::lo_ifname())]);
-        let mut vlan_links = Vec::new();
+        let NetworkParts {
+            mut inside,
+            tunnels,
+            vlan_links,
+        } = self.build_network_parts(tenant, number, &mark, store);
+        inside.insert(NetnsConfigObject::Up(names::lo_ifname()));
+
         let mut translated = Vec::new();
         let mut internal = Vec::new();
-        let mut tunnels = Vec::new();
-
-        if let Some(overlay) = &self.overlay {
-            let (tunnel, objects) = overlay.desired_routed_vxlan(number, store);
-            tunnels.push(tunnel);
-            inside.extend(objects);
-        }
-
-        for (network, spec) in self.networks_of_tenant(tenant) {
+        for (_, spec) in self.networks_of_tenant(tenant) {
             if spec.internal {
                 internal.extend(&spec.subnets);
             } else {
                 translated.extend(&spec.subnets);
             }
-
-            let stretched = self.overlay.as_ref().zip(self.segments.get(network));
-            let router_bridge =
-                (spec.layer2 || stretched.is_some()).then(|| names::layer2_bridge_ifname(network));
-            if let Some(bridge) = &router_bridge {
-                inside.extend(desired_in_router_bridge_objects(bridge, spec));
-                if let Some((overlay, segment)) = stretched {
-                    // Every host's gateway has the same MAC, and VXLAN drops frames from its own
-                    // MAC, so containers see only their local gateway.
-                    let name = names::layer2_vxlan_ifname(network);
-                    let vni = names::tenant_segment_to_vni(number, *segment);
-                    inside.extend(port_master_and_up_objects(&name, bridge));
-                    tunnels.push(overlay.desired_vxlan(name, vni, names::ROUTER_PORT_MAC, store));
-                }
-            }
-
-            if let Some((bridge, vlan)) = spec.bridge.clone().zip(spec.vlan) {
-                let name = names::vlan_link_ifname(network);
-                match &router_bridge {
-                    Some(router_bridge) => {
-                        inside.extend(port_master_and_up_objects(&name, router_bridge));
-                    }
-                    None => inside.extend(
-                        gateway_addresses(spec).flat_map(|ip| address_and_subnet_route(&name, ip)),
-                    ),
-                }
-                inside.insert(NetnsConfigObject::Up(name.clone()));
-                vlan_links.push(RouterVlanLink {
-                    network: network.clone(),
-                    pair: RouterToHostVethPair::for_bridge_port(&mark, name),
-                    bridge,
-                    vlan,
-                });
-            }
-
-            if !spec.is_routed() || spec.layer2 {
-                continue;
-            }
-            inside.extend(
-                spec.gateways
-                    .iter()
-                    .map(|ip| NetnsConfigObject::Address(names::lo_ifname(), (*ip).into())),
-            );
-            // Add a blackhole route for each subnet, so that the router drops packets for
-            // unassigned addresses and does not answer ARP for them.
-            inside.extend(
-                spec.subnets
-                    .iter()
-                    .map(|subnet| build_route_object(*subnet, None, None)),
-            );
         }
 
         let has_ipv6 = translated.iter().chain(&internal).any(IpNetwork::is_ipv6);
@@ -245,10 +293,11 @@ impl ManagedNetworks {
         inside.insert(NetnsConfigObject::Mtu(pair.inside.clone(), mtu));
         outside.insert(NetnsConfigObject::Mtu(pair.outside.clone(), mtu));
 
-        let route = self
-            .snat_range
-            .host_route_to_tenant(number)
-            .filter(|_| has_ipv4);
+        let route = if has_ipv4 {
+            self.snat_range.host_route_to_tenant(number)
+        } else {
+            None
+        };
         if self.exits.contains_key(tenant) {
             let families = subnets.iter().map(IpNetwork::is_ipv6);
             inside.extend(families.map(|ipv6| {

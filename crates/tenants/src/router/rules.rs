@@ -16,6 +16,7 @@ use netpipe_plan::router::names::ROUTER_UPLINK_IFNAME;
 use netpipe_plan::router::{DnatPortMapKind, LocalOverlayConfig};
 use netpipe_spec::StoreId;
 use netpipe_sys::firewall::NftExpr::{self, Accept, Drop, Masquerade, Translated, Within};
+use netpipe_sys::firewall::NftRule;
 use netpipe_sys::firewall::PacketSide::{Destination, Source};
 use netpipe_sys::firewall::{
     ConntrackHelper, IpFamily, L4Protocol, NfHook, NftChain, NftSet, NftTable, NftVerdict,
@@ -35,7 +36,11 @@ const CLOUD_METADATA_ADDRESSES: [IpAddr; 5] = [
 /// serves it at the same address. The verdict for DNS is `return` instead of `accept`, so that an
 /// internal network still blocks the queries.
 fn build_cloud_metadata_drop_chain() -> NftChain {
-    let dns = |protocol| rule!("DNS" => NftExpr::Port(protocol, Destination, 53), NftExpr::Verdict(NftVerdict::Return));
+    const DNS_PORT: u16 = 53;
+    let dns = |protocol| {
+        let to_dns_port = NftExpr::Port(protocol, Destination, DNS_PORT);
+        rule!("DNS" => to_dns_port, NftExpr::Verdict(NftVerdict::Return))
+    };
     let mut rules = vec![dns(L4Protocol::Udp), dns(L4Protocol::Tcp)];
     rules.extend(
         CLOUD_METADATA_ADDRESSES
@@ -59,114 +64,148 @@ pub(crate) struct RouterTableInputs<'t> {
 /// Builds the table that isolates a tenant. The access lists are in a separate table, because this
 /// table's `forward` chain accepts replies unchecked.
 pub(crate) fn build_router_nft_table(store: StoreId, inputs: RouterTableInputs<'_>) -> NftTable {
-    let RouterTableInputs {
-        translated,
-        internal,
-        private,
-        helpers,
-        overlay,
-        limit: (limit, groups),
-    } = inputs;
-    let from_uplink = || match_ifname(Source, ROUTER_UPLINK_IFNAME);
-    let to_uplink = || match_ifname(Destination, ROUTER_UPLINK_IFNAME);
+    let metadata_chain = build_cloud_metadata_drop_chain();
+    let (reused_ip_jumps, reused_ip_chains) = blocked_addresses::build_reused_ip_nft_drop_rules();
 
-    let mut source = Vec::from_iter(
-        overlay.and_then(underlay_firewall::desired::build_unverified_vxlan_drop_rule),
-    );
-    source.extend(overlay.map(|_| ingress::source_check_exemption_rule()));
-    source.push(
-        rule!("nobody sends as another" => NftExpr::FailsReversePath, match_not_ifname(Source, "lo"), Drop),
-    );
-
-    // Assign helpers before NAT: on most kernels, NAT adjusts TCP sequence numbers only for a
-    // helper that was set before the translation.
-    let helper_rules = |link_match: NftExpr| {
-        let port =
-            |helper: &ConntrackHelper| NftExpr::Port(helper.transport, Destination, helper.port);
-        Vec::from_iter(helpers.iter().map(
-            |helper| rule!("helper" => link_match.clone(), port(helper), NftExpr::SetHelper(*helper)),
-        ))
-    };
-    let mut ports = helper_rules(from_uplink());
-    ports.extend(IpFamily::ALL.map(|family| {
-        let by_address = false;
-        rule!("published ports" => from_uplink(), DnatPortMapKind { family, by_address }.dnat_expr())
-    }));
-
-    let mut forward =
-        Vec::from_iter(overlay.and_then(underlay_firewall::desired::build_tenant_encap_drop_rule));
-    let mut sets = [DnatPortMapKind::build_all_nft_maps(), vec![groups]].concat();
-    let (jumps, reused_ip_chains) = blocked_addresses::build_reused_ip_nft_drop_rules();
-    if overlay.is_some() {
-        forward.extend(jumps);
-        sets.extend(
-            IpFamily::ALL
-                .into_iter()
-                .flat_map(blocked_addresses::build_host_and_reused_ip_sets),
-        );
-    }
-
-    forward.extend([
-        rule!("answers" => NftExpr::Established, Accept),
-        rule!("no connection" => NftExpr::Invalid, Drop),
-        rule!("published ports" => from_uplink(), Translated, Accept),
-        rule!("no way in" => from_uplink(), Drop),
-    ]);
-
-    let metadata = build_cloud_metadata_drop_chain();
-    forward.push(rule!("a cloud's services" => to_uplink(), NftExpr::Jump(metadata.name)));
-    for subnet in link_local_subnets() {
-        forward
-            .push(rule!("link-local addresses" => to_uplink(), Within(Destination, subnet), Drop));
-    }
-
-    for subnet in internal {
-        // Reject, so that the client gets an error at once, as in Docker. The drop rule is for a
-        // kernel that cannot reject.
-        let from_subnet = || Within(Source, *subnet);
-        forward.extend(
-            [NftExpr::Reject, Drop]
-                .map(|verdict| rule!("internal network" => to_uplink(), from_subnet(), verdict)),
-        );
-    }
-    if !internal.is_empty() {
-        // Also block unknown sources: a container in an internal network may have a second address
-        // from Docker's allocator.
-        let allow_outbound =
-            |subnet| rule!("outbound access" => to_uplink(), Within(Source, subnet), Accept);
-        forward.extend(translated.iter().copied().map(allow_outbound));
-        forward.extend(
-            [NftExpr::Reject, Drop]
-                .map(|verdict| rule!("internal network" => to_uplink(), verdict)),
-        );
-    }
-
-    // Check the connection limit in the NAT chain, which sees only the first packet of each
-    // connection.
-    let mut translate = vec![rule!("new connections" => to_uplink(), NftExpr::Jump(limit.name))];
-    translate.extend(helper_rules(to_uplink()));
-    translate.extend(private.map(|ip| rule!("outbound access" => to_uplink(), NftExpr::Snat(ip))));
-    translate.push(rule!("way out" => to_uplink(), Masquerade));
+    let source = build_source_check_rules(inputs.overlay);
+    let publish = build_dnat_rules(inputs.helpers);
+    let input = build_unsolicited_input_drop_rules(ROUTER_UPLINK_IFNAME, "no way in");
+    let forward = build_forward_rules(&inputs, reused_ip_jumps, metadata_chain.name);
+    let translate = build_snat_rules(&inputs);
+    let (limit_chain, limit_set) = inputs.limit;
 
     let mut chains = vec![
         base_chain("source", NfHook::Prerouting, RAW_PRIORITY, source),
-        base_chain("publish", NfHook::Prerouting, DSTNAT_PRIORITY, ports),
-        base_chain(
-            "input",
-            NfHook::Input,
-            FILTER_PRIORITY,
-            build_unsolicited_input_drop_rules(ROUTER_UPLINK_IFNAME, "no way in"),
-        ),
+        base_chain("publish", NfHook::Prerouting, DSTNAT_PRIORITY, publish),
+        base_chain("input", NfHook::Input, FILTER_PRIORITY, input),
         base_chain("forward", NfHook::Forward, FILTER_PRIORITY, forward),
         base_chain("translate", NfHook::Postrouting, SRCNAT_PRIORITY, translate),
-        limit,
-        metadata,
+        limit_chain,
+        metadata_chain,
     ];
-    if overlay.is_some() {
+    let mut sets = DnatPortMapKind::build_all_nft_maps();
+    sets.push(limit_set);
+    if inputs.overlay.is_some() {
         chains.extend(reused_ip_chains);
+        for family in IpFamily::ALL {
+            sets.extend(blocked_addresses::build_host_and_reused_ip_sets(family));
+        }
     }
+
     NftTable {
         sets,
         ..build_table(ROUTER_TABLE, store, chains)
     }
+}
+
+fn from_uplink() -> NftExpr {
+    match_ifname(Source, ROUTER_UPLINK_IFNAME)
+}
+
+fn to_uplink() -> NftExpr {
+    match_ifname(Destination, ROUTER_UPLINK_IFNAME)
+}
+
+/// Builds the rules that drop packets with a forged source.
+fn build_source_check_rules(overlay: Option<&LocalOverlayConfig>) -> Vec<NftRule> {
+    let mut rules = Vec::new();
+    if let Some(overlay) = overlay {
+        rules.extend(underlay_firewall::desired::build_unverified_vxlan_drop_rule(overlay));
+        rules.push(ingress::source_check_exemption_rule());
+    }
+
+    let not_from_loopback = match_not_ifname(Source, "lo");
+    rules.push(
+        rule!("nobody sends as another" => NftExpr::FailsReversePath, not_from_loopback, Drop),
+    );
+    rules
+}
+
+/// Builds the rules that assign conntrack helpers. They must come before NAT: on most kernels, NAT
+/// adjusts TCP sequence numbers only for a helper that was set before the translation.
+fn build_helper_rules(helpers: &[ConntrackHelper], link_match: &NftExpr) -> Vec<NftRule> {
+    let mut rules = Vec::new();
+    for &helper in helpers {
+        let port = NftExpr::Port(helper.transport, Destination, helper.port);
+        rules.push(rule!("helper" => link_match.clone(), port, NftExpr::SetHelper(helper)));
+    }
+    rules
+}
+
+fn build_dnat_rules(helpers: &[ConntrackHelper]) -> Vec<NftRule> {
+    let mut rules = build_helper_rules(helpers, &from_uplink());
+    for family in IpFamily::ALL {
+        let map = DnatPortMapKind {
+            family,
+            by_address: false,
+        };
+        rules.push(rule!("published ports" => from_uplink(), map.dnat_expr()));
+    }
+    rules
+}
+
+fn build_forward_rules(
+    inputs: &RouterTableInputs<'_>,
+    reused_ip_jumps: [NftRule; 2],
+    metadata_chain: &'static str,
+) -> Vec<NftRule> {
+    let mut rules = Vec::new();
+    if let Some(overlay) = inputs.overlay {
+        rules.extend(underlay_firewall::desired::build_tenant_encap_drop_rule(
+            overlay,
+        ));
+        rules.extend(reused_ip_jumps);
+    }
+
+    rules.extend([
+        rule!("answers" => NftExpr::Established, Accept),
+        rule!("no connection" => NftExpr::Invalid, Drop),
+        rule!("published ports" => from_uplink(), Translated, Accept),
+        rule!("no way in" => from_uplink(), Drop),
+        rule!("a cloud's services" => to_uplink(), NftExpr::Jump(metadata_chain)),
+    ]);
+    for subnet in link_local_subnets() {
+        let to_subnet = Within(Destination, subnet);
+        rules.push(rule!("link-local addresses" => to_uplink(), to_subnet, Drop));
+    }
+
+    if !inputs.internal.is_empty() {
+        rules.extend(build_internal_network_rules(inputs));
+    }
+    rules
+}
+
+/// Builds the rules that deny outbound access to internal networks. They reject a packet, so that
+/// the client gets an error at once, as in Docker. The drop rules are for a kernel that cannot
+/// reject.
+fn build_internal_network_rules(inputs: &RouterTableInputs<'_>) -> Vec<NftRule> {
+    let mut rules = Vec::new();
+    for &subnet in inputs.internal {
+        for verdict in [NftExpr::Reject, Drop] {
+            rules.push(rule!("internal network" => to_uplink(), Within(Source, subnet), verdict));
+        }
+    }
+
+    // Also block unknown sources: a container in an internal network may have a second address from
+    // Docker's allocator.
+    for &subnet in inputs.translated {
+        rules.push(rule!("outbound access" => to_uplink(), Within(Source, subnet), Accept));
+    }
+    for verdict in [NftExpr::Reject, Drop] {
+        rules.push(rule!("internal network" => to_uplink(), verdict));
+    }
+    rules
+}
+
+fn build_snat_rules(inputs: &RouterTableInputs<'_>) -> Vec<NftRule> {
+    // Check the connection limit in this NAT chain, which sees only the first packet of each
+    // connection.
+    let (limit_chain, _) = &inputs.limit;
+    let mut rules = vec![rule!("new connections" => to_uplink(), NftExpr::Jump(limit_chain.name))];
+    rules.extend(build_helper_rules(inputs.helpers, &to_uplink()));
+    if let Some(ip) = inputs.private {
+        rules.push(rule!("outbound access" => to_uplink(), NftExpr::Snat(ip)));
+    }
+    rules.push(rule!("way out" => to_uplink(), Masquerade));
+    rules
 }

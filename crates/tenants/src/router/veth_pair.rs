@@ -35,8 +35,9 @@ pub(crate) fn plan_veth_pair(
 
     let mut steps = Vec::new();
     if let Some(link) = existing {
-        if inside.is_some_and(|inside| inside.peer == Some(link.index)) && link.peer_in_other_netns
-        {
+        let is_connected_to_router = inside.is_some_and(|inside| inside.peer == Some(link.index))
+            && link.peer_in_other_netns;
+        if is_connected_to_router {
             if link.alias.as_ref() != Some(&router.mark) {
                 steps.push(set_mark);
             }

@@ -50,10 +50,14 @@ pub(crate) fn plan_bridge_setup(
         attach_point::resolve_from_link_spec(host, &spec, None, &ctx.ovs_connect_options())?;
 
     let store = Some(ctx.store_id()?);
+    let is_first_use = planned_bridges.insert(name.clone());
+    if !is_first_use {
+        return Ok((attach_point, Vec::new()));
+    }
+
     let accept_ra = linux_bridge::read_default_accept_ra;
     let is_down = attach_point.host_link().is_some_and(|link| !link.up);
     let steps = match &attach_point {
-        _ if !planned_bridges.insert(name.clone()) => Vec::new(),
         AttachPoint::Bridge(ExistingOrMissingBridge::Missing(_)) => {
             bridge::create_bridge_steps(name, store, &ctx.host, None, accept_ra().as_deref())
         }
@@ -66,7 +70,8 @@ pub(crate) fn plan_bridge_setup(
             let mac = bridge::derive_bridge_mac(&ctx.host, name);
             ovs::create_bridge_steps(switch, store, mac, None, accept_ra().as_deref())
         }
-        _ => Vec::from_iter(is_down.then(|| Step::new_link_up(NetnsSide::Host, name))),
+        _ if is_down => vec![Step::new_link_up(NetnsSide::Host, name)],
+        _ => Vec::new(),
     };
     Ok((attach_point, steps))
 }
@@ -161,41 +166,40 @@ fn linux_bridge_port_steps(
     let attached_end = host_end.filter(|host_end| {
         host_end.master.is_some() && host_end.master == link.map(|link| link.index)
     });
-    let current = match attached_end {
-        Some(host_end) => bridge_vlan::get_port_vlans(host, host_end.index)
-            .or_fail_with(|| format!("cannot read the VLANs of `{port}`"))?,
-        None => {
-            if let Some(host_end) = host_end.filter(|host_end| host_end.up) {
-                // Keep the link down while it joins the bridge, because a new port starts in the
-                // default VLAN.
-                let set_up = |up| {
-                    Step::Lan(HostIpConfigStep::SetAdmin {
-                        name: port.clone(),
-                        up,
-                    })
-                };
-                before.push(set_up(false));
-                after.push(set_up(host_end.up));
-            }
-            let set_master = Step::SetMaster {
-                name: port.clone(),
-                master: Some(name.clone()),
-                before: None,
-            };
-            after.insert(0, set_master);
-            PortVlans::from_default_pvid(link.map_or(VlanId::new(1), |link| link.default_pvid))
-        }
+    let mut was_up = false;
+    let current = if let Some(host_end) = attached_end {
+        bridge_vlan::get_port_vlans(host, host_end.index)
+            .or_fail_with(|| format!("cannot read the VLANs of `{port}`"))?
+    } else {
+        was_up = host_end.is_some_and(|host_end| host_end.up);
+        after.push(Step::SetMaster {
+            name: port.clone(),
+            master: Some(name.clone()),
+            before: None,
+        });
+        PortVlans::from_default_pvid(link.map_or(VlanId::new(1), |link| link.default_pvid))
     };
 
     let desired = PortVlans::for_access_port(vlan_link.vlan);
     if current != desired {
-        let step = VlanStep::SetPortVlans {
+        after.push(Step::Vlan(VlanStep::SetPortVlans {
             port: port.clone(),
             is_bridge_itself: false,
             desired,
             before: current,
+        }));
+    }
+
+    // Keep the link down while it joins the bridge, because a new port starts in the default VLAN.
+    if was_up {
+        let set_up = |up| {
+            Step::Lan(HostIpConfigStep::SetAdmin {
+                name: port.clone(),
+                up,
+            })
         };
-        after.insert(usize::from(attached_end.is_none()), Step::Vlan(step));
+        before.push(set_up(false));
+        after.push(set_up(true));
     }
     Ok((before, after))
 }
@@ -222,7 +226,9 @@ fn add_veth_to_ovs_vlan_steps(
         let step = RouterStep::DisableChecksumOffload(vlan_link.pair.inside.clone());
         steps.push(HostOrRouterNetns::Router(router.netns.clone()).wrap_step(step));
     }
-    steps.extend(existing.map(|_| delete_ovs_port_step(ctx, name, &router.mark)));
+    if existing.is_some() {
+        steps.push(delete_ovs_port_step(ctx, name, &router.mark));
+    }
 
     let port = OvsPortConfig {
         bridge: vlan_link.bridge.clone(),

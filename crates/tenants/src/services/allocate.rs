@@ -125,8 +125,10 @@ pub fn check_services_can_be_allocated(
     used: &[IpNetwork],
 ) -> Result<()> {
     check_network_allows_backends(ctx, names, network)?;
-    let Some((network, tenant)) = network.zip(network.and_then(|(_, spec)| spec.tenant.as_ref()))
-    else {
+    let Some(network @ (network_name, spec)) = network else {
+        return Ok(());
+    };
+    let Some(tenant) = &spec.tenant else {
         return Ok(());
     };
 
@@ -134,12 +136,15 @@ pub fn check_services_can_be_allocated(
     for name in names {
         if ctx.registry()?.service(tenant, name)?.is_none() {
             FabricHosts::require_service_support(&find_hosts_on_older_release(ctx)?, name)?;
-            match choose_service_addresses(ctx, name, network, &used, 0) {
-                Err(error)
-                    if error.kind() == ErrorKind::Conflict
-                        && has_unused_services(ctx, network.0)? => {}
-                chosen => used.extend(chosen?.addresses),
+            let chosen = choose_service_addresses(ctx, name, network, &used, 0);
+            let is_full = chosen
+                .as_ref()
+                .is_err_and(|error| error.kind() == ErrorKind::Conflict);
+            // A real run would free the addresses of unused services in a full network.
+            if is_full && has_unused_services(ctx, network_name)? {
+                continue;
             }
+            used.extend(chosen?.addresses);
         }
     }
     Ok(())
@@ -247,9 +252,10 @@ fn find_or_create_service(
         return Ok(addresses.clone());
     }
 
+    let (tenant, _) = &id;
     let used = Vec::from_iter(backend.addresses.iter().map(IpNetwork::ip));
     for lost_races in 0..MAX_CAS_ATTEMPTS {
-        if let Some(existing) = registry.service(&id.0, name)? {
+        if let Some(existing) = registry.service(tenant, name)? {
             return Ok(existing.addresses);
         }
         if let Some(outage) = ctx.records.outage_error() {
@@ -260,13 +266,17 @@ fn find_or_create_service(
         }
 
         let networks = registry.readable_networks()?;
-        let restored =
-            ServiceRecord::from_addresses(&networks, &id.0, addresses).filter(|_| lost_races == 0);
+        // Try the addresses in the backend's record only once, because they may be taken.
+        let restored = if lost_races == 0 {
+            ServiceRecord::from_addresses(&networks, tenant, addresses)
+        } else {
+            None
+        };
         let record = match (restored, find_attachment_network(backend, &networks)) {
             (Some(restored), _) => restored,
-            (None, Some(network)) if network.1.tenant == backend.tenant => {
+            (None, Some(network @ (network_name, spec))) if spec.tenant == backend.tenant => {
                 let backend_services = Vec::from_iter(backend.service_ids());
-                retry_after_reclaiming_addresses(ctx, network.0, &backend_services, || {
+                retry_after_reclaiming_addresses(ctx, network_name, &backend_services, || {
                     choose_service_addresses(ctx, name, network, &used, lost_races)
                 })?
             }
@@ -296,6 +306,7 @@ fn choose_service_addresses(
     let registry = ctx.registry()?;
     let mut addresses = Vec::new();
     for is_ipv6 in [false, true] {
+        // Use the first subnet of the family that is not full.
         let mut chosen = Ok(Vec::new());
         for subnet in spec
             .subnets
@@ -335,15 +346,14 @@ pub fn retry_after_reclaiming_addresses<T>(
     kept: &[ServiceId],
     choose: impl Fn() -> Result<T>,
 ) -> Result<T> {
-    match choose() {
-        Err(error)
-            if error.kind() == ErrorKind::Conflict
-                && reclaim_unused_service_addresses(ctx, network, kept)? =>
-        {
-            choose()
-        }
-        result => result,
+    let result = choose();
+    let is_full = result
+        .as_ref()
+        .is_err_and(|error| error.kind() == ErrorKind::Conflict);
+    if is_full && reclaim_unused_service_addresses(ctx, network, kept)? {
+        return choose();
     }
+    result
 }
 
 /// Frees addresses in a full network by removing its services without backends, except the services

@@ -28,13 +28,15 @@ pub(crate) fn plan_service_changes(
     router: &RouterSnapshot<'_>,
     full_comparison: bool,
 ) -> Result<Vec<PlannedChange>> {
-    if !full_comparison
-        && router.netns.is_some()
-        && vips_have_routes_and_backends_veths(
-            router.netns,
-            router.router_state,
-            router.routed_attachments,
-        )?
+    let RouterSnapshot {
+        netns,
+        router_state,
+        routed_attachments,
+        ..
+    } = *router;
+    let may_skip_comparison = !full_comparison && netns.is_some();
+    if may_skip_comparison
+        && vips_have_routes_and_backends_veths(netns, router_state, routed_attachments)?
     {
         return Ok(Vec::new());
     }
@@ -47,8 +49,9 @@ pub(crate) fn plan_service_changes(
     )
 }
 
-/// Returns whether each service address in the table has its route, and each active local backend
-/// still has its port in the router.
+/// Checks cheaply whether the service table agrees with the router's links and routes. Returns true
+/// if each virtual IP (service address) in the table has its route, and each active local backend
+/// still has its veth port in the router.
 pub fn vips_have_routes_and_backends_veths(
     netns: Option<&Netns>,
     router_state: &RouterNetlinkDump,
@@ -58,51 +61,71 @@ pub fn vips_have_routes_and_backends_veths(
         return Ok(table::existing_service_routes(router_state).is_empty());
     };
 
-    let ports = netns_diff::link_names_matching(router_state, |_| true);
-    let read_error = || SERVICES_TABLE.read_error_message();
-    let is_backend_without_port = |record: &&AttachmentRecord| {
-        record.backend.is_some() && !record.router_port.iter().any(|port| ports.contains(port))
-    };
-    let without_port = attachments.iter().filter(is_backend_without_port);
-    for (set, key) in without_port
-        .flat_map(|record| &record.addresses)
-        .map(|address| hairpin_set_and_key(address.ip()))
-    {
-        if table
-            .get_element(&set, &key)
-            .or_fail_with(read_error())?
-            .is_some()
-        {
-            return Ok(false);
-        }
+    if has_backend_without_port(&mut table, router_state, attachments)? {
+        return Ok(false);
     }
 
+    // Only IPv4 service addresses have routes, and any IPv4 address selects their map.
     let (count_map, _) = Frontend::Address(Ipv4Addr::UNSPECIFIED.into()).backend_count_key();
-    let counts = BTreeSet::from_iter(
-        table
-            .read_set_elements(&count_map)
-            .or_fail_with(read_error())?,
-    );
-    Ok(
-        BackendsByFrontend::from_set_elements(&counts).service_address_routes()
-            == table::existing_service_routes(router_state),
-    )
+    let counts = table
+        .read_set_elements(&count_map)
+        .or_fail_with(SERVICES_TABLE.read_error_message())?;
+    let frontends = BackendsByFrontend::from_set_elements(&BTreeSet::from_iter(counts));
+    Ok(frontends.service_address_routes() == table::existing_service_routes(router_state))
+}
+
+/// Returns whether the table still lists a local backend whose port is missing from the router.
+fn has_backend_without_port(
+    table: &mut OpenNftTable,
+    router_state: &RouterNetlinkDump,
+    attachments: &[AttachmentRecord],
+) -> Result<bool> {
+    let ports = netns_diff::link_names_matching(router_state, |_| true);
+    for record in attachments {
+        let has_port = record
+            .router_port
+            .as_ref()
+            .is_some_and(|port| ports.contains(port));
+        if record.backend.is_none() || has_port {
+            continue;
+        }
+
+        // The hairpin set has an element for each address of an active local backend.
+        for address in &record.addresses {
+            let (set, key) = hairpin_set_and_key(address.ip());
+            let element = table
+                .get_element(&set, &key)
+                .or_fail_with(SERVICES_TABLE.read_error_message())?;
+            if element.is_some() {
+                return Ok(true);
+            }
+        }
+    }
+    Ok(false)
 }
 
 /// Returns whether a few small reads prove that the tenant has no services.
 fn tenant_has_no_services(router: &RouterSnapshot<'_>, ctx: &Context) -> Result<bool> {
     let kv = ctx.records.kv()?;
-    Ok(!ctx.records.is_offline()
-        && router
-            .routed_attachments
-            .iter()
-            .all(|record| record.backend.is_none())
-        && table::existing_service_routes(router.router_state).is_empty()
-        && kv
-            .get_prefix(&keys::tenant_services_prefix(router.tenant))?
-            .is_empty()
-        && (ctx.fabric_overlay().is_none()
-            || kv.get(&keys::node_enrolment_key(&ctx.host))?.is_some()))
+    let has_backends = router
+        .routed_attachments
+        .iter()
+        .any(|record| record.backend.is_some());
+    let has_service_routes = !table::existing_service_routes(router.router_state).is_empty();
+    if ctx.records.is_offline() || has_backends || has_service_routes {
+        return Ok(false);
+    }
+
+    let services = kv.get_prefix(&keys::tenant_services_prefix(router.tenant))?;
+    if !services.is_empty() {
+        return Ok(false);
+    }
+
+    // A fabric's store that lacks this host was wiped or restored, so it proves nothing.
+    if ctx.fabric_overlay().is_none() {
+        return Ok(true);
+    }
+    Ok(kv.get(&keys::node_enrolment_key(&ctx.host))?.is_some())
 }
 
 fn desired_frontends(
@@ -159,21 +182,17 @@ fn plan_tenant_nft_table_and_routes(
     let store = ctx.store_id()?;
     let mut routes = BTreeSet::new();
     let change = SERVICES_TABLE.plan_full_sync(store, router.tenant, table, |actual| {
-        let mesh_snapshot = match mesh_cache.get() {
-            Some(mesh_snapshot) => mesh_snapshot,
-            None => {
-                mesh::read_with_services(ctx).map(|snapshot| mesh_cache.get_or_init(|| snapshot))?
-            }
-        };
+        let mesh_snapshot = get_or_read_mesh(ctx, mesh_cache)?;
         let frontends = desired_frontends(router, ctx, mesh_snapshot, actual)?;
         routes = frontends.service_address_routes();
-        Ok((!frontends.0.is_empty()).then(|| {
-            let mut ruleset = frontends.build_chains_and_elements(actual);
-            ruleset
-                .chains
-                .extend(desired::build_dnat_and_hairpin_chains().chains);
-            ruleset
-        }))
+        if frontends.0.is_empty() {
+            return Ok(None);
+        }
+
+        let mut ruleset = frontends.build_chains_and_elements(actual);
+        let base_chains = desired::build_dnat_and_hairpin_chains().chains;
+        ruleset.chains.extend(base_chains);
+        Ok(Some(ruleset))
     })?;
 
     let netns_name = names::router_netns_name(router.tenant, store);
@@ -181,6 +200,17 @@ fn plan_tenant_nft_table_and_routes(
     Ok(table::plan_table_and_route_changes(
         change, netns_name, &before, &routes,
     ))
+}
+
+fn get_or_read_mesh<'c>(
+    ctx: &Context,
+    cache: &'c OnceCell<MeshSnapshot>,
+) -> Result<&'c MeshSnapshot> {
+    if let Some(snapshot) = cache.get() {
+        return Ok(snapshot);
+    }
+    let snapshot = mesh::read_with_services(ctx)?;
+    Ok(cache.get_or_init(|| snapshot))
 }
 
 /// Converges the whole service table of a tenant's router, if the router exists. The caller must
@@ -213,11 +243,14 @@ pub(crate) fn converge_all_routers(ctx: &Context) -> Result<bool> {
 
     // Converge every router before returning an error, so that one faulty router does not leave a
     // dead host's backends in the other routers.
-    let routers = lookup::list_tenants_with_router(ctx)?;
-    let results = Vec::from_iter(routers.iter().map(|tenant| {
-        converge_tenant_nft_table(ctx, managed_networks.for_tenant(tenant), &mesh_cache)
-    }));
-    results
-        .into_iter()
-        .try_fold(false, |changed, result| Ok(changed | result?))
+    let mut results = Vec::new();
+    for tenant in lookup::list_tenants_with_router(ctx)? {
+        results.push(converge_tenant_nft_table(
+            ctx,
+            managed_networks.for_tenant(&tenant),
+            &mesh_cache,
+        ));
+    }
+    let changed: Vec<bool> = results.into_iter().collect::<Result<_>>()?;
+    Ok(changed.contains(&true))
 }

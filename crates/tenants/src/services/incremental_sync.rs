@@ -1,5 +1,6 @@
-//! Rewrites only the frontends whose backends have changed in a router's service table. The cost
-//! does not grow with the number of other services.
+//! Rewrites only the frontends whose backends have changed in a router's service table. A frontend
+//! is a service address or a published port. The cost does not grow with the number of other
+//! services.
 
 use std::cell::OnceCell;
 use std::collections::BTreeSet;
@@ -138,25 +139,21 @@ impl PartialTableReader {
             .collect();
         let mut keys = Vec::from_iter(local_ips.into_iter().map(hairpin_set_and_key));
         let mut chains = Vec::from_iter(base_chains.cloned());
-        for ((chain, _), (set, element)) in after
-            .distinct_backend_counts()
-            .into_iter()
-            .map(services::desired::build_balancer_chain)
-        {
+        for count in after.distinct_backend_counts() {
+            let ((chain, _), (verdict_map, jump)) = services::desired::build_balancer_chain(count);
             chains.push(chain);
-            keys.push((set, element.key));
+            keys.push((verdict_map, jump.key));
         }
 
         for (set, key) in keys {
-            self.snapshot
-                .elements
-                .extend(self.table.get_element(&set, &key)?);
+            if let Some(element) = self.table.get_element(&set, &key)? {
+                self.snapshot.elements.insert(element);
+            }
         }
         for chain in chains {
-            let comments = self.table.read_rule_comments(&chain)?;
-            self.snapshot
-                .chains
-                .extend(comments.map(|comments| (chain, comments)));
+            if let Some(comments) = self.table.read_rule_comments(&chain)? {
+                self.snapshot.chains.insert(chain, comments);
+            }
         }
         Ok(())
     }
@@ -232,7 +229,9 @@ fn desired_attachment_frontends(
     let registry = ctx.registry()?;
     let mut current = Vec::new();
     for owner in BTreeSet::from_iter(records.iter().map(|record| &record.owner)) {
-        current.extend(registry.attachment(owner)?);
+        if let Some(record) = registry.attachment(owner)? {
+            current.push(record);
+        }
     }
 
     let changed = Vec::from_iter(records.iter().copied().chain(&current));
@@ -261,6 +260,7 @@ fn desired_attachment_frontends(
         .read_frontends(backends.iter().flat_map(MeshBackend::frontends))
         .or_fail_with(SERVICES_TABLE.read_error_message())?;
 
+    // Remove the changed attachments from their frontends, and add back those that still serve.
     let is_drained = is_this_host_drained(ctx)?;
     frontends.remove_backends_if(|owner| owners.contains(&owner));
     let is_live = |record: &&AttachmentRecord| {
@@ -300,9 +300,10 @@ pub(crate) fn sync_services_of_local_attachments(
         let has_ports = tenant_records
             .iter()
             .any(|record| attachment_has_non_fabric_ports(record));
-        if tenant_records.iter().any(|record| record.backend.is_some())
-            || has_ports && SERVICES_TABLE.open_for_tenant(ctx, tenant)?.is_some()
-        {
+        let has_backend = tenant_records.iter().any(|record| record.backend.is_some());
+        let affects_table =
+            has_backend || (has_ports && SERVICES_TABLE.open_for_tenant(ctx, tenant)?.is_some());
+        if affects_table {
             let _lock = ctx.lock_services()?;
             let plan = PartialTableReader::plan_frontend_changes(ctx, tenant, |reader| {
                 desired_attachment_frontends(ctx, reader, tenant, &tenant_records)
@@ -340,7 +341,10 @@ pub fn has_attachment_drift(ctx: &Context, record: &AttachmentRecord) -> Result<
     let plan = PartialTableReader::plan_frontend_changes(ctx, tenant, |reader| {
         desired_attachment_frontends(ctx, reader, tenant, &[record])
     })?;
-    Ok(!matches!(plan, IncrementalPlan::Changes(changes) if changes.is_empty()))
+    match plan {
+        IncrementalPlan::Changes(changes) => Ok(!changes.is_empty()),
+        IncrementalPlan::NeedsFullSync => Ok(true),
+    }
 }
 
 /// Returns whether a local attachment's first address is a backend of any service in the router's
@@ -382,48 +386,44 @@ pub(crate) fn apply_mesh_changes_to_frontends(
     // Taking the lock waits for any full comparison, or router creation, that read the store before
     // these changes.
     let _lock = ctx.lock_services()?;
-    let read_desired = |reader: &mut PartialTableReader| {
+    let plan = PartialTableReader::plan_frontend_changes(ctx, tenant, |reader| {
         let mut frontends = reader
             .read_frontends(touched)
             .or_fail_with(SERVICES_TABLE.read_error_message())?;
-
-        let unreachable = unreachable_hosts::read_from_state_file(&ctx.state_dir);
-        // Check the drain again: a host may have been drained while this thread waited for the
-        // lock.
-        let cache = ctx.records.config().cache.as_ref();
-        let is_drained = |host: &str| {
-            cache.is_some_and(|cache| {
-                cache
-                    .read_contents(|contents| contents.get(&keys::drained_host_key(host)).is_some())
-            })
-        };
-        let is_excluded = |host: &str| unreachable.contains(host) || is_drained(host);
-
-        for change in changes {
-            match change {
-                MeshChange::ServiceOpened(ip) => frontends.add_frontend(Frontend::Address(*ip)),
-                MeshChange::BackendJoined(backend) if !is_excluded(&backend.owner.host) => {
-                    for frontend in backend.frontends() {
-                        frontends.add_frontend(frontend);
-                    }
-                    frontends.add_backend(
-                        BackendOwnerHash::for_remote_attachment(&backend.owner),
-                        backend.dnat_targets(),
-                    );
-                }
-                MeshChange::BackendLeft(backend) => {
-                    let owner = BackendOwnerHash::for_remote_attachment(&backend.owner);
-                    frontends.remove_backends_if(|other| other == owner);
-                }
-                _ => {}
-            }
-        }
+        edit_frontends(ctx, &mut frontends, changes);
         Ok(frontends)
-    };
+    })?;
+    apply_or_resync_table(ctx, tenant, plan)
+}
 
-    apply_or_resync_table(
-        ctx,
-        tenant,
-        PartialTableReader::plan_frontend_changes(ctx, tenant, read_desired)?,
-    )
+/// Applies `changes` to `frontends`. Adds no backend of a host that is drained or unreachable.
+fn edit_frontends(ctx: &Context, frontends: &mut BackendsByFrontend, changes: &[MeshChange]) {
+    let unreachable = unreachable_hosts::read_from_state_file(&ctx.state_dir);
+    // Check the drain again: a host may have been drained while this thread waited for the lock.
+    let is_excluded = |host: &str| unreachable.contains(host) || is_drained_in_cache(ctx, host);
+
+    for change in changes {
+        match change {
+            MeshChange::ServiceOpened(ip) => frontends.add_frontend(Frontend::Address(*ip)),
+            MeshChange::BackendJoined(backend) if !is_excluded(&backend.owner.host) => {
+                for frontend in backend.frontends() {
+                    frontends.add_frontend(frontend);
+                }
+                let owner = BackendOwnerHash::for_remote_attachment(&backend.owner);
+                frontends.add_backend(owner, backend.dnat_targets());
+            }
+            MeshChange::BackendLeft(backend) => {
+                let owner = BackendOwnerHash::for_remote_attachment(&backend.owner);
+                frontends.remove_backends_if(|other| other == owner);
+            }
+            _ => {}
+        }
+    }
+}
+
+fn is_drained_in_cache(ctx: &Context, host: &str) -> bool {
+    let Some(cache) = &ctx.records.config().cache else {
+        return false;
+    };
+    cache.read_contents(|contents| contents.get(&keys::drained_host_key(host)).is_some())
 }

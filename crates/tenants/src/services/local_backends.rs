@@ -15,8 +15,10 @@ use netpipe_sys::firewall::IpFamily;
 /// the host is not drained. The record may still be pending, so that the backend is already active
 /// when its attach completes.
 pub(super) fn router_port_if_healthy(record: &AttachmentRecord) -> Option<&IfName> {
-    let is_healthy = record.backend.as_ref()?.health == BackendHealth::Healthy && !record.detaching;
-    record.router_port.as_ref().filter(|_| is_healthy)
+    if record.backend.as_ref()?.health != BackendHealth::Healthy || record.detaching {
+        return None;
+    }
+    record.router_port.as_ref()
 }
 
 /// Attachments of one tenant, each paired with whether it should get new connections.

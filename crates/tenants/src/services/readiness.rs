@@ -33,14 +33,17 @@ pub fn has_no_stale_pre_reboot_health(ctx: &Context) -> Result<bool> {
         })
     };
 
-    let stored = ctx
+    let pre_outage_values = ctx
         .records
         .read_pre_outage_values(&keys::one_host_attachments_prefix(&ctx.host))?;
-    let mut stored = stored
+    let is_stale = |record: &AttachmentRecord| is_healthy_record_of_old_boot(record, boot);
+    if current.iter().any(is_stale) {
+        return Ok(false);
+    }
+
+    // During an outage, other hosts still see the records from before the outage.
+    let mut pre_outage_backends = pre_outage_values
         .iter()
         .filter_map(|(key, value)| AttachmentRecord::decode_if_backend(key, value));
-    Ok(!current
-        .iter()
-        .any(|record| is_healthy_record_of_old_boot(record, boot))
-        && stored.all(|old| !is_healthy_record_of_old_boot(&old, boot) || has_restarted(&old)))
+    Ok(pre_outage_backends.all(|old| !is_stale(&old) || has_restarted(&old)))
 }

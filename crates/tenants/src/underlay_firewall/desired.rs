@@ -30,10 +30,19 @@ use netpipe_sys::firewall::{
 /// another namespace (`skb_scrub_packet`).
 const VERIFIED_SENDER_SKB_PRIORITY: u32 = 0x6e70_6661;
 
-/// The TTL with which a tenant's packets leave for other hosts, and the lowest TTL with which they
-/// can arrive. Operating systems start at 64, 128 or 255, so a TTL in this range identifies a
-/// tenant's packet. Unlike a port or a DSCP value, the TTL survives NAT and providers' routers.
-const TENANT_MARKER_TTL_RANGE: (u8, u8) = (191, 160);
+/// The TTL with which a tenant's packets leave for other hosts. Operating systems start at 64, 128
+/// or 255, so a TTL just below this value identifies a tenant's packet. Unlike a port or a DSCP
+/// value, the TTL survives NAT and providers' routers.
+const TENANT_MARKER_TTL: u8 = 191;
+
+/// The lowest TTL with which a tenant's marked packet can arrive.
+const MIN_TENANT_MARKER_TTL: u8 = 160;
+
+/// The offset of the VNI in a UDP packet that carries VXLAN (RFC 7348 section 5).
+const VXLAN_VNI_OFFSET: u32 = 12;
+
+/// The offset of the key in a GRE header without a checksum (RFC 2890 section 2).
+const GRE_KEY_OFFSET: u32 = 4;
 
 /// The maximum number of connections from one address to the store: `[client port, peer port]`.
 const MAX_STORE_CONNECTIONS_PER_IP: [u32; 2] = [512, 64];
@@ -115,11 +124,15 @@ fn rule_for_tunnel_packets(
         FabricTransport::Wireguard => return None,
         FabricTransport::Vxlan => [
             NftExpr::Port(Udp, Destination, overlay.port?),
-            NftExpr::Bits(12, vec![0xf0], vec![names::VNI_HIGH_BYTE]),
+            NftExpr::Bits(VXLAN_VNI_OFFSET, vec![0xf0], vec![names::VNI_HIGH_BYTE]),
         ],
         FabricTransport::Gre => [
             NftExpr::Protocol(libc::IPPROTO_GRE as u8),
-            NftExpr::Bits(4, vec![0xff; 4], names::GRE_KEY.to_be_bytes().into()),
+            NftExpr::Bits(
+                GRE_KEY_OFFSET,
+                vec![0xff; 4],
+                names::GRE_KEY.to_be_bytes().into(),
+            ),
         ],
     };
     let terms = [&packets, extra_terms].concat();
@@ -146,12 +159,20 @@ pub(crate) fn build_unverified_vxlan_bridge_table(
     overlay: &LocalOverlayConfig,
     store: StoreId,
 ) -> NftTable {
-    let source = |rule| base_chain("source", NfHook::Prerouting, RAW_PRIORITY, vec![rule]);
-    let mut chains = Vec::from_iter(build_unverified_vxlan_drop_rule(overlay).map(source));
-    if !chains.is_empty() {
+    let mut chains = Vec::new();
+    if let Some(drop_unverified) = build_unverified_vxlan_drop_rule(overlay) {
+        chains.push(base_chain(
+            "source",
+            NfHook::Prerouting,
+            RAW_PRIORITY,
+            vec![drop_unverified],
+        ));
+
         // Mark outgoing frames as verified: VXLAN turns an oversized frame into an ICMP error for
         // its sender, which keeps the frame's priority and appears to come from the tunnel.
-        let mark_outgoing = rule!("errors for frames that are too big" => match_ifname(Destination, TUNNEL_IFNAME_PATTERN), NftExpr::SetPriority(VERIFIED_SENDER_SKB_PRIORITY));
+        let to_tunnel = match_ifname(Destination, TUNNEL_IFNAME_PATTERN);
+        let mark = NftExpr::SetPriority(VERIFIED_SENDER_SKB_PRIORITY);
+        let mark_outgoing = rule!("errors for frames that are too big" => to_tunnel, mark);
         chains.push(base_chain(
             "leaving",
             NfHook::Postrouting,
@@ -185,80 +206,28 @@ pub fn build_host_nft_table(
     let routed = build_drop_from_containers_chain();
     let services = build_tenant_to_peer_host_chain(overlay, control_plane);
 
-    // Do not track tunnel packets: NAT skips untracked packets, so a container's packets never get
-    // the host's address.
-    let untracked = rule_for_tunnel_packets(
-        overlay,
-        "each direction has other ports",
-        &[NftExpr::NoTrack],
-    );
-    let arriving = [NftExpr::NoTrack, Jump(forged.name)];
-    let source = Vec::from_iter(rule_for_tunnel_packets(overlay, "the way back", &arriving));
-
-    let mut leaving = vec![
-        rule!("no transport" => NftExpr::Protocol(Tcp as u8), Accept),
-        rule!("a router's own tunnel" => NftExpr::LinkKind(Source, "vxlan"), Accept),
-    ];
-    leaving.extend(rule_for_tunnel_packets(
-        overlay,
-        "containers",
-        &[Jump(routed.name)],
-    ));
-
-    let mut forward =
-        vec![rule!("no tenant" => match_not_ifname(Source, UPLINK_IFNAME_PATTERN), Accept)];
-    for family in IpFamily::ALL {
-        forward.push(
-            rule!("other hosts" => match_fabric_host_destination(family), Jump(services.name)),
-        );
-        // By sending from the transport's port, a tenant would receive the other host's tunnel
-        // packets as replies.
-        let source_port = overlay.port.map(|port| NftExpr::Port(Udp, Source, port));
-        let comment = "the transport's port";
-        leaving
-            .extend(source_port.map(|source_port| rule!(comment => match_ifname(Source, UPLINK_IFNAME_PATTERN), source_port, match_fabric_host_destination(family), Drop)));
-    }
-    for endpoint in &control_plane.etcd {
-        let to = NftExpr::Within(Destination, endpoint.ip().into());
-        let port = NftExpr::Port(Tcp, Destination, endpoint.port());
-        forward.push(rule!("the fabric's store" => to, port, Drop));
-    }
-
     let mut sets =
         Vec::from(IpFamily::ALL.map(|family| build_nft_address_set("addresses", family)));
+
+    let arriving = [NftExpr::NoTrack, Jump(forged.name)];
+    let source = Vec::from_iter(rule_for_tunnel_packets(overlay, "the way back", &arriving));
+    let output = build_output_rules(overlay, control_plane);
     let input = build_input_rules(overlay, &senders, control_plane, &mut sets);
-    let mut elements = BTreeSet::new();
-    // Include this host's own addresses: a NAT in front of it may reflect packets for its public
-    // address back to it.
-    for (node, vtep) in hosts.0.values() {
-        let element = |set: &str, ip: IpAddr| SetElement::new(set, &[NftValue::Address(ip)], &[]);
-        let is_peer = node.number != overlay.number && IpFamily::from_ip(vtep.address) == family;
-        if is_peer && untracked.is_some() {
-            elements.insert(element(&senders.name, vtep.address));
-        }
-        for ip in vtep.addresses.iter().chain([&vtep.address]) {
-            elements.insert(element(
-                &NftSet::name_with_family_suffix("addresses", IpFamily::from_ip(*ip)),
-                *ip,
-            ));
-        }
+    let forward = build_forward_rules(control_plane, services.name);
+    let leaving = build_rules_after_snat(overlay, routed.name);
+
+    // WireGuard authenticates its senders itself, so it has no rules that check them.
+    let checks_senders = !source.is_empty();
+    let mut elements = build_host_address_elements(hosts);
+    if checks_senders {
+        elements.extend(build_sender_elements(overlay, hosts, &senders));
     }
-
-    let lan =
-        |name: &IfName| SetElement::new(LAN_LINKS_SET, &[NftValue::Link(name.to_string())], &[]);
-    elements.extend(control_plane.lans.iter().map(lan));
-    sets.extend([
-        senders,
-        NftSet::new(LAN_LINKS_SET, &[NftDataType::Link], &[]),
-    ]);
-
-    // Drop tunnel packets that leave through a link other than the fabric's private link: while a
-    // VPN has lost its routes, they would follow the default route.
-    let drop_on_other_links = control_plane.private_link.as_ref().and_then(|name| {
-        let terms = [match_not_ifname(Destination, name.as_str()), Drop];
-        rule_for_tunnel_packets(overlay, "only by the fabric's own link", &terms)
-    });
-    let output = untracked.into_iter().chain(drop_on_other_links).collect();
+    for name in &control_plane.lans {
+        let key = [NftValue::Link(name.to_string())];
+        elements.insert(SetElement::new(LAN_LINKS_SET, &key, &[]));
+    }
+    sets.push(senders);
+    sets.push(NftSet::new(LAN_LINKS_SET, &[NftDataType::Link], &[]));
 
     let chains = vec![
         base_chain("source", NfHook::Prerouting, RAW_PRIORITY, source),
@@ -282,6 +251,101 @@ pub fn build_host_nft_table(
     }
 }
 
+/// Builds the rules for the tunnel packets that this host sends.
+fn build_output_rules(
+    overlay: &LocalOverlayConfig,
+    control_plane: &ControlPlanePortsAndLanLinks,
+) -> Vec<NftRule> {
+    // Do not track tunnel packets: NAT skips untracked packets, so a container's packets never get
+    // the host's address.
+    let untracked = rule_for_tunnel_packets(
+        overlay,
+        "each direction has other ports",
+        &[NftExpr::NoTrack],
+    );
+
+    // Drop tunnel packets that leave through a link other than the fabric's private link: while a
+    // VPN has lost its routes, they would follow the default route.
+    let drop_on_other_links = control_plane.private_link.as_ref().and_then(|name| {
+        let terms = [match_not_ifname(Destination, name.as_str()), Drop];
+        rule_for_tunnel_packets(overlay, "only by the fabric's own link", &terms)
+    });
+    untracked.into_iter().chain(drop_on_other_links).collect()
+}
+
+/// Builds the rules for tenants' packets to the fabric's hosts and to an external etcd.
+fn build_forward_rules(
+    control_plane: &ControlPlanePortsAndLanLinks,
+    services_chain: &'static str,
+) -> Vec<NftRule> {
+    let mut rules =
+        vec![rule!("no tenant" => match_not_ifname(Source, UPLINK_IFNAME_PATTERN), Accept)];
+    for family in IpFamily::ALL {
+        let to_fabric_host = match_fabric_host_destination(family);
+        rules.push(rule!("other hosts" => to_fabric_host, Jump(services_chain)));
+    }
+    for endpoint in &control_plane.etcd {
+        let to = NftExpr::Within(Destination, endpoint.ip().into());
+        let port = NftExpr::Port(Tcp, Destination, endpoint.port());
+        rules.push(rule!("the fabric's store" => to, port, Drop));
+    }
+    rules
+}
+
+/// Builds the rules that stop containers from sending or receiving tunnel packets through NAT.
+fn build_rules_after_snat(
+    overlay: &LocalOverlayConfig,
+    routed_chain: &'static str,
+) -> Vec<NftRule> {
+    let mut rules = vec![
+        rule!("no transport" => NftExpr::Protocol(Tcp as u8), Accept),
+        rule!("a router's own tunnel" => NftExpr::LinkKind(Source, "vxlan"), Accept),
+    ];
+    if let Some(rule) = rule_for_tunnel_packets(overlay, "containers", &[Jump(routed_chain)]) {
+        rules.push(rule);
+    }
+
+    // Drop a tenant's packets to a fabric host if their source is the tunnel's UDP port. Otherwise
+    // conntrack would deliver that host's tunnel packets to the tenant as replies.
+    if let Some(port) = overlay.port {
+        for family in IpFamily::ALL {
+            let from_tenant = match_ifname(Source, UPLINK_IFNAME_PATTERN);
+            let from_port = NftExpr::Port(Udp, Source, port);
+            let to_host = match_fabric_host_destination(family);
+            rules.push(rule!("the transport's port" => from_tenant, from_port, to_host, Drop));
+        }
+    }
+    rules
+}
+
+/// Returns an element for each address of each fabric host. Includes this host's own addresses: a
+/// NAT in front of it may reflect packets for its public address back to it.
+fn build_host_address_elements(hosts: &FabricHosts) -> BTreeSet<SetElement> {
+    let mut elements = BTreeSet::new();
+    for (_, vtep) in hosts.0.values() {
+        for &ip in vtep.addresses.iter().chain([&vtep.address]) {
+            let set = NftSet::name_with_family_suffix("addresses", IpFamily::from_ip(ip));
+            elements.insert(SetElement::new(set, &[NftValue::Address(ip)], &[]));
+        }
+    }
+    elements
+}
+
+/// Returns an element of `senders` for each other host that may send tunnel packets to this host.
+fn build_sender_elements(
+    overlay: &LocalOverlayConfig,
+    hosts: &FabricHosts,
+    senders: &NftSet,
+) -> Vec<SetElement> {
+    let is_same_family = |ip: IpAddr| IpFamily::from_ip(ip) == IpFamily::from_ip(overlay.local);
+    hosts
+        .0
+        .values()
+        .filter(|(node, vtep)| node.number != overlay.number && is_same_family(vtep.address))
+        .map(|(_, vtep)| SetElement::new(&senders.name, &[NftValue::Address(vtep.address)], &[]))
+        .collect()
+}
+
 /// Builds the chain for a tenant's packets to another fabric host. Only the receiving host knows
 /// which of its ports are published. So these rules mark the packets with a special TTL, and the
 /// receiver's `input` chain drops marked packets. Hosts of earlier releases ignore the mark.
@@ -300,7 +364,8 @@ fn build_tenant_to_peer_host_chain(
         .map(drop_port)
         .collect();
 
-    let mark = |family| rule!("from a tenant" => NftExpr::SetHops(family, TENANT_MARKER_TTL_RANGE.0), Accept);
+    let mark =
+        |family| rule!("from a tenant" => NftExpr::SetHops(family, TENANT_MARKER_TTL), Accept);
     rules.extend(IpFamily::ALL.map(mark));
     rules.push(rule!("answers" => Established, Accept));
     rules.push(rule!("the kernel cannot mark it" => Drop));
@@ -335,10 +400,10 @@ fn build_input_rules(
 
     let mut rules = Vec::from_iter(transport.into_iter().flatten());
     rules.push(rule!("answers" => Established, Accept));
-    let (max_ttl, min_ttl) = TENANT_MARKER_TTL_RANGE;
-    let marked =
-        |family| rule!("the host's own services" => NftExpr::Hops(family, min_ttl, max_ttl), Drop);
-    rules.extend(IpFamily::ALL.map(marked));
+    for family in IpFamily::ALL {
+        let is_from_tenant = NftExpr::Hops(family, MIN_TENANT_MARKER_TTL, TENANT_MARKER_TTL);
+        rules.push(rule!("the host's own services" => is_from_tenant, Drop));
+    }
 
     let ports = control_plane.store_ports.into_iter().flatten();
     for ((port, limit), stem) in ports

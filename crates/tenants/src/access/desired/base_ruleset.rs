@@ -104,11 +104,7 @@ pub fn build_base_ruleset(
         chains: build_unmatched_packet_chains(),
         elements: lan.build_set_elements().into_iter().collect(),
     };
-    let mut inbound_rules = build_rules_before_inbound_lists();
-    let mut outbound_rules = Vec::new();
-    inbound_rules.extend(container_list_dispatch_rules(AccessDirection::In));
-    outbound_rules.extend(container_list_dispatch_rules(AccessDirection::Out));
-
+    // Build a chain for each default list of each subnet.
     let mut defaults = Vec::new();
     for (_, spec) in managed_networks.networks_of_tenant(tenant) {
         let lists = (spec.inbound.as_ref(), spec.outbound.as_ref());
@@ -137,37 +133,49 @@ pub fn build_base_ruleset(
             guarded_subnets,
         ));
 
-    for (direction, subnet) in defaults {
-        let within = NftExpr::Connection(ConntrackExpr::Within(
-            direction.filtered_connection_end(),
-            subnet,
-        ));
-        let jump = rule!("a network's list" => within, goto_verdict(chain_name_for_ip_or_subnet(direction, subnet)));
-        match direction {
-            AccessDirection::In => inbound_rules.push(jump),
-            AccessDirection::Out => outbound_rules.push(jump),
-        }
-    }
+    // A container's own list takes precedence over its network's default list.
+    let mut inbound_rules = build_rules_before_inbound_lists();
+    inbound_rules.extend(container_list_dispatch_rules(AccessDirection::In));
+    inbound_rules.extend(default_list_dispatch_rules(AccessDirection::In, &defaults));
+
+    let mut outbound_rules = Vec::from(container_list_dispatch_rules(AccessDirection::Out));
+    outbound_rules.extend(default_list_dispatch_rules(AccessDirection::Out, &defaults));
     outbound_rules.push(rule!("no list" => NftExpr::Accept));
 
-    let chains = [
-        (FORWARD_CHAIN, build_forward_chain_nft_rules()),
-        (DISPATCH_CHAIN, inbound_rules),
-        (OUTBOUND_CHAIN, outbound_rules),
-    ];
+    ruleset.chains.extend([
+        (FORWARD_CHAIN.into(), build_forward_chain_nft_rules()),
+        (DISPATCH_CHAIN.into(), inbound_rules),
+        (OUTBOUND_CHAIN.into(), outbound_rules),
+    ]);
     ruleset
-        .chains
-        .extend(chains.map(|(name, rules)| (name.into(), rules)));
-    ruleset
+}
+
+/// Builds the rules that send a packet to the default list of its subnet.
+fn default_list_dispatch_rules(
+    direction: AccessDirection,
+    defaults: &[(AccessDirection, IpNetwork)],
+) -> Vec<NftRule> {
+    let mut rules = Vec::new();
+    for &(list_direction, subnet) in defaults {
+        if list_direction == direction {
+            let within = ConntrackExpr::Within(direction.filtered_connection_end(), subnet);
+            let goto_list = goto_verdict(chain_name_for_ip_or_subnet(direction, subnet));
+            rules.push(rule!("a network's list" => NftExpr::Connection(within), goto_list));
+        }
+    }
+    rules
 }
 
 /// Builds the rules that run before the inbound lists, and let only connections to a server behind
 /// this router through to those lists. All other packets get their verdict from these rules or in
 /// the outbound chain, and are checked one by one.
 fn build_rules_before_inbound_lists() -> Vec<NftRule> {
-    let related = || NftExpr::Connection(ConntrackExpr::Related);
-    let accept_icmp_errors = |family| rule!("errors" => related(), NftExpr::Protocol(icmp_protocol_number(family)), NftExpr::Accept);
-    let mut rules = Vec::from(IpFamily::ALL.map(accept_icmp_errors));
+    let mut rules = Vec::new();
+    for family in IpFamily::ALL {
+        let related = NftExpr::Connection(ConntrackExpr::Related);
+        let icmp = NftExpr::Protocol(icmp_protocol_number(family));
+        rules.push(rule!("errors" => related, icmp, NftExpr::Accept));
+    }
     // An untracked packet has neither client nor server, so it would bypass every list.
     rules.push(
         rule!("no connection" => NftExpr::Connection(ConntrackExpr::Untracked), NftExpr::Drop),
@@ -182,23 +190,17 @@ fn build_rules_before_inbound_lists() -> Vec<NftRule> {
     rules.push(rule!("simultaneous open" => is_reply, from_other_host, tcp, syn, NftExpr::Drop));
     rules.extend(simultaneous_open::build_non_tcp_jumps_to_reverse_check());
 
-    for (comment, name, verdict) in [
-        (
-            "leaves the tenant",
-            names::ROUTER_UPLINK_IFNAME,
-            goto_verdict(OUTBOUND_CHAIN.into()),
-        ),
-        (
-            "the server's host decides",
-            overlay.as_str(),
-            NftExpr::Accept,
-        ),
-    ] {
-        for (sender, side) in [(Source, Destination), (Destination, Source)] {
-            let sent_by = NftExpr::Connection(ConntrackExpr::SentBy(sender));
-            rules.push(rule!(comment => sent_by, match_ifname(side, name), verdict.clone()));
-        }
-    }
+    // Skip the inbound lists if the server is outside the tenant, or on another host.
+    rules.extend(build_rules_for_servers_behind(
+        "leaves the tenant",
+        names::ROUTER_UPLINK_IFNAME,
+        &goto_verdict(OUTBOUND_CHAIN.into()),
+    ));
+    rules.extend(build_rules_for_servers_behind(
+        "the server's host decides",
+        overlay.as_str(),
+        &NftExpr::Accept,
+    ));
 
     // Set the published-port connmark on replies too, because the connection may be older than the
     // table.
@@ -210,11 +212,25 @@ fn build_rules_before_inbound_lists() -> Vec<NftRule> {
         );
     }
 
-    rules.extend(IpFamily::ALL.map(|family| {
+    for family in IpFamily::ALL {
         let endpoints = [Source, Destination].map(|side| SetKeyField::Peer(family, side));
-        rule!("a backend to itself" => NftExpr::In(backend_hairpin_set(family).name, endpoints.into()), NftExpr::Accept)
-    }));
+        let is_hairpin = NftExpr::In(backend_hairpin_set(family).name, endpoints.into());
+        rules.push(rule!("a backend to itself" => is_hairpin, NftExpr::Accept));
+    }
     rules
+}
+
+/// Builds the rules that give `verdict` to the requests and the replies of each connection whose
+/// server is reached through `link`.
+fn build_rules_for_servers_behind(
+    comment: &'static str,
+    link: &str,
+    verdict: &NftExpr,
+) -> [NftRule; 2] {
+    [(Source, Destination), (Destination, Source)].map(|(sender, link_side)| {
+        let sent_by = NftExpr::Connection(ConntrackExpr::SentBy(sender));
+        rule!(comment => sent_by, match_ifname(link_side, link), verdict.clone())
+    })
 }
 
 fn container_list_dispatch_rules(direction: AccessDirection) -> [NftRule; 2] {

@@ -115,10 +115,12 @@ impl UnmatchedPacketAction {
         let reset = rule!("ends the connection" => NftExpr::Protocol(IPPROTO_TCP), NftExpr::Reset);
         let drop = || NftExpr::Verdict(NftVerdict::Drop);
 
+        if self.is_watched {
+            rules.push(rule!("watch" => NftExpr::Accept));
+            return rules;
+        }
+
         match self.direction {
-            _ if self.is_watched => {
-                return [rules, vec![rule!("watch" => NftExpr::Accept)]].concat();
-            }
             AccessDirection::In => {
                 // Drop a SYN without a reset: the client's name may still be on its way from
                 // another host, and then the retransmitted SYN passes.
@@ -136,13 +138,14 @@ impl UnmatchedPacketAction {
     /// Builds the rules that add a flow to the deny log, unless the flow is new and its list has
     /// exceeded the logging rate.
     fn build_logging_rules(self, family: IpFamily, published_port_flag: u32) -> Vec<NftRule> {
-        let flags = published_port_flag
-            | if self.direction == AccessDirection::Out {
-                OUTBOUND_FLAG
-            } else {
-                0
-            }
-            | if self.is_watched { WATCH_MODE_FLAG } else { 0 };
+        let mut flags = published_port_flag;
+        if self.direction == AccessDirection::Out {
+            flags |= OUTBOUND_FLAG;
+        }
+        if self.is_watched {
+            flags |= WATCH_MODE_FLAG;
+        }
+
         let over_rate_limit = NftExpr::OverKeyRateLimit {
             per_minute: 1,
             set: log_rate_limit_set(family).name,
@@ -154,38 +157,32 @@ impl UnmatchedPacketAction {
             burst: DENY_LOG_BURST,
         };
 
+        let not_tcp_or_udp = vec![
+            NftExpr::NotProtocol(IPPROTO_TCP),
+            NftExpr::NotProtocol(IPPROTO_UDP),
+        ];
         let mut rules = Vec::new();
-        for protocol in [Some(IPPROTO_TCP), Some(IPPROTO_UDP), None] {
-            let other_protocols = || {
-                vec![
-                    NftExpr::NotProtocol(IPPROTO_TCP),
-                    NftExpr::NotProtocol(IPPROTO_UDP),
-                ]
+        for (protocol_match, has_port) in [
+            (vec![NftExpr::Protocol(IPPROTO_TCP)], true),
+            (vec![NftExpr::Protocol(IPPROTO_UDP)], true),
+            (not_tcp_or_udp, false),
+        ] {
+            let protocol_rule = |description, terms: &[NftExpr]| NftRule {
+                description,
+                terms: [&protocol_match[..], terms].concat(),
             };
-            let protocol_match =
-                protocol.map_or_else(other_protocols, |number| vec![NftExpr::Protocol(number)]);
-            let set = deny_log_set(family, protocol.is_some()).name;
-            let key = deny_log_key_fields(family, flags, protocol.is_some());
-            let is_new = NftExpr::NotIn(set.clone(), key.clone());
+            let set = deny_log_set(family, has_port).name;
+            let key = deny_log_key_fields(family, flags, has_port);
 
-            let skip_terms = vec![
-                is_new,
-                over_rate_limit.clone(),
-                NftExpr::Verdict(NftVerdict::Return),
-            ];
-            for (comment, terms) in [
-                ("too many pairs", skip_terms),
-                (
-                    "note",
-                    vec![NftExpr::TrackAndCount(set, key, DENY_LOG_TIMEOUT_SECS)],
-                ),
-            ] {
-                let terms = [protocol_match.clone(), terms].concat();
-                rules.push(NftRule {
-                    description: comment,
-                    terms,
-                });
-            }
+            let is_new = NftExpr::NotIn(set.clone(), key.clone());
+            let skip = NftExpr::Verdict(NftVerdict::Return);
+            rules.push(protocol_rule(
+                "too many pairs",
+                &[is_new, over_rate_limit.clone(), skip],
+            ));
+
+            let add_to_log = NftExpr::TrackAndCount(set, key, DENY_LOG_TIMEOUT_SECS);
+            rules.push(protocol_rule("note", &[add_to_log]));
         }
         rules
     }
@@ -227,7 +224,9 @@ pub(super) fn build_log_only_chains() -> BTreeMap<String, Vec<NftRule>> {
 fn deny_log_key_fields(family: IpFamily, flags: u32, has_port: bool) -> Vec<SetKeyField> {
     let [from, to] = [Source, Destination].map(|side| SetKeyField::Peer(family, side));
     let mut key = vec![SetKeyField::Number(flags), from, to, SetKeyField::Protocol];
-    key.extend(has_port.then_some(SetKeyField::ServerPort));
+    if has_port {
+        key.push(SetKeyField::ServerPort);
+    }
     key
 }
 

@@ -54,6 +54,14 @@ pub struct AccessTableInputs<'f> {
     pub is_current: bool,
 }
 
+/// How strongly an attachment claims an address. Earlier fields weigh more.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct ClaimRank {
+    is_starting: bool,
+    is_routed: bool,
+    has_link: bool,
+}
+
 impl AccessTableInputs<'_> {
     /// Returns the local attachment that owns each address. The record of a removed container may
     /// still list an address that another container has received since.
@@ -63,16 +71,18 @@ impl AccessTableInputs<'_> {
             let port = record.router_port.as_ref().map(|port| port.as_str());
             let has_link = port.map_or(!record.detaching, |port| self.links.contains(port));
             let is_starting = record.is_unfinished() && !record.detaching;
-            for ip in record
-                .routed_addresses()
-                .into_iter()
-                .map(|address| address.ip())
-            {
+            for address in record.routed_addresses() {
+                let ip = address.ip();
                 let is_routed = port.is_some() && self.routes.get(&ip).map(String::as_str) == port;
                 let is_unclaimed =
                     !self.remote_members.contains_key(&ip) && !self.routes.contains_key(&ip);
-                if has_link || is_starting || is_unclaimed && !record.detaching {
-                    claims.push(((is_starting, is_routed, has_link), ip, record));
+                if has_link || is_starting || (is_unclaimed && !record.detaching) {
+                    let rank = ClaimRank {
+                        is_starting,
+                        is_routed,
+                        has_link,
+                    };
+                    claims.push((rank, ip, record));
                 }
             }
         }
@@ -107,11 +117,15 @@ impl AccessTableInputs<'_> {
         };
 
         let mut kept = Vec::new();
-        snapshot.chains.retain(|chain, _| {
-            let used_default = parse_used_default(chain);
-            kept.extend(used_default);
-            used_default.is_none()
-        });
+        snapshot
+            .chains
+            .retain(|chain, _| match parse_used_default(chain) {
+                Some(default_list) => {
+                    kept.push(default_list);
+                    false
+                }
+                None => true,
+            });
         kept
     }
 
@@ -131,43 +145,22 @@ impl AccessTableInputs<'_> {
             .copied()
             .collect();
 
-        let mut is_needed = has_access_lists(
+        let has_lists = has_access_lists(
             self.managed_networks,
             self.tenant,
             local_attachments.values().copied(),
         );
-        for chain in unknown_ips
-            .iter()
-            .copied()
-            .flat_map(chain_names_for_address)
-        {
-            is_needed |= snapshot.chains.remove(&chain).is_some();
-        }
-        for (ip, record) in local_attachments
-            .iter()
-            .filter(|(ip, _)| self.routes.contains_key(*ip))
-        {
-            is_needed |= preserve_lost_network_chains(snapshot, self.managed_networks, record, *ip);
-        }
+        let keeps_chains =
+            self.preserve_chains_without_records(snapshot, &local_attachments, &unknown_ips);
         let kept = self.preserve_lost_network_defaults(snapshot);
-        if !is_needed && kept.is_empty() {
+        if !has_lists && !keeps_chains && kept.is_empty() {
             return None;
         }
 
         snapshot.elements.retain(|element| {
             member_address_in_element(element).is_none_or(|ip| !unknown_ips.contains(&ip))
         });
-        let remote_ownerships = self
-            .remote_members
-            .iter()
-            .map(|(ip, member)| (*ip, AddressOwnerAndNames::new(member, false)));
-        let mut ownerships = BTreeMap::from_iter(remote_ownerships);
-        if !self.is_current {
-            let kernel_ownerships =
-                AddressOwnerAndNames::parse_map_elements(&snapshot.elements).into_iter();
-            ownerships
-                .extend(kernel_ownerships.filter(|(_, ownership)| !ownership.owner.is_local()));
-        }
+        let mut ownerships = self.remote_ownerships(snapshot);
         ownerships.retain(|ip, _| !unknown_ips.contains(ip));
 
         let mut ruleset = build_base_ruleset(self.managed_networks, self.tenant, &self.lan, &kept);
@@ -189,6 +182,47 @@ impl AccessTableInputs<'_> {
         );
         Some(ruleset)
     }
+
+    /// Removes from `snapshot` the chains of addresses whose attachment record or network record is
+    /// lost, so that those chains are not deleted. Returns whether there were any.
+    fn preserve_chains_without_records(
+        &self,
+        snapshot: &mut NftTableSnapshot,
+        local_attachments: &BTreeMap<IpAddr, &AttachmentRecord>,
+        unknown_ips: &BTreeSet<IpAddr>,
+    ) -> bool {
+        let chains_before = snapshot.chains.len();
+        for ip in unknown_ips {
+            for chain in chain_names_for_address(*ip) {
+                snapshot.chains.remove(&chain);
+            }
+        }
+        for (ip, record) in local_attachments {
+            if self.routes.contains_key(ip) {
+                preserve_lost_network_chains(snapshot, self.managed_networks, record, *ip);
+            }
+        }
+        snapshot.chains.len() < chains_before
+    }
+
+    /// Returns the owner and names of each address on another host. If the records may be outdated,
+    /// the entries of the kernel's table take precedence.
+    fn remote_ownerships(
+        &self,
+        snapshot: &NftTableSnapshot,
+    ) -> BTreeMap<IpAddr, AddressOwnerAndNames> {
+        let mut ownerships: BTreeMap<_, _> = self
+            .remote_members
+            .iter()
+            .map(|(ip, member)| (*ip, AddressOwnerAndNames::new(member, false)))
+            .collect();
+        if !self.is_current {
+            let mut in_kernel = AddressOwnerAndNames::parse_map_elements(&snapshot.elements);
+            in_kernel.retain(|_, ownership| !ownership.owner.is_local());
+            ownerships.extend(in_kernel);
+        }
+        ownerships
+    }
 }
 
 /// Returns the container address to which a set element belongs, if any.
@@ -200,37 +234,38 @@ fn member_address_in_element(element: &SetElement) -> Option<IpAddr> {
     }
 }
 
+fn describe_chain(chain: &str) -> String {
+    match parse_chain_direction_and_address(chain) {
+        Some((direction, address)) => format!(
+            "the list `{}` of {}",
+            direction.as_str(),
+            escape_and_truncate(&address)
+        ),
+        None => "the common rules".to_owned(),
+    }
+}
+
+fn describe_element(element: &SetElement) -> String {
+    if let Some(ip) = address_in_element(element) {
+        format!("the names of {ip}")
+    } else if let Some(ip) = member_address_in_element(element) {
+        format!("the lists of {ip}")
+    } else {
+        "the addresses of `lan` and `host`".to_owned()
+    }
+}
+
 /// Describes, for the user, the difference that `patch` removes.
 pub fn describe_access_list_drift(patch: &NftTablePatch) -> String {
-    let chains =
-        patch
-            .changed_chain_names()
-            .map(|chain| match parse_chain_direction_and_address(chain) {
-                Some((direction, address)) => {
-                    format!(
-                        "the list `{}` of {}",
-                        direction.as_str(),
-                        escape_and_truncate(&address)
-                    )
-                }
-                None => "the common rules".to_owned(),
-            });
-
-    let elements = patch
-        .element_changes
+    let chains = patch
+        .changed_chain_names()
+        .map(|chain| describe_chain(chain));
+    let changes = &patch.element_changes;
+    let elements = changes
         .added
         .iter()
-        .chain(&patch.element_changes.removed)
-        .map(|element| {
-            match (
-                address_in_element(element),
-                member_address_in_element(element),
-            ) {
-                (Some(ip), _) => format!("the names of {ip}"),
-                (None, Some(ip)) => format!("the lists of {ip}"),
-                (None, None) => "the addresses of `lan` and `host`".to_owned(),
-            }
-        });
+        .chain(&changes.removed)
+        .map(describe_element);
 
     let differences = BTreeSet::from_iter(chains.chain(elements));
     let first = differences.first().map_or("", String::as_str);

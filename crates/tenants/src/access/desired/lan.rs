@@ -115,20 +115,10 @@ impl HostLanAddresses {
     /// Merges the LAN subnets into ranges, and returns the ranges' bounds as interval set elements,
     /// in the form that nft writes.
     fn build_interval_elements(&self, family: IpFamily) -> Vec<SetElement> {
-        let sorted: BTreeSet<_> = self
+        let subnets = self
             .subnets()
-            .filter(|subnet| IpFamily::from_ip(subnet.ip()) == family)
-            .map(|subnet| (ip_to_u128(subnet.network()), ip_to_u128(subnet.broadcast())))
-            .collect();
-        let mut merged: Vec<(u128, u128)> = Vec::new();
-        for (first, last) in sorted {
-            match merged.last_mut() {
-                Some((_, range_end)) if first <= range_end.saturating_add(1) => {
-                    *range_end = last.max(*range_end);
-                }
-                _ => merged.push((first, last)),
-            }
-        }
+            .filter(|subnet| IpFamily::from_ip(subnet.ip()) == family);
+        let merged = merge_into_ranges(subnets);
 
         let bound = |bits: u128, value: &[NftValue]| {
             let ip = match family {
@@ -143,6 +133,7 @@ impl HostLanAddresses {
         };
         let range_end = |bits: u128| bound(bits, &[NftValue::RangeEnd]);
 
+        // nft marks the gap before the first range with a range end at address 0.
         let has_gap = merged.first().is_some_and(|(first, _)| *first > 0);
         let mut elements = Vec::new();
         if has_gap {
@@ -155,6 +146,24 @@ impl HostLanAddresses {
         }
         elements
     }
+}
+
+/// Returns the first and last address of each run of overlapping or adjacent subnets, in order.
+fn merge_into_ranges(subnets: impl Iterator<Item = IpNetwork>) -> Vec<(u128, u128)> {
+    let sorted: BTreeSet<_> = subnets
+        .map(|subnet| (ip_to_u128(subnet.network()), ip_to_u128(subnet.broadcast())))
+        .collect();
+
+    let mut merged: Vec<(u128, u128)> = Vec::new();
+    for (first, last) in sorted {
+        match merged.last_mut() {
+            Some((_, range_end)) if first <= range_end.saturating_add(1) => {
+                *range_end = last.max(*range_end);
+            }
+            _ => merged.push((first, last)),
+        }
+    }
+    merged
 }
 
 fn ip_to_u128(ip: IpAddr) -> u128 {

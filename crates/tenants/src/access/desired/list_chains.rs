@@ -81,14 +81,15 @@ pub fn add_desired_chains_for_attachment_ip(
         .and_then(|name| managed_networks.networks.get(name));
     let is_outside_subnets =
         network.is_some_and(|spec| !spec.subnets.iter().any(|subnet| subnet.contains(ip)));
-    let lists = record.own_access_lists().with_defaults(
-        network
-            .map(NetworkSpec::default_access_lists)
-            .unwrap_or_default(),
-    );
+    let defaults = network
+        .map(NetworkSpec::default_access_lists)
+        .unwrap_or_default();
+    let effective = record.own_access_lists().with_defaults(defaults);
+    let needs_inbound_chain = is_outside_subnets || record.inbound.is_some();
+    let needs_outbound_chain = is_outside_subnets || record.outbound.is_some();
     let lists = (
-        (lists.inbound.as_ref()).filter(|_| is_outside_subnets || record.inbound.is_some()),
-        (lists.outbound.as_ref()).filter(|_| is_outside_subnets || record.outbound.is_some()),
+        effective.inbound.as_ref().filter(|_| needs_inbound_chain),
+        effective.outbound.as_ref().filter(|_| needs_outbound_chain),
     );
 
     let family = IpFamily::from_ip(ip);
@@ -128,12 +129,13 @@ pub fn preserve_lost_network_chains(
     let has_own_lists = [record.inbound.is_some(), record.outbound.is_some()];
     let mut has_copies = false;
     for (direction, has_own_list) in AccessDirection::BOTH.into_iter().zip(has_own_lists) {
-        if !has_own_list
-            && snapshot
-                .chains
-                .remove(&chain_name_for_ip_or_subnet(direction, ip))
-                .is_some()
-        {
+        if has_own_list {
+            continue;
+        }
+        let removed_chain = snapshot
+            .chains
+            .remove(&chain_name_for_ip_or_subnet(direction, ip));
+        if removed_chain.is_some() {
             let map = address_to_chain_map(direction, IpFamily::from_ip(ip)).name;
             snapshot
                 .elements
@@ -150,35 +152,27 @@ pub(super) fn access_lists_to_nft_rules(
     (inbound, outbound): (Option<&InboundList>, Option<&OutboundList>),
     family: IpFamily,
 ) -> Vec<(AccessDirection, Vec<NftRule>)> {
-    let inbound = inbound.map(|list| {
-        let rules = [
-            build_udp_simultaneous_open_rules(tenant, list, family),
-            inbound_list_to_nft_rules(tenant, list, family),
-        ];
-        (AccessDirection::In, list.watch, rules.concat())
-    });
-    let outbound = outbound.map(|list| {
-        (
-            AccessDirection::Out,
-            list.watch,
-            outbound_list_to_nft_rules(list, family),
-        )
-    });
-
-    let append_default_rule =
-        |(direction, is_watched, mut rules): (AccessDirection, bool, Vec<NftRule>)| {
-            let action = UnmatchedPacketAction {
-                direction,
-                is_watched,
-            };
-            rules.push(rule!("all others" => goto_verdict(action.chain_name(family))));
-            (direction, rules)
+    let default_rule = |direction, is_watched| {
+        let action = UnmatchedPacketAction {
+            direction,
+            is_watched,
         };
-    inbound
-        .into_iter()
-        .chain(outbound)
-        .map(append_default_rule)
-        .collect()
+        rule!("all others" => goto_verdict(action.chain_name(family)))
+    };
+
+    let mut chains = Vec::new();
+    if let Some(list) = inbound {
+        let mut rules = build_udp_simultaneous_open_rules(tenant, list, family);
+        rules.extend(inbound_list_to_nft_rules(tenant, list, family));
+        rules.push(default_rule(AccessDirection::In, list.watch));
+        chains.push((AccessDirection::In, rules));
+    }
+    if let Some(list) = outbound {
+        let mut rules = outbound_list_to_nft_rules(list, family);
+        rules.push(default_rule(AccessDirection::Out, list.watch));
+        chains.push((AccessDirection::Out, rules));
+    }
+    chains
 }
 
 /// Builds a rule that accepts only the matching packet, not its whole connection.
@@ -217,10 +211,16 @@ fn subnet_match_exprs(
     side: PacketSide,
     subnet: IpNetwork,
 ) -> Option<Vec<NftExpr>> {
+    if IpFamily::from_ip(subnet.ip()) != family {
+        return None;
+    }
     let matches_everything = subnet.prefix() == 0;
-    let term =
-        (!matches_everything).then_some(NftExpr::Connection(ConntrackExpr::Within(side, subnet)));
-    (IpFamily::from_ip(subnet.ip()) == family).then(|| Vec::from_iter(term))
+    if matches_everything {
+        return Some(Vec::new());
+    }
+    Some(vec![NftExpr::Connection(ConntrackExpr::Within(
+        side, subnet,
+    ))])
 }
 
 /// Returns the alternative expression lists that match a client from `source`. `side` says which

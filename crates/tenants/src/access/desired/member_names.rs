@@ -16,35 +16,45 @@ use netpipe_sys::firewall::{
     SetKeyField,
 };
 
-/// Identifies the attachment that owns an address: a 32-bit hash of its router port, and a 32-bit
-/// hash of its ID. The lowest bit is set if the attachment is on this host.
+/// The bit of an ID hash that is set if the attachment is on this host.
+const IS_LOCAL_BIT: u32 = 1;
+
+/// The position of an address's owner in the owner map.
+const OWNER_POSITION: u32 = 0;
+
+/// Identifies the attachment that owns an address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct AddressOwnerHash(NameHash);
+pub struct AddressOwnerHash {
+    router_port_hash: u32,
+    /// The hash of the attachment's ID, in which one bit is replaced by `IS_LOCAL_BIT`.
+    id_hash: u32,
+}
 
 impl AddressOwnerHash {
     fn new(member: &AttachmentIdAndAccessListNames, is_local: bool) -> Self {
-        let NameHash([port, _]) =
-            NameHash::from_name(member.port.as_ref().map_or("", |port| port.as_str()));
-        Self(NameHash([
-            port,
-            Self::hash_attachment_id(&member.owner, is_local),
-        ]))
+        let port_name = member.port.as_ref().map_or("", |port| port.as_str());
+        let NameHash([router_port_hash, _]) = NameHash::from_name(port_name);
+        Self {
+            router_port_hash,
+            id_hash: Self::hash_attachment_id(&member.owner, is_local),
+        }
     }
 
     fn hash_attachment_id(owner: &AttachmentId, is_local: bool) -> u32 {
-        NameHash::from_name(&owner.to_string()).0[1] & !1 | u32::from(is_local)
+        let NameHash([_, hash]) = NameHash::from_name(&owner.to_string());
+        if is_local {
+            hash | IS_LOCAL_BIT
+        } else {
+            hash & !IS_LOCAL_BIT
+        }
     }
 
     pub fn matches_attachment(self, owner: &AttachmentId, is_local: bool) -> bool {
-        self.0.0[1] == Self::hash_attachment_id(owner, is_local)
+        self.id_hash == Self::hash_attachment_id(owner, is_local)
     }
 
     pub fn is_local(self) -> bool {
-        self.0.0[1] & 1 == 1
-    }
-
-    fn router_port_hash(self) -> u32 {
-        self.0.0[0]
+        self.id_hash & IS_LOCAL_BIT != 0
     }
 }
 
@@ -118,13 +128,15 @@ impl AddressOwnerAndNames {
                 continue;
             };
 
-            let digest = NameHash([high, low]);
-            if position == 0 {
-                let owner = AddressOwnerHash(digest);
+            if position == OWNER_POSITION {
+                let owner = AddressOwnerHash {
+                    router_port_hash: high,
+                    id_hash: low,
+                };
                 let names = Vec::new();
                 ownerships.insert(ip, Self { owner, names });
             } else if let Some(ownership) = ownerships.get_mut(&ip) {
-                ownership.names.push(digest);
+                ownership.names.push(NameHash([high, low]));
             }
         }
         ownerships
@@ -140,8 +152,9 @@ impl AddressOwnerAndNames {
     }
 
     pub fn build_set_elements(&self, ip: IpAddr) -> Vec<SetElement> {
-        let digests = std::iter::once(&self.owner.0).chain(&self.names);
-        let index_elements = (0..).zip(digests).map(|(position, digest)| {
+        let owner_digest = NameHash([self.owner.router_port_hash, self.owner.id_hash]);
+        let digests = std::iter::once(&owner_digest).chain(&self.names);
+        let index_elements = (OWNER_POSITION..).zip(digests).map(|(position, digest)| {
             let (set, key) = owner_map_key_at_position(ip, position);
             SetElement::new(set.name, &key, &digest.to_nft_values())
         });
@@ -158,13 +171,13 @@ pub fn find_ips_changing_owner_in_patch(patch: &NftTablePatch) -> VacatedAndTake
     let ips_and_ports = |elements: &[SetElement]| -> BTreeSet<_> {
         AddressOwnerAndNames::parse_map_elements(elements)
             .into_iter()
-            .map(|(ip, ownership)| (ip, ownership.owner.router_port_hash()))
+            .map(|(ip, ownership)| (ip, ownership.owner.router_port_hash))
             .collect()
     };
     let removed = ips_and_ports(&patch.element_changes.removed);
     let added = ips_and_ports(&patch.element_changes.added);
 
-    let vacated = BTreeSet::from_iter(removed.difference(&added).map(|entry| entry.0));
+    let vacated = BTreeSet::from_iter(removed.difference(&added).map(|(ip, _)| *ip));
     let removed_local = AddressOwnerAndNames::parse_map_elements(&patch.element_changes.removed)
         .into_iter()
         .filter(|(_, ownership)| ownership.owner.is_local());
@@ -175,7 +188,7 @@ pub fn find_ips_changing_owner_in_patch(patch: &NftTablePatch) -> VacatedAndTake
             .collect(),
         resolved_address_sets: IpFamily::ALL.map(resolved_ips_set).into(),
         vacated,
-        taken: added.difference(&removed).map(|entry| entry.0).collect(),
+        taken: added.difference(&removed).map(|(ip, _)| *ip).collect(),
         pair_sets: Vec::from_iter(deny_log_sets()),
         pair_timeout: DENY_LOG_TIMEOUT,
     }

@@ -123,9 +123,12 @@ fn goto_verdict(chain: String) -> NftExpr {
 
 /// Matches a TCP segment that has SYN set and ACK clear.
 fn match_initial_syn() -> [NftExpr; 2] {
+    const TCP_FLAGS_OFFSET: u32 = 13;
+    const SYN: u8 = 0x02;
+    const ACK: u8 = 0x10;
     [
         NftExpr::Protocol(libc::IPPROTO_TCP as u8),
-        NftExpr::Bits(13, vec![0x12], vec![0x02]),
+        NftExpr::Bits(TCP_FLAGS_OFFSET, vec![SYN | ACK], vec![SYN]),
     ]
 }
 

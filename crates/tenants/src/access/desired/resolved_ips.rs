@@ -58,13 +58,16 @@ impl AllowedDnsAnswer {
             ResolvedIpOrCnameTarget::Name(name) => (format!("{domain} {name}"), *client),
         };
 
+        if family != IpFamily::from_ip(address) {
+            return None;
+        }
+
         let key = [
             NameHash::from_name(&text).to_nft_values(),
             [*client, address].map(NftValue::Address),
         ]
         .concat();
-        (family == IpFamily::from_ip(address))
-            .then(|| SetElement::new(resolved_ips_set(family).name, &key, &[]))
+        Some(SetElement::new(resolved_ips_set(family).name, &key, &[]))
     }
 }
 
@@ -88,15 +91,15 @@ pub(super) fn build_domain_accept_rules(
 ) -> [NftRule; 2] {
     let digest = NameHash::from_name(&domain.to_string());
     let set = resolved_ips_set(family).name;
-    let mark = digest.0[0] | ALLOWED_BY_DNS_CONNMARK_BIT;
+    let NameHash([domain_hash, _]) = digest;
+    let mark = domain_hash | ALLOWED_BY_DNS_CONNMARK_BIT;
 
     // A wildcard domain never allows LAN addresses: whoever controls one name below the domain
     // could point that name at the LAN.
-    let public_only = Vec::from_iter(
-        domain
-            .is_wildcard
-            .then(|| match_not_in_lan(family, Destination)),
-    );
+    let mut shared_terms = ports.to_vec();
+    if domain.is_wildcard {
+        shared_terms.push(match_not_in_lan(family, Destination));
+    }
 
     let key =
         digest.lookup_key_with(&[Source, Destination].map(|side| SetKeyField::Peer(family, side)));
@@ -110,12 +113,12 @@ pub(super) fn build_domain_accept_rules(
         NftExpr::Accept,
     ];
 
+    let build_rule = |description, terms: &[NftExpr]| NftRule {
+        description,
+        terms: [&shared_terms[..], terms].concat(),
+    };
     [
-        ("addresses of a DNS name", &resolved[..]),
-        ("connections to a DNS name", &marked),
+        build_rule("addresses of a DNS name", &resolved),
+        build_rule("connections to a DNS name", &marked),
     ]
-    .map(|(comment, tail)| NftRule {
-        description: comment,
-        terms: [ports, &public_only, tail].concat(),
-    })
 }

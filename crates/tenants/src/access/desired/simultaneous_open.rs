@@ -65,11 +65,15 @@ pub(super) fn build_non_tcp_jumps_to_reverse_check() -> Vec<NftRule> {
         .extend(exempt_protocols.map(NftExpr::NotProtocol));
     leaving.terms.push(goto_verdict(REVERSE_CHECK_CHAIN.into()));
 
-    let arriving = IpFamily::ALL.map(|family| {
-        let hops = NftExpr::Hops(family, NOT_A_REPLY_TTL - 1, NOT_A_REPLY_TTL - 1);
-        rule!("both have sent first" => overlay(Source), sent_by(Destination), hops, goto_verdict(REVERSE_CHECK_CHAIN.into()))
-    });
-    [leaving].into_iter().chain(arriving).collect()
+    // This router has decremented a flagged packet's TTL before the packet reaches this chain.
+    let flagged_ttl = NOT_A_REPLY_TTL - 1;
+    let mut rules = vec![leaving];
+    for family in IpFamily::ALL {
+        let is_flagged = NftExpr::Hops(family, flagged_ttl, flagged_ttl);
+        let goto_check = goto_verdict(REVERSE_CHECK_CHAIN.into());
+        rules.push(rule!("both have sent first" => overlay(Source), sent_by(Destination), is_flagged, goto_check));
+    }
+    rules
 }
 
 /// Builds the chains of the reverse check. `defaults` are the subnets whose network has a default
@@ -77,28 +81,48 @@ pub(super) fn build_non_tcp_jumps_to_reverse_check() -> Vec<NftRule> {
 pub(super) fn build_reverse_check_chains(
     defaults: impl Iterator<Item = IpNetwork>,
 ) -> [(String, Vec<NftRule>); CHAIN_COUNT] {
-    let mut check_rules =
-        vec![rule!("the other way round" => NftExpr::Mark(FwmarkExpr::Set(REVERSE_CHECK_FWMARK)))];
-    check_rules.extend(IpFamily::ALL.map(|family| {
-        let key = vec![SetKeyField::Peer(family, Source)];
-        rule!("a container's list" => NftExpr::VerdictMap(address_to_chain_map(AccessDirection::In, family).name, key))
-    }));
-    check_rules.extend(defaults.map(|subnet| {
-        let within = NftExpr::Connection(ConntrackExpr::Within(Source, subnet));
-        rule!("a network's list" => within, goto_verdict(chain_name_for_ip_or_subnet(AccessDirection::In, subnet)))
-    }));
-    check_rules.push(rule!("no list" => clear_fwmark_expr(), NftExpr::Accept));
-
-    let is_reply = NftExpr::Connection(ConntrackExpr::SentBy(Destination));
-    let mut denied_rules = vec![rule!("it is no answer" => is_reply, NftExpr::Drop)];
-    // Leave a TTL of 1 unchanged, so that a traceroute probe still expires at the next router.
-    denied_rules.extend(IpFamily::ALL.map(|family| {
-        rule!("tell the other host" => NftExpr::Hops(family, 2, u8::MAX), NftExpr::SetHops(family, NOT_A_REPLY_TTL))
-    }));
-    denied_rules.push(rule!("the server's host decides" => NftExpr::Accept));
-
     [
-        (REVERSE_CHECK_CHAIN.into(), check_rules),
-        (REVERSE_DENIED_CHAIN.into(), denied_rules),
+        (
+            REVERSE_CHECK_CHAIN.into(),
+            build_reverse_check_rules(defaults),
+        ),
+        (REVERSE_DENIED_CHAIN.into(), build_reverse_denied_rules()),
     ]
+}
+
+/// Builds the rules that send a packet to the inbound list of its connection's client.
+fn build_reverse_check_rules(defaults: impl Iterator<Item = IpNetwork>) -> Vec<NftRule> {
+    let set_fwmark = NftExpr::Mark(FwmarkExpr::Set(REVERSE_CHECK_FWMARK));
+    let mut rules = vec![rule!("the other way round" => set_fwmark)];
+
+    for family in IpFamily::ALL {
+        let map = address_to_chain_map(AccessDirection::In, family).name;
+        let key = vec![SetKeyField::Peer(family, Source)];
+        rules.push(rule!("a container's list" => NftExpr::VerdictMap(map, key)));
+    }
+    for subnet in defaults {
+        let within = NftExpr::Connection(ConntrackExpr::Within(Source, subnet));
+        let chain = chain_name_for_ip_or_subnet(AccessDirection::In, subnet);
+        rules.push(rule!("a network's list" => within, goto_verdict(chain)));
+    }
+
+    rules.push(rule!("no list" => clear_fwmark_expr(), NftExpr::Accept));
+    rules
+}
+
+/// Builds the rules for packets that fail the reverse check. They drop an arriving packet, and flag
+/// a leaving packet.
+fn build_reverse_denied_rules() -> Vec<NftRule> {
+    let is_reply = NftExpr::Connection(ConntrackExpr::SentBy(Destination));
+    let mut rules = vec![rule!("it is no answer" => is_reply, NftExpr::Drop)];
+
+    for family in IpFamily::ALL {
+        // Leave a TTL of 1 unchanged, so that a traceroute probe still expires at the next router.
+        let has_ttl_above_1 = NftExpr::Hops(family, 2, u8::MAX);
+        let flag = NftExpr::SetHops(family, NOT_A_REPLY_TTL);
+        rules.push(rule!("tell the other host" => has_ttl_above_1, flag));
+    }
+
+    rules.push(rule!("the server's host decides" => NftExpr::Accept));
+    rules
 }

@@ -96,8 +96,8 @@ fn build_sample_ruleset(
     snapshot: &mut NftTableSnapshot,
     change: impl FnOnce(&mut AccessTableInputs<'_>),
 ) -> Option<DesiredChainsAndElements> {
-    let (managed_networks, tenant): (_, TenantName) =
-        (ManagedNetworks::default(), "acme".parse().unwrap());
+    let managed_networks = ManagedNetworks::default();
+    let tenant: TenantName = "acme".parse().unwrap();
     let mut inputs = AccessTableInputs {
         managed_networks: &managed_networks,
         tenant: &tenant,
@@ -115,6 +115,13 @@ fn build_sample_ruleset(
     };
     change(&mut inputs);
     inputs.build_desired_ruleset(snapshot)
+}
+
+/// Builds the sample table for a router that has no table yet.
+fn build_fresh_ruleset(
+    change: impl FnOnce(&mut AccessTableInputs<'_>),
+) -> Option<DesiredChainsAndElements> {
+    build_sample_ruleset(&mut NftTableSnapshot::default(), change)
 }
 
 fn ruleset_to_kernel_table(ruleset: DesiredChainsAndElements) -> NftTableSnapshot {
@@ -137,12 +144,8 @@ fn names_of_other_hosts_go_only_if_the_store_says_so() {
         "10.0.0.6",
         &json!({}),
     ));
-    let before = ruleset_to_kernel_table(
-        build_sample_ruleset(&mut NftTableSnapshot::default(), |inputs| {
-            inputs.remote_members = api;
-        })
-        .unwrap(),
-    );
+    let with_api = build_fresh_ruleset(|inputs| inputs.remote_members = api);
+    let before = ruleset_to_kernel_table(with_api.unwrap());
 
     for (is_current, count) in [(false, 2), (true, 1)] {
         let after =
@@ -156,25 +159,29 @@ fn names_of_other_hosts_go_only_if_the_store_says_so() {
 
 #[test]
 fn a_list_stays_as_long_as_its_port() {
-    let before = ruleset_to_kernel_table(
-        build_sample_ruleset(&mut NftTableSnapshot::default(), |_| {}).unwrap(),
-    );
+    let before = ruleset_to_kernel_table(build_fresh_ruleset(|_| {}).unwrap());
+
+    // A detaching attachment that still has its port keeps its list.
     let detaching = build_sample_ruleset(&mut before.clone(), |inputs| {
         inputs.records[0].detaching = true;
     });
     assert!(detaching.unwrap().chains.contains_key("in-10.0.0.5"));
 
+    // Without a record, the list is left out of the comparison, so it is not deleted.
     let mut compared = before.clone();
     assert!(build_sample_ruleset(&mut compared, |inputs| inputs.records.clear()).is_some());
     assert!(!compared.chains.contains_key("in-10.0.0.5"));
 
+    // Once the port is deleted too, no table is needed.
     let without_port = build_sample_ruleset(&mut before.clone(), |inputs| {
         inputs.records[0].detaching = true;
         (inputs.links, inputs.routes) = (BTreeSet::new(), BTreeMap::new());
     });
     assert_eq!(without_port, None);
+    // Apart from the list's chain, the table consists of the base chains and sets.
+    let set_count = build_nft_table_skeleton(StoreId::random()).sets.len();
     assert_eq!(
-        before.chains.len() - 1 + build_nft_table_skeleton(StoreId::random()).sets.len(),
+        before.chains.len() - 1 + set_count,
         base_chain_and_set_count()
     );
 }
@@ -182,20 +189,14 @@ fn a_list_stays_as_long_as_its_port() {
 #[test]
 fn an_address_has_the_names_of_the_container_that_it_leads_to() {
     let former = sample_attachment("h1", "api", "10.0.0.5", &json!({ "in": "any" }));
-    let alone = build_sample_ruleset(&mut NftTableSnapshot::default(), |_| {});
-    assert_eq!(
-        build_sample_ruleset(&mut NftTableSnapshot::default(), |inputs| inputs
-            .records
-            .push(former)),
-        alone
-    );
+    let alone = build_fresh_ruleset(|_| {});
+    let with_former = build_fresh_ruleset(|inputs| inputs.records.push(former));
+    assert_eq!(with_former, alone);
 }
 
 #[test]
 fn a_rename_vacates_no_address() {
-    let before = ruleset_to_kernel_table(
-        build_sample_ruleset(&mut NftTableSnapshot::default(), |_| {}).unwrap(),
-    );
+    let before = ruleset_to_kernel_table(build_fresh_ruleset(|_| {}).unwrap());
 
     let vacates = |name: &str, port: &str| {
         let record = sample_attachment(
@@ -204,8 +205,9 @@ fn a_rename_vacates_no_address() {
             "10.0.0.5",
             &json!({ "in": "none", "router_port": port }),
         );
-        let after = build_sample_ruleset(&mut NftTableSnapshot::default(), |inputs| {
-            (inputs.records, inputs.links) = (vec![record], [String::from(port)].into());
+        let after = build_fresh_ruleset(|inputs| {
+            inputs.records = vec![record];
+            inputs.links = [String::from(port)].into();
         });
         let layout = build_nft_table_skeleton(StoreId::random());
         find_ips_changing_owner_in_patch(&NftTablePatch::from_diff(layout, &before, after.unwrap()))
@@ -220,6 +222,7 @@ fn a_rename_vacates_no_address() {
 #[test]
 fn the_lists_of_a_lost_network_stay_as_long_as_its_routes() {
     let names = ["in-10.0.0.0/24", "out-10.0.0.5", "in-10.9.0.0/24"];
+    let [used_default_list, _, unused_default_list] = names;
     let mut compared = NftTableSnapshot::default();
     compared
         .chains
@@ -228,8 +231,11 @@ fn the_lists_of_a_lost_network_stay_as_long_as_its_routes() {
     let ruleset =
         build_sample_ruleset(&mut compared, |inputs| inputs.records[0].inbound = None).unwrap();
 
-    assert_eq!(Vec::from_iter(compared.chains.keys()), [names[2]]);
-    let jump = goto_verdict(names[0].into());
+    assert_eq!(
+        Vec::from_iter(compared.chains.keys()),
+        [unused_default_list]
+    );
+    let jump = goto_verdict(used_default_list.into());
     assert!(
         ruleset.chains["judge"]
             .iter()

@@ -112,13 +112,17 @@ impl HostRoutingState {
         let mut link_addresses = self
             .usable_addresses(ipv6)
             .filter(|address| address.link == link.index);
+        let is_deprecated = |address: &InterfaceAddress| {
+            let (_, preferred_lifetime) = address.lifetimes;
+            preferred_lifetime == 0
+        };
         let is_private = |ip| matches!(ip, IpAddr::V6(ip) if ip.is_unique_local());
         let source = if ipv6 {
-            // Prefer the oldest address, which changes least often. The kernel lists the newest
-            // address first.
+            // Avoid deprecated and private addresses. Then prefer the oldest address, which changes
+            // least often. The kernel lists the newest address first.
             link_addresses
                 .rev()
-                .min_by_key(|address| (address.lifetimes.1 == 0, is_private(address.ip.ip())))
+                .min_by_key(|address| (is_deprecated(address), is_private(address.ip.ip())))
         } else {
             link_addresses.next()
         };
@@ -150,12 +154,13 @@ impl HostRoutingState {
             let candidate_links = self.links.iter().filter(has_source);
             match candidate_links.min_by_key(|link| !link.up) {
                 Some(link) if link.up => {
-                    let is_secondary_uplink = self.default_links[usize::from(ipv6)]
-                        != Some(link.index)
-                        && self.routes_on_link(link, ipv6).any(Route::is_default);
-                    let required_link = self
-                        .compute_egress_link_routes(link, ipv6)
-                        .filter(|_| is_secondary_uplink);
+                    let is_primary_link = self.default_links[usize::from(ipv6)] == Some(link.index);
+                    let has_default_route = self.routes_on_link(link, ipv6).any(Route::is_default);
+                    let required_link = if has_default_route && !is_primary_link {
+                        self.compute_egress_link_routes(link, ipv6)
+                    } else {
+                        None
+                    };
                     return Ok(EgressSourceIpAndLink {
                         source,
                         required_link,
@@ -207,6 +212,8 @@ impl HostRoutingState {
                 self.routes_on_link(link, ipv6)
                     .filter(|route| !route.is_default()),
             );
+            // Put direct routes first, because a route's gateway must be reachable when it is
+            // added.
             link_routes.sort_by_key(|route| route.gateway.is_some());
             for route in link_routes.into_iter().take(MAX_COPIED_ROUTES) {
                 if routes

@@ -55,21 +55,19 @@ impl ManagedNetworks {
             let Some(&number) = self.tenants.get(tenant) else {
                 continue;
             };
-            let has_outbound_access = |ipv6: &bool| self.has_outbound_access(tenant, *ipv6);
-            exits.extend(
-                [false, true]
-                    .into_iter()
-                    .filter(has_outbound_access)
-                    .map(|ipv6| ResolvedExit {
-                        tenant: tenant.clone(),
-                        number,
-                        exit: exit.clone(),
-                        address: self
-                            .snat_range
-                            .tenant_address(number, IpFamily::from_is_ipv6(ipv6)),
-                        egress_path: host.resolve_egress_path(exit, ipv6),
-                    }),
-            );
+            for ipv6 in [false, true] {
+                if !self.has_outbound_access(tenant, ipv6) {
+                    continue;
+                }
+                let family = IpFamily::from_is_ipv6(ipv6);
+                exits.push(ResolvedExit {
+                    tenant: tenant.clone(),
+                    number,
+                    exit: exit.clone(),
+                    address: self.snat_range.tenant_address(number, family),
+                    egress_path: host.resolve_egress_path(exit, ipv6),
+                });
+            }
         }
         exits
     }
@@ -131,6 +129,7 @@ impl ResolvedExit {
                     .as_ref()
                     .is_none_or(|input| input == uplink.as_str())
         };
+        // Rank just ahead of the first competing rule, but never at 0, which the `local` rule has.
         let priority = others
             .iter()
             .filter(competes)

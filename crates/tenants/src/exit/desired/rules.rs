@@ -1,4 +1,6 @@
-//! Builds the host's nftables table for tenants with an exit.
+//! Builds the host's nftables table for tenants with an exit, which is the source address or link
+//! that all of a tenant's outbound traffic must use. The table marks the tenant's packets for the
+//! exit's routing table, translates their source, and drops those that would leave another way.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -68,14 +70,17 @@ fn match_from_tenant_uplink(exit: &ResolvedExit) -> NftExpr {
 /// that arrive through the exit get the mark too, because `rp_filter` looks up their reverse path.
 fn build_nft_rules_setting_fwmark(exits: &[ResolvedExit]) -> Vec<NftRule> {
     let mark = || NftExpr::AddMark(EXIT_FWMARK);
-    let arrival_rule = |exit: &ResolvedExit| {
-        let from_exit_link = match_ifname(Source, exit.required_egress_link()?.link.as_str());
+    let mut rules = Vec::new();
+    for exit in exits {
+        let Some(egress) = exit.required_egress_link() else {
+            continue;
+        };
+        let from_exit_link = match_ifname(Source, egress.link.as_str());
         let to_tenant = NftExpr::Within(Destination, exit.address.into());
         let set_connmark = NftExpr::Connection(ConntrackExpr::AddBits(EXIT_FWMARK));
-        Some(rule!("arrives by the exit" => from_exit_link, to_tenant, set_connmark, mark()))
-    };
+        rules.push(rule!("arrives by the exit" => from_exit_link, to_tenant, set_connmark, mark()));
+    }
 
-    let mut rules = Vec::from_iter(exits.iter().filter_map(arrival_rule));
     rules.extend([
         build_non_exit_accept_rule(),
         rule!("the connection uses the exit" => match_exit_connmark(), mark(), Accept),
@@ -105,10 +110,9 @@ fn build_forward_only_via_exit_rules(exits: &[ResolvedExit]) -> Vec<NftRule> {
             match_from_tenant_uplink(exit),
             NftExpr::IsFamily(IpFamily::from_ip(exit.address)),
         ];
-        terms.extend(
-            exit.required_egress_link()
-                .map(|egress| match_ifname(Destination, egress.link.as_str())),
-        );
+        if let Some(egress) = exit.required_egress_link() {
+            terms.push(match_ifname(Destination, egress.link.as_str()));
+        }
         terms.push(Accept);
         rules.push(NftRule {
             description: "the exit",
@@ -128,20 +132,21 @@ fn build_forward_only_via_exit_rules(exits: &[ResolvedExit]) -> Vec<NftRule> {
 }
 
 fn build_snat_chain(exits: &[ResolvedExit]) -> NftChain {
-    let snat_rule = |exit: &ResolvedExit| {
-        let snat = match exit.egress_path.as_ref().ok()?.source {
+    let mut rules = vec![
+        build_non_exit_accept_rule(),
+        dnat_jump_to_local_containers_rule(),
+    ];
+    for exit in exits {
+        let Ok(egress_path) = &exit.egress_path else {
+            continue;
+        };
+        let snat = match egress_path.source {
             IpAddr::V4(ip) => NftExpr::Snat(ip),
             IpAddr::V6(ip) => NftExpr::Snat6(ip),
         };
-        Some(rule!("the exit's address" => match_from_tenant_uplink(exit), snat))
-    };
-    let rules = [
-        build_non_exit_accept_rule(),
-        dnat_jump_to_local_containers_rule(),
-    ]
-    .into_iter()
-    .chain(exits.iter().filter_map(snat_rule))
-    .collect();
+        rules.push(rule!("the exit's address" => match_from_tenant_uplink(exit), snat));
+    }
+
     base_chain(
         "translate",
         NfHook::Postrouting,
@@ -194,6 +199,8 @@ pub fn build_exit_nft_table(
     nat: &HostNatConfig,
     store: StoreId,
 ) -> NftTable {
+    // A router with an exit sends its frames to a multicast MAC, which the host does not forward.
+    // This rule turns them into frames for the host, so nothing leaves without this table.
     let from_exit_tenant = NftExpr::In(TENANT_UPLINKS_SET.into(), vec![SetKeyField::Link(Source)]);
     let unseal = rule!("these frames are not forwarded without this table" => from_exit_tenant, NftExpr::SetPacketTypeHost);
     let chains = vec![
@@ -224,17 +231,23 @@ pub fn build_exit_nft_table(
     ];
 
     let mut table = nft::build_table(TABLE_NAME, store, chains);
+    add_sets_and_elements(&mut table, exits);
+    table
+}
+
+/// Adds the set of the tenants' uplinks, and the sets that pair each uplink with its source address.
+fn add_sets_and_elements(table: &mut NftTable, exits: &[ResolvedExit]) {
+    let sources_set_name = |family| NftSet::name_with_family_suffix(SOURCE_ADDRESSES_SET, family);
+
     table
         .sets
         .push(NftSet::new(TENANT_UPLINKS_SET, &[NftDataType::Link], &[]));
-    table.sets.extend(IpFamily::ALL.map(|family| {
+    for family in IpFamily::ALL {
         let key = [NftDataType::Link, NftDataType::Address(family)];
-        NftSet::new(
-            NftSet::name_with_family_suffix(SOURCE_ADDRESSES_SET, family),
-            &key,
-            &[],
-        )
-    }));
+        table
+            .sets
+            .push(NftSet::new(sources_set_name(family), &key, &[]));
+    }
 
     for exit in exits {
         let uplink = || NftValue::Link(exit.uplink_name().to_string());
@@ -242,13 +255,9 @@ pub fn build_exit_nft_table(
             .elements
             .insert(SetElement::new(TENANT_UPLINKS_SET, &[uplink()], &[]));
         if let Ok(egress_path) = &exit.egress_path {
-            let set = NftSet::name_with_family_suffix(
-                SOURCE_ADDRESSES_SET,
-                IpFamily::from_ip(egress_path.source),
-            );
+            let set = sources_set_name(IpFamily::from_ip(egress_path.source));
             let key = [uplink(), NftValue::Address(egress_path.source)];
             table.elements.insert(SetElement::new(set, &key, &[]));
         }
     }
-    table
 }

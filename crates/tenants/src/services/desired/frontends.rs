@@ -1,7 +1,7 @@
 //! Converts frontends and their backends to and from the set elements of the service table.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use super::TABLE_NAME;
 use super::maps::{BackendOwnerHash, Frontend, backend_address_in_element, hairpin_set_and_key};
@@ -27,21 +27,24 @@ impl BackendsByFrontend {
         let mut owners = BTreeMap::new();
 
         for element in elements {
-            match (Frontend::from_set_element(element), &element.value[..]) {
-                (None, _) => {}
-                (Some((frontend, None)), _) => frontends.add_frontend(frontend),
-                (Some(slot), &[NftValue::Number(host), NftValue::Number(attachment)]) => {
-                    owners.insert(slot, BackendOwnerHash([host, attachment]));
-                }
-                (Some(slot), _) => {
-                    targets
-                        .extend(backend_address_in_element(element).map(|target| (slot, target)));
-                }
+            let Some(slot @ (frontend, position)) = Frontend::from_set_element(element) else {
+                continue;
+            };
+            // Only the map of backend counts has keys without a position.
+            if position.is_none() {
+                frontends.add_frontend(frontend);
+            } else if let [NftValue::Number(host), NftValue::Number(attachment)] = element.value[..]
+            {
+                owners.insert(slot, BackendOwnerHash { host, attachment });
+            } else if let Some(target) = backend_address_in_element(element) {
+                targets.push((slot, target));
             }
         }
 
-        for (slot, target) in targets {
-            if let Some((backends, owner)) = frontends.0.get_mut(&slot.0).zip(owners.get(&slot)) {
+        for (slot @ (frontend, _), target) in targets {
+            if let Some(backends) = frontends.0.get_mut(&frontend)
+                && let Some(owner) = owners.get(&slot)
+            {
                 backends.insert(target, *owner);
             }
         }
@@ -118,26 +121,41 @@ impl BackendsByFrontend {
         }
 
         for (frontend, backends) in &self.0 {
-            let count = NftValue::Number(backends.len() as u32);
-            let mut entries = vec![(frontend.backend_count_key(), vec![count])];
-            for (position, (target, owner)) in (0..).zip(backends) {
-                let mut value = vec![NftValue::Address(target.ip())];
-                if frontend.is_published_port() {
-                    value.push(NftValue::Port(target.port()));
-                }
-                let values = [value, owner.0.map(NftValue::Number).into()];
-                entries.extend(frontend.backend_slot_keys(position).into_iter().zip(values));
-                if owner.is_local() && !frontend.is_published_port() {
-                    entries.push((hairpin_set_and_key(target.ip()), Vec::new()));
-                }
-            }
-            let elements = entries
-                .into_iter()
-                .map(|((set, key), value)| SetElement::new(set.name, &key, &value));
-            ruleset.elements.extend(elements);
+            ruleset
+                .elements
+                .extend(build_frontend_elements(*frontend, backends));
         }
         ruleset
     }
+}
+
+/// Builds a frontend's set elements: its backend count, and each backend's address and owner.
+fn build_frontend_elements(
+    frontend: Frontend,
+    backends: &BTreeMap<SocketAddr, BackendOwnerHash>,
+) -> Vec<SetElement> {
+    let (count_map, count_key) = frontend.backend_count_key();
+    let count = NftValue::Number(backends.len() as u32);
+    let mut elements = vec![SetElement::new(count_map.name, &count_key, &[count])];
+
+    for (position, (target, owner)) in (0..).zip(backends) {
+        let [(address_map, address_key), (owner_map, owner_key)] =
+            frontend.backend_slot_keys(position);
+        let mut address = vec![NftValue::Address(target.ip())];
+        if frontend.is_published_port() {
+            address.push(NftValue::Port(target.port()));
+        }
+        elements.push(SetElement::new(address_map.name, &address_key, &address));
+
+        let owner_hash = [owner.host, owner.attachment].map(NftValue::Number);
+        elements.push(SetElement::new(owner_map.name, &owner_key, &owner_hash));
+
+        if owner.is_local() && !frontend.is_published_port() {
+            let (hairpin_set, hairpin_key) = hairpin_set_and_key(target.ip());
+            elements.push(SetElement::new(hairpin_set.name, &hairpin_key, &[]));
+        }
+    }
+    elements
 }
 
 /// Describes, for the user, the difference that `patch` removes.
@@ -160,37 +178,40 @@ pub fn describe_nft_table_difference(patch: &NftTablePatch) -> String {
     }
 }
 
+/// Returns each backend address in `elements`, with its frontend.
+fn backends_in_elements(elements: &[SetElement]) -> BTreeSet<(Frontend, SocketAddr)> {
+    elements
+        .iter()
+        .filter_map(|element| {
+            let (frontend, _) = Frontend::from_set_element(element)?;
+            Some((frontend, backend_address_in_element(element)?))
+        })
+        .collect()
+}
+
+/// Returns the service addresses for which `elements` has a non-zero backend count.
+fn addresses_with_backends(elements: &[SetElement]) -> BTreeSet<IpAddr> {
+    elements
+        .iter()
+        .filter(|element| element.value != [NftValue::Number(0)])
+        .filter_map(|element| match Frontend::from_set_element(element)? {
+            (Frontend::Address(ip), None) => Some(ip),
+            _ => None,
+        })
+        .collect()
+}
+
 /// Returns the tracked connections that an edit of the service table makes stale.
 pub fn conntrack_flows_made_stale_by_edit(edit: &SetElementChanges) -> StaleServiceFlows {
-    let backends = |elements: &[SetElement]| {
-        let backend = |element: &SetElement| {
-            Some((
-                Frontend::from_set_element(element)?.0,
-                backend_address_in_element(element)?,
-            ))
-        };
-        BTreeSet::from_iter(elements.iter().filter_map(backend))
-    };
-
-    // Finds the service addresses for which `elements` has a non-zero backend count.
-    let addresses_with_backends = |elements: &[SetElement]| {
-        let elements = elements
-            .iter()
-            .filter(|element| element.value != [NftValue::Number(0)]);
-        BTreeSet::from_iter(elements.filter_map(|element| {
-            match Frontend::from_set_element(element)? {
-                (Frontend::Address(ip), None) => Some(ip),
-                _ => None,
-            }
-        }))
-    };
-
     let mut stale = StaleServiceFlows {
         first_served: &addresses_with_backends(&edit.added)
             - &addresses_with_backends(&edit.removed),
         ..StaleServiceFlows::default()
     };
-    for (frontend, backend) in &backends(&edit.removed) - &backends(&edit.added) {
+
+    // A backend that is both removed and added has only moved to another position.
+    let departed = &backends_in_elements(&edit.removed) - &backends_in_elements(&edit.added);
+    for (frontend, backend) in departed {
         match frontend {
             Frontend::Address(ip) => stale.left_addresses.insert((ip, backend.ip())),
             Frontend::Port(_, protocol, port) | Frontend::FabricPort(_, protocol, port) => {

@@ -101,8 +101,12 @@ impl FrontendNftMaps {
 
     /// Returns the map from a frontend and a position, counted from 0, to the backend's address.
     pub fn backend_address_map(self) -> NftSet {
-        let value = [NftDataType::Address(self.family), NftDataType::Port];
-        let value = &value[..=usize::from(self.is_keyed_by_port())];
+        let address = NftDataType::Address(self.family);
+        let value: &[NftDataType] = if self.is_keyed_by_port() {
+            &[address, NftDataType::Port]
+        } else {
+            &[address]
+        };
         self.build_map_definition("backends", Some(NftDataType::Random), value)
     }
 
@@ -239,11 +243,17 @@ pub(super) fn hairpin_set(family: IpFamily) -> NftSet {
     NftSet::new(NftSet::name_with_family_suffix("self", family), &key, &[])
 }
 
-/// Identifies the attachment behind a backend address: a hash of its host, which is 0 for this
-/// host, and a hash of the attachment. The address alone is not enough, because it may pass to
-/// another attachment before the first attachment's record is deleted.
+/// Identifies the attachment behind a backend address. The address alone is not enough, because it
+/// may pass to another attachment before the first attachment's record is deleted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct BackendOwnerHash(pub(super) [u32; 2]);
+pub struct BackendOwnerHash {
+    /// A hash of the attachment's host, or `THIS_HOST`.
+    pub(super) host: u32,
+    pub(super) attachment: u32,
+}
+
+/// The host hash of a local backend. No other host has this hash.
+const THIS_HOST: u32 = 0;
 
 /// Returns a 32-bit hash of `text` that is never 0.
 fn nonzero_hash(text: &str) -> u32 {
@@ -256,20 +266,26 @@ impl BackendOwnerHash {
     /// renamed.
     pub fn for_local_attachment(record: &AttachmentRecord) -> Self {
         let port = record.router_port.as_ref();
-        Self([0, nonzero_hash(port.map_or("", |port| port.as_str()))])
+        Self {
+            host: THIS_HOST,
+            attachment: nonzero_hash(port.map_or("", |port| port.as_str())),
+        }
     }
 
     /// Identifies an attachment on another host by its ID.
     pub fn for_remote_attachment(owner: &AttachmentId) -> Self {
-        Self([nonzero_hash(&owner.host), nonzero_hash(&owner.to_string())])
+        Self {
+            host: nonzero_hash(&owner.host),
+            attachment: nonzero_hash(&owner.to_string()),
+        }
     }
 
     pub fn is_local(self) -> bool {
-        self.0[0] == 0
+        self.host == THIS_HOST
     }
 
     /// Returns whether the backend is on `host`, which must not be this host.
     pub fn is_on_host(self, host: &str) -> bool {
-        self.0[0] == nonzero_hash(host)
+        self.host == nonzero_hash(host)
     }
 }

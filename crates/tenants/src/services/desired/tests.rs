@@ -91,6 +91,7 @@ fn only_the_flows_of_a_backend_that_has_left_are_stale() {
         });
         assert_eq!(is_stale, [true, false, false]);
     }
+    // Flows of another protocol, and flows addressed to the backend directly, are not affected.
     assert!(!stale.contains_flow(
         L4Protocol::Tcp,
         sample_socket_address(99, 53),
