@@ -5,10 +5,11 @@ use netpipe_store::proto::mvccpb::{Event, event::EventType};
 use pb::watch_client::WatchClient;
 use pb::watch_request::RequestUnion;
 use tokio::sync::mpsc;
+use tokio::task::JoinSet;
 use tonic::Streaming;
 use tonic::codegen::tokio_stream::wrappers::ReceiverStream;
 
-use crate::support::{Member, WAIT_TIMEOUT};
+use crate::support::{Cluster, Member, WAIT_TIMEOUT};
 
 /// A stream of watches.
 pub struct TestWatchStream {
@@ -76,4 +77,61 @@ pub fn summarize_event(event: Event) -> (i64, String, bool) {
     let deleted = event.r#type() == EventType::Delete;
     let kv = event.kv.unwrap();
     (kv.mod_revision, String::from_utf8(kv.key).unwrap(), deleted)
+}
+
+/// Creates and cancels a watch, and requests one that the member rejects, `rounds` times.
+async fn cancel_and_fail_watches(mut stream: TestWatchStream, rounds: i64) {
+    for watch_id in 1..=rounds {
+        let create = |start_revision| {
+            RequestUnion::CreateRequest(pb::WatchCreateRequest {
+                key: "unchanged".into(),
+                watch_id,
+                start_revision,
+                ..Default::default()
+            })
+        };
+        let cancel = RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id });
+        let rejected = create(-1);
+        for request in [create(0), cancel, rejected] {
+            stream.send(request).await;
+        }
+
+        let mut cancellations = 0;
+        while cancellations < 2 {
+            cancellations += i32::from(stream.next_response().await.canceled);
+        }
+    }
+}
+
+/// A write locks the state machine and then each stream that watches its key. A stream's own
+/// requests must not take these locks in the opposite order.
+#[tokio::test]
+async fn watches_are_canceled_and_rejected_during_writes() {
+    let cluster = Cluster::start_new(1).await;
+    let member = &cluster.members[0];
+
+    // The first connections share a thread with the writes, so only the later ones can deadlock.
+    let mut clients = JoinSet::new();
+    for _ in 0..16 {
+        let stream = TestWatchStream::watch_all_from(member, 0).await;
+        clients.spawn(cancel_and_fail_watches(stream, 200));
+    }
+
+    let mut writers = JoinSet::<()>::new();
+    for _ in 0..4 {
+        let mut kv = member.kv_client();
+        writers.spawn(async move {
+            loop {
+                let put = pb::PutRequest {
+                    key: "changing".into(),
+                    ..Default::default()
+                };
+                kv.put(put).await.unwrap();
+            }
+        });
+    }
+
+    clients.join_all().await;
+    assert!(writers.try_join_next().is_none(), "a write has failed");
+    member.put("last", "v").await.unwrap();
 }

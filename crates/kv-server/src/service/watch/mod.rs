@@ -18,7 +18,6 @@ use super::{EtcdServices, GrpcResult};
 use crate::EtcdError;
 use crate::auth::{PermissionType, RequestCredentials};
 use crate::error::EtcdResult;
-use netpipe_store::Revision;
 use netpipe_store::proto::etcdserverpb::watch_create_request::FilterType;
 use netpipe_store::proto::etcdserverpb::watch_request::RequestUnion;
 use netpipe_store::proto::etcdserverpb::watch_server::Watch;
@@ -95,14 +94,11 @@ impl WatchRequestHandler {
             return;
         }
 
-        let mut state = self.stream.lock_state();
-        let response = WatchResponse {
-            header: self.services.response_header(self.revision()),
+        self.send_with_current_header(WatchResponse {
             watch_id,
             canceled: true,
             ..WatchResponse::default()
-        };
-        state.queue_control_response(response);
+        });
     }
 
     async fn create_watch(&self, create: WatchCreateRequest) -> Result<(), Status> {
@@ -159,21 +155,22 @@ impl WatchRequestHandler {
             .check_range(&identity, &key, &create.range_end, PermissionType::Read)
     }
 
-    fn revision(&self) -> Revision {
-        self.services.node.state_machine().revision()
+    fn send_create_rejection(&self, cancel_reason: String) {
+        self.send_with_current_header(WatchResponse {
+            watch_id: INVALID_WATCH_ID,
+            created: true,
+            canceled: true,
+            cancel_reason,
+            ..WatchResponse::default()
+        });
     }
 
-    fn send_create_rejection(&self, cancel_reason: String) {
-        self.stream
-            .lock_state()
-            .queue_control_response(WatchResponse {
-                header: self.services.response_header(self.revision()),
-                watch_id: INVALID_WATCH_ID,
-                created: true,
-                canceled: true,
-                cancel_reason,
-                ..WatchResponse::default()
-            });
+    fn send_with_current_header(&self, mut response: WatchResponse) {
+        // Read the revision before locking the stream. Reading it locks the state machine, and a
+        // write takes these two locks in that order.
+        let revision = self.services.node.state_machine().revision();
+        response.header = self.services.response_header(revision);
+        self.stream.lock_state().queue_control_response(response);
     }
 }
 
