@@ -30,9 +30,6 @@ use crate::stats;
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The listener's TCP keepalive idle time and probe interval, in seconds (etcd: `keepAliveConn`).
-const TCP_KEEPALIVE_SECS: u32 = 30;
-
 /// How many more connections the Raft thread's runtime serves than each other runtime. With few
 /// clients, passing a request between threads costs more than serving it.
 const MAIN_RUNTIME_EXTRA_CONNECTIONS: usize = 8;
@@ -128,11 +125,6 @@ pub struct RemoteAddrAndTlsInfo {
 
 impl ConnectionListener {
     pub fn new(tcp: TcpListener, tls: Option<Arc<ReloadingTls>>) -> Self {
-        // Accepted connections inherit these options (Linux: `inet_csk_clone_lock`). Without
-        // keepalive, a connection from a host that lost power would stay open forever.
-        let _ = setsockopt(&tcp, sockopt::KeepAlive, &true);
-        let _ = setsockopt(&tcp, sockopt::TcpKeepIdle, &TCP_KEEPALIVE_SECS);
-        let _ = setsockopt(&tcp, sockopt::TcpKeepInterval, &TCP_KEEPALIVE_SECS);
         Self {
             socket: ListenSocket::Tcp(tcp),
             tls,
