@@ -100,9 +100,9 @@ pub fn remote_attachments(
 ) -> Result<Vec<ListedAttachment>> {
     let hosts = remote_attachments::list_by_host(ctx, |record| {
         let peer_target = record.peer.as_ref().map(|peer| &peer.target);
-        filter(record)
-            && target
-                .is_none_or(|target| *target == record.owner.target || Some(target) == peer_target)
+        let has_end_in =
+            |target: &Target| *target == record.owner.target || Some(target) == peer_target;
+        filter(record) && target.is_none_or(has_end_in)
     })?;
     remote_attachments::warn_of_missing_agents(ctx, &hosts);
 
@@ -130,34 +130,36 @@ pub fn read_attachment_link_states(
     let links_by_name = index_links_by_name(&host_links);
     let mut routers = RouterLinkCache::default();
 
-    let listed = records.into_iter().map(|record| {
+    let mut listed = Vec::new();
+    for record in records {
         let kernel = match &record.host_ifname {
             Some(_) if is_detached_from_bridge(&record, &links_by_name) => {
                 KernelLinkState::Unplugged
             }
             Some(name) => KernelLinkState::from_link(links_by_name.get(name.as_str()).copied()),
-            None => {
-                let port_state = routers.router_port_state(ctx, &record);
-                port_state.unwrap_or_else(|| read_link_state_in_target(ctx, &record))
-            }
+            None => routers
+                .router_port_state(ctx, &record)
+                .unwrap_or_else(|| read_link_state_in_target(ctx, &record)),
         };
         let peer = record.peer_view().map(|peer| {
-            let kernel = read_link_state_in_target(ctx, &peer);
-            (peer, kernel)
+            let peer_state = read_link_state_in_target(ctx, &peer);
+            (peer, peer_state)
         });
-        ListedAttachment {
+        listed.push(ListedAttachment {
             record,
             kernel,
             peer,
-        }
-    });
-    Ok(listed.collect())
+        });
+    }
+    Ok(listed)
 }
 
 /// A cache of the links in each tenant's router, filled on first use. An entry is `None` if the
 /// router's links cannot be read.
 #[derive(Default)]
-struct RouterLinkCache(HashMap<TenantName, Option<Vec<Link>>>);
+struct RouterLinkCache {
+    links_by_tenant: HashMap<TenantName, Option<Vec<Link>>>,
+}
 
 impl RouterLinkCache {
     /// Returns the state of a routed attachment's port in the tenant's router, which avoids a query
@@ -178,7 +180,7 @@ impl RouterLinkCache {
         };
 
         let links = self
-            .0
+            .links_by_tenant
             .entry(tenant.clone())
             .or_insert_with(read_links)
             .as_ref()?;
@@ -215,27 +217,35 @@ pub fn is_detached_from_bridge(
     let bridge = host_links
         .get(record.link.as_str())
         .map(|bridge| bridge.index);
-    record.kind == LinkKind::Bridge
-        && end.is_some_and(|end| end.master.is_none() || bridge.is_some() && end.master != bridge)
+    let Some(end) = end else {
+        return false;
+    };
+
+    let is_in_other_bridge = bridge.is_some() && end.master != bridge;
+    record.kind == LinkKind::Bridge && (end.master.is_none() || is_in_other_bridge)
 }
 
 /// Reads the state of an attachment's link inside the target's namespace.
 fn read_link_state_in_target(ctx: &Context, record: &AttachmentRecord) -> KernelLinkState {
-    let lookup =
-        target_state::query_for_record(ctx, record).and_then(|target_state| match target_state {
-            TargetState::Here(resolved_target) => link::find(
-                &mut resolved_target.open_netlink()?,
-                record.owner.ifname.as_str(),
-            )
-            .or_fail_with(|| "cannot look up the link".into()),
-            _ => Ok(None),
-        });
-
-    let is_recorded_link = |link: &Link| {
-        link.matches_mac_or_owner_mark(record.primary_link().2, Some(&record.owner_mark()))
+    let Ok(link) = find_link_in_target(ctx, record) else {
+        return KernelLinkState::Unknown;
     };
-    match lookup {
-        Ok(link) => KernelLinkState::from_link(link.filter(is_recorded_link).as_ref()),
-        Err(_) => KernelLinkState::Unknown,
-    }
+
+    // Another link with the same name counts as missing.
+    let is_recorded_link = |link: &Link| {
+        let (_, _, mac) = record.primary_link();
+        link.matches_mac_or_owner_mark(mac, Some(&record.owner_mark()))
+    };
+    KernelLinkState::from_link(link.filter(is_recorded_link).as_ref())
+}
+
+fn find_link_in_target(ctx: &Context, record: &AttachmentRecord) -> Result<Option<Link>> {
+    let TargetState::Here(resolved_target) = target_state::query_for_record(ctx, record)? else {
+        return Ok(None);
+    };
+    link::find(
+        &mut resolved_target.open_netlink()?,
+        record.owner.ifname.as_str(),
+    )
+    .or_fail_with(|| "cannot look up the link".into())
 }

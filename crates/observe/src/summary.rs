@@ -86,22 +86,18 @@ impl StatusSummary {
             .as_ref()
             .and_then(|registry| registry.read_all_hosts_records().ok())
             .map_or_else(Vec::new, |records| records.attachments.records);
-        let count_containers = |predicate: &dyn Fn(&AttachmentRecord) -> bool| {
-            attachments
-                .iter()
-                .filter(|record| predicate(record) && !record.is_host_target())
-                .map(|record| (&record.owner.host, &record.owner.target))
-                .collect::<BTreeSet<_>>()
-                .len()
-        };
 
         let fabric_status = health
             .fabric
             .as_ref()
             .and_then(|result| result.as_ref().ok());
         let fabric_hosts = || fabric_status.iter().flat_map(|status| &status.hosts);
-        let mut host_names = BTreeSet::from_iter(fabric_hosts().map(|host| host.name.clone()));
-        if online_registry.is_some() && fabric_status.is_none() && ctx.records.is_shared() {
+        let is_online = online_registry.is_some();
+
+        // Without a fabric's status, take the host names from the shared store.
+        let mut host_names: BTreeSet<String> =
+            fabric_hosts().map(|host| host.name.clone()).collect();
+        if is_online && fabric_status.is_none() && ctx.records.is_shared() {
             host_names.extend(
                 host_list::list_with_agents(ctx)
                     .unwrap_or_default()
@@ -110,57 +106,85 @@ impl StatusSummary {
         }
         host_names.insert(ctx.host.clone());
 
-        let services = &health.services;
-        let to_host_row = |name: String| {
+        let mut hosts = Vec::new();
+        for name in host_names {
             let fabric_host = fabric_hosts().find(|host| host.name == name);
-            PerHostStatusRow {
+            hosts.push(PerHostStatusRow {
                 address: fabric_host.map(|host| host.address),
                 manager: fabric_host.is_some_and(|host| host.role != FabricHostRole::Host),
-                drained: services.drained.contains(&name),
+                drained: health.services.drained.contains(&name),
                 reachable: fabric_host.and_then(|host| Some(host.probe?.small)),
-                containers: count_containers(&|record| record.owner.host == name),
+                containers: count_containers(&attachments, |record| record.owner.host == name),
                 problems: problems
                     .iter()
                     .filter(|problem| problem.host.as_ref() == Some(&name))
                     .count(),
                 name,
-            }
-        };
+            });
+        }
 
-        let networks = online_registry
+        let network_specs = online_registry
             .and_then(|registry| registry.readable_networks().ok())
             .unwrap_or_default();
-        let to_network_count =
-            |(name, spec): (NetworkName, netpipe_spec::NetworkSpec)| NetworkContainerCount {
-                containers: count_containers(&|record| record.network.as_ref() == Some(&name)),
+        let networks = network_specs
+            .into_iter()
+            .map(|(name, spec)| NetworkContainerCount {
+                containers: count_containers(&attachments, |record| {
+                    record.network.as_ref() == Some(&name)
+                }),
                 tenant: spec.tenant,
                 name,
-            };
-        let to_service_summary = |service: &crate::service::ServiceView| ServiceSummary {
-            name: service.name.clone(),
-            tenant: service.tenant.clone(),
-            healthy: service.healthy_backends().count(),
-            backends: service.backends.len(),
+            });
+
+        let up_to_date_managers = fabric_hosts().filter(|host| host.member_keeps_up == Some(true));
+        let store = StoreHealthSummary {
+            place: describe_store_location(ctx),
+            answers: is_online,
+            copies: up_to_date_managers.map(|host| host.name.clone()).collect(),
+        };
+        let backup = match &ctx.membership {
+            Some(membership) if is_online => fabric::LatestBackupTimes::read(ctx, membership).ok(),
+            _ => None,
         };
 
-        let copies = fabric_hosts().filter(|host| host.member_keeps_up == Some(true));
         Self {
             ok: problems.is_empty(),
-            hosts: host_names.into_iter().map(to_host_row).collect(),
-            store: StoreHealthSummary {
-                place: match &ctx.membership {
-                    Some(membership) if membership.etcd.is_none() => "managers".into(),
-                    _ => ctx.settings.describe_store(),
-                },
-                answers: online_registry.is_some(),
-                copies: copies.map(|host| host.name.clone()).collect(),
-            },
-            backup: online_registry
-                .and_then(|_| fabric::LatestBackupTimes::read(ctx, ctx.membership.as_ref()?).ok()),
-            networks: networks.into_iter().map(to_network_count).collect(),
-            services: services.all.iter().map(to_service_summary).collect(),
+            hosts,
+            store,
+            backup,
+            networks: networks.collect(),
+            services: health.services.all.iter().map(summarise_service).collect(),
             problems,
             warnings,
         }
+    }
+}
+
+/// Counts the distinct containers that have an attachment matching `filter`.
+fn count_containers(
+    attachments: &[AttachmentRecord],
+    filter: impl Fn(&AttachmentRecord) -> bool,
+) -> usize {
+    let containers: BTreeSet<_> = attachments
+        .iter()
+        .filter(|record| filter(record) && !record.is_host_target())
+        .map(|record| (&record.owner.host, &record.owner.target))
+        .collect();
+    containers.len()
+}
+
+fn describe_store_location(ctx: &Context) -> String {
+    match &ctx.membership {
+        Some(membership) if membership.etcd.is_none() => "managers".into(),
+        _ => ctx.settings.describe_store(),
+    }
+}
+
+fn summarise_service(service: &crate::service::ServiceView) -> ServiceSummary {
+    ServiceSummary {
+        name: service.name.clone(),
+        tenant: service.tenant.clone(),
+        healthy: service.healthy_backends().count(),
+        backends: service.backends.len(),
     }
 }

@@ -145,10 +145,13 @@ impl AccessGraphBuilder {
         for entry in attachment.inbound.iter().flat_map(|list| &list.entries) {
             let ports = Vec::from_iter(entry.ports.iter().map(PortRange::to_string));
             for source in &entry.from {
-                let services = nodes_by_source.get(source).cloned();
-                let client_node =
-                    || [self.ensure_node(AccessNodeKind::Client, &source.to_string())].into();
-                for from in services.unwrap_or_else(client_node) {
+                let client_nodes = match nodes_by_source.get(source) {
+                    Some(service_nodes) => service_nodes.clone(),
+                    None => BTreeSet::from([
+                        self.ensure_node(AccessNodeKind::Client, &source.to_string())
+                    ]),
+                };
+                for from in client_nodes {
                     self.add_or_merge_edge((from, own_node), AccessVerdict::Allowed, &ports);
                 }
             }
@@ -175,41 +178,50 @@ impl AccessGraphBuilder {
         }
 
         for flow in flows {
+            let has_many_destinations = destinations
+                .get(flow.owner_name.as_str())
+                .is_some_and(|names| names.len() > MAX_NAMED_DESTINATIONS);
             let own_node = self.ensure_node(AccessNodeKind::Service, &flow.owner_name);
-            let ends = match &flow.peer {
-                FlowClientOrDestination::Client(_) if flow.client.is_some() => (
-                    self.ensure_node(AccessNodeKind::Service, &flow.peer_name),
-                    own_node,
-                ),
-                FlowClientOrDestination::Client(client) => {
-                    let is_public = client.matching_sources.contains(&InboundSource::Internet);
-                    let source = if is_public {
-                        InboundSource::Internet
-                    } else {
-                        client.preferred_source()
-                    };
-                    (
-                        self.ensure_node(AccessNodeKind::Client, &source.to_string()),
-                        own_node,
-                    )
-                }
-                FlowClientOrDestination::Destination(to) => {
-                    let owner_destinations = destinations.get(flow.owner_name.as_str());
-                    let has_too_many = owner_destinations
-                        .is_some_and(|names| names.len() > MAX_NAMED_DESTINATIONS);
-                    let zone = to.lan_or_internet().to_string();
-                    let name = if has_too_many { &zone } else { &flow.peer_name };
-                    (
-                        own_node,
-                        self.ensure_node(AccessNodeKind::Destination, name),
-                    )
-                }
+            let (peer_kind, peer_name) = peer_node_of_flow(flow, has_many_destinations);
+            let peer_node = self.ensure_node(peer_kind, &peer_name);
+            let ends = match flow.peer {
+                FlowClientOrDestination::Client(_) => (peer_node, own_node),
+                FlowClientOrDestination::Destination(_) => (own_node, peer_node),
             };
 
             let edge =
                 self.add_or_merge_edge(ends, flow.verdict(), &[flow.flow.traffic.to_string()]);
             let packets = edge.packets.get_or_insert_default();
             *packets = packets.saturating_add(flow.flow.packets);
+        }
+    }
+}
+
+/// Returns the kind and name of the node for a flow's peer. With `merge_destinations`, a
+/// destination is named `lan` or `internet`.
+fn peer_node_of_flow(
+    flow: &DeniedFlowWithContainers<'_>,
+    merge_destinations: bool,
+) -> (AccessNodeKind, String) {
+    match &flow.peer {
+        FlowClientOrDestination::Client(_) if flow.client.is_some() => {
+            (AccessNodeKind::Service, flow.peer_name.clone())
+        }
+        FlowClientOrDestination::Client(client) => {
+            let is_public = client.matching_sources.contains(&InboundSource::Internet);
+            let source = if is_public {
+                InboundSource::Internet
+            } else {
+                client.preferred_source()
+            };
+            (AccessNodeKind::Client, source.to_string())
+        }
+        FlowClientOrDestination::Destination(to) if merge_destinations => (
+            AccessNodeKind::Destination,
+            to.lan_or_internet().to_string(),
+        ),
+        FlowClientOrDestination::Destination(_) => {
+            (AccessNodeKind::Destination, flow.peer_name.clone())
         }
     }
 }
@@ -248,13 +260,14 @@ impl CollectedDenyLogs {
             .filter(|attachment| attachment.tenant == *tenant)
         {
             services
-                .entry((tenant, attachment.label.as_str()))
+                .entry(attachment.label.as_str())
                 .or_default()
                 .push(attachment);
         }
 
+        // Add a node for each service, and remember by which names an inbound list can refer to it.
         let mut nodes_by_source: BTreeMap<InboundSource, BTreeSet<usize>> = BTreeMap::new();
-        for ((_, name), attachments) in &services {
+        for (name, attachments) in &services {
             builder.add_service_node(name, attachments);
             let index = builder.ensure_node(AccessNodeKind::Service, name);
             for source in attachments
@@ -271,6 +284,7 @@ impl CollectedDenyLogs {
         let tenant_flows = flows.iter().filter(|flow| flow.flow.tenant == *tenant);
         builder.add_denied_edges(&Vec::from_iter(tenant_flows));
 
+        // Sort each edge's ports numerically.
         let mut edges = Vec::from_iter(builder.edges.into_values());
         for edge in &mut edges {
             let sort_key = |text: &String| (text.parse::<PortRange>().ok(), text.clone());

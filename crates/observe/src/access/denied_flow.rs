@@ -64,6 +64,7 @@ impl DeniedFlowWithContainers<'_> {
 
 impl CollectedDenyLogs {
     pub(super) fn still_denied_flows(&self) -> Vec<DeniedFlowWithContainers<'_>> {
+        // Sum the packets that `netpipe trace` sent, by tenant, source, destination and port.
         let mut probes: BTreeMap<(&TenantName, IpAddr, IpAddr, TrafficProtocolPort), u64> =
             BTreeMap::new();
         for probe in self.logs.values().flat_map(|log| &log.probes) {
@@ -104,9 +105,18 @@ impl CollectedDenyLogs {
             LoggedPeer::Member(ip) => (attachments.client_by_address(tenant, ip), name_of(ip)),
             LoggedPeer::Outside(ip, zones) => {
                 let peer = FlowClientOrDestination::external_client(ip, &zones);
-                let is_host = matches!(&peer, FlowClientOrDestination::Client(client) if client.preferred_source() == InboundSource::Host);
-                let name = is_host.then(|| InboundSource::Host.to_string());
-                (peer, name.unwrap_or_else(|| ip.to_string()))
+                let is_host = match &peer {
+                    FlowClientOrDestination::Client(client) => {
+                        client.preferred_source() == InboundSource::Host
+                    }
+                    FlowClientOrDestination::Destination(_) => false,
+                };
+                let name = if is_host {
+                    InboundSource::Host.to_string()
+                } else {
+                    ip.to_string()
+                };
+                (peer, name)
             }
             LoggedPeer::Destination {
                 address,

@@ -92,9 +92,13 @@ impl DeniedTrafficRow {
         self.packets = self.packets.saturating_add(flow.flow.packets);
         self.hosts.insert(flow.host.to_owned());
         self.from_addresses.insert(from);
-        self.to_addresses.extend(to);
-        self.age = self.age.into_iter().chain(flow.flow.age).min();
-        self.only_trace &= flow.is_only_trace_probes();
+        if let Some(to) = to {
+            self.to_addresses.insert(to);
+        }
+        self.age = [self.age, flow.flow.age].into_iter().flatten().min();
+        if !flow.is_only_trace_probes() {
+            self.only_trace = false;
+        }
     }
 }
 
@@ -117,7 +121,8 @@ impl CollectedDenyLogs {
 
         let collected = Self::from_local_log(ctx, log)?;
         Ok(collected.aggregate_rows(|flow| {
-            flow.owner.and(flow.client).is_some() && !flow.is_only_trace_probes()
+            let is_between_containers = flow.owner.is_some() && flow.client.is_some();
+            is_between_containers && !flow.is_only_trace_probes()
         }))
     }
 

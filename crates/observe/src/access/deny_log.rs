@@ -112,45 +112,9 @@ impl HostDenyLog {
         let lookups = lookup_report::query_resolved_and_refused_names(&ctx.state_dir);
         for tenant in routers {
             let entries = access::read_deny_log(ctx, &tenant)?;
-            log.limit_hits.extend(
-                find_log_limit_hits(&entries)
-                    .into_iter()
-                    .map(|container_ip| (tenant.clone(), container_ip)),
-            );
-
-            let lookups_by_client: BTreeMap<_, _> = lookups
-                .iter()
-                .filter(|lookup| lookup.tenant == tenant)
-                .flat_map(|lookup| lookup.clients.iter().map(move |ip| (*ip, lookup)))
-                .collect();
-            log.flows.extend(entries.iter().map(|entry| {
-                log_entry_to_flow(
-                    &tenant,
-                    entry,
-                    &lan,
-                    lookups_by_client.get(&entry.from).copied(),
-                )
-            }));
+            log.add_router_entries(&tenant, &entries, &lan, &lookups);
         }
-
-        // With `watch`, omit a DNS lookup if the connection that followed it is logged too.
-        let connected_names = BTreeSet::from_iter(log.flows.iter().flat_map(|flow| {
-            flow.destination_names()
-                .iter()
-                .map(|name| (flow.tenant.clone(), flow.container_ip, name.clone()))
-        }));
-        for lookup in &lookups {
-            let is_connected_name = |name: &DnsAlias| {
-                lookup
-                    .clients
-                    .iter()
-                    .any(|ip| connected_names.contains(&(lookup.tenant.clone(), *ip, name.clone())))
-            };
-            log.flows
-                .extend(refused_lookups_to_flows(lookup).filter(|flow| {
-                    !lookup.is_watched || !flow.destination_names().iter().any(is_connected_name)
-                }));
-        }
+        log.add_refused_lookups(&lookups);
 
         for record in lookup_report::query_last_owners_of_freed_ips(&ctx.state_dir) {
             if let Some(tenant) = &record.tenant
@@ -160,6 +124,57 @@ impl HostDenyLog {
             }
         }
         Ok(log)
+    }
+
+    /// Adds the flows that one tenant's router has logged, and the logging limits that it reached.
+    fn add_router_entries(
+        &mut self,
+        tenant: &TenantName,
+        entries: &[DeniedFlowLogEntry],
+        lan: &HostLanAddresses,
+        lookups: &[ClientResolvedAndRefusedNames],
+    ) {
+        for container_ip in find_log_limit_hits(entries) {
+            self.limit_hits.insert((tenant.clone(), container_ip));
+        }
+
+        let lookups_by_client: BTreeMap<_, _> = lookups
+            .iter()
+            .filter(|lookup| lookup.tenant == *tenant)
+            .flat_map(|lookup| lookup.clients.iter().map(move |ip| (*ip, lookup)))
+            .collect();
+        for entry in entries {
+            let client_lookups = lookups_by_client.get(&entry.from).copied();
+            self.flows
+                .push(log_entry_to_flow(tenant, entry, lan, client_lookups));
+        }
+    }
+
+    /// Adds a flow for each DNS name that a list does not allow. With `watch`, omits a lookup if
+    /// the connection that followed it is logged too.
+    fn add_refused_lookups(&mut self, lookups: &[ClientResolvedAndRefusedNames]) {
+        let mut connected_names = BTreeSet::new();
+        for flow in &self.flows {
+            for name in flow.destination_names() {
+                connected_names.insert((flow.tenant.clone(), flow.container_ip, name.clone()));
+            }
+        }
+
+        for lookup in lookups {
+            let is_connected_name = |name: &DnsAlias| {
+                lookup
+                    .clients
+                    .iter()
+                    .any(|ip| connected_names.contains(&(lookup.tenant.clone(), *ip, name.clone())))
+            };
+            for flow in refused_lookups_to_flows(lookup) {
+                let is_redundant =
+                    lookup.is_watched && flow.destination_names().iter().any(is_connected_name);
+                if !is_redundant {
+                    self.flows.push(flow);
+                }
+            }
+        }
     }
 
     /// Drops the flows that do not fit into a response. The access lists take turns adding a flow,
@@ -172,6 +187,7 @@ impl HostDenyLog {
         };
         self.flows.sort_by_key(priority);
 
+        // Number the flows of each list, and then interleave the lists by those numbers.
         let mut counts = BTreeMap::new();
         let mut turns = Vec::new();
         for flow in std::mem::take(&mut self.flows) {
@@ -186,15 +202,13 @@ impl HostDenyLog {
         self.ended.truncate(MAX_ENDED_ATTACHMENTS);
         let total = turns.len();
         let mut bytes = 0;
-        let fits = |flow: &LoggedFlow| {
-            bytes += encode(flow).map_or(MAX_RESPONSE_BYTES, |text| text.len() + 1);
-            bytes <= MAX_RESPONSE_BYTES
-        };
-        self.flows = turns
-            .into_iter()
-            .map(|(_, flow)| flow)
-            .take_while(fits)
-            .collect();
+        for (_, flow) in turns {
+            bytes += encode(&flow).map_or(MAX_RESPONSE_BYTES, |text| text.len() + 1);
+            if bytes > MAX_RESPONSE_BYTES {
+                break;
+            }
+            self.flows.push(flow);
+        }
         self.left_out = total - self.flows.len();
         self
     }
@@ -217,19 +231,24 @@ fn find_log_limit_hits(entries: &[DeniedFlowLogEntry]) -> Vec<Option<IpAddr>> {
             entry.is_from_outside,
         );
         *list_sizes.entry(list).or_insert(0) += 1;
-        *set_sizes
-            .entry((container_ip.is_ipv6(), entry.port == 0))
-            .or_insert(0) += 1;
+        let is_portless = entry.port == 0;
+        let log_set = (container_ip.is_ipv6(), is_portless);
+        *set_sizes.entry(log_set).or_insert(0) += 1;
     }
 
     list_sizes.retain(|_, count| *count >= DENY_LOG_BURST);
     let is_full = set_sizes
         .values()
         .any(|count| *count >= MAX_DENY_LOG_ENTRIES);
-    let rate_limited = list_sizes
+
+    let mut hits: Vec<_> = list_sizes
         .into_keys()
-        .map(|(container_ip, ..)| Some(container_ip));
-    rate_limited.chain(is_full.then_some(None)).collect()
+        .map(|(container_ip, ..)| Some(container_ip))
+        .collect();
+    if is_full {
+        hits.push(None);
+    }
+    hits
 }
 
 fn log_entry_to_flow(

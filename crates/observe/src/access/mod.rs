@@ -126,9 +126,12 @@ impl CollectedDenyLogs {
             }
         }
 
+        // Record a gap for each host that should have sent a log but did not.
         for host in hosts_with_lists {
+            if self.logs.contains_key(&host) {
+                continue;
+            }
             let reason = match &failure {
-                _ if self.logs.contains_key(&host) => continue,
                 _ if !queried_hosts.contains(&host) => {
                     "did not respond, because no agent runs there".into()
                 }
@@ -156,15 +159,15 @@ impl CollectedDenyLogs {
         }
 
         let ended = self.logs.values().flat_map(|log| &log.ended);
-        self.attachments
-            .add_ended_containers(ended.filter(|record| {
-                let is_compose_service =
-                    record.dns.as_ref().is_some_and(|dns| dns.compose.is_some());
-                let is_logged = record
-                    .tenant_addresses()
-                    .any(|address| logged_addresses.contains(&address));
-                is_logged || is_compose_service && !record.own_access_lists().is_empty()
-            }));
+        let relevant = ended.filter(|record| {
+            let is_logged = record
+                .tenant_addresses()
+                .any(|address| logged_addresses.contains(&address));
+            let is_compose_service = record.dns.as_ref().is_some_and(|dns| dns.compose.is_some());
+            let has_compose_labels = is_compose_service && !record.own_access_lists().is_empty();
+            is_logged || has_compose_labels
+        });
+        self.attachments.add_ended_containers(relevant);
     }
 
     fn add_log_limit_gaps(&mut self) {
@@ -211,9 +214,8 @@ impl CollectedDenyLogs {
 
     /// Fails if no tenant on any host has a container or service that matches `target`.
     pub fn require_known_target(&self, target: &Target) -> Result<()> {
-        if self
-            .attachments
-            .all
+        let attachments = &self.attachments.all;
+        if attachments
             .iter()
             .any(|attachment| attachment.matches_target(target))
         {
@@ -221,15 +223,13 @@ impl CollectedDenyLogs {
         }
 
         let name = target.to_string();
-        let names = self
-            .attachments
-            .all
+        let names = attachments
             .iter()
             .map(|attachment| attachment.label.as_str());
-        let hint = find_similar_name(&name, names).map_or_else(
-            || "see the containers of all hosts: netpipe ls --all-hosts".to_owned(),
-            |similar| format!("did you mean `{similar}`?"),
-        );
+        let hint = match find_similar_name(&name, names) {
+            Some(similar) => format!("did you mean `{similar}`?"),
+            None => "see the containers of all hosts: netpipe ls --all-hosts".to_owned(),
+        };
         let name = escape_and_truncate(&name);
         Err(
             Error::not_found(format!("no tenant has a container or service `{name}`"))

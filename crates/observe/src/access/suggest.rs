@@ -44,46 +44,53 @@ pub struct AccessListSuggestion {
     pub is_repeated: bool,
 }
 
+/// The containers that share their labels, and the flows that their lists have logged.
+#[derive(Default)]
+struct ServiceGroup<'a> {
+    attachments: Vec<&'a AttachmentWithAccessLists>,
+    flows: Vec<DeniedFlowWithContainers<'a>>,
+}
+
 impl CollectedDenyLogs {
     /// Returns a suggestion for each service whose lists have `watch` or have denied traffic, and
     /// for each Compose service that has its own lists.
     pub fn suggest_access_lists(&self, target: Option<&Target>) -> Vec<AccessListSuggestion> {
-        let mut groups: BTreeMap<_, (Vec<_>, Vec<_>)> = BTreeMap::new();
+        let mut groups: BTreeMap<_, ServiceGroup<'_>> = BTreeMap::new();
         for attachment in &self.attachments.all {
-            groups
-                .entry(attachment.service_group_key())
-                .or_default()
-                .0
-                .push(attachment);
+            let group = groups.entry(attachment.service_group_key()).or_default();
+            group.attachments.push(attachment);
         }
         for flow in self.still_denied_flows() {
             if let Some(owner) = flow.owner {
-                groups
-                    .entry(owner.service_group_key())
-                    .or_default()
-                    .1
-                    .push(flow);
+                let group = groups.entry(owner.service_group_key()).or_default();
+                group.flows.push(flow);
             }
         }
 
         let mut suggestions = Vec::new();
-        for (attachments, flows) in groups.values() {
-            if target.is_none_or(|target| {
-                attachments
+        for ServiceGroup { attachments, flows } in groups.values() {
+            if let Some(target) = target
+                && !attachments
                     .iter()
                     .any(|attachment| attachment.matches_target(target))
-            }) {
-                // A label applies to all of a container's links, so a service gets the same lists
-                // in each of its tenants.
-                let first_by_tenant = BTreeMap::from_iter(
-                    attachments
-                        .iter()
-                        .rev()
-                        .map(|attachment| (&attachment.tenant, *attachment)),
-                );
-                suggestions.extend(first_by_tenant.into_values().filter_map(|first| {
+            {
+                continue;
+            }
+
+            // A label applies to all of a container's links, so a service gets the same lists in
+            // each of its tenants.
+            let mut first_by_tenant = BTreeMap::new();
+            for attachment in attachments {
+                first_by_tenant
+                    .entry(&attachment.tenant)
+                    .or_insert(*attachment);
+            }
+            for first in first_by_tenant.into_values() {
+                if let Some(suggestion) =
                     suggest_access_lists_for_service(first, attachments, flows)
-                }));
+                {
+                    suggestions.push(suggestion);
+                }
             }
         }
         suggestions
@@ -108,14 +115,14 @@ fn suggest_access_lists_for_service(
     let is_watched = inbound.as_ref().is_some_and(|list| list.watch)
         || outbound.as_ref().is_some_and(|list| list.watch);
     let is_repeated = !is_watched && flows.is_empty();
-    if is_repeated
-        && !attachments
-            .iter()
-            .any(|attachment| attachment.has_compose_access_labels())
-    {
+    let has_labels = attachments
+        .iter()
+        .any(|attachment| attachment.has_compose_access_labels());
+    if is_repeated && !has_labels {
         return None;
     }
 
+    // Extend the current lists so that they allow the logged flows.
     let mut clients = Vec::new();
     let mut destinations = Vec::new();
     for flow in flows.iter().filter(|flow| should_suggest_flow(flow)) {
@@ -130,23 +137,10 @@ fn suggest_access_lists_for_service(
         .unzip();
 
     let mut notes = format_suggestion_caveats(flows);
-    for (direction, precision) in [
-        (AccessDirection::In, inbound_precision),
-        (AccessDirection::Out, outbound_precision),
-    ] {
-        let direction = direction.as_str();
-        notes.extend(match precision {
-            Some(ListExtensionPrecision::Widened) => Some(format!(
-                "`{direction}` allows more than was seen, because a list has at most {MAX_ENTRIES} \
-                 entries"
-            )),
-            Some(ListExtensionPrecision::Full) => Some(format!(
-                "`{direction}` has no room for the traffic that was seen"
-            )),
-            Some(ListExtensionPrecision::Exact) | None => None,
-        });
-    }
+    push_precision_note(&mut notes, AccessDirection::In, inbound_precision);
+    push_precision_note(&mut notes, AccessDirection::Out, outbound_precision);
 
+    // A host has no labels, so suggest a command for it.
     let host_attachment = attachments
         .iter()
         .find(|attachment| attachment.record.is_host_target());
@@ -178,6 +172,25 @@ fn suggest_access_lists_for_service(
     })
 }
 
+/// Adds a note if a suggested list does not match the logged traffic exactly.
+fn push_precision_note(
+    notes: &mut Vec<String>,
+    direction: AccessDirection,
+    precision: Option<ListExtensionPrecision>,
+) {
+    let direction = direction.as_str();
+    match precision {
+        Some(ListExtensionPrecision::Widened) => notes.push(format!(
+            "`{direction}` allows more than was seen, because a list has at most {MAX_ENTRIES} \
+             entries"
+        )),
+        Some(ListExtensionPrecision::Full) => notes.push(format!(
+            "`{direction}` has no room for the traffic that was seen"
+        )),
+        Some(ListExtensionPrecision::Exact) | None => {}
+    }
+}
+
 /// Merges the access lists of a service's attachments. The lists can differ during an update, and
 /// between networks with different defaults.
 fn merge_current_lists_of_replicas<'l, E: Clone + PartialEq + 'l>(
@@ -200,6 +213,24 @@ fn should_suggest_flow(flow: &DeniedFlowWithContainers<'_>) -> bool {
         && !flow.flow.is_searched
 }
 
+/// Returns why a flow is left out of the suggestion, and the text that identifies the flow.
+fn explain_left_out_flow(flow: &DeniedFlowWithContainers<'_>) -> (&'static str, String) {
+    let traffic = flow.flow.traffic;
+    let reason = if flow.is_only_trace_probes() {
+        "left out, because only `netpipe trace` has sent it:"
+    } else if flow.flow.is_searched {
+        "left out, because a resolver has added a search domain; if the name exists, add:"
+    } else if flow.peer.is_masqueraded() {
+        let reason =
+            "left out, because a container or a masqueraded client came by the published port:";
+        return (reason, traffic.to_string());
+    } else {
+        "left out, because no container has the address any more:"
+    };
+    (reason, flow.peer.format_allow_entry(traffic))
+}
+
+/// Returns notes on the flows that were left out, and on the suggested entries that need a review.
 fn format_suggestion_caveats(flows: &[DeniedFlowWithContainers<'_>]) -> Vec<String> {
     let (suggested, left_out): (Vec<_>, Vec<_>) =
         flows.iter().partition(|flow| should_suggest_flow(flow));
@@ -213,44 +244,33 @@ fn format_suggestion_caveats(flows: &[DeniedFlowWithContainers<'_>]) -> Vec<Stri
 
     let ping_reason = format!("port {PING_PLACEHOLDER_PORT} stands for the pings of");
     let mut entries_by_reason: BTreeMap<&str, BTreeSet<String>> = BTreeMap::new();
-    let mut add_note =
-        |reason, text: String| entries_by_reason.entry(reason).or_default().insert(text);
+    let mut add_note = |reason, text: String| {
+        entries_by_reason.entry(reason).or_default().insert(text);
+    };
     for flow in left_out {
-        let reason = if flow.is_only_trace_probes() {
-            "left out, because only `netpipe trace` has sent it:"
-        } else if flow.flow.is_searched {
-            "left out, because a resolver has added a search domain; if the name exists, add:"
-        } else if flow.peer.is_masqueraded() {
-            let reason =
-                "left out, because a container or a masqueraded client came by the published port:";
-            add_note(reason, flow.flow.traffic.to_string());
-            continue;
-        } else {
-            "left out, because no container has the address any more:"
-        };
-        add_note(reason, flow.peer.format_allow_entry(flow.flow.traffic));
+        let (reason, text) = explain_left_out_flow(flow);
+        add_note(reason, text);
     }
 
     for flow in &suggested {
         let direction = flow.peer.direction();
         let traffic = flow.flow.traffic;
-        let has_no_port_flow = !peers_with_ports.contains(&(direction, &flow.peer_name));
+        let is_inbound_ping =
+            direction == AccessDirection::In && traffic == TrafficProtocolPort::Ping;
+        let is_lookup = traffic == TrafficProtocolPort::Lookup;
+        let peer_has_port_flow = peers_with_ports.contains(&(direction, &flow.peer_name));
+        if (is_inbound_ping || is_lookup) && peer_has_port_flow {
+            continue;
+        }
+
         let entry = || flow.peer.format_allow_entry(traffic);
-        match (direction, traffic) {
-            (AccessDirection::In, TrafficProtocolPort::Ping) | (_, TrafficProtocolPort::Lookup)
-                if !has_no_port_flow =>
-            {
-                continue;
-            }
-            (AccessDirection::In, TrafficProtocolPort::Ping) => {
-                add_note(ping_reason.as_str(), entry())
-            }
-            (_, TrafficProtocolPort::Lookup) => {
-                add_note("only the name was seen, so add the port:", entry())
-            }
-            (_, TrafficProtocolPort::Port(..)) => false,
-            _ => add_note("all ports, for pings or another protocol:", entry()),
-        };
+        if is_inbound_ping {
+            add_note(ping_reason.as_str(), entry());
+        } else if is_lookup {
+            add_note("only the name was seen, so add the port:", entry());
+        } else if !matches!(traffic, TrafficProtocolPort::Port(..)) {
+            add_note("all ports, for pings or another protocol:", entry());
+        }
         if flow.verdict() == AccessVerdict::Denied {
             add_note("denied so far:", entry());
         }

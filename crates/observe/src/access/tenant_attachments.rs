@@ -19,6 +19,9 @@ use netpipe_spec::{
 use netpipe_sys::firewall::IpFamily;
 use netpipe_tenants::access::desired::{AccessDirection, HostLanAddresses};
 
+/// The length of Docker's short container IDs. A shorter name is not taken as an ID prefix.
+const SHORT_CONTAINER_ID_LEN: usize = 12;
+
 /// What an access list does with a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
@@ -93,7 +96,11 @@ impl FlowClientOrDestination {
     /// masqueraded client or another container of the host does. Only the entry `internet` would
     /// allow such a peer.
     pub fn is_masqueraded(&self) -> bool {
-        matches!(self, Self::Client(client) if is_uplink_or_snat_address(client.address) && client.preferred_source() == InboundSource::Internet)
+        let Self::Client(client) = self else {
+            return false;
+        };
+        is_uplink_or_snat_address(client.address)
+            && client.preferred_source() == InboundSource::Internet
     }
 
     pub fn direction(&self) -> AccessDirection {
@@ -157,6 +164,8 @@ impl AttachmentWithAccessLists {
             .record
             .compose_project_and_service()
             .map(|(project, _)| project);
+        let is_id_prefix = name.len() >= SHORT_CONTAINER_ID_LEN && id.starts_with(name.as_str());
+
         self.label.eq_ignore_ascii_case(name)
             || project == Some(name)
             || targets::aliases::matches_name_or_alias(&self.record, target)
@@ -164,7 +173,7 @@ impl AttachmentWithAccessLists {
                 .record
                 .access_list_names()
                 .contains(&name.to_ascii_lowercase())
-            || name.len() >= 12 && id.starts_with(name.as_str())
+            || is_id_prefix
     }
 
     pub fn verdict_for(
@@ -172,21 +181,24 @@ impl AttachmentWithAccessLists {
         peer: &FlowClientOrDestination,
         traffic: TrafficProtocolPort,
     ) -> AccessVerdict {
-        let allowed_and_watch = match peer {
-            FlowClientOrDestination::Client(client) => (self.inbound.as_ref()).map(|list| {
-                (
-                    list.find_allowing_entry(client, traffic).is_some(),
-                    list.watch,
-                )
-            }),
-            FlowClientOrDestination::Destination(to) => (self.outbound.as_ref())
-                .map(|list| (list.find_allowing_entry(to, traffic).is_some(), list.watch)),
+        let (has_entry, is_watched) = match (peer, &self.inbound, &self.outbound) {
+            (FlowClientOrDestination::Client(client), Some(list), _) => (
+                list.find_allowing_entry(client, traffic).is_some(),
+                list.watch,
+            ),
+            (FlowClientOrDestination::Destination(to), _, Some(list)) => {
+                (list.find_allowing_entry(to, traffic).is_some(), list.watch)
+            }
+            // Without a list for this direction, everything is allowed.
+            _ => return AccessVerdict::Allowed,
         };
 
-        match allowed_and_watch {
-            None | Some((true, _)) => AccessVerdict::Allowed,
-            Some((false, true)) => AccessVerdict::Watched,
-            Some((false, false)) => AccessVerdict::Denied,
+        if has_entry {
+            AccessVerdict::Allowed
+        } else if is_watched {
+            AccessVerdict::Watched
+        } else {
+            AccessVerdict::Denied
         }
     }
 
@@ -209,8 +221,11 @@ impl AttachmentWithAccessLists {
         let names = preferred
             .chain(aliases)
             .chain(list_names.iter().map(String::as_str));
-        let mut sources =
-            Vec::from_iter(self.record.is_host_target().then_some(InboundSource::Host));
+
+        let mut sources = Vec::new();
+        if record.is_host_target() {
+            sources.push(InboundSource::Host);
+        }
         sources.extend(names.filter_map(InboundSource::from_container_name));
         sources
     }
@@ -261,12 +276,8 @@ impl TenantAttachmentIndex {
             return Ok(index);
         }
 
-        for record in ctx
-            .registry()?
-            .read_all_hosts_records()?
-            .attachments
-            .records
-        {
+        let records = ctx.registry()?.read_all_hosts_records()?;
+        for record in records.attachments.records {
             index.add_attachment(record);
         }
         index.qualify_duplicate_labels();
@@ -307,23 +318,25 @@ impl TenantAttachmentIndex {
     ) {
         let first_added = self.all.len();
         for record in records {
-            if record
+            let are_addresses_free = record
                 .tenant_addresses()
-                .all(|(tenant, ip)| self.find_by_address(tenant, ip).is_none())
-            {
+                .all(|(tenant, ip)| self.find_by_address(tenant, ip).is_none());
+            if are_addresses_free {
                 self.add_attachment(record.clone());
             }
         }
 
+        // Copy the lists and the label from a newer container of the same service.
         for index in first_added..self.all.len() {
             let (newer, rest) = self.all.split_at_mut(index);
             let ended = &mut rest[0];
-            if let Some(current) = newer.iter().find(|candidate| {
+            let current = newer.iter().find(|candidate| {
                 candidate.tenant == ended.tenant
                     && candidate.service_group_key() == ended.service_group_key()
-            }) {
-                (ended.inbound, ended.outbound) =
-                    (current.inbound.clone(), current.outbound.clone());
+            });
+            if let Some(current) = current {
+                ended.inbound.clone_from(&current.inbound);
+                ended.outbound.clone_from(&current.outbound);
                 ended.label.clone_from(&current.label);
             }
         }
@@ -339,11 +352,12 @@ impl TenantAttachmentIndex {
         };
         let mut qualified_by_label: BTreeMap<_, BTreeSet<String>> = BTreeMap::new();
         for attachment in &self.all {
-            let qualified = attachment.qualified_label();
-            qualified_by_label
-                .entry(key(attachment))
-                .or_default()
-                .extend(qualified);
+            if let Some(qualified) = attachment.qualified_label() {
+                qualified_by_label
+                    .entry(key(attachment))
+                    .or_default()
+                    .insert(qualified);
+            }
         }
 
         for attachment in &mut self.all {
@@ -416,9 +430,9 @@ impl TenantAttachmentIndex {
         if matching_sources.is_empty() {
             matching_sources.push(InboundSource::Subnet(address.into()));
         }
-        let network = self.managed_networks.find_by_address(tenant, address);
-        matching_sources
-            .extend(network.map(|network| InboundSource::Network(network.name.clone())));
+        if let Some(network) = self.managed_networks.find_by_address(tenant, address) {
+            matching_sources.push(InboundSource::Network(network.name.clone()));
+        }
         FlowClientOrDestination::Client(InboundClient {
             address,
             matching_sources,

@@ -12,27 +12,30 @@ use netpipe_sys::{kernel_module, module_blacklist};
 /// Probes each link kind and queueing discipline in a temporary network namespace, and returns a
 /// finding for each.
 pub fn probe_links_and_qdiscs(used_features: &UsedKernelFeatures) -> Vec<Finding> {
-    match netns::create_unnamed().and_then(ScratchNetns::open) {
-        Ok(mut scratch) => {
-            let links = KernelLinkFeature::ALL.map(|feature| {
-                probe_link_kind(feature, &mut scratch)
-                    .hidden_unless_used(used_features.uses_link_kind(feature))
-            });
-            let shaping = QdiscKind::ALL.map(|discipline| {
-                probe_qdisc(discipline, &mut scratch)
-                    .hidden_unless_used(used_features.uses_qdisc(discipline))
-            });
-            links.into_iter().chain(shaping).collect()
-        }
+    let mut scratch = match netns::create_unnamed().and_then(ScratchNetns::open) {
+        Ok(scratch) => scratch,
         Err(error) => {
-            let failed = FindingCode::HostUnusable.finding_from_error("scratch namespace", &error);
-            let links = KernelLinkFeature::ALL.map(link_check_label).into_iter();
-            let untried = links
-                .chain(QdiscKind::ALL.map(qdisc_check_label))
-                .map(|label| Finding::info(label, "not tried"));
-            std::iter::once(failed).chain(untried).collect()
+            let mut findings =
+                vec![FindingCode::HostUnusable.finding_from_error("scratch namespace", &error)];
+            let links = KernelLinkFeature::ALL.map(link_check_label);
+            let qdiscs = QdiscKind::ALL.map(qdisc_check_label);
+            for label in links.into_iter().chain(qdiscs) {
+                findings.push(Finding::info(label, "not tried"));
+            }
+            return findings;
         }
+    };
+
+    let mut findings = Vec::new();
+    for feature in KernelLinkFeature::ALL {
+        let finding = probe_link_kind(feature, &mut scratch);
+        findings.push(finding.hidden_unless_used(used_features.uses_link_kind(feature)));
     }
+    for discipline in QdiscKind::ALL {
+        let finding = probe_qdisc(discipline, &mut scratch);
+        findings.push(finding.hidden_unless_used(used_features.uses_qdisc(discipline)));
+    }
+    findings
 }
 
 fn link_check_label(feature: KernelLinkFeature) -> String {
@@ -155,24 +158,29 @@ fn link_error_finding(feature: KernelLinkFeature, error: &KernelError) -> Findin
 
 const TENANTS_CHECK_LABEL: &str = "tenants";
 
+fn module_of(feature: NftFeature) -> &'static str {
+    let (module, _) = feature.module_and_kconfig();
+    module
+}
+
+/// Returns whether a feature's module is installed but not loaded. Such a feature is not probed,
+/// because the probe would load the module.
+fn is_unloaded(feature: NftFeature) -> bool {
+    kernel_module::is_installed_but_unloaded(module_of(feature))
+}
+
 #[expect(clippy::disallowed_methods, reason = "in a scratch namespace")]
 pub fn probe_required_nftables() -> Finding {
-    // Do not probe features whose module is not loaded yet, because the probe would load the
-    // module.
-    let is_unloaded = |feature: &NftFeature| {
-        kernel_module::is_installed_but_unloaded(feature.module_and_kconfig().0)
-    };
-    let (unloaded, loaded): (Vec<_>, Vec<_>) =
-        NftFeature::REQUIRED.into_iter().partition(is_unloaded);
-    if let Some(finding) = unloaded.iter().find_map(|feature| {
-        blocked_module_finding(
-            FindingCode::HostSetup,
-            TENANTS_CHECK_LABEL,
-            feature.module_and_kconfig().0,
-            true,
-        )
-    }) {
-        return finding;
+    let (unloaded, loaded): (Vec<_>, Vec<_>) = NftFeature::REQUIRED
+        .into_iter()
+        .partition(|feature| is_unloaded(*feature));
+    for feature in &unloaded {
+        let module = module_of(*feature);
+        if let Some(finding) =
+            blocked_module_finding(FindingCode::HostSetup, TENANTS_CHECK_LABEL, module, true)
+        {
+            return finding;
+        }
     }
 
     let find_rejected_feature = || {
@@ -194,10 +202,7 @@ pub fn probe_required_nftables() -> Finding {
             "the kernel has nftables with connection tracking and NAT",
         ),
         Ok(None) => {
-            let modules: Vec<_> = unloaded
-                .iter()
-                .map(|feature| feature.module_and_kconfig().0)
-                .collect();
+            let modules: Vec<_> = unloaded.into_iter().map(module_of).collect();
             let detail = format!(
                 "the kernel loads these modules when they are needed: {}",
                 modules.join(", ")
@@ -211,20 +216,16 @@ pub fn probe_required_nftables() -> Finding {
 /// features, tenants are less well protected.
 #[expect(clippy::disallowed_methods, reason = "in a scratch namespace")]
 pub fn probe_optional_nftables() -> Vec<Finding> {
-    // Do not probe features whose module is not loaded yet, because the probe would load the
-    // module.
-    let is_unloaded = |feature: NftFeature| {
-        kernel_module::is_installed_but_unloaded(feature.module_and_kconfig().0)
-    };
     let probe_feature = |(feature, loss): (NftFeature, &str)| {
         if is_unloaded(feature) {
             return None;
         }
         let error = feature.create_test_table().err()?;
         let detail = format!("{loss}: the kernel refuses a rule: {error}");
+        let (_, kconfig_option) = feature.module_and_kconfig();
         let fix = match error.errno {
             libc::EPERM => "run netpipe outside a user namespace".to_owned(),
-            _ => format!("use a kernel built with {}", feature.module_and_kconfig().1),
+            _ => format!("use a kernel built with {kconfig_option}"),
         };
         Some(
             FindingCode::HostSetup

@@ -48,6 +48,7 @@ pub fn run_all_checks(
     ));
     findings.extend(host_kernel::forward_policy_info_findings());
 
+    // Add the findings of `netpipe status`, without repeating the store's problem.
     let mut report_ctx = settings.build_context(StoreAccessMode::Report, ctx.interrupt.clone())?;
     let mut health_findings =
         HealthReport::collect_when_settled(options, &mut report_ctx, &paths)?.root_causes();
@@ -61,10 +62,12 @@ pub fn run_all_checks(
         finding.host.as_ref().is_some_and(|host| *host != ctx.host)
             && finding.code != Some(FindingCode::BackupMissing)
     };
-    findings.extend(health_findings.into_iter().map(|finding| Finding {
-        matters: finding.matters && !(finding.is_risk && is_remote(&finding)),
-        detail: finding.detail_with_remote_host(&ctx.host),
-        ..finding
-    }));
+    for mut finding in health_findings {
+        if finding.is_risk && is_remote(&finding) {
+            finding.matters = false;
+        }
+        finding.detail = finding.detail_with_remote_host(&ctx.host);
+        findings.push(finding);
+    }
     Ok(findings)
 }

@@ -14,19 +14,9 @@ pub fn setting_and_permission_findings(
     file: &SettingsFile,
     paths: &SetupPaths,
 ) -> Vec<Finding> {
-    let name = "settings";
-    let path = file.path.display();
-    let mut findings = vec![match (&file.text, file.path.exists()) {
-        (Some(_), _) => Finding::ok(name, path.to_string()),
-        (None, true) => {
-            let detail = format!("{path} belongs to another state directory");
-            Finding::info(name, detail)
-        }
-        (None, false) => Finding::info(name, format!("{path} does not exist"))
-            .with_fix("netpipe setup")
-            .always_shown(),
-    }];
+    let mut findings = vec![settings_file_finding(file)];
 
+    // Report each setting's effective value, and where that value comes from.
     let entries = options
         .with_defaults_from(&file.options)
         .name_value_pairs()
@@ -49,14 +39,27 @@ pub fn setting_and_permission_findings(
     }
 
     let program = runc_wrapper::current_exe_path().unwrap_or_default();
-    let exposed =
-        permission_check::find_readable_keys_and_writable_paths(file, paths, &program).into_iter();
-    findings.extend(exposed.map(|exposure| {
-        FindingCode::HostSetup
-            .finding("permissions", exposure.problem)
-            .with_fix(exposure.fix)
-    }));
+    for exposure in permission_check::find_readable_keys_and_writable_paths(file, paths, &program) {
+        let finding = FindingCode::HostSetup.finding("permissions", exposure.problem);
+        findings.push(finding.with_fix(exposure.fix));
+    }
     findings
+}
+
+/// Reports whether the settings file exists and is in use.
+fn settings_file_finding(file: &SettingsFile) -> Finding {
+    let name = "settings";
+    let path = file.path.display();
+
+    if file.text.is_some() {
+        Finding::ok(name, path.to_string())
+    } else if file.path.exists() {
+        Finding::info(name, format!("{path} belongs to another state directory"))
+    } else {
+        Finding::info(name, format!("{path} does not exist"))
+            .with_fix("netpipe setup")
+            .always_shown()
+    }
 }
 
 fn format_setting_value(value: &Value) -> String {

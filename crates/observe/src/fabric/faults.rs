@@ -38,7 +38,7 @@ pub(super) fn find_removed_hosts_still_recorded(ctx: &Context) -> Result<Vec<Fin
         return Ok(Vec::new());
     }
 
-    let mut hosts = FabricHosts::read(ctx.records.kv()?)?.0;
+    let FabricHosts(mut hosts) = FabricHosts::read(ctx.records.kv()?)?;
     hosts.retain(|name, (node, _)| *name != ctx.host && removed.0.contains_key(&node.key));
     let to_finding = |host: String| {
         let detail = "it was removed, but the store still has it";
@@ -67,11 +67,12 @@ impl LatestBackupTimes {
             .pop()
             .and_then(|path| path.metadata().ok()?.mtime().try_into().ok());
 
+        let has_ca_key = FabricFileName::CaKey.path(&ctx.state_dir).exists();
         Ok(Self {
             saved_at: saved
                 .filter(|backup| backup.ca == ca)
                 .map(|backup| backup.at),
-            daily_at: daily.filter(|_| FabricFileName::CaKey.path(&ctx.state_dir).exists()),
+            daily_at: if has_ca_key { daily } else { None },
         })
     }
 }
@@ -90,9 +91,8 @@ pub fn missing_or_stale_backup_findings(
 
     let LatestBackupTimes { saved_at, daily_at } = LatestBackupTimes::read(ctx, membership)?;
     if membership.etcd.is_none() && membership.fabric.managers.len() == 1 {
-        let hosts = FabricHosts::read(ctx.records.kv()?)?;
+        let FabricHosts(hosts) = FabricHosts::read(ctx.records.kv()?)?;
         let manager = hosts
-            .0
             .iter()
             .find(|(_, (_, vtep))| membership.fabric.managers.contains(&vtep.address))
             .map(|(name, _)| name.as_str());
@@ -139,13 +139,16 @@ fn read_local_member_crash_reason(state_dir: &Path) -> Option<String> {
         .ok()?
         .mtime();
     let text = FabricFileName::MemberError.read(state_dir).ok()?;
-    (unix_now_secs().abs_diff(written_at.unsigned_abs()) < 15 && !text.is_empty()).then_some(text)
+    let is_recent = unix_now_secs().abs_diff(written_at.unsigned_abs()) < 15;
+    (is_recent && !text.is_empty()).then_some(text)
 }
 
 /// Reads from the store and returns the error, if any. Uses longer timeouts, because the usual
 /// short timeout would hide the real error.
 fn probe_store_for_error(mut remote: SharedStoreConfig, host: &str) -> Option<Error> {
-    [remote.access.dial_timeout, remote.access.request_timeout] = [Duration::from_secs(1); 2];
+    remote.access.dial_timeout = Duration::from_secs(1);
+    remote.access.request_timeout = Duration::from_secs(1);
+
     remote
         .connect(host, None)
         .and_then(|kv| fabric::read_fabric_record(&*kv))
@@ -157,7 +160,9 @@ fn probe_manager_store_for_error(
     mut membership: FabricMembership,
     manager_ip: IpAddr,
 ) -> Option<String> {
-    (membership.votes, membership.fabric.managers) = (false, vec![manager_ip]);
+    membership.votes = false;
+    membership.fabric.managers = vec![manager_ip];
+
     let remote = membership
         .shared_store_config(state_dir, FabricFileName::Certificate)
         .ok()?;
@@ -208,86 +213,220 @@ pub fn probe_store_and_explain_tls_failure(
     Some((text, fix))
 }
 
-/// Diagnoses why the store is unreachable. Returns a finding code, the cause, and the least drastic
-/// fix.
+/// Why the store is unreachable, and the least drastic fix.
+struct OutageDiagnosis {
+    code: FindingCode,
+    detail: String,
+    fix: String,
+}
+
+impl OutageDiagnosis {
+    fn because(code: FindingCode, cause: &str, fix: String) -> Self {
+        let detail = format!("the store does not respond, because {cause}");
+        Self { code, detail, fix }
+    }
+}
+
+/// What this host can observe of one manager during an outage.
+struct ManagerProbe<'a> {
+    ip: IpAddr,
+    name: &'a str,
+    /// Whether a ping passed the tunnel to the manager, or `None` if the tunnel was not probed.
+    answers_ping: Option<bool>,
+    /// The result of connecting to the store's port, or `None` if the ping already failed.
+    tcp: Option<TcpProbeResult>,
+}
+
+impl ManagerProbe<'_> {
+    fn accepts_connections(&self) -> bool {
+        self.tcp == Some(TcpProbeResult::Accepted)
+    }
+}
+
+fn probe_managers<'a>(
+    membership: &FabricMembership,
+    hosts: &'a [FabricHostStatus],
+) -> Vec<ManagerProbe<'a>> {
+    let port = membership.fabric.client_port();
+    let mut managers = Vec::new();
+    for ip in membership.manager_addresses() {
+        let host = hosts
+            .iter()
+            .find(|host| host.address == ip || (host.this_host && ip.is_loopback()));
+        let answers_ping = host.and_then(|host| host.probe).map(|probe| probe.small);
+        let tcp = match answers_ping {
+            Some(false) => None,
+            _ => Some(reachability::probe_tcp_port((ip, port).into())),
+        };
+        let name = host.map_or("a manager", |host| host.name.as_str());
+        managers.push(ManagerProbe {
+            ip,
+            name,
+            answers_ping,
+            tcp,
+        });
+    }
+    managers
+}
+
+/// Returns whether `error` contains one of `texts`, which are separated by `|`. Only an error's text
+/// survives gRPC and the member's exit, so there is no error kind to match on.
+fn mentions_any(error: &str, texts: &str) -> bool {
+    let error = error.to_lowercase();
+    texts.split('|').any(|text| error.contains(text))
+}
+
+/// Diagnoses why the store is unreachable, trying the most specific causes first.
 fn diagnose_store_outage(
     ctx: &Context,
     membership: &FabricMembership,
     hosts: &[FabricHostStatus],
-) -> (FindingCode, String, String) {
+) -> OutageDiagnosis {
     let state_dir = &ctx.state_dir;
-    let etcd = ctx
-        .records
-        .shared_store_config()
-        .filter(|_| membership.etcd.is_some());
-    if let Some((detail, fix)) =
-        etcd.and_then(|config| probe_store_and_explain_tls_failure(config, &membership.name))
+    let etcd = match ctx.records.shared_store_config() {
+        Some(config) if membership.etcd.is_some() => Some(config),
+        _ => None,
+    };
+    if let Some(config) = etcd
+        && let Some((detail, fix)) = probe_store_and_explain_tls_failure(config, &membership.name)
     {
-        return (FindingCode::CertificateRefused, detail, fix);
+        let code = FindingCode::CertificateRefused;
+        return OutageDiagnosis { code, detail, fix };
     }
 
+    let managers = probe_managers(membership, hosts);
+    if membership.votes
+        && let Some(error) = read_local_member_crash_reason(state_dir)
+    {
+        return diagnose_member_crash(state_dir, &error, &managers);
+    }
+
+    // Query the last reachable manager, which is another host if possible: a wrong clock does not
+    // show when a manager connects to itself. A member that refuses this host's certificate may
+    // close the connection before its reason is read.
+    if etcd.is_none()
+        && let Some(manager) = managers
+            .iter()
+            .rfind(|manager| manager.accepts_connections())
+        && let Some(error) =
+            probe_manager_store_for_error(state_dir, membership.clone(), manager.ip)
+        && mentions_any(
+            &error,
+            "expired|not valid yet|broken pipe|connection closed",
+        )
+    {
+        let names = join_with_commas(managers.iter().map(|manager| manager.name));
+        let cause = "a certificate is refused, probably for a wrong clock";
+        let fix = format!(
+            "compare `date` here and on {names}, and set the wrong clock: timedatectl \
+             set-ntp true"
+        );
+        return OutageDiagnosis::because(FindingCode::ClockWrong, cause, fix);
+    }
+
+    if membership.etcd.is_some() {
+        let restore = format_last_resort_hint(state_dir);
+        let fix = format!("{START_MEMBERS_HINT}; {restore}");
+        return OutageDiagnosis::because(
+            FindingCode::StoreStopped,
+            "its etcd is down or unreachable",
+            fix,
+        );
+    }
+    diagnose_manager_connections(state_dir, membership, &managers)
+}
+
+fn format_last_resort_hint(state_dir: &Path) -> String {
+    format_restore_hint(state_dir, "only if no intact copy is left")
+}
+
+/// Returns the hint on `fabric init --recover`, which helps only if there are several managers.
+fn recover_hint(managers: &[ManagerProbe<'_>]) -> &'static str {
+    if managers.len() == 1 {
+        ""
+    } else {
+        RECOVER_HINT
+    }
+}
+
+/// Diagnoses an outage in which this host's own store member fails with `error`.
+fn diagnose_member_crash(
+    state_dir: &Path,
+    error: &str,
+    managers: &[ManagerProbe<'_>],
+) -> OutageDiagnosis {
+    let recover = recover_hint(managers);
+    let restore = format_last_resort_hint(state_dir);
+    if !mentions_any(error, "damaged|is missing|not a member's state") {
+        let cause = format!("it keeps exiting: {error}");
+        let fix = format!("remove that cause; {recover}{restore}");
+        return OutageDiagnosis::because(FindingCode::StoreStopped, &cause, fix);
+    }
+
+    let cause = format!("this host's copy is unusable: {error}");
+    let fix = if managers.len() == 1 {
+        format_restore_hint(state_dir, "use a backup")
+    } else {
+        format!("start the other managers, which replace it; {recover}{restore}")
+    };
+    OutageDiagnosis::because(FindingCode::StoreDamaged, &cause, fix)
+}
+
+/// Diagnoses an outage by the first manager that accepts no connection. If all accept, the store
+/// hangs.
+fn diagnose_manager_connections(
+    state_dir: &Path,
+    membership: &FabricMembership,
+    managers: &[ManagerProbe<'_>],
+) -> OutageDiagnosis {
     let port = membership.fabric.client_port();
     let peer_port = membership.fabric.peer_port();
-    let probe_manager = |ip: IpAddr| {
-        let host =
-            (hosts.iter()).find(|host| host.address == ip || host.this_host && ip.is_loopback());
-        let is_up = host.and_then(|host| host.probe).map(|probe| probe.small);
-        let tcp = (is_up != Some(false)).then(|| reachability::probe_tcp_port((ip, port).into()));
-        (ip, host.map_or("a manager", |host| &host.name), is_up, tcp)
-    };
-    let managers = Vec::from_iter(
-        membership
-            .manager_addresses()
-            .into_iter()
-            .map(probe_manager),
-    );
 
-    let is_open = |tcp| tcp == Some(TcpProbeResult::Accepted);
-    // Pick the last reachable manager, which is another host if possible: a wrong clock does not
-    // show when a manager connects to itself.
-    let reachable_manager = managers
+    let Some(manager) = managers
         .iter()
-        .rfind(|manager| etcd.is_none() && is_open(manager.3));
-    let read_store_error =
-        || probe_manager_store_for_error(state_dir, membership.clone(), reachable_manager?.0);
-    let crash = read_local_member_crash_reason(state_dir).filter(|_| membership.votes);
-    let error = crash.clone().or_else(read_store_error).unwrap_or_default();
-
-    // Match on the error's text, because only the text survives gRPC and the member's exit.
-    let error_mentions = |texts: &str| {
-        texts
-            .split('|')
-            .any(|text| error.to_lowercase().contains(text))
-    };
-    let names = join_with_commas(managers.iter().map(|manager| manager.1));
-    let has_one_manager = managers.len() == 1;
-    let restore = format_restore_hint(state_dir, "only if no intact copy is left");
-    let recover = if has_one_manager { "" } else { RECOVER_HINT };
-    #[rustfmt::skip]
-    let (code, cause, fix) = match managers.iter().find(|manager| !is_open(manager.3)) {
-        _ if crash.is_some() && error_mentions("damaged|is missing|not a member's state") => (FindingCode::StoreDamaged, format!("this host's copy is unusable: {error}"),
-            if has_one_manager { format_restore_hint(state_dir, "use a backup") } else { format!("start the other managers, which replace it; {recover}{restore}") }),
-        _ if crash.is_some() => (FindingCode::StoreStopped, format!("it keeps exiting: {error}"), format!("remove that cause; {recover}{restore}")),
-        // A member that refuses this host's certificate may close the connection before its reason
-        // is read.
-        _ if error_mentions("expired|not valid yet|broken pipe|connection closed") => (FindingCode::ClockWrong, "a certificate is refused, probably for a wrong clock".into(),
-            format!("compare `date` here and on {names}, and set the wrong clock: timedatectl \
-                 set-ntp true")),
-        _ if membership.etcd.is_some() => (FindingCode::StoreStopped, "its etcd is down or unreachable".into(), format!("{START_MEMBERS_HINT}; {restore}")),
-        Some((_, name, _, Some(TcpProbeResult::Refused))) => (FindingCode::StoreStopped, format!("{name} refuses connections to TCP port {port}"),
-            format!("on {name}: systemctl start netpipe-agent; if it runs, `netpipe status` there \
-                 shows the cause; {recover}").trim_end_matches("; ").into()),
-        Some((_, name, Some(true), _)) => (FindingCode::StoreBlocked, format!("a firewall drops TCP port {port} to {name}"),
-            format!("open TCP ports {} to {peer_port} between the hosts; `netpipe status` on {name} \
-                 checks its own firewall", membership.fabric.control_port)),
-        Some((_, name, ..)) => (FindingCode::StoreStopped, format!("{name} is unreachable"), format!("power {name} on, or repair its network; {recover}{restore}")),
-        None => (FindingCode::StoreHangs, format!("it hangs{} on {names}", if has_one_manager { "" } else { " or has no leader" }),
-            format!("a hung process is replaced within a minute; if this lasts, run `systemctl \
-                 restart netpipe-agent` there, and open TCP port {peer_port} between managers")),
+        .find(|manager| !manager.accepts_connections())
+    else {
+        let names = join_with_commas(managers.iter().map(|manager| manager.name));
+        let leader_text = if managers.len() == 1 {
+            ""
+        } else {
+            " or has no leader"
+        };
+        let cause = format!("it hangs{leader_text} on {names}");
+        let fix = format!(
+            "a hung process is replaced within a minute; if this lasts, run `systemctl \
+             restart netpipe-agent` there, and open TCP port {peer_port} between managers"
+        );
+        return OutageDiagnosis::because(FindingCode::StoreHangs, &cause, fix);
     };
 
-    let detail = format!("the store does not respond, because {cause}");
-    (code, detail, fix)
+    let name = manager.name;
+    let recover = recover_hint(managers);
+    if manager.tcp == Some(TcpProbeResult::Refused) {
+        let cause = format!("{name} refuses connections to TCP port {port}");
+        let fix = format!(
+            "on {name}: systemctl start netpipe-agent; if it runs, `netpipe status` there \
+             shows the cause; {recover}"
+        );
+        OutageDiagnosis::because(
+            FindingCode::StoreStopped,
+            &cause,
+            fix.trim_end_matches("; ").into(),
+        )
+    } else if manager.answers_ping == Some(true) {
+        let cause = format!("a firewall drops TCP port {port} to {name}");
+        let fix = format!(
+            "open TCP ports {} to {peer_port} between the hosts; `netpipe status` on {name} \
+             checks its own firewall",
+            membership.fabric.control_port
+        );
+        OutageDiagnosis::because(FindingCode::StoreBlocked, &cause, fix)
+    } else {
+        let restore = format_last_resort_hint(state_dir);
+        let cause = format!("{name} is unreachable");
+        let fix = format!("power {name} on, or repair its network; {recover}{restore}");
+        OutageDiagnosis::because(FindingCode::StoreStopped, &cause, fix)
+    }
 }
 
 pub(super) fn find_own_host_and_store_faults(
@@ -318,7 +457,7 @@ pub(super) fn find_own_host_and_store_faults(
             netpipe_store::STORE_FULL_HINT,
         );
     } else if ctx.records.is_offline() && !ctx.records.is_host_removed() {
-        let (code, detail, fix) = diagnose_store_outage(ctx, membership, hosts);
+        let OutageDiagnosis { code, detail, fix } = diagnose_store_outage(ctx, membership, hosts);
         add(code, &detail, &fix);
         // Add a finding with a constant code, so that the outage counts as lasting even if its
         // diagnosed cause changes between checks.
@@ -334,9 +473,8 @@ pub(super) fn find_own_host_and_store_faults(
         let fix = "start the agents of its last managers";
         add(FindingCode::ManagersFail, "the fabric has no manager", fix);
     } else if CaRecord::read(ctx.records.kv()?, &membership.fabric)?.due {
-        let fix = match &*join_with_commas(
-            FabricHosts::read(ctx.records.kv()?)?.hosts_on_old_release(),
-        ) {
+        let fabric_hosts = FabricHosts::read(ctx.records.kv()?)?;
+        let fix = match join_with_commas(fabric_hosts.hosts_on_old_release()).as_str() {
             "" => "start the managers' agents, or remove the managers that are lost".into(),
             outdated_hosts => format!("upgrade netpipe and restart its agent on: {outdated_hosts}"),
         };
@@ -346,11 +484,8 @@ pub(super) fn find_own_host_and_store_faults(
 
     if agent::running_pid(&ctx.state_dir).is_none() {
         add(FindingCode::AgentDown, NO_AGENT_MESSAGE, START_AGENT_HINT);
-        if let Some(line) =
-            netpipe_tenants::plan_component_convergence(ctx, &ConvergeComponentId::Hub)?
-                .into_descriptions()
-                .first()
-        {
+        let hub_plan = netpipe_tenants::plan_component_convergence(ctx, &ConvergeComponentId::Hub)?;
+        if let Some(line) = hub_plan.into_descriptions().first() {
             let detail = format!("the hub differs from the records: {line}");
             add(FindingCode::LinkDiffers, &detail, "netpipe check --repair");
         }
@@ -392,8 +527,78 @@ pub fn explain_fault_in_host_status(
     overlay: &LocalOverlayConfig,
     host: &FabricHostStatus,
 ) -> Option<Finding> {
+    let Some(probe) = host.probe.filter(|probe| !probe.all_passed()) else {
+        return explain_member_or_agent_fault(host);
+    };
+    if host.this_host {
+        return None;
+    }
+
+    let (detail, hint) = if !probe.small {
+        explain_dead_tunnel(overlay, host)
+    } else if !probe.full {
+        explain_lost_full_size_packets(overlay, host, probe)
+    } else {
+        (
+            "pings pass, and TCP does not".into(),
+            "a network interface may corrupt the checksums in tunnels; on both hosts: ethtool \
+                 -K INTERFACE tx-checksum-ip-generic off"
+                .into(),
+        )
+    };
+    let code = FindingCode::HostUnreachable.replaced_if(probe.small, FindingCode::PacketsLost);
+    Some(new_finding_for_host(code, &host.name, &detail, &hint))
+}
+
+/// Returns a finding if a host whose tunnel has no known fault has a failing store member, or no
+/// agent.
+fn explain_member_or_agent_fault(host: &FabricHostStatus) -> Option<Finding> {
+    let name = &host.name;
+    let is_agent_down = host.agent == Some(false);
+
+    let (detail, hint) = if host.member_fails {
+        (
+            "its copy of the store keeps failing, or lags",
+            SEE_AGENT_LOG_HINT.to_owned(),
+        )
+    } else if host.member_keeps_up == Some(false) && !is_agent_down {
+        (
+            "its copy of the store does not answer with the latest data",
+            format!(
+                "a manager that lags is replaced within a minute; if this lasts, open the \
+                     store's TCP ports, or {SEE_AGENT_LOG_HINT}"
+            ),
+        )
+    } else if is_agent_down && !host.this_host {
+        (
+            "its agent is not running or cannot reach the store, so it applies no changes",
+            format!(
+                "on {name}, `netpipe status` shows which; if the agent is not running, \
+                     {START_AGENT_HINT}"
+            ),
+        )
+    } else {
+        return None;
+    };
+
+    let code = FindingCode::StoreLags.replaced_if(is_agent_down, FindingCode::AgentDown);
+    Some(new_finding_for_host(code, name, detail, &hint))
+}
+
+/// Returns the detail and the hint for a tunnel that passes no packet.
+fn explain_dead_tunnel(overlay: &LocalOverlayConfig, host: &FabricHostStatus) -> (String, String) {
     let name = &host.name;
     let address = host.address;
+    if host.agent == Some(false) {
+        let detail = "no packet passes, and its agent is silent: it may be off, or cut off from the \
+                          network";
+        let hint = format!(
+            "power it on, try `ping {address}`, and run `netpipe status` there; if it is \
+                 permanently lost, on a manager: netpipe host del {name}"
+        );
+        return (detail.into(), hint);
+    }
+
     let transport_traffic = match overlay.port.zip(host.port) {
         None => "IP protocol 47 (GRE)".into(),
         Some((local_port, remote_port)) if local_port == remote_port => {
@@ -401,101 +606,48 @@ pub fn explain_fault_in_host_status(
         }
         Some((local_port, remote_port)) => format!("UDP ports {local_port} and {remote_port}"),
     };
-
-    let (detail, hint) = match host.probe.filter(|probe| !probe.all_passed()) {
-        None if host.member_fails => (
-            "its copy of the store keeps failing, or lags".into(),
-            SEE_AGENT_LOG_HINT.into(),
-        ),
-        None if host.member_keeps_up == Some(false) && host.agent != Some(false) => (
-            "its copy of the store does not answer with the latest data".into(),
-            format!(
-                "a manager that lags is replaced within a minute; if this lasts, open the \
-                 store's TCP ports, or {SEE_AGENT_LOG_HINT}"
-            ),
-        ),
-        _ if host.this_host => return None,
-        None if host.agent == Some(false) => (
-            "its agent is not running or cannot reach the store, so it applies no changes".into(),
-            format!(
-                "on {name}, `netpipe status` shows which; if the agent is not running, \
-                 {START_AGENT_HINT}"
-            ),
-        ),
-        None => return None,
-        Some(HostTunnelProbeResult { small: false, .. }) if host.agent == Some(false) => (
-            "no packet passes, and its agent is silent: it may be off, or cut off from the \
-             network"
-                .into(),
-            format!(
-                "power it on, try `ping {address}`, and run `netpipe status` there; if it is \
-                 permanently lost, on a manager: netpipe host del {name}"
-            ),
-        ),
-        Some(HostTunnelProbeResult { small: false, .. })
-            if host.behind_nat && overlay.behind_nat =>
-        {
-            match &host.relay {
-                Some(relay) => (
-                    format!(
-                        "no packet passes through `{relay}`, which relays between hosts behind NAT"
-                    ),
-                    format!("run `netpipe fabric status` on `{relay}`, which must reach both"),
-                ),
-                None => (
-                    "no packet passes, because both hosts are behind NAT".into(),
-                    format!(
-                        "in one LAN, allow {transport_traffic} between them; for a relay, upgrade \
-                     netpipe on both and on a host that they reach"
-                    ),
-                ),
-            }
-        }
-        Some(HostTunnelProbeResult { small: false, .. }) => (
-            format!("no packet passes the tunnel to {address}"),
-            format!(
-                "run `netpipe status` on {name}; if `ping {address}` fails, check its power and \
+    let are_both_behind_nat = host.behind_nat && overlay.behind_nat;
+    if !are_both_behind_nat {
+        let hint = format!(
+            "run `netpipe status` on {name}; if `ping {address}` fails, check its power and \
                  its provider's network; if it answers, let {transport_traffic} through between \
                  the two hosts, in both directions"
+        );
+        return (format!("no packet passes the tunnel to {address}"), hint);
+    }
+
+    match &host.relay {
+        Some(relay) => (
+            format!("no packet passes through `{relay}`, which relays between hosts behind NAT"),
+            format!("run `netpipe fabric status` on `{relay}`, which must reach both"),
+        ),
+        None => (
+            "no packet passes, because both hosts are behind NAT".into(),
+            format!(
+                "in one LAN, allow {transport_traffic} between them; for a relay, upgrade \
+                     netpipe on both and on a host that they reach"
             ),
         ),
-        Some(HostTunnelProbeResult {
-            full: false,
-            largest,
-            ..
-        }) => {
-            let path_mtu =
-                largest.map(|size| size + overlay.transport.total_overhead(address.is_ipv6()));
-            (
-                format!(
-                    "packets of {} bytes are lost{}",
-                    host.mtu,
-                    largest
-                        .map(|size| format!(", and {size} pass"))
-                        .unwrap_or_default()
-                ),
-                format!(
-                    "on this host, or on {name} if all others report it, set the path's MTU: \
-                     netpipe fabric init --mtu {}",
-                    path_mtu.map_or("BYTES".into(), |mtu| mtu.to_string())
-                ),
-            )
-        }
-        Some(_) => (
-            "pings pass, and TCP does not".into(),
-            "a network interface may corrupt the checksums in tunnels; on both hosts: ethtool \
-             -K INTERFACE tx-checksum-ip-generic off"
-                .into(),
-        ),
+    }
+}
+
+/// Returns the detail and the hint for a tunnel that passes small packets, but not full-size ones.
+fn explain_lost_full_size_packets(
+    overlay: &LocalOverlayConfig,
+    host: &FabricHostStatus,
+    probe: HostTunnelProbeResult,
+) -> (String, String) {
+    let name = &host.name;
+    let overhead = overlay.transport.total_overhead(host.address.is_ipv6());
+    let (largest_text, path_mtu) = match probe.largest {
+        Some(size) => (format!(", and {size} pass"), (size + overhead).to_string()),
+        None => (String::new(), "BYTES".into()),
     };
 
-    let code = match host.probe.filter(|probe| !probe.all_passed()) {
-        Some(probe) => {
-            FindingCode::HostUnreachable.replaced_if(probe.small, FindingCode::PacketsLost)
-        }
-        None => {
-            FindingCode::StoreLags.replaced_if(host.agent == Some(false), FindingCode::AgentDown)
-        }
-    };
-    Some(new_finding_for_host(code, name, &detail, &hint))
+    let detail = format!("packets of {} bytes are lost{largest_text}", host.mtu);
+    let hint = format!(
+        "on this host, or on {name} if all others report it, set the path's MTU: \
+             netpipe fabric init --mtu {path_mtu}"
+    );
+    (detail, hint)
 }

@@ -139,20 +139,23 @@ fn probe_tunnel_to_host(number: u16, mtu: u32, measure: bool) -> HostTunnelProbe
 
     let passes = |size| reachability::measure_unfragmented_rtt(next_hop, size).is_some();
     let full = passes(mtu);
-    HostTunnelProbeResult {
+    let tcp_result = reachability::probe_tcp_port(SocketAddr::new(next_hop, CLOSED_PROBE_PORT));
+    let round_trip_micros = (round_trip.as_secs_f64() * 1e6).round();
+    let mut result = HostTunnelProbeResult {
         small: true,
         full,
-        tcp: reachability::probe_tcp_port(SocketAddr::new(next_hop, CLOSED_PROBE_PORT))
-            != TcpProbeResult::NoReply,
-        round_trip_ms: Some((round_trip.as_secs_f64() * 1e6).round() / 1e3),
-        lost_percent: if full && measure {
-            reachability::measure_loss_percent(next_hop, round_trip)
-        } else {
-            None
-        },
-        largest: (!full && measure)
-            .then(|| reachability::find_path_mtu(SMALL_PROBE_BYTES..mtu, passes)),
+        tcp: tcp_result != TcpProbeResult::NoReply,
+        round_trip_ms: Some(round_trip_micros / 1e3),
+        lost_percent: None,
+        largest: None,
+    };
+
+    if measure && full {
+        result.lost_percent = reachability::measure_loss_percent(next_hop, round_trip);
+    } else if measure {
+        result.largest = Some(reachability::find_path_mtu(SMALL_PROBE_BYTES..mtu, passes));
     }
+    result
 }
 
 /// Probes the tunnels to `hosts`, and stores each result in the host's `probe` field. Each host is
@@ -168,23 +171,27 @@ fn probe_hosts_in_parallel(
 
     // New threads inherit the network namespace of the thread that spawns them, so the probes run
     // in the hub.
-    let probe_batch = |batch: &mut [&mut (u16, FabricHostStatus)]| {
-        std::thread::scope(|scope| {
-            let threads = batch.iter().map(|(number, host)| {
-                let number = *number;
-                let mtu = host.mtu;
-                scope.spawn(move || probe_tunnel_to_host(number, mtu, measure))
-            });
-            for (thread, (_, host)) in Vec::from_iter(threads).into_iter().zip(batch) {
-                host.probe = Some(thread.join().unwrap_or_default());
-            }
-        });
-    };
     hub.run_inside(|| {
         for batch in hosts.chunks_mut(MAX_PARALLEL_PROBES) {
-            probe_batch(batch);
+            probe_batch(batch, measure);
         }
     })
+}
+
+/// Probes each host of a batch in its own thread.
+fn probe_batch(batch: &mut [&mut (u16, FabricHostStatus)], measure: bool) {
+    std::thread::scope(|scope| {
+        let mut threads = Vec::new();
+        for (number, host) in &*batch {
+            let number = *number;
+            let mtu = host.mtu;
+            threads.push(scope.spawn(move || probe_tunnel_to_host(number, mtu, measure)));
+        }
+
+        for (thread, (_, host)) in threads.into_iter().zip(batch) {
+            host.probe = Some(thread.join().unwrap_or_default());
+        }
+    });
 }
 
 fn derive_host_role_from_records(
@@ -192,12 +199,12 @@ fn derive_host_role_from_records(
     node: &NodeRecord,
     vtep: &VtepRecord,
 ) -> FabricHostRole {
-    match node.manager {
-        true if node.member.is_some() && membership.fabric.managers.contains(&vtep.address) => {
-            FabricHostRole::Voter
-        }
-        true => FabricHostRole::Manager,
-        false => FabricHostRole::Host,
+    if !node.manager {
+        FabricHostRole::Host
+    } else if node.member.is_some() && membership.fabric.managers.contains(&vtep.address) {
+        FabricHostRole::Voter
+    } else {
+        FabricHostRole::Manager
     }
 }
 
@@ -304,22 +311,9 @@ pub fn probe_hosts_and_collect_status(
 
     // Report managers without a vote, except right after a join (when `max_hosts` is set): new
     // managers need time to become voters.
-    let new_managers = hosts
-        .iter()
-        .filter(|host| {
-            host.role == FabricHostRole::Manager && membership.etcd.is_none() && max_hosts.is_none()
-        })
-        .filter(|host| host.probe.is_none_or(|probe| probe.small));
-    let detail = "it is a new manager, and its copy of the store is not ready yet";
-    let hint = format!(
-        "if this lasts, let TCP ports {} to {} through between the managers; `netpipe doctor` \
-         there says how",
-        membership.fabric.control_port,
-        membership.fabric.peer_port()
-    );
-    faults.extend(new_managers.map(|host| {
-        faults::new_finding_for_host(FindingCode::StoreLags, &host.name, detail, &hint)
-    }));
+    if membership.etcd.is_none() && max_hosts.is_none() {
+        faults.extend(find_managers_without_vote(membership, &hosts));
+    }
 
     Ok(FabricStatus {
         transport: membership.fabric.transport,
@@ -334,6 +328,28 @@ pub fn probe_hosts_and_collect_status(
         hosts,
         faults,
     })
+}
+
+/// Returns a finding for each reachable manager that is not a voter yet.
+fn find_managers_without_vote(
+    membership: &FabricMembership,
+    hosts: &[FabricHostStatus],
+) -> Vec<Finding> {
+    let detail = "it is a new manager, and its copy of the store is not ready yet";
+    let hint = format!(
+        "if this lasts, let TCP ports {} to {} through between the managers; `netpipe doctor` \
+         there says how",
+        membership.fabric.control_port,
+        membership.fabric.peer_port()
+    );
+
+    hosts
+        .iter()
+        .filter(|host| {
+            host.role == FabricHostRole::Manager && host.probe.is_none_or(|probe| probe.small)
+        })
+        .map(|host| faults::new_finding_for_host(FindingCode::StoreLags, &host.name, detail, &hint))
+        .collect()
 }
 
 /// Probes the tunnels to the other hosts with a running agent, and returns their faults. Returns an

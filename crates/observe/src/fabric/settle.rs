@@ -19,6 +19,9 @@ pub const VOTER_PROMOTION_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long agents may take to restart with a new list of voters.
 const AGENT_RESTART_GRACE: Duration = Duration::from_secs(5);
 
+/// How long after its creation a restored or recovered store counts as new.
+const NEW_STORE_SECS: u64 = 60;
+
 /// Returns whether the current faults may clear without intervention: either the hosts are moving
 /// to a restored or recovered store, or all tunnels work and the voters are changing or have just
 /// changed.
@@ -44,17 +47,19 @@ pub fn is_store_restore_or_voter_change_recent(ctx: &Context, status: &FabricSta
     let tunnel_works =
         |host: &super::FabricHostStatus| host.probe.is_none_or(|probe| probe.all_passed());
 
-    let is_store_new =
-        fabric_record.is_some_and(|record| unix_now_secs().abs_diff(record.epoch()) < 60);
+    let is_store_new = fabric_record
+        .is_some_and(|record| unix_now_secs().abs_diff(record.epoch()) < NEW_STORE_SECS);
     if is_store_new && hosts().all(|host| tunnel_works(host) || host.agent == Some(true)) {
         return true;
     }
 
+    let has_manager_without_vote = hosts().any(|host| host.role == FabricHostRole::Manager);
+    let agents_may_be_restarting =
+        hosts().count() > 1 && membership_age().is_some_and(|age| age < AGENT_RESTART_GRACE);
     status.store == BUILT_IN_STORE_LABEL
         && !status.faults.is_empty()
         && hosts().all(tunnel_works)
-        && (hosts().any(|host| host.role == FabricHostRole::Manager)
-            || hosts().count() > 1 && membership_age().is_some_and(|age| age < AGENT_RESTART_GRACE))
+        && (has_manager_without_vote || agents_may_be_restarting)
 }
 
 /// Probes all hosts, and retries while the store's voters are changing. For example, when a third
@@ -94,15 +99,16 @@ pub fn shorten_timeout_if_no_quorum(settings: &mut ResolvedHostOptions) {
         return;
     };
 
+    // Connect to all managers at once. Each thread reports only a success.
     let managers = membership.manager_addresses();
     let (sender, accepted) = mpsc::channel();
     for &ip in &managers {
         let address = SocketAddr::new(ip, membership.fabric.client_port());
         let sender = sender.clone();
         std::thread::spawn(move || {
-            TcpStream::connect_timeout(&address, MANAGER_CONNECT_TIMEOUT)
-                .is_ok()
-                .then(|| sender.send(()))
+            if TcpStream::connect_timeout(&address, MANAGER_CONNECT_TIMEOUT).is_ok() {
+                let _ = sender.send(());
+            }
         });
     }
     drop(sender);

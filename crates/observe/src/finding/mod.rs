@@ -63,7 +63,8 @@ impl Default for Finding {
 
 impl FindingCode {
     pub fn definition(self) -> &'static FindingCodeDefinition {
-        &FINDING_CODE_RULES[self as usize].1
+        let (_, definition) = &FINDING_CODE_RULES[self as usize];
+        definition
     }
 
     pub(crate) fn finding(
@@ -142,11 +143,14 @@ impl Finding {
     }
 
     pub(crate) fn is_cause_of(&self, effect: &Self) -> bool {
-        let codes = self.code.zip(effect.code);
-        codes.is_some_and(|(cause, effect)| effect.definition().explained_by.contains(&cause))
-            && self.is_problem()
-            && (self.host.is_none() || effect.host.is_none() || self.host == effect.host)
-            && (self.subject.is_empty() || self.subject == effect.subject)
+        let (Some(cause_code), Some(effect_code)) = (self.code, effect.code) else {
+            return false;
+        };
+
+        let explains_code = effect_code.definition().explained_by.contains(&cause_code);
+        let covers_host = self.host.is_none() || effect.host.is_none() || self.host == effect.host;
+        let covers_subject = self.subject.is_empty() || self.subject == effect.subject;
+        self.is_problem() && explains_code && covers_host && covers_subject
     }
 
     pub fn fix_hint(&self) -> &str {
@@ -191,7 +195,9 @@ impl Finding {
     /// Hides the finding unless `is_used` says that this host uses the checked feature. A finding
     /// with the status `Bad` is never hidden.
     pub(crate) fn hidden_unless_used(mut self, is_used: bool) -> Self {
-        self.matters &= is_used || self.status == FindingStatus::Bad;
+        if !is_used && self.status != FindingStatus::Bad {
+            self.matters = false;
+        }
         self
     }
 
@@ -254,13 +260,10 @@ mod tests {
         assert!(!crash.is_cause_of(&finding_on(FindingCode::LabelMistake, "h1", "db")));
         assert!(!crash.is_cause_of(&finding_on(FindingCode::LabelMistake, "h2", "web")));
         assert!(!crash.is_cause_of(&finding_on(FindingCode::FirewallBlocks, "h1", "web")));
-        assert!(
-            finding_on(FindingCode::EngineDown, "h1", "").is_cause_of(&finding_on(
-                FindingCode::CheckFailed,
-                "h1",
-                "records"
-            ))
-        );
+
+        // A cause without a subject explains every subject on its host.
+        let engine_down = finding_on(FindingCode::EngineDown, "h1", "");
+        assert!(engine_down.is_cause_of(&finding_on(FindingCode::CheckFailed, "h1", "records")));
     }
 
     #[test]

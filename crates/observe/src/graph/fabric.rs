@@ -25,8 +25,9 @@ pub(super) fn probe_hosts_and_add_to_graph(
         .id
         .clone();
 
+    let has_hub = hub_state == GraphElementState::Up;
     let mut remote_ids: Vec<String> = Vec::new();
-    for host in fabric::list_and_probe_hosts(ctx, false, |_| hub_state == GraphElementState::Up)? {
+    for host in fabric::list_and_probe_hosts(ctx, false, |_| has_hub)? {
         let state = match host.probe {
             Some(probe) if probe.all_passed() => GraphElementState::Up,
             Some(_) => GraphElementState::Down,
@@ -45,6 +46,7 @@ pub(super) fn probe_hosts_and_add_to_graph(
             node.state = GraphElementState::Down;
         }
 
+        // Connect the host's routers to its tunnel.
         let router_edges = builder
             .nodes
             .values()
@@ -52,6 +54,7 @@ pub(super) fn probe_hosts_and_add_to_graph(
             .map(|router| GraphEdge::new(EdgeKind::Port, &id, &router.id, router.state));
         builder.edges.extend(router_edges);
 
+        // Connect the host to every other host. Only this host's own tunnels were probed.
         if !host.this_host {
             builder.add_edge(EdgeKind::Tunnel, &local_id, &id, state);
             for other in &remote_ids {

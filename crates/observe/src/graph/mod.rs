@@ -48,6 +48,7 @@ pub fn build_network_graph(ctx: &Context) -> Result<NetworkGraph> {
         builder.ensure_bridge_node(&ctx.host, &bridge.link.name, LinkKind::Bridge);
     }
 
+    // Add the attachments: this host's with their kernel state, and the others as recorded.
     for listed in list::local_attachments(ctx, None)? {
         let kernel = match listed.peer {
             Some((_, KernelLinkState::Missing)) => KernelLinkState::Missing,
@@ -67,6 +68,7 @@ pub fn build_network_graph(ctx: &Context) -> Result<NetworkGraph> {
         }
     }
 
+    // Add everything that the attachments lead to.
     routers::add_routers_and_uplinks(ctx, &mut builder);
     for service in &services.all {
         builder.add_service_nodes(service);
@@ -78,6 +80,7 @@ pub fn build_network_graph(ctx: &Context) -> Result<NetworkGraph> {
     tunnels::add_tunnel_nodes_and_edges(&mut builder, &tunnel_ends);
     fabric::probe_hosts_and_add_to_graph(ctx, &mut builder)?;
 
+    // Add details to nodes that exist by now.
     for bridge in &bridges {
         let id = format!("bridge:{}/{}", ctx.host, bridge.link.name);
         if let Some(node) = builder.node_mut(NodeKind::Bridge, &id) {
@@ -90,15 +93,20 @@ pub fn build_network_graph(ctx: &Context) -> Result<NetworkGraph> {
     }
 
     if ctx.records.is_shared() {
-        for (name, agent) in host_list::list_with_agents(ctx)? {
-            if agent.is_none()
-                && let Some(node) = builder.node_mut(NodeKind::Host, &format!("host:{name}"))
-            {
-                node.about = Some("no agent".into());
-            }
-        }
+        mark_hosts_without_agent(ctx, &mut builder)?;
     }
     Ok(builder.into_graph())
+}
+
+fn mark_hosts_without_agent(ctx: &Context, builder: &mut GraphBuilder<'_>) -> Result<()> {
+    for (name, agent) in host_list::list_with_agents(ctx)? {
+        if agent.is_none()
+            && let Some(node) = builder.node_mut(NodeKind::Host, &format!("host:{name}"))
+        {
+            node.about = Some("no agent".into());
+        }
+    }
+    Ok(())
 }
 
 fn kernel_to_graph_state(kernel: KernelLinkState) -> GraphElementState {
@@ -116,21 +124,13 @@ impl<'a> GraphBuilder<'a> {
         managed_networks: &'a TenantAndNatNetworkList,
         services: &'a AllServicesStatus,
     ) -> Result<Self> {
-        let state_of = |is_up: bool| {
-            if is_up {
-                GraphElementState::Up
-            } else {
-                GraphElementState::Down
+        let mut bridges = HashSet::new();
+        let mut link_states = HashMap::new();
+        for link in links::list(&mut ctx.open_host_netlink()?)? {
+            if link.is_bridge() {
+                bridges.insert(link.name.clone());
             }
-        };
 
-        let links = links::list(&mut ctx.open_host_netlink()?)?;
-        let bridges = links
-            .iter()
-            .filter(|link| link.is_bridge())
-            .map(|link| link.name.clone())
-            .collect();
-        let links = links.into_iter().map(|link| {
             // netpipe manages both ends of a router's link, so a missing carrier means that the
             // link is down.
             let is_router_link = link
@@ -138,17 +138,20 @@ impl<'a> GraphBuilder<'a> {
                 .as_deref()
                 .and_then(names::parse_router_owner_mark)
                 .is_some();
-            (
-                link.name,
-                state_of(link.up && (link.running || !is_router_link)),
-            )
-        });
+            let is_up = link.up && (link.running || !is_router_link);
+            let state = if is_up {
+                GraphElementState::Up
+            } else {
+                GraphElementState::Down
+            };
+            link_states.insert(link.name, state);
+        }
 
         Ok(Self {
             local_host: &ctx.host,
             nodes: BTreeMap::new(),
             edges: Vec::new(),
-            link_states: links.collect(),
+            link_states,
             bridges,
             managed_networks,
             services,
@@ -274,30 +277,36 @@ impl<'a> GraphBuilder<'a> {
         node.id.clone()
     }
 
+    /// Returns the ID of the node that an attachment leads to, such as its bridge or NIC. Returns
+    /// `None` if there is no such node.
+    fn ensure_parent_node(
+        &mut self,
+        record: &AttachmentRecord,
+        state: GraphElementState,
+    ) -> Option<String> {
+        let host = record.owner.host.as_str();
+        let link = record.link.as_str();
+
+        match record.kind {
+            LinkKind::Dummy | LinkKind::Veth => None,
+            LinkKind::Bridge | LinkKind::Ovs => {
+                Some(self.ensure_bridge_node(host, link, record.kind))
+            }
+            LinkKind::Routed => {
+                let managed_networks = self.managed_networks;
+                let network = managed_networks.find_by_name(record.network.as_ref()?)?;
+                self.ensure_network_node(host, network, GraphElementState::Recorded)
+            }
+            LinkKind::Phys => Some(self.ensure_moved_nic_node(host, link, state)),
+            _ => Some(self.ensure_nic_node(host, link)),
+        }
+    }
+
     fn add_attachment_edge(&mut self, record: &AttachmentRecord, state: GraphElementState) {
         let host = record.owner.host.clone();
         let network = record.network.as_ref().map(|name| name.as_str());
         let from = self.ensure_container_node(record);
-        let link = record.link.as_str();
-
-        let parent = match record.kind {
-            LinkKind::Dummy | LinkKind::Veth => None,
-            LinkKind::Bridge | LinkKind::Ovs => {
-                Some(self.ensure_bridge_node(&host, link, record.kind))
-            }
-            LinkKind::Routed => {
-                let managed_networks = self.managed_networks;
-                let network = record
-                    .network
-                    .as_ref()
-                    .and_then(|name| managed_networks.find_by_name(name));
-                network.and_then(|network| {
-                    self.ensure_network_node(&host, network, GraphElementState::Recorded)
-                })
-            }
-            LinkKind::Phys => Some(self.ensure_moved_nic_node(&host, link, state)),
-            _ => Some(self.ensure_nic_node(&host, link)),
-        };
+        let parent = self.ensure_parent_node(record, state);
 
         let to_strings = |addresses: &[ipnetwork::IpNetwork]| {
             addresses.iter().map(ToString::to_string).collect()

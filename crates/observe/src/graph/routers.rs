@@ -14,6 +14,12 @@ use netpipe_tenants::lookup::{host_needs_tenant_router, open_router_netns};
 /// Adds this host's managed networks, including those without containers, and the uplinks of all
 /// hosts' routers.
 pub(super) fn add_routers_and_uplinks(ctx: &Context, builder: &mut GraphBuilder<'_>) {
+    add_local_routers(ctx, builder);
+    add_uplinks_of_remote_routers(builder);
+    add_uplinks_of_nat_bridges(ctx, builder);
+}
+
+fn add_local_routers(ctx: &Context, builder: &mut GraphBuilder<'_>) {
     let local_host = builder.local_host;
     let managed_networks = builder.managed_networks;
 
@@ -38,28 +44,34 @@ pub(super) fn add_routers_and_uplinks(ctx: &Context, builder: &mut GraphBuilder<
             builder.add_uplink_node(local_host, uplink.as_str(), &router, state, None);
         }
     }
+}
 
-    let is_remote_router = |node: &&GraphNode| {
-        node.kind == NodeKind::Router && node.host.as_deref() != Some(local_host)
-    };
-    for router in Vec::from_iter(builder.nodes.values().filter(is_remote_router).cloned()) {
-        let tenant = managed_networks
-            .tenants()
-            .into_iter()
-            .find(|tenant| tenant.as_str() == router.name);
-        if let (Some(uplink), Some(host)) = (
-            tenant.and_then(|tenant| managed_networks.tenant_uplink_name(tenant)),
-            &router.host,
-        ) {
-            builder.add_uplink_node(
-                host,
-                uplink.as_str(),
-                &router.id,
-                GraphElementState::Recorded,
-                None,
-            );
+fn add_uplinks_of_remote_routers(builder: &mut GraphBuilder<'_>) {
+    let managed_networks = builder.managed_networks;
+    let tenants = managed_networks.tenants();
+    let remote_routers: Vec<GraphNode> = builder
+        .nodes
+        .values()
+        .filter(|node| {
+            node.kind == NodeKind::Router && node.host.as_deref() != Some(builder.local_host)
+        })
+        .cloned()
+        .collect();
+
+    for router in remote_routers {
+        if let Some(tenant) = tenants.iter().find(|tenant| tenant.as_str() == router.name)
+            && let Some(uplink) = managed_networks.tenant_uplink_name(tenant)
+            && let Some(host) = &router.host
+        {
+            let state = GraphElementState::Recorded;
+            builder.add_uplink_node(host, uplink.as_str(), &router.id, state, None);
         }
     }
+}
+
+fn add_uplinks_of_nat_bridges(ctx: &Context, builder: &mut GraphBuilder<'_>) {
+    let local_host = builder.local_host;
+    let managed_networks = builder.managed_networks;
 
     for network in managed_networks.0.iter().filter(|network| network.spec.nat) {
         if let Some(bridge) = &network.spec.bridge {
@@ -86,7 +98,8 @@ impl GraphBuilder<'_> {
         let spec = &network.spec;
         let tenant = spec.tenant.as_ref()?;
         let router = self.ensure_node_on_host(NodeKind::Router, host, tenant.as_str(), state);
-        (router.state, router.about) = (state, Some("router".into()));
+        router.state = state;
+        router.about = Some("router".into());
         let router = router.id.clone();
 
         let internal = spec.internal.then(|| "internal".to_owned());

@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 use super::GraphBuilder;
-use super::model::{EdgeKind, GraphEdge, GraphElementState, GraphNode, NodeKind};
+use super::model::{EdgeKind, GraphElementState, GraphNode, NodeKind};
+use crate::managed_network::TenantOrNatNetwork;
 use crate::service::ServiceView;
 
 impl GraphBuilder<'_> {
@@ -38,20 +39,31 @@ impl GraphBuilder<'_> {
                 ..GraphNode::new(NodeKind::Service, id.clone(), name, Some(host), state)
             });
 
-            let Some(network) = network else {
-                continue;
-            };
-            let network_id = format!("network:{host}/{}", network.name);
-            let router_id = format!("router:{host}/{}", service.tenant);
-            let router_state = self
-                .node_mut(NodeKind::Router, &router_id)
-                .map(|node| node.state);
-            let to = match self.node_mut(NodeKind::Network, &network_id) {
-                Some(_) => Some(network_id),
-                None => self.ensure_network_node(host, network, router_state.unwrap_or_default()),
-            };
-            let edge = to.map(|to| GraphEdge::new(EdgeKind::Port, &id, &to, state));
-            self.edges.extend(edge);
+            if let Some(network) = network
+                && let Some(to) = self.find_or_add_service_network(host, service, network)
+            {
+                self.add_edge(EdgeKind::Port, &id, &to, state);
+            }
         }
+    }
+
+    /// Returns the node ID of a service's network on `host`. A missing node is added, with the
+    /// state of the tenant's router.
+    fn find_or_add_service_network(
+        &mut self,
+        host: &str,
+        service: &ServiceView,
+        network: &TenantOrNatNetwork,
+    ) -> Option<String> {
+        let network_id = format!("network:{host}/{}", network.name);
+        if self.node_mut(NodeKind::Network, &network_id).is_some() {
+            return Some(network_id);
+        }
+
+        let router_id = format!("router:{host}/{}", service.tenant);
+        let router_state = self
+            .node_mut(NodeKind::Router, &router_id)
+            .map(|node| node.state);
+        self.ensure_network_node(host, network, router_state.unwrap_or_default())
     }
 }

@@ -76,9 +76,15 @@ impl GraphTunnelEnd {
         } = &self.encap;
         let id_label = if kind.is_gre() { "key" } else { "VNI" };
         let mut parts = vec![kind.as_str().to_owned()];
-        parts.extend(id.map(|id| format!("{id_label} {id}")));
-        parts.extend(local.map(|ip| format!("from {ip}")));
-        parts.extend(remote.map(|ip| format!("to {ip}")));
+        if let Some(id) = id {
+            parts.push(format!("{id_label} {id}"));
+        }
+        if let Some(ip) = local {
+            parts.push(format!("from {ip}"));
+        }
+        if let Some(ip) = remote {
+            parts.push(format!("to {ip}"));
+        }
         parts.extend(self.peers.iter().map(|ip| format!("to {ip}")));
         parts.extend(self.addresses.iter().cloned());
         parts.join(" ")
@@ -94,13 +100,9 @@ pub(super) fn list_ends_of_all_hosts(
     let mut ends = Vec::new();
     let local_records = tunnel::list_recorded_and_unrecorded_ovs(ctx)?;
     for entry in tunnel::list_recorded_and_foreign(ctx)? {
+        let kernel_link_is_up = entry.kernel_tunnel.as_ref().map(|tunnel| tunnel.link.up);
         let ovs_port_is_up = entry.ovs_port.as_ref().map(|port| port.error.is_none());
-        let state = match entry
-            .kernel_tunnel
-            .as_ref()
-            .map(|kernel_tunnel| kernel_tunnel.link.up)
-            .or(ovs_port_is_up)
-        {
+        let state = match kernel_link_is_up.or(ovs_port_is_up) {
             Some(true) => GraphElementState::Up,
             Some(false) => GraphElementState::Down,
             None => GraphElementState::Missing,
@@ -108,7 +110,9 @@ pub(super) fn list_ends_of_all_hosts(
         let record = local_records
             .iter()
             .find(|record| record.name.as_str() == entry.name());
-        ends.extend(record.map(|record| GraphTunnelEnd::from_record(record.clone(), state)));
+        if let Some(record) = record {
+            ends.push(GraphTunnelEnd::from_record(record.clone(), state));
+        }
     }
 
     let remote_records = recorded
@@ -145,35 +149,44 @@ pub(super) fn add_tunnel_nodes_and_edges(builder: &mut GraphBuilder<'_>, ends: &
 
     for (index, end) in ends.iter().enumerate() {
         for remote in end.remote_addresses() {
-            let is_reached = |other: &&GraphTunnelEnd| tunnel_reaches_end(end, remote, other, ends);
-            let reached: Vec<&GraphTunnelEnd> = ends.iter().filter(is_reached).collect();
-            // Draw each pair of ends only once, from the end that comes first.
-            let is_first_of_pair = |other: &&GraphTunnelEnd| {
+            let reached: Vec<&GraphTunnelEnd> = ends
+                .iter()
+                .filter(|other| tunnel_reaches_end(end, remote, other, ends))
+                .collect();
+            if reached.is_empty() {
+                add_edge_to_foreign_peer(builder, end, remote);
+            }
+
+            for other in reached {
+                // Draw each pair of ends only once, from the end that comes first.
                 let points_back = other
                     .remote_addresses()
                     .any(|ip| tunnel_reaches_end(other, ip, end, ends));
-                !points_back
-                    || ends[..index]
-                        .iter()
-                        .all(|earlier| earlier.node_id() != other.node_id())
-            };
-            for other in reached.iter().copied().filter(is_first_of_pair) {
+                let comes_earlier = ends[..index]
+                    .iter()
+                    .any(|earlier| earlier.node_id() == other.node_id());
+                if points_back && comes_earlier {
+                    continue;
+                }
+
                 let state = worse_state(end.state, other.state);
                 builder.add_edge(EdgeKind::Tunnel, &end.node_id(), &other.node_id(), state);
             }
-
-            if reached.is_empty() {
-                let kind = NodeKind::Peer;
-                let name = remote.to_string();
-                let id = format!("{}:{name}", kind.as_str());
-                builder.insert_node_if_absent(GraphNode {
-                    about: remote.is_multicast().then(|| "multicast group".to_owned()),
-                    ..GraphNode::new(kind, id.clone(), &name, None, GraphElementState::Recorded)
-                });
-                builder.add_edge(EdgeKind::Tunnel, &end.node_id(), &id, end.state);
-            }
         }
     }
+}
+
+/// Connects a tunnel to a remote address at which no recorded tunnel ends.
+fn add_edge_to_foreign_peer(builder: &mut GraphBuilder<'_>, end: &GraphTunnelEnd, remote: IpAddr) {
+    let kind = NodeKind::Peer;
+    let name = remote.to_string();
+    let id = format!("{}:{name}", kind.as_str());
+
+    builder.insert_node_if_absent(GraphNode {
+        about: remote.is_multicast().then(|| "multicast group".to_owned()),
+        ..GraphNode::new(kind, id.clone(), &name, None, GraphElementState::Recorded)
+    });
+    builder.add_edge(EdgeKind::Tunnel, &end.node_id(), &id, end.state);
 }
 
 /// Returns whether packets that `end` sends to `remote` arrive at `other`. The two ends must match

@@ -11,6 +11,8 @@ use netpipe_context::Context;
 /// How many seconds denied traffic is reported after its last packet.
 const RECENT_DENIAL_SECS: u64 = 300;
 
+const MAX_REPORTED_DENIALS: usize = 8;
+
 pub fn find_unknown_clients(ctx: &Context) -> Result<Vec<Finding>> {
     let fix = "correct the list (for a label, recreate the container), or start the container that it \
          names";
@@ -77,7 +79,7 @@ fn warnings_to_findings(
 /// access lists, and is not reported.
 pub fn find_recent_intra_tenant_denials(ctx: &Context) -> Result<Vec<Finding>> {
     let rows = CollectedDenyLogs::recent_intra_tenant_denials(ctx, RECENT_DENIAL_SECS)?.into_iter();
-    let findings = rows.take(8).map(|row| {
+    let findings = rows.take(MAX_REPORTED_DENIALS).map(|row| {
         let owner = row.of;
         let from = row.from;
         let traffic = row.traffic;

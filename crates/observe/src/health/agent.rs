@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::fabric::NO_AGENT_MESSAGE;
 use crate::finding::{Finding, FindingCode};
-use netpipe_base::unix_now_secs;
+use netpipe_base::{Error, unix_now_secs};
 use netpipe_context::Context;
 use netpipe_context::agent::{self, DnsControlRequest, UnrepairedProblemReport};
 use netpipe_host::setup::{SetupPaths, systemd, units::AGENT_UNIT};
@@ -17,6 +17,7 @@ use netpipe_tenants::lookup;
 /// before it responds.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 
+const CHECK_NAME: &str = "agent";
 const REPAIR_HINT: &str = "remove that cause, then: netpipe check --repair";
 const AGENT_LOG_HINT: &str = "journalctl -p warning -u netpipe-agent";
 
@@ -32,115 +33,131 @@ pub fn run_in_thread_with_timeout<T: Send + 'static>(
 }
 
 pub fn check_agent_and_dns(ctx: &Context, paths: &SetupPaths, has_store: bool) -> Vec<Finding> {
-    let name = "agent";
-    let state_dir = &ctx.state_dir;
-    let has_tenants =
-        || lookup::read_managed_networks(ctx).is_ok_and(|networks| !networks.tenants.is_empty());
-    let mut status = match agent::query_status_with_timeout(state_dir, QUERY_TIMEOUT) {
+    let status = match agent::query_status_with_timeout(&ctx.state_dir, QUERY_TIMEOUT) {
         Ok(status) => status,
-        Err(_) if agent::running_pid(state_dir).is_some() => {
-            let detail = "the agent hangs, so containers may fail to start";
-            let fix = "systemctl restart netpipe-agent";
-            return vec![FindingCode::AgentHangs.finding("", detail).with_fix(fix)];
-        }
-        Err(error)
-            if paths.effective_unit_file(AGENT_UNIT).exists() || has_store && has_tenants() =>
-        {
-            let fix = error.hints().join("; ");
-            return vec![
-                FindingCode::AgentDown
-                    .finding("", NO_AGENT_MESSAGE)
-                    .with_fix(fix),
-            ];
-        }
-        Err(_) if paths.is_host && systemd::is_init_system() => {
-            let finding = FindingCode::HostSetup.finding(name, "this host is not set up");
-            return vec![finding.with_fix("netpipe setup")];
-        }
-        Err(error) => {
-            let fix = error.hints().join("; ");
-            return vec![
-                Finding::info(name, error.to_string())
-                    .with_fix(fix)
-                    .always_shown(),
-            ];
-        }
+        Err(error) => return vec![explain_unresponsive_agent(ctx, paths, has_store, &error)],
     };
 
     let process = format!("process {}", status.pid);
-    let store = status.store;
-    let mut findings = vec![
-        if store.is_empty() || store == ctx.settings.describe_store() {
-            Finding::ok(name, process).always_shown()
-        } else {
-            FindingCode::AgentOtherStore
-            .finding("", format!("{process} uses another store: {store}"))
-            .with_fix(
-                "options and variables override the settings: see this shell's, and the agent's in \
-             `systemctl cat netpipe-agent`",
-            )
-        },
-    ];
-
-    let dns_state_dir = state_dir.clone();
-    let query_dns = move || {
-        agent::call_dns_server(&dns_state_dir, &DnsControlRequest::Identity)
-            .filter(|identity| !identity.is_empty())
-    };
-    if status.dns
-        && !agent::is_old_agent_serving_dns(state_dir)
-        && run_in_thread_with_timeout(query_dns).flatten().is_none()
-    {
+    let mut findings = vec![check_agent_store(ctx, &process, &status.store)];
+    if status.dns && !is_dns_server_responding(ctx) {
         let detail = "the DNS server does not respond, so containers resolve no names";
         let fix = "systemctl restart netpipe-dns";
         findings.push(FindingCode::DnsDown.finding("", detail).with_fix(fix));
     }
 
     for pause in status.paused {
-        let paused_object = pause
-            .name
-            .as_ref()
-            .map(|name| format!("`{}`", escape_and_truncate(name)));
-        let paused_object = paused_object.as_deref().unwrap_or("this host");
+        let paused_object = match &pause.name {
+            Some(name) => format!("`{}`", escape_and_truncate(name)),
+            None => "this host".to_owned(),
+        };
         let detail = format!("the repairs of {paused_object} are paused");
         let finding = FindingCode::AgentPaused.finding(pause.name.unwrap_or_default(), detail);
         findings.push(finding.with_fix("netpipe agent resume"));
     }
 
-    let to_finding = |code: FindingCode, report: UnrepairedProblemReport, fix: &str| Finding {
-        has_lasted: report.kind != "store"
-            && report.since + code.definition().min_duration.as_secs() < unix_now_secs(),
-        fix: report.hint.or_else(|| Some(fix.into())),
-        ..code.finding(report.name, report.detail)
-    };
-
     // Ignore the agent's store problem during an outage, which has its own finding.
     let is_online = has_store && !ctx.records.is_offline();
-    status
-        .problems
-        .retain(|problem| is_online || problem.kind != "store");
-    for mut problem in status.problems {
-        problem.detail = format!(
-            "the agent cannot repair {}: {}",
-            problem.name, problem.detail
-        );
-        let is_recorded = ObjectKind::ALL
-            .iter()
-            .any(|kind| kind.as_str() == problem.kind);
-        findings.push(to_finding(
-            FindingCode::RepairFailed,
-            problem,
-            if is_recorded {
-                REPAIR_HINT
-            } else {
-                AGENT_LOG_HINT
-            },
-        ));
+    for problem in status.problems {
+        if is_online || problem.kind != "store" {
+            findings.push(failed_repair_finding(problem));
+        }
     }
     for warning in status.warnings {
         let code =
             FindingCode::AgentWarning.replaced_if(warning.kind == "dns", FindingCode::DnsDown);
-        findings.push(to_finding(code, warning, AGENT_LOG_HINT));
+        findings.push(report_to_finding(code, warning, AGENT_LOG_HINT));
     }
     findings
+}
+
+/// Returns the finding for an agent that does not answer. That is a problem only if the agent's
+/// process exists, or if the host needs an agent.
+fn explain_unresponsive_agent(
+    ctx: &Context,
+    paths: &SetupPaths,
+    has_store: bool,
+    error: &Error,
+) -> Finding {
+    if agent::running_pid(&ctx.state_dir).is_some() {
+        let detail = "the agent hangs, so containers may fail to start";
+        let fix = "systemctl restart netpipe-agent";
+        return FindingCode::AgentHangs.finding("", detail).with_fix(fix);
+    }
+
+    let has_tenants =
+        || lookup::read_managed_networks(ctx).is_ok_and(|networks| !networks.tenants.is_empty());
+    let needs_agent =
+        paths.effective_unit_file(AGENT_UNIT).exists() || (has_store && has_tenants());
+    let fix = error.hints().join("; ");
+
+    if needs_agent {
+        FindingCode::AgentDown
+            .finding("", NO_AGENT_MESSAGE)
+            .with_fix(fix)
+    } else if paths.is_host && systemd::is_init_system() {
+        FindingCode::HostSetup
+            .finding(CHECK_NAME, "this host is not set up")
+            .with_fix("netpipe setup")
+    } else {
+        Finding::info(CHECK_NAME, error.to_string())
+            .with_fix(fix)
+            .always_shown()
+    }
+}
+
+/// Checks that the agent's `process` uses the same store as this command.
+fn check_agent_store(ctx: &Context, process: &str, store: &str) -> Finding {
+    if store.is_empty() || store == ctx.settings.describe_store() {
+        return Finding::ok(CHECK_NAME, process).always_shown();
+    }
+
+    let detail = format!("{process} uses another store: {store}");
+    let fix = "options and variables override the settings: see this shell's, and the agent's in \
+                   `systemctl cat netpipe-agent`";
+    FindingCode::AgentOtherStore
+        .finding("", detail)
+        .with_fix(fix)
+}
+
+/// Returns whether the DNS server answers. An old agent that serves DNS itself counts as answering.
+fn is_dns_server_responding(ctx: &Context) -> bool {
+    if agent::is_old_agent_serving_dns(&ctx.state_dir) {
+        return true;
+    }
+
+    let state_dir = ctx.state_dir.clone();
+    let query_identity = move || agent::call_dns_server(&state_dir, &DnsControlRequest::Identity);
+    run_in_thread_with_timeout(query_identity)
+        .flatten()
+        .is_some_and(|identity| !identity.is_empty())
+}
+
+fn failed_repair_finding(mut problem: UnrepairedProblemReport) -> Finding {
+    problem.detail = format!(
+        "the agent cannot repair {}: {}",
+        problem.name, problem.detail
+    );
+    let is_recorded = ObjectKind::ALL
+        .iter()
+        .any(|kind| kind.as_str() == problem.kind);
+    let fix = if is_recorded {
+        REPAIR_HINT
+    } else {
+        AGENT_LOG_HINT
+    };
+    report_to_finding(FindingCode::RepairFailed, problem, fix)
+}
+
+fn report_to_finding(
+    code: FindingCode,
+    report: UnrepairedProblemReport,
+    default_fix: &str,
+) -> Finding {
+    let counts_from = report.since + code.definition().min_duration.as_secs();
+    Finding {
+        has_lasted: report.kind != "store" && counts_from < unix_now_secs(),
+        fix: Some(report.hint.unwrap_or_else(|| default_fix.into())),
+        ..code.finding(report.name, report.detail)
+    }
 }

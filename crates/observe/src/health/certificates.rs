@@ -49,43 +49,58 @@ pub fn check_file_expiry(ctx: &Context) -> Vec<Finding> {
         .flat_map(|file| file.contents.clone())
         .collect();
 
-    let finding_for_code = |code| {
-        let mut details = BTreeSet::new();
-        let mut remedies = BTreeSet::new();
-        for file in &files {
-            let expiry = if file.is_ca {
-                earliest_expiry_of_used_cas(&file.contents, &used_certs)
-            } else {
-                earliest_expiry(&file.contents)
-            };
-            if let Some((file_code, expiry_text)) =
-                expiry.and_then(|expires_at| classify_expiry(expires_at, unix_now_secs()))
-                && file_code == code
-            {
-                details.insert(format!("certificate {} {expiry_text}", file.path.display()));
-                remedies.insert(file.remedy.as_str());
-            }
-        }
-
-        let finding = FindingCode::finding(code, "", Vec::from_iter(details).join("; "));
-        (!remedies.is_empty()).then(|| finding.with_fix(Vec::from_iter(remedies).join("; ")))
-    };
-
     let codes = [
         FindingCode::CertificateExpired,
         FindingCode::CertificateExpiring,
     ];
-    codes.into_iter().filter_map(finding_for_code).collect()
+    codes
+        .into_iter()
+        .filter_map(|code| combine_files_with_code(code, &files, &used_certs))
+        .collect()
+}
+
+/// Returns one finding for all files whose expiry is classified as `code`, or `None` if there is no
+/// such file.
+fn combine_files_with_code(
+    code: FindingCode,
+    files: &[CertificateFile],
+    used_certs: &[CertNamesAndExpiry],
+) -> Option<Finding> {
+    let mut details = BTreeSet::new();
+    let mut remedies = BTreeSet::new();
+    for file in files {
+        let expiry = if file.is_ca {
+            earliest_expiry_of_used_cas(&file.contents, used_certs)
+        } else {
+            earliest_expiry(&file.contents)
+        };
+        if let Some(expires_at) = expiry
+            && let Some((file_code, expiry_text)) = classify_expiry(expires_at, unix_now_secs())
+            && file_code == code
+        {
+            details.insert(format!("certificate {} {expiry_text}", file.path.display()));
+            remedies.insert(file.remedy.as_str());
+        }
+    }
+    if details.is_empty() {
+        return None;
+    }
+
+    let finding = code.finding("", Vec::from_iter(details).join("; "));
+    Some(finding.with_fix(Vec::from_iter(remedies).join("; ")))
+}
+
+/// Returns whether this host is in a fabric that runs its own store rather than an external etcd.
+fn has_built_in_store(ctx: &Context) -> bool {
+    ctx.membership
+        .as_ref()
+        .is_some_and(|membership| membership.etcd.is_none())
 }
 
 /// Checks the expiry of the certificates that the store's members present. The members' machines
 /// may not run netpipe, so nothing checks the files there.
 pub fn check_store_server_expiry(ctx: &Context, members: &[MemberCertsAndQuota]) -> Vec<Finding> {
-    if ctx
-        .membership
-        .as_ref()
-        .is_some_and(|membership| membership.etcd.is_none())
-    {
+    if has_built_in_store(ctx) {
         return Vec::new();
     }
 
@@ -112,26 +127,23 @@ pub fn check_store_server_expiry(ctx: &Context, members: &[MemberCertsAndQuota])
 
 fn read_all_certificate_files(ctx: &Context) -> Vec<CertificateFile> {
     let mut files = read_local_member_cert_files(ctx);
-    let has_own_store = ctx
-        .membership
-        .as_ref()
-        .is_some_and(|membership| membership.etcd.is_none());
     if let Some(remote) = ctx.records.shared_store_config()
-        && !has_own_store
+        && !has_built_in_store(ctx)
     {
         let tls = &remote.access.tls;
-        files.extend(tls.ca.iter().map(|path| CertificateFile::read(path, true)));
-        files.extend(
-            tls.cert
-                .iter()
-                .map(|path| CertificateFile::read(path, false)),
-        );
+        if let Some(path) = &tls.ca {
+            files.push(CertificateFile::read(path, true));
+        }
+        if let Some(path) = &tls.cert {
+            files.push(CertificateFile::read(path, false));
+        }
     }
 
     let Some(membership) = &ctx.membership else {
         return files;
     };
 
+    // A fabric keeps its own copy of the client certificate for etcd, which needs another remedy.
     let etcd_cert_copy = FabricFileName::EtcdCertificate.path(&ctx.state_dir);
     for file in files.iter_mut().filter(|file| file.path == etcd_cert_copy) {
         let source = membership
@@ -146,6 +158,7 @@ fn read_all_certificate_files(ctx: &Context) -> Vec<CertificateFile> {
         );
     }
 
+    // Add the fabric's own certificates.
     let renewal_hint = "its automatic renewal fails: see `journalctl -u netpipe-agent`, and compare the hosts' \
          clocks";
     for (name, remedy) in [

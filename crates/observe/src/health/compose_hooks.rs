@@ -35,10 +35,9 @@ pub(super) fn find_failed_or_unfinished_hooks(
         .iter()
         .filter(|container| has_failed_hook(container))
     {
-        causes.extend(
-            compose_project_and_service(&sidecar.labels)
-                .map(|names| (names, "a hook has failed or was skipped")),
-        );
+        if let Some(names) = compose_project_and_service(&sidecar.labels) {
+            causes.insert(names, "a hook has failed or was skipped");
+        }
     }
 
     let findings = causes.into_iter().map(|((project, service), cause)| {
@@ -84,9 +83,9 @@ fn find_unfinished_run<'h>(
                 && container.state == "running"
                 && container.status.contains("second")
         };
-        siblings().all(|other| other.number <= run.number)
-            && siblings().any(|other| other.number < run.number)
-            && !containers.iter().any(is_starting)
+        let is_latest = siblings().all(|other| other.number <= run.number);
+        let has_earlier_hooks = siblings().any(|other| other.number < run.number);
+        is_latest && has_earlier_hooks && !containers.iter().any(is_starting)
     })
 }
 

@@ -28,13 +28,29 @@ fn add_name_to_multimap<'r>(
     groups.entry(key).or_default().insert(name);
 }
 
+/// Who uses which name, for the containers of all Compose projects.
+#[derive(Default)]
+struct NameUsage<'r> {
+    /// The projects that have backends of a load-balanced service, by tenant and service.
+    backing_projects: NamesByScopedName<'r>,
+    /// The projects whose containers answer to a DNS name, by tenant and name.
+    projects_in_tenant: NamesByScopedName<'r>,
+    /// The projects whose containers answer to a DNS name, by network and name.
+    projects_in_network: NamesByScopedName<'r>,
+    /// The Compose services, by network and project.
+    project_services: NamesByScopedName<'r>,
+    /// The hosts on which a Compose service has a volume, by network and name.
+    volume_hosts: NamesByScopedName<'r>,
+}
+
 fn find_service_name_clashes(records: &[AttachmentRecord]) -> Vec<Finding> {
-    let [
-        mut backing_projects,
-        mut projects_in_tenant,
-        mut projects_in_network,
-    ] = [const { NamesByScopedName::new() }; 3];
-    let [mut project_services, mut volume_hosts] = [const { NamesByScopedName::new() }; 2];
+    let usage = collect_name_usage(records);
+    let mut findings = find_shared_services(&usage);
+    findings.extend(find_ambiguous_dns_names(&usage));
+    findings
+}
+
+fn collect_name_usage(records: &[AttachmentRecord]) -> NameUsage<'_> {
     // Collect the backends by project and service, because a container is a backend on only one of
     // its links in a tenant.
     let backends: BTreeSet<_> = records
@@ -43,6 +59,7 @@ fn find_service_name_clashes(records: &[AttachmentRecord]) -> Vec<Finding> {
         .filter_map(AttachmentRecord::compose_project_and_service)
         .collect();
 
+    let mut usage = NameUsage::default();
     for record in records {
         let (Some((project, service)), Some(network)) =
             (record.compose_project_and_service(), &record.network)
@@ -51,74 +68,87 @@ fn find_service_name_clashes(records: &[AttachmentRecord]) -> Vec<Finding> {
         };
         let network = network.as_str();
         let tenant = record.tenant.as_ref().map_or("", |tenant| tenant.as_str());
+
         for backed_service in record.services() {
+            let key = (tenant, backed_service.name.as_str());
+            add_name_to_multimap(&mut usage.backing_projects, key, project);
+        }
+        add_name_to_multimap(&mut usage.project_services, (network, project), service);
+
+        let answers_to_service_name = !backends.contains(&(project, service))
+            && record.dns_names().contains(&service.to_ascii_lowercase());
+        if !answers_to_service_name {
+            continue;
+        }
+        add_name_to_multimap(&mut usage.projects_in_tenant, (tenant, service), project);
+        add_name_to_multimap(&mut usage.projects_in_network, (network, service), project);
+        if record
+            .compose
+            .as_ref()
+            .is_some_and(|compose| compose.has_volume)
+        {
             add_name_to_multimap(
-                &mut backing_projects,
-                (tenant, backed_service.name.as_str()),
-                project,
+                &mut usage.volume_hosts,
+                (network, service),
+                &record.owner.host,
             );
         }
-
-        add_name_to_multimap(&mut project_services, (network, project), service);
-        if !backends.contains(&(project, service))
-            && record.dns_names().contains(&service.to_ascii_lowercase())
-        {
-            add_name_to_multimap(&mut projects_in_tenant, (tenant, service), project);
-            add_name_to_multimap(&mut projects_in_network, (network, service), project);
-            if record
-                .compose
-                .as_ref()
-                .is_some_and(|compose| compose.has_volume)
-            {
-                add_name_to_multimap(&mut volume_hosts, (network, service), &record.owner.host);
-            }
-        }
     }
+    usage
+}
 
-    let quote_all = |names: &BTreeSet<&str>| {
-        join_with_commas(
-            names
-                .iter()
-                .map(|name| format!("`{}`", escape_and_truncate(name))),
-        )
-    };
+fn quote_all(names: &BTreeSet<&str>) -> String {
+    join_with_commas(
+        names
+            .iter()
+            .map(|name| format!("`{}`", escape_and_truncate(name))),
+    )
+}
 
+/// Finds load-balanced services whose name several projects use.
+fn find_shared_services(usage: &NameUsage<'_>) -> Vec<Finding> {
     let mut findings = Vec::new();
-    for (key @ (tenant, name), mut projects) in backing_projects {
+    for (key, backing_projects) in &usage.backing_projects {
         // A service's name takes precedence over containers with that name, so count their projects
         // too.
-        projects.extend(projects_in_tenant.remove(&key).unwrap_or_default());
+        let mut projects = backing_projects.clone();
+        if let Some(shadowed_projects) = usage.projects_in_tenant.get(key) {
+            projects.extend(shadowed_projects.iter().copied());
+        }
+
         if projects.len() > 1 {
+            let (tenant, name) = *key;
             let detail = format!(
                 "the Compose projects {} share the service `{name}` of tenant `{tenant}`",
                 quote_all(&projects)
             );
-            findings.push(
-                FindingCode::NameShared
-                    .finding(name, detail)
-                    .with_fix(SEPARATE_TENANTS_HINT),
-            );
+            let finding = FindingCode::NameShared.finding(name, detail);
+            findings.push(finding.with_fix(SEPARATE_TENANTS_HINT));
         }
     }
+    findings
+}
 
-    for (key @ (network, name), projects) in projects_in_network {
+/// Finds DNS names that resolve to several projects, or to copies with separate volumes.
+fn find_ambiguous_dns_names(usage: &NameUsage<'_>) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for (key, projects) in &usage.projects_in_network {
+        let (network, name) = *key;
         // Report a clash only if some project has a possible client in the network. On a proxy's
         // network, many projects have a service `web`, but no container looks up that name.
         let has_client = projects
             .iter()
-            .any(|project| project_services[&(network, *project)].len() > 1);
-        let hosts = volume_hosts.remove(&key).unwrap_or_default();
-        let owners = quote_all(&projects);
+            .any(|project| usage.project_services[&(network, *project)].len() > 1);
+        let hosts = usage.volume_hosts.get(key).cloned().unwrap_or_default();
+        let owners = quote_all(projects);
+
         if projects.len() > 1 && has_client {
             let detail = format!(
                 "`{name}` in network `{network}` resolves to containers of the Compose projects \
                  {owners}"
             );
-            findings.push(
-                FindingCode::NameShared
-                    .finding(name, detail)
-                    .with_fix(SEPARATE_TENANTS_HINT),
-            );
+            let finding = FindingCode::NameShared.finding(name, detail);
+            findings.push(finding.with_fix(SEPARATE_TENANTS_HINT));
         } else if projects.len() == 1 && hosts.len() > 1 {
             let detail = format!(
                 "`{name}` of Compose project {owners} runs on {}, each with its own volume, and \

@@ -41,33 +41,33 @@ pub fn check_table_and_tenant_limits(ctx: &Context) -> Result<Vec<Finding>> {
             findings.push(finding.with_fix(enlarge_table_hint(usage)));
         }
 
-        let limit_text = format!(
-            "has reached its limit of {} connections",
-            managed_networks.max_connections(tenant)
-        );
-        let limit_message = counters
-            .map(|counters| counters.refused)
-            .filter(|refused| *refused > 0)
-            .map(|refused| format!("{limit_text}: {refused} were dropped"));
-        let recent_message = drops_by_uplink
+        let limit = managed_networks.max_connections(tenant);
+        let limit_drops = counters.map_or(0, |counters| counters.refused);
+        let rate_drops = drops_by_uplink
             .get(names::host_uplink_ifname(*number).as_str())
-            .map(|refused| match refused {
-                0 => format!("{limit_text} in the last day"),
-                _ => format!(
-                    "opens connections too fast for the conntrack table: {refused} were dropped \
-                 lately"
-                ),
-            });
+            .copied();
 
         // The drop counters stay above zero after the drops have ended, so check separately whether
         // connections are being dropped now.
-        let is_full =
-            usage.is_some_and(|usage| usage.entries >= managed_networks.max_connections(tenant));
-        let is_dropping =
-            is_full || drops_by_uplink.get(names::host_uplink_ifname(*number).as_str()) > Some(&0);
-        for message in limit_message.into_iter().chain(recent_message) {
-            let code = FindingCode::ConnectionsAtRisk
-                .replaced_if(is_dropping, FindingCode::ConnectionsDropped);
+        let is_full = usage.is_some_and(|usage| usage.entries >= limit);
+        let is_dropping = is_full || rate_drops.is_some_and(|count| count > 0);
+        let code = FindingCode::ConnectionsAtRisk
+            .replaced_if(is_dropping, FindingCode::ConnectionsDropped);
+
+        let limit_text = format!("has reached its limit of {limit} connections");
+        let mut messages = Vec::new();
+        if limit_drops > 0 {
+            messages.push(format!("{limit_text}: {limit_drops} were dropped"));
+        }
+        match rate_drops {
+            None => {}
+            Some(0) => messages.push(format!("{limit_text} in the last day")),
+            Some(refused) => messages.push(format!(
+                "opens connections too fast for the conntrack table: {refused} were dropped \
+                         lately"
+            )),
+        }
+        for message in messages {
             let finding = code.finding(tenant, format!("tenant `{tenant}` {message}"));
             findings.push(finding.with_fix(raise_tenant_limit_hint(tenant.as_str())));
         }

@@ -13,6 +13,8 @@ use netpipe_spec::labels::is_netpipe_label;
 use netpipe_spec::{Target, join_with_commas};
 use netpipe_tenants::lookup;
 
+const MAX_LISTED_STOPPED_CONTAINERS: usize = 8;
+
 const RECREATE_HINT: &str = "with Compose, use `up -d --force-recreate` instead";
 const RERUN_HOOKS_HINT: &str = "in its project, correct any error in `docker compose logs netpipe`, and run the hooks \
      again: docker compose up -d --force-recreate netpipe";
@@ -34,6 +36,7 @@ pub fn find_crashed_or_unhealthy_containers(ctx: &Context) -> Result<Vec<Finding
     let hook_targets = list_hook_target_containers(ctx, &containers)?;
     findings.extend(find_failed_or_unfinished_hooks(ctx, &containers)?);
     for container in containers {
+        // Find out how the container relates to netpipe.
         let ListedContainer { name, status, .. } = &container;
         let target = name.parse::<Target>().ok();
         let is_of_container =
@@ -56,12 +59,12 @@ pub fn find_crashed_or_unhealthy_containers(ctx: &Context) -> Result<Vec<Finding
         let closed_port = attachments
             .iter()
             .find_map(|record| probe_and_describe_closed_tcp_port(ctx, record));
-        let is_skipped = if attachments.is_empty() {
-            network.is_none() && !is_labelled && !is_hook_target
+        let should_inspect = if attachments.is_empty() {
+            network.is_some() || is_labelled || is_hook_target
         } else {
-            is_steady && closed_port.is_none()
+            !is_steady || closed_port.is_some()
         };
-        if is_skipped {
+        if !should_inspect {
             continue;
         }
 
@@ -89,31 +92,35 @@ pub fn find_crashed_or_unhealthy_containers(ctx: &Context) -> Result<Vec<Finding
                         .with_fix(fix),
                 );
             }
-            run_state => findings.extend(crashed_or_unhealthy_finding(
-                name,
-                run_state?,
-                closed_port,
-                &attachments,
-            )),
+            run_state => {
+                if let Some(finding) =
+                    crashed_or_unhealthy_finding(name, run_state?, closed_port, &attachments)
+                {
+                    findings.push(finding);
+                }
+            }
         }
     }
 
-    stopped.truncate(8);
+    if !stopped.is_empty() {
+        findings.push(stopped_containers_finding(stopped));
+    }
+    Ok(findings)
+}
+
+fn stopped_containers_finding(mut stopped: Vec<String>) -> Finding {
+    stopped.truncate(MAX_LISTED_STOPPED_CONTAINERS);
     stopped.sort_unstable();
+
     let detail = format!(
         "stopped containers do not respond: {}",
         join_with_commas(&stopped)
     );
     let names = stopped.join(" ");
     let fix = format!("if they are needed: docker start {names}");
-    if !stopped.is_empty() {
-        findings.push(
-            FindingCode::ContainerStopped
-                .finding(names, detail)
-                .with_fix(fix),
-        );
-    }
-    Ok(findings)
+    FindingCode::ContainerStopped
+        .finding(names, detail)
+        .with_fix(fix)
 }
 
 /// Finds running targets that netpipe disconnected from a network, and that have not been

@@ -6,10 +6,14 @@ use std::time::Duration;
 
 use crate::finding::{Finding, FindingCode, FindingId};
 
-/// The time and the number of check rounds during which a new problem extends the wait. The limit
-/// applies once both have passed. Without it, one transient problem after another could prolong the
-/// wait on a busy host.
-const NEW_PROBLEM_WINDOW: (Duration, usize) = (Duration::from_secs(10), 4);
+/// A new problem extends the wait until both this time and `NEW_PROBLEM_ROUNDS` rounds have passed.
+/// Without that limit, one transient problem after another could prolong the wait on a busy host.
+const NEW_PROBLEM_WINDOW: Duration = Duration::from_secs(10);
+const NEW_PROBLEM_ROUNDS: usize = 4;
+
+/// The bounds of the pause between rounds, which grows with the time already spent.
+const MIN_PAUSE: Duration = Duration::from_millis(300);
+const MAX_PAUSE: Duration = Duration::from_secs(2);
 
 /// Tracks how long each problem has persisted across rounds of checks.
 #[derive(Default)]
@@ -43,16 +47,20 @@ impl ProblemDebouncer {
             .iter()
             .any(|finding| incomplete_codes.contains(&finding.code));
         self.rounds += 1;
-        if is_partial || now <= NEW_PROBLEM_WINDOW.0 || self.rounds <= NEW_PROBLEM_WINDOW.1 {
+        if is_partial || now <= NEW_PROBLEM_WINDOW || self.rounds <= NEW_PROBLEM_ROUNDS {
             self.last_admitted_round = now;
         }
 
-        (self.first_seen).retain(|id, _| {
-            is_partial
-                || findings
+        // Forget the problems that have cleared.
+        if !is_partial {
+            self.first_seen.retain(|id, _| {
+                findings
                     .iter()
                     .any(|finding| finding.is_problem() && finding.id() == *id)
-        });
+            });
+        }
+
+        // The result is final as soon as one problem has lasted long enough.
         for problem in findings.iter().filter(|finding| finding.is_problem()) {
             let since = *self.first_seen.entry(problem.id()).or_insert(now);
             if problem.has_lasted || since + problem.code?.definition().min_duration <= now {
@@ -60,16 +68,19 @@ impl ProblemDebouncer {
             }
         }
 
-        if self
+        let is_worth_waiting = self
             .first_seen
             .values()
-            .any(|since| *since <= self.last_admitted_round)
-        {
-            return Some(now.clamp(Duration::from_millis(300), Duration::from_secs(2)));
+            .any(|since| *since <= self.last_admitted_round);
+        if is_worth_waiting {
+            return Some(now.clamp(MIN_PAUSE, MAX_PAUSE));
         }
 
+        // The remaining problems are too new to count, so downgrade them to warnings.
         for finding in findings.iter_mut() {
-            finding.is_risk |= finding.is_problem();
+            if finding.is_problem() {
+                finding.is_risk = true;
+            }
         }
         None
     }
@@ -102,11 +113,14 @@ mod tests {
 
     #[test]
     fn a_problem_counts_once_it_has_lasted() {
+        // Problems without a minimum duration, and warnings, need only one round.
         assert_eq!(simulate_check_rounds(FindingCode::DiskFull, "a"), (1, true));
         assert_eq!(
             simulate_check_rounds(FindingCode::HostDrained, "a"),
             (1, false)
         );
+
+        // Lost packets count after three seconds. A failed check does not reset that time.
         assert_eq!(
             simulate_check_rounds(FindingCode::PacketsLost, "a a a -"),
             (4, false)
@@ -123,6 +137,8 @@ mod tests {
             simulate_check_rounds(FindingCode::PacketsLost, "a b a a a a"),
             (6, true)
         );
+
+        // Ever-changing problems end the wait without counting.
         assert_eq!(
             simulate_check_rounds(FindingCode::PacketsLost, "a a b b c c a a b b c c d"),
             (13, false)

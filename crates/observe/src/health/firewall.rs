@@ -38,26 +38,25 @@ pub fn find_blocked_traffic(ctx: &Context, has_store: bool) -> Result<Vec<Findin
         collector.check_dhcp(&name)?;
     }
 
-    let blocked = collector.blockers.into_iter().map(|blocker| {
+    let mut findings = Vec::new();
+    for blocker in collector.blockers {
         let is_used = blockers_without_bridge
             .as_ref()
             .is_none_or(|blockers| blockers.contains(&blocker));
         let finding = FindingCode::FirewallBlocks
             .finding("", blocker.detail)
             .with_fix(blocker.fix);
-        finding.hidden_unless_used(is_used)
-    });
+        findings.push(finding.hidden_unless_used(is_used));
+    }
 
-    let conflicts = if has_store {
-        Some(fabric_ports::find_ports_taken_on_this_host(ctx)?)
-    } else {
-        None
-    };
-    let conflicts = conflicts.into_iter().flatten().map(|conflict| {
-        let finding = FindingCode::PortTaken.finding(conflict.port, conflict.to_string());
-        finding.with_fix("stop what uses the port, or publish the service on another port")
-    });
-    Ok(blocked.chain(conflicts).collect())
+    if has_store {
+        for conflict in fabric_ports::find_ports_taken_on_this_host(ctx)? {
+            let finding = FindingCode::PortTaken.finding(conflict.port, conflict.to_string());
+            let fix = "stop what uses the port, or publish the service on another port";
+            findings.push(finding.with_fix(fix));
+        }
+    }
+    Ok(findings)
 }
 
 /// Checks the recorded uplinks, ports, tunnels and routes against the firewall. Also adds each

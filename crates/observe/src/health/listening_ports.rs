@@ -8,6 +8,11 @@ use netpipe_spec::{InboundList, PortMapping, PortProtocol, join_with_commas};
 use netpipe_sys::reachability::{self, TcpProbeResult};
 use netpipe_sys::{firewall::L4Protocol, listeners, netns::Netns};
 
+/// The address at which the embedded DNS server listens inside a container.
+const EMBEDDED_DNS_IP: [u8; 4] = [127, 0, 0, 11];
+
+const MAX_LISTED_LISTENERS: usize = 4;
+
 /// Returns a description if the container refuses TCP connections on a port that it publishes or
 /// allows. Returns `None` otherwise, and also if the container has just exited.
 pub fn probe_and_describe_closed_tcp_port(
@@ -22,20 +27,24 @@ pub fn probe_and_describe_closed_tcp_port(
     let container_ip = record.static_and_leased_addresses().first()?.ip();
     let probe = || {
         let mut listening = listeners::list_listen_addresses(L4Protocol::Tcp);
-        // Ignore 127.0.0.11, where the embedded DNS server listens.
-        listening.retain(|address| address.ip() != IpAddr::from([127, 0, 0, 11]));
+        listening.retain(|address| address.ip() != IpAddr::from(EMBEDDED_DNS_IP));
         let (port, role) = find_port_without_listener(&record.publish, list, &listening)?;
-        let other_ports = (!listening.is_empty())
-            .then(|| format!(", only on {}", join_with_commas(listening.iter().take(4))));
-        let other_ports = other_ports.unwrap_or_default();
 
         // Confirm with a real connection, because the container may redirect the port. Connect only
         // as the last step, because the connection may appear in the container's log.
-        let is_refused =
-            reachability::probe_tcp_port((container_ip, port).into()) == TcpProbeResult::Refused;
-        is_refused.then(|| {
-            format!("does not listen on {container_ip} port {port}, which {role}{other_ports}")
-        })
+        if reachability::probe_tcp_port((container_ip, port).into()) != TcpProbeResult::Refused {
+            return None;
+        }
+
+        let other_ports = if listening.is_empty() {
+            String::new()
+        } else {
+            let listed = listening.iter().take(MAX_LISTED_LISTENERS);
+            format!(", only on {}", join_with_commas(listed))
+        };
+        Some(format!(
+            "does not listen on {container_ip} port {port}, which {role}{other_ports}"
+        ))
     };
 
     let netns = Netns::open(&ctx.find_netns_path(record.netns_cookie)?).ok()?;
@@ -54,40 +63,60 @@ fn find_port_without_listener(
         .filter(|address| !address.ip().is_loopback())
         .map(SocketAddr::port)
         .collect();
+    if let Some(port) = find_closed_published_port(published, &ports) {
+        return Some((port, "it publishes"));
+    }
+
+    // Skip a container without listeners: a worker may share a server's labels.
+    if listening.is_empty() {
+        return None;
+    }
+    let port = find_closed_allowed_port(list?, &ports)?;
+    Some((port, "its list `in` allows"))
+}
+
+/// Returns a published port without a listener, if all published ports lack one or if the two ports
+/// of a mapping seem swapped.
+fn find_closed_published_port(published: &[PortMapping], open_ports: &[u16]) -> Option<u16> {
     let is_closed = |mapping: &&PortMapping| {
         mapping.protocol == PortProtocol::Tcp
-            && ports
+            && open_ports
                 .iter()
                 .all(|port| mapping.host_port_for(*port).is_none())
     };
     // Detect swapped ports, such as `443:8443` for a program that listens on 443.
     let is_mixed_up = |port| {
-        ports.contains(&port)
+        open_ports.contains(&port)
             && published
                 .iter()
                 .all(|mapping| mapping.host_port_for(port).is_none())
     };
+
     let closed = Vec::from_iter(published.iter().filter(is_closed));
     let all_closed = closed.len() == published.len();
-    if let Some(mapping) = closed
+    let mapping = closed
         .iter()
-        .find(|mapping| all_closed || is_mixed_up(mapping.host_port))
-    {
-        return Some((mapping.container_port, "it publishes"));
+        .find(|mapping| all_closed || is_mixed_up(mapping.host_port))?;
+    Some(mapping.container_port)
+}
+
+/// Returns the list's first port if the list allows only TCP ports, and none of them has a listener.
+fn find_closed_allowed_port(list: &InboundList, open_ports: &[u16]) -> Option<u16> {
+    // An entry without ports allows all ports.
+    if list.entries.iter().any(|entry| entry.ports.is_empty()) {
+        return None;
     }
 
-    // Skip a container without listeners: a worker may share a server's labels. An entry without
-    // ports allows all ports.
-    let entries = &list.filter(|_| !listening.is_empty())?.entries;
-    let mut allowed = entries.iter().flat_map(|entry| &entry.ports);
-    let is_cut_off = entries.iter().all(|entry| !entry.ports.is_empty())
-        && allowed.clone().all(|range| {
-            range.protocol == PortProtocol::Tcp
-                && !ports
-                    .iter()
-                    .any(|port| range.contains(range.protocol, *port))
-        });
-    is_cut_off.then_some((allowed.next()?.first, "its list `in` allows"))
+    let mut allowed = list.entries.iter().flat_map(|entry| &entry.ports);
+    for range in allowed.clone() {
+        let has_listener = open_ports
+            .iter()
+            .any(|port| range.contains(range.protocol, *port));
+        if range.protocol != PortProtocol::Tcp || has_listener {
+            return None;
+        }
+    }
+    Some(allowed.next()?.first)
 }
 
 #[cfg(test)]
@@ -121,7 +150,7 @@ mod tests {
                 &listening,
             );
             assert_eq!(
-                closed.map(|closed| closed.0),
+                closed.map(|(port, _)| port),
                 expected,
                 "{published:?} {list} {listening:?}"
             );

@@ -68,18 +68,15 @@ impl HealthReport {
         let probe_fabric = |membership| {
             let status =
                 probe_hosts_and_collect_status(&open_context()?, membership, None, Duration::ZERO)?;
-            unreachable_hosts.get_or_init(|| {
-                status
-                    .hosts
-                    .iter()
-                    .filter(|host| host.probe.is_some_and(|probe| !probe.small))
-                    .map(|host| host.name.clone())
-                    .collect()
-            });
+            let silent_hosts = status
+                .hosts
+                .iter()
+                .filter(|host| host.probe.is_some_and(|probe| !probe.small));
+            unreachable_hosts.get_or_init(|| silent_hosts.map(|host| host.name.clone()).collect());
             Ok(status)
         };
 
-        let ((local_findings, services), fabric_status, responses) = thread::scope(|scope| {
+        let (local_results, fabric_status, responses) = thread::scope(|scope| {
             let membership = settings.membership.as_deref();
             let probe_thread =
                 membership.map(|membership| scope.spawn(move || probe_fabric(membership)));
@@ -88,78 +85,29 @@ impl HealthReport {
                 _ => remote_hosts::request_health_from_agents(&open_context()?, unreachable_hosts),
             });
 
-            // Do not query the store's members for commands that only print these findings as
-            // warnings: a member that is down would delay the command.
-            let remote = ctx
-                .records
-                .shared_store_config()
-                .filter(|_| check_scope != HealthCheckScope::WithoutRecords);
-            let members_thread =
-                remote.map(|config| scope.spawn(|| config.access.fetch_certs_and_quotas()));
-            let (mut local_findings, services) =
-                check_host_and_shared_state(ctx, paths, check_scope);
-
-            let members = members_thread
-                .and_then(|thread| thread.join().ok())
-                .unwrap_or_default();
-            local_findings.extend(store_capacity::check_quota_usage(ctx, &members));
-            local_findings.extend(certificates::check_store_server_expiry(ctx, &members));
-            (
-                (local_findings, services),
-                probe_thread.map(join_thread),
-                join_thread(query_thread),
-            )
+            let local_results = check_host_and_store_members(ctx, paths, check_scope);
+            let fabric_status = probe_thread.map(join_thread);
+            (local_results, fabric_status, join_thread(query_thread))
         });
+        let (local_findings, services) = local_results;
 
-        let mut finding_groups = vec![
-            fabric_status
-                .iter()
-                .flat_map(fabric::status_to_findings)
-                .collect(),
-            local_findings,
-        ];
-        let faults = fabric_status
+        let fabric_findings = fabric_status
             .iter()
-            .flatten()
-            .next()
-            .map(|status| &status.faults[..]);
+            .flat_map(fabric::status_to_findings)
+            .collect();
         let examined_hosts = responses.iter().flat_map(HealthResponses::responding_hosts);
         let examined_hosts = Vec::from_iter(examined_hosts.chain([&ctx.host]).cloned().map(Some));
+        let probed_status = fabric_status
+            .as_ref()
+            .and_then(|result| result.as_ref().ok());
 
-        // Each thread has its own store connection, so a slow store may respond to only some of the
-        // threads.
-        match ctx.records.outage_error().map_or(responses, Err) {
-            Ok(responses) => finding_groups
-                .extend(responses.into_findings_per_host(&ctx.host, faults.unwrap_or_default())),
-            Err(_)
-                if fabric_status
-                    .iter()
-                    .flatten()
-                    .any(|status| !status.store_answers) => {}
-            Err(error) => {
-                let error = error.with_prefix("cannot query the other hosts");
-                let fix = "run `netpipe status` on each manager";
-                finding_groups.push(vec![
-                    FindingCode::CheckFailed
-                        .finding_from_error("store", &error)
-                        .with_fix(fix),
-                ]);
-            }
-        }
-
-        // Drop findings that an earlier group has already reported. Within one group, several
-        // findings may share an ID.
-        let fabric = fabric_status;
-        let mut findings = Vec::new();
-        for mut group in finding_groups {
-            let known_ids = BTreeSet::from_iter(findings.iter().map(Finding::id));
-            group.retain(|finding| finding.code.is_none() || !known_ids.contains(&finding.id()));
-            findings.extend(group);
-        }
-
+        let mut finding_groups = vec![fabric_findings, local_findings];
+        finding_groups.extend(group_remote_findings(ctx, responses, probed_status));
+        let mut findings = merge_finding_groups(finding_groups);
         tunnels::downgrade_unproven_silent_tunnels(&mut findings, examined_hosts);
+
         Self {
-            fabric,
+            fabric: fabric_status,
             findings,
             services,
         }
@@ -257,11 +205,80 @@ impl HealthReport {
         let list_codes = [FindingCode::ListMistake, FindingCode::ListDoubtful];
         let mut reported = BTreeSet::new();
         causes.retain(|finding| {
-            !list_codes.map(Some).contains(&finding.code)
-                || reported.insert((finding.code, finding.subject.clone()))
+            if !list_codes.map(Some).contains(&finding.code) {
+                return true;
+            }
+            reported.insert((finding.code, finding.subject.clone()))
         });
         causes
     }
+}
+
+/// Runs `check_host_and_shared_state`, and meanwhile checks the quotas and certificates of the
+/// store's members.
+fn check_host_and_store_members(
+    ctx: &Context,
+    paths: &SetupPaths,
+    check_scope: HealthCheckScope,
+) -> (Vec<Finding>, AllServicesStatus) {
+    // Do not query the store's members for commands that only print these findings as warnings: a
+    // member that is down would delay the command.
+    let store_config = match check_scope {
+        HealthCheckScope::WithoutRecords => None,
+        _ => ctx.records.shared_store_config(),
+    };
+
+    thread::scope(|scope| {
+        let members_thread =
+            store_config.map(|config| scope.spawn(|| config.access.fetch_certs_and_quotas()));
+        let (mut findings, services) = check_host_and_shared_state(ctx, paths, check_scope);
+
+        let members = members_thread
+            .and_then(|thread| thread.join().ok())
+            .unwrap_or_default();
+        findings.extend(store_capacity::check_quota_usage(ctx, &members));
+        findings.extend(certificates::check_store_server_expiry(ctx, &members));
+        (findings, services)
+    })
+}
+
+/// Returns the findings of the other hosts, one group for each host. If the hosts could not be
+/// queried, returns a finding for that failure, unless the fabric's status already reports it.
+fn group_remote_findings(
+    ctx: &Context,
+    responses: Result<HealthResponses>,
+    fabric_status: Option<&FabricStatus>,
+) -> Vec<Vec<Finding>> {
+    // Each thread has its own store connection, so a slow store may respond to only some of the
+    // threads. Count an outage of this thread's connection as a failed query.
+    let responses = ctx.records.outage_error().map_or(responses, Err);
+
+    match responses {
+        Ok(responses) => {
+            let faults = fabric_status.map(|status| &status.faults[..]);
+            responses.into_findings_per_host(&ctx.host, faults.unwrap_or_default())
+        }
+        Err(_) if fabric_status.is_some_and(|status| !status.store_answers) => Vec::new(),
+        Err(error) => {
+            let error = error.with_prefix("cannot query the other hosts");
+            let finding = FindingCode::CheckFailed
+                .finding_from_error("store", &error)
+                .with_fix("run `netpipe status` on each manager");
+            vec![vec![finding]]
+        }
+    }
+}
+
+/// Concatenates the groups, dropping findings that an earlier group has already reported. Within
+/// one group, several findings may share an ID.
+fn merge_finding_groups(groups: Vec<Vec<Finding>>) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for mut group in groups {
+        let known_ids = BTreeSet::from_iter(findings.iter().map(Finding::id));
+        group.retain(|finding| finding.code.is_none() || !known_ids.contains(&finding.id()));
+        findings.extend(group);
+    }
+    findings
 }
 
 /// Checks this host, and the state that all hosts share. Also returns the services' status.
@@ -288,10 +305,13 @@ fn check_host_and_shared_state(
         }
         (Some(error), _) => findings.push(FindingCode::StoreFailed.finding_from_error("", &error)),
         (None, None) => {
-            let service_findings = AllServicesStatus::read(ctx).map(|status| {
-                services_status = status;
-                services::check_backends_and_drained_hosts(&services_status)
-            });
+            let service_findings = match AllServicesStatus::read(ctx) {
+                Ok(status) => {
+                    services_status = status;
+                    Ok(services::check_backends_and_drained_hosts(&services_status))
+                }
+                Err(error) => Err(error),
+            };
             findings.extend(Finding::from_check_result("services", service_findings));
             findings.extend(Finding::from_check_result(
                 "projects",

@@ -28,9 +28,12 @@ fn collect_advice_to_unmanage_links(ctx: &Context) -> Result<Vec<NetworkManagerA
     let ports = registry.list_records(&keys::host_nic_ports_prefix(&ctx.host))?;
     for record in ports.into_iter().flatten() {
         advice.extend(port::build_network_manager_advice(ctx, &record)?);
-        bridges_with_moved_addresses.extend(record.moved.is_some().then_some(record.bridge));
+        if record.moved.is_some() {
+            bridges_with_moved_addresses.push(record.bridge);
+        }
     }
 
+    // Check the ports of the remaining bridges.
     let bridges =
         registry.list_records::<BridgeRecord>(&keys::one_host_bridges_prefix(&ctx.host))?;
     let mut bridges: Vec<_> = bridges.into_iter().flatten().collect();
@@ -47,6 +50,7 @@ fn collect_advice_to_unmanage_links(ctx: &Context) -> Result<Vec<NetworkManagerA
         }
     }
 
+    // Check whether a catch-all configuration file matches netpipe's own links.
     let tunnels = registry.tunnels()?;
     let mut link_patterns = vec![
         network_manager::VETH_LINK_PATTERN,

@@ -19,9 +19,13 @@ fn find_ports_of_ipv4_only_containers(
     mut records: Vec<AttachmentRecord>,
 ) -> Option<Finding> {
     let public: ipnetwork::IpNetwork = "2000::/3".parse().ok()?;
-    host_addresses
+    let has_public_ipv6 = host_addresses
         .iter()
-        .find(|address| !has_ipv4 || public.contains(address.ip.ip()))?;
+        .any(|address| public.contains(address.ip.ip()));
+    let is_ipv6_only = !has_ipv4 && !host_addresses.is_empty();
+    if !has_public_ipv6 && !is_ipv6_only {
+        return None;
+    }
 
     records.retain(|record| {
         record
@@ -48,7 +52,7 @@ fn find_ports_of_ipv4_only_containers(
 }
 
 pub fn check_port_conflicts_and_default_route(ctx: &Context) -> Result<Vec<Finding>> {
-    let mut records = ctx.registry()?.attachments_publishing_ports()?;
+    let records = ctx.registry()?.attachments_publishing_ports()?;
     let mut findings = Vec::new();
     if records.is_empty() {
         return Ok(findings);
@@ -71,20 +75,31 @@ pub fn check_port_conflicts_and_default_route(ctx: &Context) -> Result<Vec<Findi
         findings.push(FindingCode::PortAtRisk.finding("", detail).with_fix(fix));
     }
 
+    findings.extend(find_port_conflicts(records)?);
+    Ok(findings)
+}
+
+/// Finds published ports that another NAT rule or a program of the host also uses.
+fn find_port_conflicts(mut records: Vec<AttachmentRecord>) -> Result<Vec<Finding>> {
     let dnat_ports = firewall::list_dnat_ports()?;
     // A program may have bound a published port while no agent held the port. Skip CNI and netavark
     // attachments, because their runtimes bind the ports themselves.
     records.retain(|record| record.engine_network.is_none() || record.is_docker_endpoint());
+
+    let mut findings = Vec::new();
     for protocol in PortProtocol::ALL {
-        let bound_ports = listeners::list_bound_ports(to_l4_protocol(protocol));
-        for (record, mapping) in records
+        let l4_protocol = to_l4_protocol(protocol);
+        let bound_ports = listeners::list_bound_ports(l4_protocol);
+        let mappings = records
             .iter()
             .flat_map(|record| std::iter::repeat(record).zip(&record.publish))
-        {
+            .filter(|(_, mapping)| mapping.protocol == protocol);
+
+        for (record, mapping) in mappings {
             let port = mapping.host_port;
             let target = &record.owner.target;
-            let is_translated = dnat_ports.contains(&(to_l4_protocol(protocol) as u8, port, port));
-            if mapping.protocol == protocol && mapping.address.is_none() && is_translated {
+            let is_translated = dnat_ports.contains(&(l4_protocol as u8, port, port));
+            if mapping.address.is_none() && is_translated {
                 let detail =
                     format!("another NAT rule may take port {port}/{protocol} from `{target}`");
                 let fix =
@@ -92,11 +107,10 @@ pub fn check_port_conflicts_and_default_route(ctx: &Context) -> Result<Vec<Findi
                 findings.push(FindingCode::PortAtRisk.finding(port, detail).with_fix(fix));
             }
 
-            if mapping.protocol == protocol
-                && !mapping.fabric
+            if !mapping.fabric
                 && bound_ports.range(mapping.host_ports()).next().is_some()
                 && let Some((port, process)) = listeners::find_first_used_port_and_process(
-                    to_l4_protocol(protocol),
+                    l4_protocol,
                     mapping.address,
                     mapping.host_ports(),
                 )

@@ -72,6 +72,7 @@ pub fn run_checks_and_publish_findings(ctx: &Context) -> Result<()> {
         }
     });
 
+    // If the response must be truncated, keep the problems rather than the warnings.
     response.checks.retain(Finding::is_problem_or_warning);
     response.checks.sort_by_key(|finding| finding.is_risk);
     response.checks.truncate(MAX_FINDINGS_PER_RESPONSE);
@@ -154,67 +155,86 @@ impl HealthResponses {
                 .iter()
                 .any(|finding| finding.host.as_deref() == Some(host))
         };
+
         let mut per_host = Vec::new();
         for (host, (agent, response)) in self.0 {
-            let mut findings = Vec::new();
-            match response {
-                Some(response) => {
-                    findings = response.checks;
-                    for finding in &mut findings {
-                        if finding.code == Some(FindingCode::Other) {
-                            finding.subject.insert_str(0, &finding.check);
-                        }
-                    }
-
-                    for mut finding in response.tunnels {
-                        finding.subject = finding.host.take().unwrap_or_default();
-                        finding.detail = format!(
-                            "to host `{}`, {}",
-                            escape_and_truncate(&finding.subject),
-                            finding.detail
-                        );
-                        if finding.subject != local_host
-                            && !has_known_fault(&finding.subject)
-                            && !has_known_fault(&host)
-                        {
-                            findings.push(finding);
-                        }
-                    }
-                }
+            let findings = match response {
+                Some(response) => response.into_findings(|peer| {
+                    peer == local_host || has_known_fault(peer) || has_known_fault(&host)
+                }),
                 None if agent.as_ref().is_some_and(is_too_old_to_respond) => {
                     let detail =
                         "it runs an earlier release of netpipe, which does not report its problems";
                     let fix = "upgrade netpipe, or run `netpipe doctor`";
-                    findings.push(FindingCode::AgentOutdated.finding("", detail).with_fix(fix));
+                    vec![FindingCode::AgentOutdated.finding("", detail).with_fix(fix)]
                 }
-                None if has_known_fault(&host) => {}
+                None if has_known_fault(&host) => Vec::new(),
                 None => {
                     let detail = "its agent does not respond: the host or the agent is down or hangs, or \
-                         cannot reach the store";
+                                          cannot reach the store";
                     let code = FindingCode::AgentDown
                         .replaced_if(agent.is_some(), FindingCode::AgentHangs);
-                    findings.push(code.finding("", detail).with_fix("netpipe status"));
+                    vec![code.finding("", detail).with_fix("netpipe status")]
                 }
-            }
+            };
 
-            per_host.push(Vec::from_iter(findings.into_iter().map(|finding| {
-                Finding {
-                    fix: Some(match finding.fix_hint() {
-                        // A tunnel's fix may already name the host on which to run it.
-                        hint if finding.check == "tunnels"
-                            && (hint.starts_with("on ") || hint.contains("; on `")) =>
-                        {
-                            hint.to_string()
-                        }
-                        remedy => format!("on {}: {remedy}", escape_and_truncate(&host)),
-                    }),
-                    // Another host's problem is never fatal, because this host still works.
-                    status: FindingStatus::Warn,
-                    ..finding.with_default_host(&host)
-                }
-            })));
+            per_host.push(
+                findings
+                    .into_iter()
+                    .map(|finding| attribute_to_remote_host(finding, &host))
+                    .collect(),
+            );
         }
         per_host
+    }
+}
+
+impl HealthResponse {
+    /// Returns the response's findings. Omits the faults of the tunnel to a peer if `is_redundant`
+    /// returns true for the peer's name.
+    fn into_findings(self, is_redundant: impl Fn(&str) -> bool) -> Vec<Finding> {
+        // All unknown codes become `Other`, so tell their findings apart by the check's name.
+        let mut findings = self.checks;
+        for finding in &mut findings {
+            if finding.code == Some(FindingCode::Other) {
+                finding.subject.insert_str(0, &finding.check);
+            }
+        }
+
+        // In a tunnel's fault, `host` is the peer. Make that the subject.
+        for mut finding in self.tunnels {
+            let peer = finding.host.take().unwrap_or_default();
+            if is_redundant(&peer) {
+                continue;
+            }
+            finding.detail = format!(
+                "to host `{}`, {}",
+                escape_and_truncate(&peer),
+                finding.detail
+            );
+            finding.subject = peer;
+            findings.push(finding);
+        }
+        findings
+    }
+}
+
+/// Marks a finding as that of another host, and makes its fix say where to run it.
+fn attribute_to_remote_host(finding: Finding, host: &str) -> Finding {
+    let remedy = finding.fix_hint();
+    let names_its_host =
+        finding.check == "tunnels" && (remedy.starts_with("on ") || remedy.contains("; on `"));
+    let fix = if names_its_host {
+        remedy.to_owned()
+    } else {
+        format!("on {}: {remedy}", escape_and_truncate(host))
+    };
+
+    Finding {
+        fix: Some(fix),
+        // Another host's problem is never fatal, because this host still works.
+        status: FindingStatus::Warn,
+        ..finding.with_default_host(host)
     }
 }
 

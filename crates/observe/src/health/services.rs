@@ -10,6 +10,8 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::service::BackendState;
 use netpipe_spec::escape_and_truncate;
 
+const MAX_UNLISTED_CONTAINERS: usize = 8;
+
 const CHECK_NAME: &str = "services";
 const START_CONTAINERS_HINT: &str = "start its containers, or remove the service: netpipe gc";
 
@@ -46,9 +48,13 @@ pub fn find_containers_not_in_discovery(ctx: &Context) -> Result<Vec<Finding>> {
     }
 
     let check_record = |record: &AttachmentRecord| {
-        clients
+        if !clients
             .iter()
-            .find(|client| client.network == record.network)?;
+            .any(|client| client.network == record.network)
+        {
+            return None;
+        }
+
         let fix = match record.listing.as_ref().map(|listing| &listing.container) {
             Some(container) if container.is_too_large => {
                 "keep its labels and exposed ports below 64 KiB"
@@ -70,8 +76,20 @@ pub fn find_containers_not_in_discovery(ctx: &Context) -> Result<Vec<Finding>> {
         .iter()
         .filter(|record| record.is_discovery_candidate())
         .filter_map(check_record)
-        .take(8)
+        .take(MAX_UNLISTED_CONTAINERS)
         .collect())
+}
+
+/// Returns the fix for a failed backend, or `None` if the backend's state is not a failure.
+fn fix_for_backend(service: &ServiceView, backend: &BackendView) -> Option<String> {
+    let host = escape_and_truncate(&backend.host);
+    let target = &backend.target;
+    match backend.state {
+        BackendState::Unhealthy => Some(format!("on {host}, {}", failed_health_check_hint(target))),
+        BackendState::Paused => Some(format!("on {host}: docker unpause {target}")),
+        BackendState::Unreachable => Some(service.show_command_hint()),
+        _ => None,
+    }
 }
 
 /// Returns one finding for the service if it has no healthy backend, or else one finding for each
@@ -81,18 +99,7 @@ fn failed_backend_findings(service: &ServiceView) -> Vec<Finding> {
     let name = &service.name;
     let tenant = &service.tenant;
     let backends = &service.backends;
-    let fix_for = |backend: &BackendView| match (
-        escape_and_truncate(&backend.host),
-        &backend.target,
-        backend.state,
-    ) {
-        (host, target, BackendState::Unhealthy) => {
-            Some(format!("on {host}, {}", failed_health_check_hint(target)))
-        }
-        (host, target, BackendState::Paused) => Some(format!("on {host}: docker unpause {target}")),
-        (.., BackendState::Unreachable) => Some(service.show_command_hint()),
-        _ => None,
-    };
+    let fix_for = |backend: &BackendView| fix_for_backend(service, backend);
 
     let to_finding = |backend: &BackendView| {
         let target = &backend.target;

@@ -103,43 +103,56 @@ fn file_has_legacy_cli_flags(path: &Path) -> bool {
 /// Checks the unit files and, if systemd is running, the units' states.
 fn check_systemd_units(paths: &SetupPaths, has_member: bool) -> Vec<Finding> {
     let query_systemd = paths.is_host && systemd::is_init_system();
-    let check = |name: &'static str| {
-        let path = paths.effective_unit_file(name);
-        let unit = if query_systemd {
-            match UnitStatus::query(name) {
-                Ok(unit) => Some(unit),
-                Err(error) => return Some(FindingCode::HostSetup.finding_from_error(name, &error)),
-            }
-        } else {
-            None
-        };
-
-        let is_used = |unit: &UnitStatus| unit.is_enabled() || unit.active_state != "inactive";
-        if name == MEMBER_UNIT && !has_member && !unit.as_ref().is_some_and(is_used) {
-            return None;
-        }
-
-        let file_finding =
-            (name != AGENT_SOCKET_UNIT).then(|| check_file_and_its_program_exist(name, &path));
-        match unit.filter(|unit| unit.load_state != "not-found") {
-            Some(unit) if unit.is_masked() => Some(unit_state_to_finding(&unit)),
-            Some(unit) => file_finding
-                .filter(|finding| finding.status == FindingStatus::Warn)
-                .or(Some(unit_state_to_finding(&unit))),
-            None => file_finding,
-        }
-    };
-
-    [
+    let units = [
         MEMBER_UNIT,
         BOOT_UNIT,
         AGENT_SOCKET_UNIT,
         AGENT_UNIT,
         DRAIN_UNIT,
-    ]
-    .into_iter()
-    .filter_map(check)
-    .collect()
+    ];
+
+    let mut findings = Vec::new();
+    for name in units {
+        let unit = if query_systemd {
+            match UnitStatus::query(name) {
+                Ok(unit) => Some(unit),
+                Err(error) => {
+                    findings.push(FindingCode::HostSetup.finding_from_error(name, &error));
+                    continue;
+                }
+            }
+        } else {
+            None
+        };
+
+        let is_used = unit
+            .as_ref()
+            .is_some_and(|unit| unit.is_enabled() || unit.active_state != "inactive");
+        let is_unneeded = name == MEMBER_UNIT && !has_member && !is_used;
+        if !is_unneeded
+            && let Some(finding) = check_unit(name, &paths.effective_unit_file(name), unit.as_ref())
+        {
+            findings.push(finding);
+        }
+    }
+    findings
+}
+
+/// Returns one finding for a unit. A masked unit is reported first, then a fault in the unit's
+/// file, and then the unit's state. `unit` is `None` if systemd was not queried.
+fn check_unit(name: &str, path: &Path, unit: Option<&UnitStatus>) -> Option<Finding> {
+    let file_finding =
+        (name != AGENT_SOCKET_UNIT).then(|| check_file_and_its_program_exist(name, path));
+    let Some(unit) = unit.filter(|unit| unit.load_state != "not-found") else {
+        return file_finding;
+    };
+
+    match file_finding {
+        Some(finding) if finding.status == FindingStatus::Warn && !unit.is_masked() => {
+            Some(finding)
+        }
+        _ => Some(unit_state_to_finding(unit)),
+    }
 }
 
 fn unit_state_to_finding(unit: &UnitStatus) -> Finding {

@@ -19,12 +19,12 @@ pub fn check_quota_usage(ctx: &Context, members: &[MemberCertsAndQuota]) -> Opti
         .fold(0.0, f64::max);
     // Inside the agent, the records come from a cache, which notices an outage but cannot tell
     // whether a full store caused it.
-    let may_be_full = ctx
+    let is_unresponsive = ctx
         .settings
         .cache
         .as_ref()
-        .is_some_and(|cache| cache.is_store_unresponsive())
-        && percent > 0.0;
+        .is_some_and(|cache| cache.is_store_unresponsive());
+    let may_be_full = is_unresponsive && percent > 0.0;
     if percent < NEARLY_FULL_PERCENT && !ctx.records.is_full() && !may_be_full {
         return None;
     }
@@ -48,11 +48,11 @@ pub fn check_quota_usage(ctx: &Context, members: &[MemberCertsAndQuota]) -> Opti
         return None;
     };
 
-    let rights = if ctx
+    let has_built_in_store = ctx
         .membership
         .as_ref()
-        .is_some_and(|membership| membership.etcd.is_none())
-    {
+        .is_some_and(|membership| membership.etcd.is_none());
+    let rights = if has_built_in_store {
         "run the fix on a manager"
     } else {
         "the fix needs the store's root user, and drops the history of all keys"

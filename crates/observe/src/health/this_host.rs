@@ -29,6 +29,8 @@ pub enum HealthCheckScope {
     OwnView,
 }
 
+type CheckFn = fn(&Context) -> Result<Vec<Finding>>;
+
 /// Runs all checks of this host. `has_store` says whether the records can be read, at least from
 /// the local copy. A check is skipped if `check_scope` excludes it, or if a prerequisite is
 /// missing; the missing prerequisite has its own finding.
@@ -70,81 +72,81 @@ pub fn run_all_checks(
     let has_dns = findings
         .iter()
         .all(|finding| finding.code != Some(FindingCode::DnsDown));
-    let mut run = |name, is_enabled: bool, check: fn(&Context) -> Result<Vec<Finding>>| {
+    let checks: [(&str, bool, CheckFn); 13] = [
+        // The check's name, whether it runs, and its function.
+        (
+            "bridges",
+            true,
+            bridges::check_vlan_snooping_and_fragment_loss,
+        ),
+        (
+            "tunnels",
+            compares_records,
+            tunnels::find_tunnel_faults_and_unrecorded_vlans,
+        ),
+        ("exit", compares_records, exits::check_tenant_exits_usable),
+        (
+            "ports",
+            compares_records,
+            ports::check_port_conflicts_and_default_route,
+        ),
+        (
+            "access lists",
+            compares_records && is_online,
+            access_lists::find_unknown_clients,
+        ),
+        (
+            "access labels",
+            has_containers,
+            access_lists::find_ineffective_labels,
+        ),
+        (
+            "access labels",
+            has_store,
+            access_lists::find_unread_podman_labels,
+        ),
+        (
+            "containers",
+            has_store,
+            containers::find_disconnected_by_netpipe,
+        ),
+        (
+            "denied traffic",
+            is_online && has_dns,
+            access_lists::find_recent_intra_tenant_denials,
+        ),
+        (
+            "network manager",
+            has_store,
+            network_managers::check_for_interference,
+        ),
+        (
+            "uplinks",
+            has_store,
+            uplinks::check_snat_range_route_conflicts,
+        ),
+        (
+            "connections",
+            has_store,
+            conntrack::check_table_and_tenant_limits,
+        ),
+        (
+            "discovery",
+            is_online,
+            services::find_containers_not_in_discovery,
+        ),
+    ];
+    for (name, is_enabled, check) in checks {
         if is_enabled {
             findings.extend(Finding::from_check_result(name, check(ctx)));
         }
-    };
-    run(
-        "bridges",
-        true,
-        bridges::check_vlan_snooping_and_fragment_loss,
-    );
-    run(
-        "tunnels",
-        compares_records,
-        tunnels::find_tunnel_faults_and_unrecorded_vlans,
-    );
-    run("exit", compares_records, exits::check_tenant_exits_usable);
-    run(
-        "ports",
-        compares_records,
-        ports::check_port_conflicts_and_default_route,
-    );
-    run(
-        "access lists",
-        compares_records && is_online,
-        access_lists::find_unknown_clients,
-    );
-    run(
-        "access labels",
-        has_containers,
-        access_lists::find_ineffective_labels,
-    );
-    run(
-        "access labels",
-        has_store,
-        access_lists::find_unread_podman_labels,
-    );
-    run(
-        "containers",
-        has_store,
-        containers::find_disconnected_by_netpipe,
-    );
-    run(
-        "denied traffic",
-        is_online && has_dns,
-        access_lists::find_recent_intra_tenant_denials,
-    );
-    run(
-        "network manager",
-        has_store,
-        network_managers::check_for_interference,
-    );
-    run(
-        "uplinks",
-        has_store,
-        uplinks::check_snat_range_route_conflicts,
-    );
-    run(
-        "connections",
-        has_store,
-        conntrack::check_table_and_tenant_limits,
-    );
-    run(
-        "discovery",
-        is_online,
-        services::find_containers_not_in_discovery,
-    );
+    }
 
     let firewall = firewall::find_blocked_traffic(ctx, has_store);
     findings.extend(Finding::from_check_result("firewall", firewall));
     findings.push(check_ovsdb_and_datapaths(ctx));
-    findings.extend(
-        host_kernel::check_rp_filter_and_forwarding()
-            .into_iter()
-            .chain(host_kernel::check_neighbour_tables()),
-    );
+    findings.extend(host_kernel::check_rp_filter_and_forwarding());
+    findings.extend(host_kernel::check_neighbour_tables());
 
     findings
         .into_iter()
@@ -177,33 +179,35 @@ fn check_records_against_kernel(
             _ => is_transient || diff.may_be_intentional,
         };
 
-        let name = target.filter(|_| is_unused).map(ToString::to_string);
-        let is_cause =
-            |finding: &Finding| finding.subject == label || Some(&finding.subject) == name.as_ref();
-        if !diff.lines.is_empty()
-            && !earlier_findings
-                .iter()
-                .any(|finding| finding.is_problem() && is_cause(finding))
-        {
-            let key = (
-                outcome.kind,
-                FindingCode::LinkDiffers.replaced_if(is_unused, FindingCode::LinkUnused),
-            );
-            // Suggest repairing only this target: a repair of the whole host would also undo the
-            // routes of unrelated VPN containers.
-            let fix = match (&diff.remedy, target) {
-                (Some(DriftRemedy::Repair), Some(target)) => {
-                    Some(format!("`netpipe check {target} --repair` restores it"))
-                }
-                (remedy, _) => remedy.as_ref().and_then(DriftRemedy::hint),
-            };
-            drift_by_kind
-                .entry(key)
-                .or_default()
-                .push((label, diff, fix));
+        let unused_target = match target {
+            Some(target) if is_unused => Some(target.to_string()),
+            _ => None,
+        };
+        let is_explained = earlier_findings.iter().any(|finding| {
+            let has_same_subject =
+                finding.subject == label || Some(&finding.subject) == unused_target.as_ref();
+            finding.is_problem() && has_same_subject
+        });
+        if diff.lines.is_empty() || is_explained {
+            continue;
         }
+
+        // Suggest repairing only this target: a repair of the whole host would also undo the routes
+        // of unrelated VPN containers.
+        let fix = match (&diff.remedy, target) {
+            (Some(DriftRemedy::Repair), Some(target)) => {
+                Some(format!("`netpipe check {target} --repair` restores it"))
+            }
+            (remedy, _) => remedy.as_ref().and_then(DriftRemedy::hint),
+        };
+        let code = FindingCode::LinkDiffers.replaced_if(is_unused, FindingCode::LinkUnused);
+        drift_by_kind
+            .entry((outcome.kind, code))
+            .or_default()
+            .push((label, diff, fix));
     }
 
+    // Describe the first object of each kind, and only count the others.
     let findings = drift_by_kind.into_iter().map(|((_, code), drifted)| {
         let (label, diff, fix) = &drifted[0];
         let others = drifted.len() - 1;
@@ -225,35 +229,28 @@ fn check_engine_responds(ctx: &Context) -> (Finding, ReconcileScope<'static>) {
     // Podman needs no socket, and targets such as netns:NAME need no engine.
     let is_optional = !systemd::is_init_system() || !Path::new(DOCKER_ENABLED_SYMLINK).exists();
     let absent_code = FindingCode::EngineDown.replaced_if(is_optional, FindingCode::EngineAbsent);
-    match ctx.connect_engine() {
-        Err(error) => (
-            absent_code.finding_from_error("", &error),
-            ReconcileScope::All,
-        ),
-        Ok(engine)
-            if engine_status::is_only_systemd_listening(
-                engine.canonical_socket_path().as_ref(),
-            ) =>
-        {
-            let finding = absent_code.finding("", "Docker is stopped");
-            (
-                finding.with_fix("systemctl start docker"),
-                ReconcileScope::Host,
-            )
+    let engine = match ctx.connect_engine() {
+        Ok(engine) => engine,
+        Err(error) => {
+            let finding = absent_code.finding_from_error("", &error);
+            return (finding, ReconcileScope::All);
         }
-        Ok(engine) => match query_engine_version(engine.canonical_socket_path()) {
-            Some(Ok(version)) => (Finding::ok("engine", version), ReconcileScope::All),
-            Some(Err(error)) => (
-                FindingCode::EngineDown.finding_from_error("", &error),
-                ReconcileScope::Host,
-            ),
-            None => {
-                let finding = FindingCode::EngineDown.finding("", "the container engine hangs");
-                let fix = "restart it, as in: systemctl restart docker";
-                (finding.with_fix(fix), ReconcileScope::Host)
-            }
-        },
+    };
+    if engine_status::is_only_systemd_listening(engine.canonical_socket_path().as_ref()) {
+        let finding = absent_code
+            .finding("", "Docker is stopped")
+            .with_fix("systemctl start docker");
+        return (finding, ReconcileScope::Host);
     }
+
+    let fault = match query_engine_version(engine.canonical_socket_path()) {
+        Some(Ok(version)) => return (Finding::ok("engine", version), ReconcileScope::All),
+        Some(Err(error)) => FindingCode::EngineDown.finding_from_error("", &error),
+        None => FindingCode::EngineDown
+            .finding("", "the container engine hangs")
+            .with_fix("restart it, as in: systemctl restart docker"),
+    };
+    (fault, ReconcileScope::Host)
 }
 
 fn query_engine_version(socket: String) -> Option<Result<String>> {

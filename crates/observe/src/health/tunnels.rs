@@ -27,36 +27,38 @@ pub fn find_tunnel_faults_and_unrecorded_vlans(ctx: &Context) -> Result<Vec<Find
     // Several remotes of a tunnel, or several tunnels of a bridge, may report the same fault.
     faults.dedup();
 
-    let to_finding = |fault: TunnelFault| {
-        let finding = match (fault.is_risk, fault.lost_host) {
-            (true, Some(host)) => FindingCode::TunnelSilent
-                .finding("", fault.detail)
-                .with_default_host(&host),
-            (true, None) => FindingCode::TunnelAtRisk.finding(fault.subject, fault.detail),
-            (_, None) => FindingCode::TunnelBroken.finding(fault.subject, fault.detail),
-            (_, Some(host)) => FindingCode::HostUnreachable
-                .finding("", fault.detail)
-                .with_default_host(&host),
-        };
-        finding.with_check_name("tunnels").with_fix(fault.hint)
-    };
-    let mut findings = Vec::from_iter(faults.into_iter().map(to_finding));
+    let mut findings: Vec<_> = faults.into_iter().map(fault_to_finding).collect();
+    findings.extend(find_unrecorded_vlans(ctx)?);
+    Ok(findings)
+}
 
+fn fault_to_finding(fault: TunnelFault) -> Finding {
+    let finding = if let Some(host) = fault.lost_host {
+        let code =
+            FindingCode::HostUnreachable.replaced_if(fault.is_risk, FindingCode::TunnelSilent);
+        code.finding("", fault.detail).with_default_host(&host)
+    } else {
+        let code = FindingCode::TunnelBroken.replaced_if(fault.is_risk, FindingCode::TunnelAtRisk);
+        code.finding(fault.subject, fault.detail)
+    };
+    finding.with_check_name("tunnels").with_fix(fault.hint)
+}
+
+fn find_unrecorded_vlans(ctx: &Context) -> Result<Vec<Finding>> {
+    let mut findings = Vec::new();
     for (bridge, port, unrecorded) in vlan::list_unrecorded_port_vlans(ctx)? {
         for (ids, option) in [
             (unrecorded.tagged, ""),
             (unrecorded.untagged, " --untagged"),
         ] {
+            if ids.is_empty() {
+                continue;
+            }
             let detail =
                 format!("`{port}` has VLANs without a record, which a reboot loses: {ids}");
             let hint = format!("netpipe vlan add {bridge} {port} {ids}{option}");
-            if !ids.is_empty() {
-                findings.push(
-                    FindingCode::TunnelAtRisk
-                        .finding(&port, detail)
-                        .with_fix(hint),
-                );
-            }
+            let finding = FindingCode::TunnelAtRisk.finding(&port, detail);
+            findings.push(finding.with_fix(hint));
         }
     }
     Ok(findings)
@@ -85,7 +87,8 @@ pub fn downgrade_unproven_silent_tunnels(
         if finding.code == Some(FindingCode::TunnelSilent)
             && !examined_hosts.contains(&finding.host)
         {
-            (finding.code, finding.is_risk) = (Some(FindingCode::TunnelAtRisk), true);
+            finding.code = Some(FindingCode::TunnelAtRisk);
+            finding.is_risk = true;
         }
     }
 }
@@ -108,11 +111,8 @@ fn probe_for_loops_and_broken_tunnels(
             run_fault_probes_in_threads(&bridges, |bridge| probe_for_loop(bridge, interrupt))
         });
         let faults = run_fault_probes_in_threads(&tunnel_remotes, |remote| {
-            Some(
-                remote
-                    .find_fault()?
-                    .with_subject(remote.local_end.record.name.as_str()),
-            )
+            let fault = remote.find_fault()?;
+            Some(fault.with_subject(remote.local_end.record.name.as_str()))
         });
         (faults, loops.join().unwrap_or_default())
     });
@@ -122,6 +122,7 @@ fn probe_for_loops_and_broken_tunnels(
         return loops;
     }
 
+    // For each tunnel in a bridge, check its VLANs for problems that no probe shows.
     tunnel_remotes.dedup_by_key(|remote| &remote.local_end.record.name);
     for (tunnel, (bridge, _)) in tunnel_remotes
         .iter()
@@ -136,7 +137,9 @@ fn probe_for_loops_and_broken_tunnels(
                 predict_loop_from_records(ctx, snapshot, tunnel.host_bridge_vlan(vlan))
             }
         });
-        faults.extend(fault.map(|fault| fault.with_subject(&bridge.link.name)));
+        if let Some(fault) = fault {
+            faults.push(fault.with_subject(&bridge.link.name));
+        }
     }
     faults
 }
@@ -164,8 +167,12 @@ fn predict_loop_from_records(
     snapshot: &TunnelAndBridgeSnapshot,
     start: HostBridgeVlan<'_>,
 ) -> Option<TunnelFault> {
-    let reached = Some(snapshot.topology.simulate_broadcast(start))
-        .filter(|reached| reached.contains(&start))?;
+    // There is a loop if a broadcast returns to where it started.
+    let reached = snapshot.topology.simulate_broadcast(start);
+    if !reached.contains(&start) {
+        return None;
+    }
+
     let registry = ctx.registry().ok()?;
     let created_config = |segment: &HostBridgeVlan<'_>| {
         let key = keys::bridge_key(segment.0, segment.1?);
@@ -181,8 +188,10 @@ fn predict_loop_from_records(
         .iter()
         .filter_map(created_config)
         .any(|config| config.stp);
-    (!has_stp)
-        .then(|| TunnelFault::new(detail, loop_detection::LOOP_FIX_HINT).warning_only_if(true))
+    if has_stp {
+        return None;
+    }
+    Some(TunnelFault::new(detail, loop_detection::LOOP_FIX_HINT).warning_only_if(true))
 }
 
 #[cfg(test)]

@@ -53,13 +53,10 @@ pub fn check_snat_range_route_conflicts(ctx: &Context) -> Result<Vec<Finding>> {
         .iter()
         .find_map(|(tenant, number)| {
             let address = range.tenant_address(*number, IpFamily::V4);
-            Some((
-                tenant,
-                address,
-                destinations
-                    .iter()
-                    .find(|destination| destination.contains(address))?,
-            ))
+            let destination = destinations
+                .iter()
+                .find(|destination| destination.contains(address))?;
+            Some((tenant, address, destination))
         });
 
     let summary = format!("the host sees tenants in {}", range.subnet(IpFamily::V4));
@@ -121,15 +118,18 @@ fn find_ip_rules_on_pre_nat_subnets(
                 continue;
             };
 
+            // The rule is harmless if another rule sends the tenant's translated packets to the
+            // same table.
             let uplink = names::host_uplink_ifname(number);
             let ipv6 = from.is_ipv6();
             let translated_ip = managed_networks
                 .snat_range
                 .tenant_address(number, IpFamily::from_is_ipv6(ipv6));
             let covers_tenant = |other: &RoutingRule| {
-                (other.ipv6, other.table) == (ipv6, rule.table)
-                    && (other.input.as_deref() == Some(uplink.as_str())
-                        || other.from.is_some_and(|from| from.contains(translated_ip)))
+                let has_same_table = other.ipv6 == ipv6 && other.table == rule.table;
+                let matches_uplink = other.input.as_deref() == Some(uplink.as_str());
+                let matches_source = other.from.is_some_and(|from| from.contains(translated_ip));
+                has_same_table && (matches_uplink || matches_source)
             };
             if !rules.iter().any(covers_tenant) {
                 let detail = format!(

@@ -19,9 +19,7 @@ pub(super) fn append_access_list_metrics(
     attachments: &[(MetricLabels, &ListedAttachment)],
     text: &mut MetricsTextBuilder,
 ) {
-    let labels_for = |tenant: &TenantName, list: AccessDirection| {
-        MetricLabels::from_pairs(&[("tenant", tenant.as_str()), ("list", list.as_str())])
-    };
+    // Collect the containers by tenant, direction, and whether the list only watches.
     let mut containers: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
     for (_, ListedAttachment { record, .. }) in attachments {
         let network = record
@@ -48,14 +46,12 @@ pub(super) fn append_access_list_metrics(
         }
     }
 
-    let counts = containers.iter().map(|(&(tenant, list, watch), targets)| {
+    let mut counts = Vec::new();
+    for (&(tenant, list, watch), targets) in &containers {
         let mode = if watch { "watch" } else { "enforce" };
-        (
-            labels_for(tenant, list).with_label("mode", mode),
-            targets.len(),
-        )
-    });
-    let counts = Vec::from_iter(counts);
+        let labels = list_labels(tenant, list).with_label("mode", mode);
+        counts.push((labels, targets.len()));
+    }
     if counts.is_empty() {
         return;
     }
@@ -64,12 +60,26 @@ pub(super) fn append_access_list_metrics(
     let name = "netpipe_access_containers";
     text.write_metric_family(MetricKind::Gauge, name, help, &counts, |count| Some(*count));
 
+    let tenants = containers.keys().map(|(tenant, ..)| *tenant).collect();
+    append_deny_counters(ctx, tenants, text);
+}
+
+fn list_labels(tenant: &TenantName, list: AccessDirection) -> MetricLabels {
+    MetricLabels::from_pairs(&[("tenant", tenant.as_str()), ("list", list.as_str())])
+}
+
+/// Appends the numbers of packets that the tenants' access lists have denied or watched.
+fn append_deny_counters(
+    ctx: &Context,
+    tenants: BTreeSet<&TenantName>,
+    text: &mut MetricsTextBuilder,
+) {
     let mut packets = Vec::new();
     let mut watched = Vec::new();
-    for tenant in BTreeSet::from_iter(containers.keys().map(|(tenant, ..)| *tenant)) {
+    for tenant in tenants {
         if let Ok(Some(denied)) = access::read_deny_counters(ctx, tenant) {
-            packets.push((labels_for(tenant, AccessDirection::In), denied.inbound));
-            packets.push((labels_for(tenant, AccessDirection::Out), denied.outbound));
+            packets.push((list_labels(tenant, AccessDirection::In), denied.inbound));
+            packets.push((list_labels(tenant, AccessDirection::Out), denied.outbound));
             watched.push((
                 MetricLabels::from_pairs(&[("tenant", tenant.as_str())]),
                 denied.watched,

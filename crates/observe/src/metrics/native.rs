@@ -110,14 +110,8 @@ fn append_address_pool_metrics(ctx: &Context, text: &mut MetricsTextBuilder) -> 
     let networks = network::list(ctx)?;
     // Skip these metrics while the store is unreachable and no cache has its records: the local
     // copy of the records has only this host's addresses.
-    if ctx.records.is_offline()
-        && !ctx
-            .records
-            .config()
-            .cache
-            .as_ref()
-            .is_some_and(|cache| cache.has_initial_list())
-    {
+    let cache = ctx.records.config().cache.as_ref();
+    if ctx.records.is_offline() && !cache.is_some_and(|cache| cache.has_initial_list()) {
         return Ok(());
     }
 
@@ -174,26 +168,19 @@ fn count_free_addresses(spec: &NetworkSpec, used_ips: &[IpAddr], is_v4: bool) ->
             .map(address_range_to_numeric),
     );
 
-    let size = |(first, last): NumericIpRange| {
-        if first <= last {
-            (last - first) as f64 + 1.0
-        } else {
-            0.0
+    let total: f64 = allocatable.iter().map(NumericIpRange::size).sum();
+    let mut excluded_count = 0.0;
+    for range in &allocatable {
+        for exclusion in &excluded {
+            excluded_count += range.intersect(exclusion).size();
         }
-    };
-    let overlap = |a: &NumericIpRange, b: &NumericIpRange| size((a.0.max(b.0), a.1.min(b.1)));
-    let total: f64 = allocatable.iter().copied().map(size).sum();
-    let excluded_count: f64 = allocatable
-        .iter()
-        .flat_map(|range| {
-            excluded
-                .iter()
-                .map(move |exclusion| overlap(range, exclusion))
-        })
-        .sum();
+    }
 
+    // Count each used address once, and only if it could be allocated.
     let contains = |ranges: &[NumericIpRange], ip: u128| {
-        ranges.iter().any(|range| (range.0..=range.1).contains(&ip))
+        ranges
+            .iter()
+            .any(|range| (range.first..=range.last).contains(&ip))
     };
     let mut used: Vec<u128> = used_ips
         .iter()
@@ -208,8 +195,29 @@ fn count_free_addresses(spec: &NetworkSpec, used_ips: &[IpAddr], is_v4: bool) ->
     (total - excluded_count - used.len() as f64).max(0.0)
 }
 
-/// The first and last address of a range, as numbers.
-type NumericIpRange = (u128, u128);
+/// The first and last address of a range, as numbers. The range is empty if `first > last`.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct NumericIpRange {
+    first: u128,
+    last: u128,
+}
+
+impl NumericIpRange {
+    fn size(&self) -> f64 {
+        if self.first <= self.last {
+            (self.last - self.first) as f64 + 1.0
+        } else {
+            0.0
+        }
+    }
+
+    fn intersect(&self, other: &Self) -> Self {
+        Self {
+            first: self.first.max(other.first),
+            last: self.last.min(other.last),
+        }
+    }
+}
 
 /// Returns the disjoint ranges from which a network allocates addresses.
 fn allocatable_ranges(spec: &NetworkSpec, is_v4: bool) -> Vec<NumericIpRange> {
@@ -222,9 +230,12 @@ fn allocatable_ranges(spec: &NetworkSpec, is_v4: bool) -> Vec<NumericIpRange> {
         let last = ip_to_u128(subnet.broadcast());
         // Exclude IPv4's network and broadcast addresses.
         let usable = if is_v4 && subnet.prefix() < 31 {
-            (first + 1, last - 1)
+            NumericIpRange {
+                first: first + 1,
+                last: last - 1,
+            }
         } else {
-            (first, last)
+            NumericIpRange { first, last }
         };
 
         let ranges: Vec<NumericIpRange> = spec
@@ -232,7 +243,7 @@ fn allocatable_ranges(spec: &NetworkSpec, is_v4: bool) -> Vec<NumericIpRange> {
             .iter()
             .filter(|range| subnet.contains(range.first))
             .map(address_range_to_numeric)
-            .map(|(first, last)| (first.max(usable.0), last.min(usable.1)))
+            .map(|range| range.intersect(&usable))
             .collect();
         if ranges.is_empty() {
             vec![usable]
@@ -245,14 +256,17 @@ fn allocatable_ranges(spec: &NetworkSpec, is_v4: bool) -> Vec<NumericIpRange> {
 fn merge_overlapping_ranges(spans: impl Iterator<Item = NumericIpRange>) -> Vec<NumericIpRange> {
     let mut ranges: Vec<NumericIpRange> = spans.collect();
     ranges.sort_unstable();
-    ranges.dedup_by(|next, previous| {
-        let overlaps = next.0 <= previous.1;
-        if overlaps {
-            previous.1 = previous.1.max(next.1);
+
+    let mut merged: Vec<NumericIpRange> = Vec::new();
+    for range in ranges {
+        match merged.last_mut() {
+            Some(previous) if range.first <= previous.last => {
+                previous.last = previous.last.max(range.last);
+            }
+            _ => merged.push(range),
         }
-        overlaps
-    });
-    ranges
+    }
+    merged
 }
 
 fn ip_to_u128(ip: IpAddr) -> u128 {
@@ -263,7 +277,10 @@ fn ip_to_u128(ip: IpAddr) -> u128 {
 }
 
 fn address_range_to_numeric(range: &AddressRange) -> NumericIpRange {
-    (ip_to_u128(range.first), ip_to_u128(range.last))
+    NumericIpRange {
+        first: ip_to_u128(range.first),
+        last: ip_to_u128(range.last),
+    }
 }
 
 fn append_tunnel_up_metric(ctx: &Context, text: &mut MetricsTextBuilder) -> Result<()> {
@@ -280,7 +297,11 @@ fn append_tunnel_up_metric(ctx: &Context, text: &mut MetricsTextBuilder) -> Resu
         let mut up = true;
         for link_record in record.per_link_records() {
             let link = links::find(&mut ctx.open_host_netlink()?, &link_record.name)?;
-            up &= link.is_some_and(|link| link.up && link.alias == Some(link_record.owner_mark()));
+            let is_link_up =
+                link.is_some_and(|link| link.up && link.alias == Some(link_record.owner_mark()));
+            if !is_link_up {
+                up = false;
+            }
         }
         text.write_sample(
             name,
@@ -291,6 +312,7 @@ fn append_tunnel_up_metric(ctx: &Context, text: &mut MetricsTextBuilder) -> Resu
     Ok(())
 }
 
+/// A metric's unit, the start of its help text, and a function that extracts its value.
 type TrafficMetricDef = (&'static str, &'static str, fn(&OneWayTrafficStats) -> u64);
 
 const TRAFFIC_METRICS: [TrafficMetricDef; 4] = [
@@ -303,24 +325,21 @@ const TRAFFIC_METRICS: [TrafficMetricDef; 4] = [
 ];
 
 fn append_container_traffic_metrics(stats: &StatsReport, text: &mut MetricsTextBuilder) {
-    let interfaces = stats.containers.iter().flat_map(|container| {
-        container
-            .interfaces
-            .iter()
-            .map(|interface: &InterfaceStats| {
-                let or_empty = |value: &Option<String>| value.clone().unwrap_or_default();
-                let labels = MetricLabels::from_pairs(&[
-                    ("target", &container.target),
-                    ("ifname", &interface.ifname),
-                    ("link", &or_empty(&interface.link)),
-                    ("vlan", &or_empty(&interface.vlan)),
-                    ("network", &or_empty(&interface.network)),
-                    ("tenant", &or_empty(&interface.tenant)),
-                ]);
-                (labels, interface)
-            })
-    });
-    let interfaces: Vec<_> = interfaces.collect();
+    let or_empty = |value: &Option<String>| value.clone().unwrap_or_default();
+    let mut interfaces: Vec<(MetricLabels, &InterfaceStats)> = Vec::new();
+    for container in &stats.containers {
+        for interface in &container.interfaces {
+            let labels = MetricLabels::from_pairs(&[
+                ("target", &container.target),
+                ("ifname", &interface.ifname),
+                ("link", &or_empty(&interface.link)),
+                ("vlan", &or_empty(&interface.vlan)),
+                ("network", &or_empty(&interface.network)),
+                ("tenant", &or_empty(&interface.tenant)),
+            ]);
+            interfaces.push((labels, interface));
+        }
+    }
 
     for (unit, subject, count) in TRAFFIC_METRICS {
         let name = format!("netpipe_interface_received_{unit}_total");
@@ -412,18 +431,22 @@ mod tests {
             ..NetworkSpec::default()
         };
         let taken = ["10.0.0.5".parse().unwrap(), "10.0.0.1".parse().unwrap()];
+
         assert_eq!(count_free_addresses(&spec, &[], true).to_string(), "253");
         assert_eq!(
             count_free_addresses(&spec, &taken[..1], true).to_string(),
             "252"
         );
+
         spec.ranges = vec![range("10.0.0.10-10.0.0.19")];
         spec.exclude = vec![range("10.0.0.12")];
         assert_eq!(count_free_addresses(&spec, &taken, true).to_string(), "9");
+
         // Overlapping ranges count an address once; a subnet without a range counts in full.
         spec.ranges.push(range("10.0.0.15-10.0.0.24"));
         spec.subnets.push("10.0.1.0/24".parse().unwrap());
         assert_eq!(count_free_addresses(&spec, &taken, true).to_string(), "268");
+
         spec = NetworkSpec {
             subnets: vec!["fd00::/64".parse().unwrap()],
             ..NetworkSpec::default()

@@ -68,8 +68,17 @@ pub(super) fn append_metrics(
         Some(tenant.router_counters.as_ref()?.dropped)
     });
     append_conntrack_metrics(&tenants, text);
+    append_external_traffic_metrics(&tenants, text);
+    Ok(())
+}
 
+/// Appends the bytes and packets that each tenant has exchanged with external networks.
+fn append_external_traffic_metrics(
+    tenants: &[(MetricLabels, TenantMetrics<'_>)],
+    text: &mut MetricsTextBuilder,
+) {
     type TrafficDirectionGetter = fn(&InterfaceStats) -> OneWayTrafficStats;
+
     // The uplink's host end receives what the tenant sends, so swap the directions.
     let directions: [(_, _, TrafficDirectionGetter); 2] = [
         ("received", "from", |end| end.sent),
@@ -79,7 +88,7 @@ pub(super) fn append_metrics(
         for (unit, is_bytes) in [("bytes", true), ("packets", false)] {
             let name = format!("netpipe_tenant_{verb}_{unit}_total");
             let help = format!("The {unit} that a tenant {verb} {direction} external networks.");
-            text.write_metric_family(MetricKind::Counter, &name, &help, &tenants, |tenant| {
+            text.write_metric_family(MetricKind::Counter, &name, &help, tenants, |tenant| {
                 let totals = traffic(tenant.uplink?);
                 Some(if is_bytes {
                     totals.bytes
@@ -89,7 +98,6 @@ pub(super) fn append_metrics(
             });
         }
     }
-    Ok(())
 }
 
 fn append_conntrack_metrics(
@@ -144,22 +152,16 @@ fn collect_tenant_metrics<'a>(
         let router = open_router_netns(ctx, name).ok().flatten();
         let needs_router = router.is_some() || host_needs_tenant_router(ctx, name).unwrap_or(true);
         let has_router = needs_router.then_some(router.is_some());
-        let uplink = managed_networks
-            .tenant_uplink_name(name)
-            .and_then(|uplink| {
-                stats
-                    .host
-                    .as_ref()?
-                    .interfaces
-                    .iter()
-                    .find(|interface| interface.ifname == uplink.as_str())
-            });
+
+        let uplink_name = managed_networks.tenant_uplink_name(name);
+        let uplink_name = uplink_name.as_ref().map(|uplink| uplink.as_str());
+        let mut host_interfaces = stats.host.iter().flat_map(|host| &host.interfaces);
+        let uplink =
+            host_interfaces.find(|interface| Some(interface.ifname.as_str()) == uplink_name);
+        let rate_limited = uplink_name.and_then(|uplink| drops_by_uplink.get(uplink).copied());
 
         let metrics = TenantMetrics {
-            rate_limited: managed_networks
-                .tenant_uplink_name(name)
-                .and_then(|uplink| drops_by_uplink.get(uplink.as_str()).copied())
-                .unwrap_or(0),
+            rate_limited: rate_limited.unwrap_or(0),
             networks: managed_networks.networks_of_tenant(name).len(),
             containers: targets.get(name).map_or(0, BTreeSet::len),
             has_router,

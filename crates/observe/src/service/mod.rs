@@ -132,20 +132,22 @@ impl AllServicesStatus {
             .filter(|backend| !self.states.contains_key(&backend.owner))
         {
             let host = &backend.owner.host;
-            let state = match (unreachable.contains(host), self.drained.contains(host)) {
-                (true, _) => BackendState::Unreachable,
-                (false, true) => BackendState::Drained,
-                (false, false) => BackendState::Healthy,
+            let state = if unreachable.contains(host) {
+                BackendState::Unreachable
+            } else if self.drained.contains(host) {
+                BackendState::Drained
+            } else {
+                BackendState::Healthy
             };
-            let tenant_services = self
-                .all
-                .iter_mut()
-                .filter(|service| service.tenant == backend.tenant);
-            for service in tenant_services.filter(|service| {
-                service
-                    .address
-                    .is_some_and(|ip| backend.services.contains(&ip))
-            }) {
+
+            for service in &mut self.all {
+                let is_backed = service.tenant == backend.tenant
+                    && service
+                        .address
+                        .is_some_and(|ip| backend.services.contains(&ip));
+                if !is_backed {
+                    continue;
+                }
                 service.backends.push(BackendView {
                     target: backend.owner.target.to_string(),
                     host: host.clone(),
@@ -171,10 +173,10 @@ impl AllServicesStatus {
         let services = &mut self.all;
         services.retain(|service| tenant.is_none_or(|tenant| service.tenant == *tenant));
         let names = services.iter().map(|service| service.name.as_str());
-        let hint = find_similar_name(bare_name.as_str(), names).map_or_else(
-            || "see all services: netpipe service list".to_owned(),
-            |name| format!("did you mean `{name}`?"),
-        );
+        let hint = match find_similar_name(bare_name.as_str(), names) {
+            Some(name) => format!("did you mean `{name}`?"),
+            None => "see all services: netpipe service list".to_owned(),
+        };
 
         services.retain(|service| service.matches_name(name));
         match (&services[..], tenant) {
@@ -262,8 +264,9 @@ impl AllServicesStatus {
             .iter_mut()
             .flat_map(|service| &mut service.backends)
         {
-            let count = counts.get(&backend.owner).copied();
-            backend.connections = count.or(backend.connections);
+            if let Some(&count) = counts.get(&backend.owner) {
+                backend.connections = Some(count);
+            }
         }
     }
 }
@@ -274,6 +277,7 @@ impl ServiceView {
         entry: ServiceWithBackends,
         states: &BTreeMap<AttachmentId, BackendState>,
     ) -> Self {
+        // Without a record of the service, take its addresses from a backend's record.
         let addresses_in_backend = entry
             .backends
             .first()
@@ -330,9 +334,9 @@ impl ServiceView {
     /// Returns whether `name` is the service's name, alone or as `NAME.TENANT` or `NAME.NETWORK`.
     pub fn matches_name(&self, name: &str) -> bool {
         let (name, scope) = name.split_once('.').unwrap_or((name, self.tenant.as_str()));
-        name.eq_ignore_ascii_case(self.name.as_str())
-            && (scope == self.tenant.as_str()
-                || self.network.iter().any(|network| network.as_str() == scope))
+        let is_in_scope = scope == self.tenant.as_str()
+            || self.network.iter().any(|network| network.as_str() == scope);
+        name.eq_ignore_ascii_case(self.name.as_str()) && is_in_scope
     }
 
     pub fn healthy_backends(&self) -> impl Iterator<Item = &BackendView> {

@@ -171,62 +171,98 @@ fn is_podman_pod_cgroup(root: &Path, group: &Path) -> bool {
 /// The counter sources, by `ContainerCounterSource::key`.
 pub(super) type CounterSourcesByContainer = HashMap<String, ContainerCounterSource>;
 
-/// Finds the cgroups of all containers. Returns each container's key, with its cgroup's path
-/// relative to the hierarchy's root and its full path.
-fn find_container_cgroups() -> Vec<(String, (PathBuf, PathBuf))> {
+/// A container's cgroup.
+struct ContainerCgroup {
+    key: String,
+    /// The path relative to the hierarchy's root.
+    relative_path: PathBuf,
+    full_path: PathBuf,
+}
+
+/// A container's cgroup, and one of the processes in it.
+struct ContainerProcess {
+    key: String,
+    cgroup: PathBuf,
+    /// The process's /proc directory, and the inode of its network namespace.
+    dir_and_netns: Option<(PathBuf, u64)>,
+    /// The process's ID, or `None` if the cgroup is empty.
+    pid: Option<u32>,
+}
+
+/// Finds the cgroups of all containers. If several hierarchies have a container, the first counts.
+fn find_container_cgroups() -> Vec<ContainerCgroup> {
     let mut groups = HashMap::new();
     for root in cgroup::v2_and_v1_devices_mount_points().unwrap_or_default() {
         let is_container = |path: &Path| {
             cgroup_to_container_key(path).is_some() && !is_podman_pod_cgroup(&root, path)
         };
         for group in cgroup::list_topmost_matching(&root, is_container) {
-            if let Some(Entry::Vacant(entry)) =
-                cgroup_to_container_key(&group).map(|key| groups.entry(key))
+            if let Some(key) = cgroup_to_container_key(&group)
+                && let Entry::Vacant(entry) = groups.entry(key.clone())
             {
-                entry.insert((
-                    group.strip_prefix(&root).unwrap_or(&group).to_owned(),
-                    group,
-                ));
+                entry.insert(ContainerCgroup {
+                    key,
+                    relative_path: group.strip_prefix(&root).unwrap_or(&group).to_owned(),
+                    full_path: group,
+                });
             }
         }
     }
-    groups.into_iter().collect()
+    groups.into_values().collect()
+}
+
+fn find_container_process(files: &OpenFileCache, group: &ContainerCgroup) -> ContainerProcess {
+    let pid = cgroup::find_any_pid(files, &group.full_path);
+    let process_dir = pid.map(|pid| Path::new("/proc").join(pid.to_string()));
+    let netns = process_dir
+        .as_ref()
+        .and_then(|dir| netns::inode_at_path(&dir.join("ns/net")));
+
+    ContainerProcess {
+        key: group.key.clone(),
+        cgroup: group.relative_path.clone(),
+        dir_and_netns: process_dir.zip(netns),
+        pid,
+    }
 }
 
 fn find_container_cgroups_and_procs(
     files: &OpenFileCache,
     attachments: &AttachmentsByTarget,
 ) -> CounterSourcesByContainer {
-    let with_process = |(key, (relative, group)): &(String, (PathBuf, PathBuf))| {
-        let pid = cgroup::find_any_pid(files, group);
-        let process = pid.map(|pid| Path::new("/proc").join(pid.to_string()));
-        let netns = process
-            .as_ref()
-            .and_then(|process_dir| netns::inode_at_path(&process_dir.join("ns/net")));
-        (key.clone(), relative.clone(), pid, process.zip(netns))
-    };
-
     let read_host_netns = || netns::inode_at_path(Path::new("/proc/thread-self/ns/net"));
-    let (mut containers, host_netns) =
-        parallel_map(&find_container_cgroups(), with_process, read_host_netns);
+    let (mut containers, host_netns) = parallel_map(
+        &find_container_cgroups(),
+        |group| find_container_process(files, group),
+        read_host_netns,
+    );
 
     // Containers may share a network namespace with each other or with the host. Count each
     // namespace's traffic only once: for the host, or else for the container that netpipe attached,
     // or else for the container with the lowest PID.
     let mut counted_netns: HashSet<u64> = host_netns.into_iter().collect();
-    containers
-        .sort_by_cached_key(|(key, _, pid, _)| (!attachments.containers.contains_key(key), *pid));
+    containers.sort_by_cached_key(|container| {
+        let is_attached = attachments.containers.contains_key(&container.key);
+        (!is_attached, container.pid)
+    });
 
     let mut sources = HashMap::new();
-    for (key, group, _, process) in containers {
+    for container in containers {
+        let mut process = None;
+        if let Some((process_dir, netns)) = container.dir_and_netns {
+            let is_first_in_netns = counted_netns.insert(netns);
+            if is_first_in_netns {
+                process = Some(process_dir);
+            }
+        }
+
+        let key = container.key;
         let recorded = attachments.containers.get(&key).map(ToString::to_string);
         let source = ContainerCounterSource {
             target: recorded.or_else(|| key.starts_with("cgroup:").then(|| key.clone())),
             key: key.clone(),
-            cgroup: Some(group),
-            process: process
-                .filter(|(_, netns)| counted_netns.insert(*netns))
-                .map(|(process, _)| process),
+            cgroup: Some(container.cgroup),
+            process,
             netns: None,
         };
         sources.insert(key, source);
@@ -400,19 +436,19 @@ fn parallel_map<T: Sync, U: Send, V>(
 
     let allowed = sched_getaffinity(Pid::from_raw(0)).unwrap_or_default();
     let processors = (0..CpuSet::count()).filter(|cpu| allowed.is_set(*cpu) == Ok(true));
-    let extra_cpus = processors
-        .take(MAX_THREADS.min(items.len() / CONTAINERS_PER_THREAD))
-        .skip(1);
+    let max_threads = MAX_THREADS.min(items.len() / CONTAINERS_PER_THREAD);
+    // The calling thread is one of the workers.
+    let extra_threads = processors.take(max_threads).count().saturating_sub(1);
 
     std::thread::scope(|scope| {
-        let threads: Vec<_> = extra_cpus.map(|_| scope.spawn(run_worker)).collect();
+        let threads: Vec<_> = (0..extra_threads)
+            .map(|_| scope.spawn(run_worker))
+            .collect();
         let first_result = first();
         let mut results = run_worker();
-        results.extend(
-            threads
-                .into_iter()
-                .flat_map(|thread| thread.join().unwrap_or_default()),
-        );
+        for thread in threads {
+            results.extend(thread.join().unwrap_or_default());
+        }
         (results, first_result)
     })
 }

@@ -100,15 +100,12 @@ impl HostCounterSample {
 
         let elapsed_ticks = total.saturating_sub(total_before) as f64;
         let idle_ticks = idle.saturating_sub(idle_before) as f64;
-        if elapsed_ticks > 0.0 {
-            round_to_one_decimal(
-                (elapsed_ticks - idle_ticks).max(0.0) / elapsed_ticks
-                    * 100.0
-                    * self.processors as f64,
-            )
-        } else {
-            0.0
+        if elapsed_ticks <= 0.0 {
+            return 0.0;
         }
+
+        let busy_fraction = (elapsed_ticks - idle_ticks).max(0.0) / elapsed_ticks;
+        round_to_one_decimal(busy_fraction * 100.0 * self.processors as f64)
     }
 }
 
@@ -173,9 +170,10 @@ fn read_filesystem_stats(with_tmpfs: bool) -> Vec<FilesystemStats> {
     let is_visible = |mount: &mounts::MountInfo| visible_ids.get(&mount.point) == Some(&mount.id);
     let is_local = |mount: &mounts::MountInfo| {
         let kind = mount.kind.as_str();
-        mount.device.0 != 0
+        let (major_number, _) = mount.device;
+        major_number != 0
             || ANONYMOUS_DEVICE_FS_TYPES.contains(&kind)
-            || with_tmpfs && kind == "tmpfs"
+            || (with_tmpfs && kind == "tmpfs")
     };
 
     let mut seen_devices = Vec::new();
@@ -208,15 +206,17 @@ fn read_filesystem_stats(with_tmpfs: bool) -> Vec<FilesystemStats> {
 /// Returns the device number of the disk that holds a file system. btrfs reports an anonymous
 /// number, so its source device is looked up.
 fn mount_device_number(mount: &mounts::MountInfo) -> (i32, i32) {
-    let is_anonymous_on_device = mount.device.0 == 0 && mount.source.starts_with("/dev/");
-    match is_anonymous_on_device.then(|| stat(mount.source.as_str())) {
-        Some(Ok(disk)) => (major(disk.st_rdev) as i32, minor(disk.st_rdev) as i32),
-        _ => (mount.device.0.cast_signed(), mount.device.1.cast_signed()),
+    let (major_number, minor_number) = mount.device;
+    let is_anonymous_on_device = major_number == 0 && mount.source.starts_with("/dev/");
+    if is_anonymous_on_device && let Ok(disk) = stat(mount.source.as_str()) {
+        return (major(disk.st_rdev) as i32, minor(disk.st_rdev) as i32);
     }
+    (major_number.cast_signed(), minor_number.cast_signed())
 }
 
 /// Lists the host's links, except those that netpipe or Docker named as a container's host end.
 fn list_non_container_links(ctx: &Context, now: &HostCounterSample) -> Result<Vec<Link>> {
+    // Docker names a host end `veth`, followed by seven random hex digits.
     let is_random = |rest: &str| rest.len() == 7 && rest.bytes().all(|c| c.is_ascii_hexdigit());
     let is_host_end = |name: &str| {
         names::is_generated_host_ifname(name) || name.strip_prefix("veth").is_some_and(is_random)
@@ -241,11 +241,8 @@ fn read_interface_stats(
 ) -> Result<Vec<InterfaceStats>> {
     let links = list_non_container_links(ctx, now)?;
     let tenant_of = |link: &Link| {
-        Some(
-            parse_router_owner_mark(link.alias.as_deref()?)?
-                .1
-                .to_string(),
-        )
+        let (_, tenant) = parse_router_owner_mark(link.alias.as_deref()?)?;
+        Some(tenant.to_string())
     };
     let is_host_end =
         |link: &Link| link.peer_in_other_netns && link.kind.as_deref() == Some("veth");

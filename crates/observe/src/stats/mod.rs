@@ -307,13 +307,13 @@ impl<'a> StatsSampler<'a> {
         stats
     }
 
+    fn time_since_previous_sample(&self) -> Option<Duration> {
+        Some(self.previous.as_ref()?.taken_at.elapsed())
+    }
+
     fn read_counters(&self, inventory: &ContainerInventory) -> Result<CounterSnapshot> {
-        let elapsed = self
-            .previous
-            .as_ref()
-            .map(|previous| previous.taken_at.elapsed());
-        if let Some(remaining) =
-            elapsed.and_then(|elapsed| MIN_SAMPLE_INTERVAL.checked_sub(elapsed))
+        if let Some(elapsed) = self.time_since_previous_sample()
+            && let Some(remaining) = MIN_SAMPLE_INTERVAL.checked_sub(elapsed)
         {
             self.ctx.interrupt.sleep_for(remaining)?;
         }
@@ -322,13 +322,13 @@ impl<'a> StatsSampler<'a> {
         let previous = self.previous.as_ref();
         let is_new = |key: &str| previous.is_some_and(|previous| !previous.contains_source(key));
         let is_detailed = |key: &str| {
-            let is_selected = |names: &HashSet<String>| {
-                inventory
-                    .container_name(key)
-                    .is_some_and(|name| names.contains(name))
-                    || is_new(key)
+            let Some(names) = detailed else {
+                return true;
             };
-            detailed.is_none_or(is_selected)
+            let is_selected = inventory
+                .container_name(key)
+                .is_some_and(|name| names.contains(name));
+            is_selected || is_new(key)
         };
 
         let controllers = &self.controllers;
@@ -362,6 +362,35 @@ impl<'a> StatsSampler<'a> {
         self.targets.is_empty() && self.mode == SamplingMode::Stats
     }
 
+    /// Takes a sample while the engines are being queried, if that sample will be usable.
+    fn sample_early(&mut self, sources: &CounterSourcesByContainer) {
+        let read_snapshot = || {
+            CounterSnapshot::read(sources, &self.controllers, self.mode, &self.files, &|_| {
+                true
+            })
+        };
+
+        // Rates need an earlier sample. Use the one that the previous command saved, if possible.
+        if self.previous.is_none() && self.mode != SamplingMode::Metrics {
+            let now = read_snapshot();
+            match last_sample::read_if_recent(self.ctx) {
+                Some(saved) if now.can_compute_rates_from(&saved) => {
+                    self.previous = Some(saved);
+                    self.early_sample = Some(now);
+                }
+                _ => self.previous = Some(now),
+            }
+            return;
+        }
+
+        let is_due = self
+            .time_since_previous_sample()
+            .is_none_or(|elapsed| elapsed >= MIN_SAMPLE_INTERVAL);
+        if self.detailed_containers.is_none() && is_due {
+            self.early_sample = Some(read_snapshot());
+        }
+    }
+
     /// Finds the running containers, and takes the first sample while the engines are queried.
     fn collect_inventory(&mut self) -> Result<ContainerInventory> {
         std::thread::scope(|scope| {
@@ -374,6 +403,7 @@ impl<'a> StatsSampler<'a> {
             let sources =
                 counter_sources::find_cgroups_and_namespaces(self.ctx, &self.files, &attachments)?;
 
+            // Close the cached files of cgroups that no longer exist.
             let groups: HashSet<_> = sources
                 .values()
                 .filter_map(|source| source.cgroup.as_ref()?.file_name())
@@ -381,28 +411,7 @@ impl<'a> StatsSampler<'a> {
             let is_live = |path: &Path| path.file_name().is_some_and(|name| groups.contains(name));
             self.files.retain_directories(is_live);
 
-            let read_snapshot = || {
-                CounterSnapshot::read(&sources, &self.controllers, self.mode, &self.files, &|_| {
-                    true
-                })
-            };
-            let elapsed = self
-                .previous
-                .as_ref()
-                .map(|previous| previous.taken_at.elapsed());
-            if self.previous.is_none() && self.mode != SamplingMode::Metrics {
-                let now = read_snapshot();
-                match last_sample::read_if_recent(self.ctx)
-                    .filter(|saved| now.can_compute_rates_from(saved))
-                {
-                    Some(saved) => (self.previous, self.early_sample) = (Some(saved), Some(now)),
-                    None => self.previous = Some(now),
-                }
-            } else if self.detailed_containers.is_none()
-                && elapsed.is_none_or(|elapsed| elapsed >= MIN_SAMPLE_INTERVAL)
-            {
-                self.early_sample = Some(read_snapshot());
-            }
+            self.sample_early(&sources);
 
             let listings = engines::join_container_list_queries(self.ctx, queries);
             let names = listings
@@ -429,11 +438,12 @@ impl<'a> StatsSampler<'a> {
         // A name takes precedence over an id prefix.
         let is_name = |text: &String| containers.iter().any(|container| container.target == *text);
         let (names, ids): (Vec<_>, Vec<_>) = requested.iter().partition(|text| is_name(text));
-        if let Some(id) = ids.iter().find(|id| {
-            !containers
+        let is_known_id = |id: &str| {
+            containers
                 .iter()
                 .any(|container| container.has_id_prefix(id))
-        }) {
+        };
+        if let Some(id) = ids.iter().find(|id| !is_known_id(id)) {
             let error = Error::not_found(format!("no such running container: {id}"));
             return Err(error.with_hint("see all: netpipe stats"));
         }

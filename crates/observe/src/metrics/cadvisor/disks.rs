@@ -134,6 +134,7 @@ fn append_io_metrics(
         text.write_metric_family(metric_kind_from_name(&name), &name, help, mounted, |disk| {
             Some(find_disk(disk.number).map_or(0.0, disk_value?))
         });
+        // Add each cgroup's own I/O. For the host, skip the disks that were just reported.
         for (labels, cgroup) in cgroups {
             let is_already_reported = |io: &BlockDeviceIo| {
                 cgroup.is_host && disk_value.is_some() && is_mounted(io.number)
@@ -146,7 +147,10 @@ fn append_io_metrics(
             {
                 let device = match find_disk(io.number) {
                     Some(disk) => format!("/dev/{}", disk.name),
-                    None => format!("{}:{}", io.number.0, io.number.1),
+                    None => {
+                        let (major, minor) = io.number;
+                        format!("{major}:{minor}")
+                    }
                 };
                 text.write_sample(
                     &name,

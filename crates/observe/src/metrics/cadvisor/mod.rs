@@ -334,21 +334,25 @@ fn append_network_metrics(
         ("transmit", "transmitted", |interface| &interface.sent),
     ];
 
+    let mut interfaces = Vec::new();
+    for (labels, cgroup) in cgroups {
+        for &interface in &cgroup.interfaces {
+            let is_ignored = IGNORED_IFNAME_PREFIXES
+                .iter()
+                .any(|prefix| interface.ifname.starts_with(prefix));
+            if !is_ignored {
+                interfaces.push((labels.with_label("interface", &interface.ifname), interface));
+            }
+        }
+    }
+
     for (direction, past_tense, traffic_of) in directions {
         for (unit, subject, value) in values {
             let name = format!("container_network_{direction}_{unit}_total");
             let help = format!("Cumulative count of {subject} {past_tense}");
             text.write_header(MetricKind::Counter, &name, &help);
-            for (labels, cgroup) in cgroups {
-                for interface in &cgroup.interfaces {
-                    if !IGNORED_IFNAME_PREFIXES
-                        .iter()
-                        .any(|prefix| interface.ifname.starts_with(prefix))
-                    {
-                        let labels = labels.with_label("interface", &interface.ifname);
-                        text.write_sample(&name, &labels, value(traffic_of(interface)));
-                    }
-                }
+            for (labels, interface) in &interfaces {
+                text.write_sample(&name, labels, value(traffic_of(interface)));
             }
         }
     }
