@@ -104,46 +104,48 @@ impl AgentCommand {
             Some(AgentSubcommand::Resume { thing: object_arg }) => {
                 resume_repairs(global, out, object_arg.as_deref())
             }
-            None => {
-                let out = &init_logging_and_tune_malloc(self.log_format, global);
-                let settings = self
-                    .start_background_services(global, out)
-                    .inspect_err(server::send_startup_error_to_queued_calls)?;
-                let interrupt = Interrupt::install_handlers()?;
-
-                let state_dir = settings.state_dir.clone();
-                let is_json = out.is_json();
-                let plugin_socket = self.docker_plugin.as_deref();
-                let log_event =
-                    move |event: &AgentEvent| print_event(event, "", &ConsolePrinter::new(is_json));
-                let dns_mode = if self.no_dns {
-                    DnsServerMode::Off
-                } else {
-                    DnsServerMode::On(is_json.then_some(ConsolePrinter::print_json_log_line as _))
-                };
-                netpipe_agent::run_agent(
-                    global,
-                    settings,
-                    plugin_socket,
-                    &interrupt,
-                    log_event,
-                    dns_mode,
-                )?;
-
-                // If the agent stopped without a signal, its settings have changed: re-execute the
-                // program to load them.
-                match interrupt
-                    .restore_default_handlers()
-                    .inspect_err(|_| dns::stop_server_if_agent_in_container(&state_dir))
-                {
-                    Ok(()) => Err(fd_store::reexec_with_stored_fds()),
-                    #[cfg(feature = "cluster")]
-                    Err(_) => netpipe_fabric::controller_process::stop(&state_dir),
-                    #[cfg(not(feature = "cluster"))]
-                    Err(_) => Ok(()),
-                }
-            }
+            None => self.run_agent(global),
         }
+    }
+
+    /// Runs the agent until a signal stops it or its settings change.
+    fn run_agent(&self, global: &GlobalOptions) -> Result<()> {
+        let out = &init_logging_and_tune_malloc(self.log_format, global);
+        let settings = self
+            .start_background_services(global, out)
+            .inspect_err(server::send_startup_error_to_queued_calls)?;
+        let interrupt = Interrupt::install_handlers()?;
+
+        let state_dir = settings.state_dir.clone();
+        let is_json = out.is_json();
+        let plugin_socket = self.docker_plugin.as_deref();
+        let log_event =
+            move |event: &AgentEvent| print_event(event, "", &ConsolePrinter::new(is_json));
+        let dns_mode = if self.no_dns {
+            DnsServerMode::Off
+        } else {
+            DnsServerMode::On(is_json.then_some(ConsolePrinter::print_json_log_line as _))
+        };
+        netpipe_agent::run_agent(
+            global,
+            settings,
+            plugin_socket,
+            &interrupt,
+            log_event,
+            dns_mode,
+        )?;
+
+        // If the agent stopped without a signal, its settings have changed: re-execute the
+        // program to load them.
+        let stopped_by_signal = interrupt.restore_default_handlers().is_err();
+        if !stopped_by_signal {
+            return Err(fd_store::reexec_with_stored_fds());
+        }
+
+        dns::stop_server_if_agent_in_container(&state_dir);
+        #[cfg(feature = "cluster")]
+        netpipe_fabric::controller_process::stop(&state_dir)?;
+        Ok(())
     }
 
     /// Starts the services that must run before the agent serves Docker's requests, and returns the
@@ -286,35 +288,33 @@ fn pause_arg_to_recorded_object_name(ctx: &Context, object_arg: &str) -> Result<
     let mut names = Vec::new();
     for kind in ObjectKind::ALL {
         let objects = kind.list_objects(ctx)?;
-        names.extend(
-            objects.iter().flat_map(|object| {
-                netpipe_reconcile::list_names_referring_to_object(ctx, &**object)
-            }),
-        );
+        for object in &objects {
+            names.extend(netpipe_reconcile::list_names_referring_to_object(
+                ctx, &**object,
+            ));
+        }
     }
 
-    let resolve_as_target = || {
-        Some(
-            ctx.recorded_target_name(&object_arg.parse().ok()?)
-                .ok()?
-                .to_string(),
-        )
-    };
-    let is_known = |name: &String| names.contains(name);
+    if names.iter().any(|name| name == object_arg) {
+        return Ok(object_arg.to_owned());
+    }
+    if let Ok(target) = object_arg.parse()
+        && let Ok(recorded_name) = ctx.recorded_target_name(&target)
+        && names.contains(&recorded_name.to_string())
+    {
+        return Ok(recorded_name.to_string());
+    }
 
-    let exact_match = Some(object_arg.to_owned()).filter(is_known);
-    exact_match
-        .or_else(|| resolve_as_target().filter(is_known))
-        .ok_or_else(|| {
-            let error = Error::not_found(format!(
-                "the agent does not manage an object named `{}`",
-                escape_and_truncate(object_arg)
-            ));
-            match find_similar_name(object_arg, names.iter().map(String::as_str)) {
-                Some(similar) => error.with_hint(format!("did you mean `{similar}`?")),
-                None => error.with_hint("`netpipe check` lists the objects that the agent repairs"),
-            }
-        })
+    let error = Error::not_found(format!(
+        "the agent does not manage an object named `{}`",
+        escape_and_truncate(object_arg)
+    ));
+    Err(
+        match find_similar_name(object_arg, names.iter().map(String::as_str)) {
+            Some(similar) => error.with_hint(format!("did you mean `{similar}`?")),
+            None => error.with_hint("`netpipe check` lists the objects that the agent repairs"),
+        },
+    )
 }
 
 fn open_read_only_context(global: &GlobalOptions) -> Result<Context> {
@@ -402,7 +402,11 @@ pub(super) fn format_time_ago(seconds: u64) -> String {
 }
 
 fn format_duration(seconds: u64) -> String {
-    match (seconds / 86_400, seconds / 3600 % 24, seconds / 60 % 60) {
+    let days = seconds / 86_400;
+    let hours = seconds / 3600 % 24;
+    let minutes = seconds / 60 % 60;
+
+    match (days, hours, minutes) {
         (0, 0, 0) => format!("{seconds} s"),
         (0, 0, minutes) => format!("{minutes} min"),
         (0, hours, minutes) => format!("{hours} h {minutes} min"),

@@ -81,16 +81,15 @@ impl RunCommand for ApplyTopologyCommand {
         bar.finish_and_clear();
         let report = report?;
 
-        let changed_networks = report.changes.iter().filter_map(|(change, result)| {
-            let is_applied_network =
-                change.kind == ResourceKind::Network && matches!(result, ChangeResult::Done);
-            if is_applied_network {
-                change.name.parse().ok()
-            } else {
-                None
-            }
-        });
-        mirrored_network::sync_changed_networks(ctx, &changed_networks.collect::<Vec<_>>());
+        let changed_networks: Vec<_> = report
+            .changes
+            .iter()
+            .filter(|(change, result)| {
+                change.kind == ResourceKind::Network && matches!(result, ChangeResult::Done)
+            })
+            .filter_map(|(change, _)| change.name.parse().ok())
+            .collect();
+        mirrored_network::sync_changed_networks(ctx, &changed_networks);
 
         print_apply_report(&report, out);
         let attached = report
@@ -110,21 +109,23 @@ impl RunCommand for ApplyTopologyCommand {
     }
 }
 
+fn is_applied(result: &ChangeResult) -> bool {
+    matches!(result, ChangeResult::Done | ChangeResult::Attached(_))
+}
+
+fn count_applied(report: &ApplyReport, action: ChangeAction) -> usize {
+    report
+        .changes
+        .iter()
+        .filter(|(change, result)| change.action == action && is_applied(result))
+        .count()
+}
+
 fn print_apply_report(report: &ApplyReport, out: &ConsolePrinter) {
     let views: Vec<_> = report.changes.iter().map(change_to_json).collect();
-    let count_applied = |action: ChangeAction| {
-        let is_applied = |(change, result): &&(ResourceChange, ChangeResult)| {
-            change.action == action
-                && matches!(result, ChangeResult::Done | ChangeResult::Attached(_))
-        };
-        report.changes.iter().filter(is_applied).count()
-    };
-    let [added, changed, removed] = [
-        ChangeAction::Add,
-        ChangeAction::Change,
-        ChangeAction::Remove,
-    ]
-    .map(count_applied);
+    let added = count_applied(report, ChangeAction::Add);
+    let changed = count_applied(report, ChangeAction::Change);
+    let removed = count_applied(report, ChangeAction::Remove);
 
     out.print_json(&json!({
         "added": added, "changed": changed, "removed": removed,
@@ -179,8 +180,7 @@ fn change_to_json((change, result): &(ResourceChange, ChangeResult)) -> Value {
 
 fn require_all_applied(report: &ApplyReport) -> Result<()> {
     let total = report.changes.len();
-    let applied = report
-        .count_matching(|result| matches!(result, ChangeResult::Done | ChangeResult::Attached(_)));
+    let applied = report.count_matching(is_applied);
 
     if let Some(signal) = report.signal {
         return Err(Error::interrupted(signal).with_hint(format!(

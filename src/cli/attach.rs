@@ -179,13 +179,12 @@ impl RunCommand for AttachCommand {
 
 impl AttachCommand {
     fn validate_hold_option(&self) -> Result<()> {
-        if self.hold.is_some()
-            && self
-                .args
-                .addresses
-                .iter()
-                .all(|address| LeaseKind::from_address_spec(address).is_none())
-        {
+        let has_leased_address = self
+            .args
+            .addresses
+            .iter()
+            .any(|address| LeaseKind::from_address_spec(address).is_some());
+        if self.hold.is_some() && !has_leased_address {
             return Err(Error::usage("--hold requires an address with a lease")
                 .with_hint("specify `dhcp`, `dhcp6` or `slaac` as ADDRESS"));
         }
@@ -205,10 +204,10 @@ impl AttachCommand {
 
         if let Some(seconds) = self.wait {
             let target = self.target.clone().into_target_as_container();
-            for container in ctx
+            let containers = ctx
                 .compose_service_containers(&target)
-                .unwrap_or_else(|| vec![target])
-            {
+                .unwrap_or_else(|| vec![target]);
+            for container in containers {
                 ctx.resolve_target(&container, Some(Duration::from_secs(seconds)))?;
             }
         }
@@ -395,10 +394,10 @@ fn warn_of_changes_dry_run_omits(ctx: &Context, request: &AttachRequest) {
             ctx.warn(format!("`{ifname}` would be updated: {reason}"));
         }
 
-        let services = difference.services.as_ref();
-        if let Some(reason) = services.and_then(|requested| {
-            ServiceName::describe_list_difference(&record.service_names(), requested)
-        }) {
+        if let Some(requested) = &difference.services
+            && let Some(reason) =
+                ServiceName::describe_list_difference(&record.service_names(), requested)
+        {
             ctx.warn(format!("`{ifname}` would be updated: {reason}"));
         }
 

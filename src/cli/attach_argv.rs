@@ -31,9 +31,11 @@ pub fn scan_positional_args(argv: &[OsString]) -> Option<OriginalAttachArgv> {
     let mut is_option_value = false;
     let mut after_double_dash = false;
     for (index, arg) in args.iter().enumerate().skip(1) {
-        if std::mem::take(&mut is_option_value) {
+        if is_option_value {
+            is_option_value = false;
             continue;
         }
+
         match arg.strip_prefix('-') {
             Some("-") if !after_double_dash => after_double_dash = true,
             Some(option) if !after_double_dash => {

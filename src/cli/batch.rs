@@ -31,9 +31,11 @@ impl RunCommand for BatchAttachCommand {
         let lines = parse_batch_file(&self.read_file()?)?;
         let mut requests = Vec::with_capacity(lines.len());
         for (line_number, attach) in &lines {
-            let request = attach.clone().into_request(ctx);
-            requests
-                .push(request.map_err(|error| error.with_prefix(&format!("line {line_number}")))?);
+            let request = attach
+                .clone()
+                .into_request(ctx)
+                .map_err(|error| error.with_prefix(&format!("line {line_number}")))?;
+            requests.push(request);
         }
 
         let bar = out.progress_bar(requests.len(), "attaching");
@@ -51,12 +53,8 @@ impl RunCommand for BatchAttachCommand {
             }
         }
 
-        out.print_json(
-            &attached
-                .iter()
-                .map(AttachOutcomeView::from)
-                .collect::<Vec<_>>(),
-        );
+        let views: Vec<_> = attached.iter().map(AttachOutcomeView::from).collect();
+        out.print_json(&views);
         for outcome in &attached {
             attach::print_outcome(outcome, out);
         }
@@ -85,6 +83,7 @@ impl BatchAttachCommand {
     }
 }
 
+/// Returns the file's commands, each with its line number.
 fn parse_batch_file(text: &str) -> Result<Vec<(usize, AttachCommand)>> {
     non_comment_lines(text)
         .map(|(line_number, line)| Ok((line_number, parse_attach_line(line_number, line)?)))
@@ -100,13 +99,14 @@ fn parse_attach_line(line_number: usize, line: &str) -> Result<AttachCommand> {
     let args = shlex::split(line).ok_or_else(|| usage_error("a quote is not closed"))?;
     let cli = Cli::try_parse_from(std::iter::once("netpipe".to_owned()).chain(args))
         .map_err(|error| usage_error(error.to_string().trim_start_matches("error: ").trim()))?;
-    match cli.command {
-        Command::Attach(attach) => match attach.find_unbatchable_option() {
-            None => Ok(*attach),
-            Some(option) => Err(usage_error(&format!("{option} cannot be used in a batch"))),
-        },
-        _ => Err(usage_error("the line is not an attach command")),
+
+    let Command::Attach(attach) = cli.command else {
+        return Err(usage_error("the line is not an attach command"));
+    };
+    if let Some(option) = attach.find_unbatchable_option() {
+        return Err(usage_error(&format!("{option} cannot be used in a batch")));
     }
+    Ok(*attach)
 }
 
 #[cfg(test)]

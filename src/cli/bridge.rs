@@ -187,25 +187,32 @@ impl BridgeAddArgs {
         Ok(item)
     }
 
+    /// Runs `bridge add --exact`, which changes an existing bridge to match `item`.
+    fn run_exact(
+        &self,
+        ctx: &Context,
+        item: BridgeItem,
+        name: &IfName,
+        out: &ConsolePrinter,
+    ) -> Result<()> {
+        let object = ExactObjectRequest::for_bridge(ctx, item)?;
+        if self.dry_run {
+            return exact_output::print_dry_run(ctx, &object, out);
+        }
+
+        let result = object.apply(ctx)?;
+
+        let view = json!({ "name": name });
+        exact_output::print_bridge_or_tunnel_outcome(&result, view, &format!("bridge {name}"), out);
+        Ok(())
+    }
+
     fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         let item = self.to_topology_item(ctx)?;
         let desired = DesiredBridgeConfig::from(&item);
 
         if self.exact {
-            let name = &desired.name;
-            let object = ExactObjectRequest::for_bridge(ctx, item)?;
-            if self.dry_run {
-                return exact_output::print_dry_run(ctx, &object, out);
-            }
-
-            let view = json!({ "name": name });
-            exact_output::print_bridge_or_tunnel_outcome(
-                &object.apply(ctx)?,
-                view,
-                &format!("bridge {name}"),
-                out,
-            );
-            return Ok(());
+            return self.run_exact(ctx, item, &desired.name, out);
         }
 
         if self.dry_run {
@@ -353,7 +360,9 @@ fn format_ovs_port(port: &OvsPortView<'_>) -> String {
     if !port.kind.is_empty() {
         parts.push(escape_and_truncate(port.kind));
     }
-    parts.extend(port.tag.map(|tag| format!("VLAN {tag}")));
+    if let Some(tag) = port.tag {
+        parts.push(format!("VLAN {tag}"));
+    }
     if !port.trunks.is_empty() {
         parts.push(format!("trunk {}", comma_list_or_dash(port.trunks)));
     }
@@ -363,10 +372,9 @@ fn format_ovs_port(port: &OvsPortView<'_>) -> String {
     if port.gone {
         parts.push("its link no longer exists".into());
     }
-    parts.extend(
-        port.error
-            .map(|error| format!("error: {}", escape_and_truncate(error))),
-    );
+    if let Some(error) = port.error {
+        parts.push(format!("error: {}", escape_and_truncate(error)));
+    }
 
     if parts.is_empty() {
         escape_and_truncate(port.name)

@@ -75,50 +75,9 @@ impl RunCommand for CheckDriftCommand {
             None => ReconcileScope::All,
         };
 
-        let bar = std::cell::OnceCell::new();
-        let progress = |position, total| {
-            let bar = bar.get_or_init(|| out.progress_bar(total, "checking"));
-            bar.set_position(position as u64);
-        };
-        let check_ctx = ctx.for_origin(RequestOrigin::Check);
-        let run_check =
-            || netpipe_reconcile::check_or_repair_scope(&check_ctx, scope, self.repair, progress);
-
-        // Repeat the check while a container is starting or stopping. Do not repeat it after a
-        // repair, because the second check would not report that repair.
-        let is_repaired = |outcome: &ObjectReconcileOutcome| matches!(outcome.repair, Some(Ok(())));
-        let should_retry = |outcomes: &[_]| {
-            outcomes
-                .iter()
-                .any(ObjectReconcileOutcome::is_docker_starting_or_stopping)
-                && !outcomes.iter().any(is_repaired)
-        };
-        let mut outcomes = run_check();
-        let deadline =
-            (ctx.interrupt).retry_timer(Duration::from_secs(3), Duration::from_millis(200));
-        while outcomes.as_deref().is_ok_and(should_retry) && deadline.sleep_before_retry()? {
-            outcomes = run_check();
-        }
-        if let Some(bar) = bar.get() {
-            bar.finish_and_clear();
-        }
-        let mut outcomes = outcomes?;
-
-        // Show objects that the user did not ask about only if they differ from the records.
-        outcomes.retain(|outcome| match (outcome.kind, scope) {
-            (ObjectKind::Devices, _)
-            | (
-                ObjectKind::Bridge | ObjectKind::Nat | ObjectKind::Router,
-                ReconcileScope::Target(_),
-            ) => outcome.diff.remedy.is_some(),
-            (ObjectKind::Records, _) => outcome.diff.remedy.is_some(),
-            _ => true,
-        });
-        outcomes.sort_by_key(|outcome| match outcome.kind {
-            ObjectKind::Attachment => 0,
-            ObjectKind::Port | ObjectKind::Route => 2,
-            _ => 1,
-        });
+        let mut outcomes = self.check_until_containers_settle(ctx, scope, out)?;
+        outcomes.retain(|outcome| should_show(outcome, scope));
+        outcomes.sort_by_key(|outcome| display_rank(outcome.kind));
 
         let rows: Vec<Value> = outcomes
             .iter()
@@ -130,25 +89,7 @@ impl RunCommand for CheckDriftCommand {
         }
 
         self.warn_of_net_admin_targets(ctx, &outcomes, out);
-        if !self.host {
-            let warnings = access::unknown_client_warnings(ctx, target.as_ref());
-            for warning in warnings.iter().flatten() {
-                out.print_warning(&warning.text);
-            }
-        }
-        if matches!(scope, ReconcileScope::All) {
-            // Also warn of problems outside this host's links, such as a closed firewall or another
-            // host that is down.
-            for message in HealthReport::collect_problem_messages(ctx) {
-                out.print_warning(&message);
-            }
-        }
-        if target.is_none() {
-            let reports = diagnose::diagnose_exits_on_this_host(ctx, None).unwrap_or_default();
-            for fault in reports.iter().flat_map(|report| &report.faults) {
-                out.print_warning(&fault.format_warning());
-            }
-        }
+        self.warn_of_other_problems(ctx, scope, out);
 
         let hooks_result = if self.repair && matches!(scope, ReconcileScope::All) {
             rerun_recorded_compose_hooks(ctx, out)
@@ -156,6 +97,45 @@ impl RunCommand for CheckDriftCommand {
             Ok(())
         };
         self.require_no_drift(&outcomes).and(hooks_result)
+    }
+}
+
+/// How long `check` repeats itself while Docker is starting or stopping a container.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(3);
+const SETTLE_RETRY_INTERVAL: Duration = Duration::from_millis(200);
+
+fn is_repaired(outcome: &ObjectReconcileOutcome) -> bool {
+    matches!(outcome.repair, Some(Ok(())))
+}
+
+/// Returns whether to repeat the check because a container is starting or stopping. The check is
+/// never repeated after a repair, because the second check would not report that repair.
+fn should_retry(outcomes: &[ObjectReconcileOutcome]) -> bool {
+    let is_unsettled = outcomes
+        .iter()
+        .any(ObjectReconcileOutcome::is_docker_starting_or_stopping);
+    is_unsettled && !outcomes.iter().any(is_repaired)
+}
+
+/// Returns whether to list an object. Objects that the user did not ask about are listed only if
+/// they differ from the records.
+fn should_show(outcome: &ObjectReconcileOutcome, scope: ReconcileScope<'_>) -> bool {
+    let is_requested = match outcome.kind {
+        ObjectKind::Devices | ObjectKind::Records => false,
+        ObjectKind::Bridge | ObjectKind::Nat | ObjectKind::Router => {
+            !matches!(scope, ReconcileScope::Target(_))
+        }
+        _ => true,
+    };
+    is_requested || outcome.diff.remedy.is_some()
+}
+
+/// Returns the sort key of the output: attachments come first, ports and routes last.
+fn display_rank(kind: ObjectKind) -> u8 {
+    match kind {
+        ObjectKind::Attachment => 0,
+        ObjectKind::Port | ObjectKind::Route => 2,
+        _ => 1,
     }
 }
 
@@ -235,6 +215,72 @@ fn format_checked_object_kinds(outcomes: &[ObjectReconcileOutcome]) -> String {
 }
 
 impl CheckDriftCommand {
+    /// Checks or repairs `scope`, and repeats that while a container is starting or stopping.
+    fn check_until_containers_settle(
+        &self,
+        ctx: &Context,
+        scope: ReconcileScope<'_>,
+        out: &ConsolePrinter,
+    ) -> Result<Vec<ObjectReconcileOutcome>> {
+        let bar = std::cell::OnceCell::new();
+        let progress = |position, total| {
+            let bar = bar.get_or_init(|| out.progress_bar(total, "checking"));
+            bar.set_position(position as u64);
+        };
+        let check_ctx = ctx.for_origin(RequestOrigin::Check);
+        let run_check =
+            || netpipe_reconcile::check_or_repair_scope(&check_ctx, scope, self.repair, progress);
+
+        let mut outcomes = run_check();
+        let deadline = ctx
+            .interrupt
+            .retry_timer(SETTLE_TIMEOUT, SETTLE_RETRY_INTERVAL);
+        while outcomes.as_deref().is_ok_and(should_retry) && deadline.sleep_before_retry()? {
+            outcomes = run_check();
+        }
+
+        if let Some(bar) = bar.get() {
+            bar.finish_and_clear();
+        }
+        outcomes
+    }
+
+    /// Warns of problems that are not differences from the records, and that do not change the exit
+    /// status.
+    fn warn_of_other_problems(
+        &self,
+        ctx: &Context,
+        scope: ReconcileScope<'_>,
+        out: &ConsolePrinter,
+    ) {
+        let target = match scope {
+            ReconcileScope::Target(target) => Some(target),
+            _ => None,
+        };
+
+        if !self.host {
+            let warnings = access::unknown_client_warnings(ctx, target);
+            for warning in warnings.iter().flatten() {
+                out.print_warning(&warning.text);
+            }
+        }
+
+        // Warn of problems outside this host's links, such as a closed firewall or another host
+        // that is down.
+        if matches!(scope, ReconcileScope::All) {
+            for message in HealthReport::collect_problem_messages(ctx) {
+                out.print_warning(&message);
+            }
+        }
+
+        if target.is_none() {
+            let reports = diagnose::diagnose_exits_on_this_host(ctx, None).unwrap_or_default();
+            for fault in reports.iter().flat_map(|report| &report.faults) {
+                out.print_warning(&fault.format_warning());
+            }
+        }
+    }
+
     fn warn_of_net_admin_targets(
         &self,
         ctx: &Context,
@@ -272,15 +318,19 @@ impl CheckDriftCommand {
             row[name] = value.clone();
         }
 
-        let unrepairable = (self.repair && is_record_unreadable(outcome)).then_some(false);
+        let repaired = match &outcome.repair {
+            Some(result) => Some(result.is_ok()),
+            None if self.repair && is_record_unreadable(outcome) => Some(false),
+            None => None,
+        };
         row["drift"] = json!(outcome.diff.lines);
-        row["repaired"] = json!(outcome.repair.as_ref().map(Result::is_ok).or(unrepairable));
+        row["repaired"] = json!(repaired);
         row
     }
 
     fn require_no_drift(&self, outcomes: &[ObjectReconcileOutcome]) -> Result<()> {
         let has_drift = |outcome: &&ObjectReconcileOutcome| {
-            !outcome.diff.lines.is_empty() && !matches!(outcome.repair, Some(Ok(())))
+            !outcome.diff.lines.is_empty() && !is_repaired(outcome)
         };
         let drifted = || outcomes.iter().filter(has_drift);
         let count = drifted().count();
@@ -307,6 +357,7 @@ impl CheckDriftCommand {
             });
         }
 
+        // Merge the remedies of all stopped containers into one hint that lists their names.
         let stopped = remedies
             .iter()
             .filter_map(|remedy| match remedy {

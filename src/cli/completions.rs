@@ -88,13 +88,15 @@ pub(super) fn generate_script(name: &str) -> Result<String> {
 /// Prints completion candidates if a shell's completion script started this process. Returns
 /// whether the call was such a request.
 pub fn print_candidates_if_shell_asks(args: &[OsString]) -> bool {
-    let is_completion_request = std::env::var_os(COMPLETION_ENV_VAR).is_some();
+    if std::env::var_os(COMPLETION_ENV_VAR).is_none() {
+        return false;
+    }
+
     let current_dir = std::env::current_dir().ok();
     let completer = CompleteEnv::with_factory(build_completion_command).var(COMPLETION_ENV_VAR);
-    is_completion_request
-        && completer
-            .try_complete(args, current_dir.as_deref())
-            .unwrap_or(true)
+    completer
+        .try_complete(args, current_dir.as_deref())
+        .unwrap_or(true)
 }
 
 /// Builds the command tree for completion, including `help` and `version`, which clap does not
@@ -120,21 +122,27 @@ type ListNamesFn = fn(&Context) -> Vec<String>;
 /// Adds completion of object names to the arguments of `command` and of its subcommands.
 fn add_name_completers(command: clap::Command, parent: &str) -> clap::Command {
     let name = command.get_name().to_owned();
-    let command =
-        command.mut_args(
-            |arg| match name_lister_for_arg(parent, arg.get_id().as_str()) {
-                // `attach -i` names a new interface, so do not offer the existing names.
-                Some(_) if name == "attach" && arg.get_id() == "ifname" => arg,
-                Some(_) if arg.get_id() == "link" => {
-                    arg.add(ArgValueCompleter::new(complete_link_arg))
-                }
-                Some(list_names) => arg.add(ArgValueCandidates::new(move || {
-                    read_object_names_as_candidates(list_names)
-                })),
-                None => arg,
-            },
-        );
+    let command = command.mut_args(|arg| add_name_completer(arg, &name, parent));
     command.mut_subcommands(|subcommand| add_name_completers(subcommand, &name))
+}
+
+/// Adds completion to `arg` if the argument names an existing object.
+fn add_name_completer(arg: clap::Arg, command_name: &str, parent: &str) -> clap::Arg {
+    let Some(list_names) = name_lister_for_arg(parent, arg.get_id().as_str()) else {
+        return arg;
+    };
+    // `attach -i` names a new interface, so do not offer the existing names.
+    if command_name == "attach" && arg.get_id() == "ifname" {
+        return arg;
+    }
+
+    if arg.get_id() == "link" {
+        arg.add(ArgValueCompleter::new(complete_link_arg))
+    } else {
+        arg.add(ArgValueCandidates::new(move || {
+            read_object_names_as_candidates(list_names)
+        }))
+    }
 }
 
 fn name_lister_for_arg(parent: &str, argument: &str) -> Option<ListNamesFn> {
@@ -170,7 +178,8 @@ fn list_dns_names(ctx: &Context) -> Vec<String> {
 /// Completes a `LINK` argument, including the name after a prefix such as `macvlan:`.
 fn complete_link_arg(input: &OsStr) -> Vec<CompletionCandidate> {
     let input = input.to_str().unwrap_or_default();
-    let (kind, name_prefix) = input.split_at(input.find(':').map_or(0, |colon| colon + 1));
+    let name_start = input.find(':').map_or(0, |colon| colon + 1);
+    let (kind, name_prefix) = input.split_at(name_start);
     let list_names: ListNamesFn = match kind {
         "" => completion::list_attachable_links,
         "net:" => completion::list_networks,
@@ -196,11 +205,15 @@ fn read_object_names_as_candidates(list_names: ListNamesFn) -> Vec<CompletionCan
 fn read_candidate_names(list_names: ListNamesFn) -> Vec<String> {
     // Parse a dummy command line, so that the global options get their defaults from the
     // environment.
-    let cli = fast_parse::try_parse_args(&["netpipe", "list"].map(OsString::from));
-    let ctx = cli.and_then(|cli| {
-        cli.global
-            .build_context(StoreAccessMode::Read, Interrupt::default())
-            .ok()
-    });
-    ctx.map(|ctx| list_names(&ctx)).unwrap_or_default()
+    let Some(cli) = fast_parse::try_parse_args(&["netpipe", "list"].map(OsString::from)) else {
+        return Vec::new();
+    };
+
+    match cli
+        .global
+        .build_context(StoreAccessMode::Read, Interrupt::default())
+    {
+        Ok(ctx) => list_names(&ctx),
+        Err(_) => Vec::new(),
+    }
 }

@@ -151,60 +151,61 @@ impl RunCommand for ComposeProviderCommand {
     }
 
     fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
-        let project = self.project_name;
-        let print_messages = |messages: Vec<ProviderMessage>| {
-            for message in &messages {
-                print_provider_message(out, message);
-            }
-        };
+        let outcome = self.run_subcommand(ctx, out);
 
-        let run_subcommand = || match self.command {
-            ComposeSubcommand::Metadata => {
-                out.write_raw(format!("{}\n", metadata::describe_all_options_as_json()).as_bytes());
-                Ok(())
-            }
-            ComposeSubcommand::List => print_provider_service_table(ctx, project.as_ref(), out),
-            ComposeSubcommand::Up(up_args) => {
-                let project = require_project_name(project)?;
-                let request = up_args.options.to_validated_request()?;
-                if up_args.service.dry_run {
-                    out.print_dry_run_commands(Ok(options::format_commands_equivalent_to_up(
-                        &up_args.options,
-                        &request,
-                    )))
-                } else {
-                    provider::handle_up(ctx, &project, &up_args.service.service, &request)
-                        .map(print_messages)
-                }
-            }
-            ComposeSubcommand::Down(ComposeServiceArgs { service, dry_run }) => {
-                if dry_run {
-                    out.print_dry_run_commands(list_service_teardown_commands(
-                        ctx,
-                        &require_project_name(project)?,
-                        &service,
-                    ))
-                } else {
-                    provider::handle_down(ctx, &require_project_name(project)?, &service)
-                        .map(print_messages)
-                }
-            }
-            ComposeSubcommand::Stop(ComposeServiceArgs { service, .. }) => {
-                provider::build_stop_reply(ctx, &require_project_name(project)?, &service)
-                    .map(print_messages)
-            }
-        };
-
-        let outcome = run_subcommand();
+        // Compose hides stderr, so send warnings and errors as provider messages.
         for warning in ctx.take_warnings() {
             print_provider_message(out, &ProviderMessage::Info(format!("warning: {warning}")));
         }
-        outcome.inspect_err(|error| {
+        if let Err(error) = &outcome {
             print_provider_message(
                 out,
                 &ProviderMessage::error(&error.to_string(), error.hints()),
             );
-        })
+        }
+        outcome
+    }
+}
+
+impl ComposeProviderCommand {
+    fn run_subcommand(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
+        let project = self.project_name;
+
+        let messages = match self.command {
+            ComposeSubcommand::Metadata => {
+                out.write_raw(format!("{}\n", metadata::describe_all_options_as_json()).as_bytes());
+                return Ok(());
+            }
+            ComposeSubcommand::List => {
+                return print_provider_service_table(ctx, project.as_ref(), out);
+            }
+            ComposeSubcommand::Up(up_args) => {
+                let project = require_project_name(project)?;
+                let request = up_args.options.to_validated_request()?;
+                if up_args.service.dry_run {
+                    let commands =
+                        options::format_commands_equivalent_to_up(&up_args.options, &request);
+                    return out.print_dry_run_commands(Ok(commands));
+                }
+                provider::handle_up(ctx, &project, &up_args.service.service, &request)?
+            }
+            ComposeSubcommand::Down(ComposeServiceArgs { service, dry_run }) => {
+                let project = require_project_name(project)?;
+                if dry_run {
+                    let commands = list_service_teardown_commands(ctx, &project, &service);
+                    return out.print_dry_run_commands(commands);
+                }
+                provider::handle_down(ctx, &project, &service)?
+            }
+            ComposeSubcommand::Stop(ComposeServiceArgs { service, .. }) => {
+                provider::build_stop_reply(ctx, &require_project_name(project)?, &service)?
+            }
+        };
+
+        for message in &messages {
+            print_provider_message(out, message);
+        }
+        Ok(())
     }
 }
 
@@ -219,12 +220,10 @@ fn list_service_teardown_commands(
     project: &ComposeName,
     service: &ComposeName,
 ) -> Result<Vec<String>> {
-    Ok(
-        match compose_provider::find_service_record(ctx, project, service)? {
-            Some(record) => provider::dry_run_down(ctx, &record)?,
-            None => Vec::new(),
-        },
-    )
+    match compose_provider::find_service_record(ctx, project, service)? {
+        Some(record) => provider::dry_run_down(ctx, &record),
+        None => Ok(Vec::new()),
+    }
 }
 
 fn print_provider_service_table(

@@ -74,19 +74,7 @@ impl RunCommand for DeniedTrafficCommand {
         }
 
         if self.suggest {
-            let suggestions = deny_logs.suggest_access_lists(target);
-            let changed = Vec::from_iter(
-                suggestions
-                    .iter()
-                    .filter(|suggestion| !suggestion.is_repeated),
-            );
-            out.print_json(&json!({ "suggestions": changed, "gaps": deny_logs.gaps }));
-            for gap in &deny_logs.gaps {
-                out.print_line(&format!("# incomplete: {}", gap.why));
-            }
-            for line in suggestions_to_compose_yaml(&suggestions) {
-                out.print_line(&line);
-            }
+            print_suggestions(&deny_logs, target, out);
             return Ok(());
         }
 
@@ -97,6 +85,23 @@ impl RunCommand for DeniedTrafficCommand {
             print_table(&rows, ctx.records.is_shared(), out);
         }
         Ok(())
+    }
+}
+
+/// Prints the output of `--suggest`: Compose labels that would allow the observed traffic.
+fn print_suggestions(deny_logs: &CollectedDenyLogs, target: Option<&Target>, out: &ConsolePrinter) {
+    let suggestions = deny_logs.suggest_access_lists(target);
+    let changed: Vec<_> = suggestions
+        .iter()
+        .filter(|suggestion| !suggestion.is_repeated)
+        .collect();
+    out.print_json(&json!({ "suggestions": changed, "gaps": deny_logs.gaps }));
+
+    for gap in &deny_logs.gaps {
+        out.print_line(&format!("# incomplete: {}", gap.why));
+    }
+    for line in suggestions_to_compose_yaml(&suggestions) {
+        out.print_line(&line);
     }
 }
 
@@ -125,8 +130,12 @@ fn format_nothing_denied(deny_logs: &CollectedDenyLogs, target: Option<&Target>)
 fn print_table(rows: &[DeniedTrafficRow], show_hosts: bool, out: &ConsolePrinter) {
     let show_tenants = rows.iter().any(|row| row.tenant != rows[0].tenant);
     let mut header = vec!["FROM", "TO", "PORT", "PACKETS", "STATE"];
-    header.extend(show_tenants.then_some("TENANT"));
-    header.extend(show_hosts.then_some("HOST"));
+    if show_tenants {
+        header.push("TENANT");
+    }
+    if show_hosts {
+        header.push("HOST");
+    }
     header.extend(["LIST", "ALLOW WITH"]);
 
     let format_row = |row: &DeniedTrafficRow| {
@@ -145,8 +154,12 @@ fn print_table(rows: &[DeniedTrafficRow], show_hosts: bool, out: &ConsolePrinter
             row.packets.to_string(),
             out.colourize(colour, row.state.as_str()) + trace,
         ];
-        cells.extend(show_tenants.then(|| row.tenant.to_string()));
-        cells.extend(show_hosts.then(|| join_with_commas(&row.hosts)));
+        if show_tenants {
+            cells.push(row.tenant.to_string());
+        }
+        if show_hosts {
+            cells.push(join_with_commas(&row.hosts));
+        }
         cells.push(format!("{} of {}", row.list.as_str(), row.of));
         let masquerade_label = row.is_masqueraded.then_some("(masqueraded)");
         cells.push(masquerade_label.unwrap_or(&row.entry).to_owned());
@@ -168,54 +181,56 @@ fn suggestions_to_compose_yaml(suggestions: &[AccessListSuggestion]) -> Vec<Stri
     }
 
     let mut lines = Vec::new();
-    let title_of = |suggestion: &AccessListSuggestion| match &suggestion.project {
-        Some(project) => format!("# project {project}"),
-        None => format!("# tenant {}", suggestion.tenant),
-    };
-
-    for document in suggestions.chunk_by(|a, b| title_of(a) == title_of(b)) {
+    for document in suggestions.chunk_by(|a, b| document_title(a) == document_title(b)) {
         if !lines.is_empty() {
             lines.push("---".to_owned());
         }
-        lines.push(title_of(&document[0]));
+        lines.push(document_title(&document[0]));
         lines.push("services:".into());
 
-        let service_name_of = |suggestion: &AccessListSuggestion| {
-            suggestion
-                .compose_service
-                .as_ref()
-                .unwrap_or(&suggestion.service)
-                .clone()
-        };
-        for suggestion in document
-            .chunk_by(|a, b| service_name_of(a) == service_name_of(b))
-            .map(|replicas| &replicas[0])
-        {
-            if let Some(command) = &suggestion.command {
-                let comments = [command].into_iter().chain(&suggestion.notes);
-                lines.extend(comments.map(|line| format!("  # {}: {line}", suggestion.service)));
-                continue;
-            }
-
-            lines.push(format!(
-                "  {}:",
-                quote_yaml_key(&service_name_of(suggestion))
-            ));
-            lines.push("    labels:".into());
-            lines.extend(
-                suggestion
-                    .notes
-                    .iter()
-                    .map(|note| format!("      # {note}")),
-            );
-            // Access lists contain no character that needs escaping inside double quotes.
-            let inbound = suggestion.inbound.iter();
-            lines.extend(inbound.map(|list| format!("      netpipe.in: \"{list}\"")));
-            let outbound = suggestion.outbound.iter();
-            lines.extend(outbound.map(|list| format!("      netpipe.out: \"{list}\"")));
+        for replicas in document.chunk_by(|a, b| service_name(a) == service_name(b)) {
+            push_service_yaml(&mut lines, &replicas[0]);
         }
     }
     lines
+}
+
+fn document_title(suggestion: &AccessListSuggestion) -> String {
+    match &suggestion.project {
+        Some(project) => format!("# project {project}"),
+        None => format!("# tenant {}", suggestion.tenant),
+    }
+}
+
+fn service_name(suggestion: &AccessListSuggestion) -> &str {
+    suggestion
+        .compose_service
+        .as_ref()
+        .unwrap_or(&suggestion.service)
+}
+
+/// Appends one service's labels. A suggestion that is a command is written as comments instead.
+fn push_service_yaml(lines: &mut Vec<String>, suggestion: &AccessListSuggestion) {
+    if let Some(command) = &suggestion.command {
+        for line in std::iter::once(command).chain(&suggestion.notes) {
+            lines.push(format!("  # {}: {line}", suggestion.service));
+        }
+        return;
+    }
+
+    lines.push(format!("  {}:", quote_yaml_key(service_name(suggestion))));
+    lines.push("    labels:".into());
+    for note in &suggestion.notes {
+        lines.push(format!("      # {note}"));
+    }
+
+    // Access lists contain no character that needs escaping inside double quotes.
+    if let Some(list) = &suggestion.inbound {
+        lines.push(format!("      netpipe.in: \"{list}\""));
+    }
+    if let Some(list) = &suggestion.outbound {
+        lines.push(format!("      netpipe.out: \"{list}\""));
+    }
 }
 
 /// Quotes a service name if YAML would not parse the bare name as a string.

@@ -134,17 +134,22 @@ impl DetachCommand {
         target: &TargetOrSearchTerm,
         out: &ConsolePrinter,
     ) -> Result<()> {
-        let (target, outcome) = match self.select_attachments(ctx, target)? {
-            DetachScope::Interfaces(target, selector) if self.dry_run => {
-                return out.print_dry_run_commands(dry_run::plan_detach_commands(
-                    ctx, &target, &selector,
-                ));
+        let scope = self.select_attachments(ctx, target)?;
+        if self.dry_run {
+            let commands = match &scope {
+                DetachScope::Interfaces(target, selector) => {
+                    dry_run::plan_detach_commands(ctx, target, selector)
+                }
+                DetachScope::NoInterface(_) | DetachScope::NoTarget(_) => Ok(Vec::new()),
+            };
+            return out.print_dry_run_commands(commands);
+        }
+
+        let (target_name, outcome) = match scope {
+            DetachScope::Interfaces(target, selector) => {
+                let outcome = detach::detach_interfaces(ctx, &target, &selector)?;
+                (target.to_string(), outcome)
             }
-            _ if self.dry_run => return out.print_dry_run_commands(Ok(Vec::new())),
-            DetachScope::Interfaces(target, selector) => (
-                target.to_string(),
-                detach::detach_interfaces(ctx, &target, &selector)?,
-            ),
             DetachScope::NoInterface(target) => {
                 let outcome = DetachOutcome {
                     removed: Vec::new(),
@@ -155,25 +160,29 @@ impl DetachCommand {
             DetachScope::NoTarget(name) => (name.to_string(), DetachOutcome::default()),
         };
 
-        let views: Vec<AttachmentView<'_>> = outcome.removed.iter().map(Into::into).collect();
-        out.print_json(&serde_json::json!({ "removed": views }));
-        for record in &outcome.removed {
-            let target = &record.owner.target;
-            let ifname = &record.owner.ifname;
-            let link = record.link_label();
-            let freed = comma_list_or_dash(record.all_addresses());
-            let line = format!("detached: {target} {ifname} from {link}, freed {freed}");
-            out.print_line(&line);
-        }
-
-        if outcome.removed.is_empty() {
-            let remaining_text = if outcome.others.is_empty() {
-                String::new()
-            } else {
-                format!(", which has {}", comma_list_or_dash(&outcome.others))
-            };
-            out.print_line(&format!("nothing to detach: {target}{remaining_text}"));
-        }
+        print_outcome(&target_name, &outcome, out);
         Ok(())
+    }
+}
+
+fn print_outcome(target: &str, outcome: &DetachOutcome, out: &ConsolePrinter) {
+    let views: Vec<AttachmentView<'_>> = outcome.removed.iter().map(Into::into).collect();
+    out.print_json(&serde_json::json!({ "removed": views }));
+    for record in &outcome.removed {
+        let target = &record.owner.target;
+        let ifname = &record.owner.ifname;
+        let link = record.link_label();
+        let freed = comma_list_or_dash(record.all_addresses());
+        let line = format!("detached: {target} {ifname} from {link}, freed {freed}");
+        out.print_line(&line);
+    }
+
+    if outcome.removed.is_empty() {
+        let remaining_text = if outcome.others.is_empty() {
+            String::new()
+        } else {
+            format!(", which has {}", comma_list_or_dash(&outcome.others))
+        };
+        out.print_line(&format!("nothing to detach: {target}{remaining_text}"));
     }
 }

@@ -105,23 +105,19 @@ impl RunCommand for DhcpCommand {
                 } else {
                     RenewerProcessMode::Foreground
                 };
-                run_or_spawn_lease_renewer(
-                    ctx,
-                    out,
-                    &attachment.resolve_attachment_id(ctx)?,
-                    process_mode,
-                )
+                let owner = attachment.resolve_attachment_id(ctx)?;
+                run_or_spawn_lease_renewer(ctx, out, &owner, process_mode)
             }
-            Self::Renew(attachment) => print_renew_or_release_result(
-                dhcp::renew_leases(ctx, &attachment.resolve_attachment_id(ctx)?),
-                "renewed",
-                out,
-            ),
-            Self::Release(attachment) => print_renew_or_release_result(
-                dhcp::release_leases(ctx, &attachment.resolve_attachment_id(ctx)?),
-                "released",
-                out,
-            ),
+            Self::Renew(attachment) => {
+                let record = dhcp::renew_leases(ctx, &attachment.resolve_attachment_id(ctx)?)?;
+                print_leased_addresses(&record, "renewed", out);
+                Ok(())
+            }
+            Self::Release(attachment) => {
+                let record = dhcp::release_leases(ctx, &attachment.resolve_attachment_id(ctx)?)?;
+                print_leased_addresses(&record, "released", out);
+                Ok(())
+            }
         }
     }
 }
@@ -136,19 +132,13 @@ impl DhcpAttachmentArgs {
     }
 }
 
-fn print_renew_or_release_result(
-    record: Result<AttachmentRecord>,
-    verb: &str,
-    out: &ConsolePrinter,
-) -> Result<()> {
-    let record = record?;
+fn print_leased_addresses(record: &AttachmentRecord, verb: &str, out: &ConsolePrinter) {
     let target = &record.owner.target;
     let ifname = &record.owner.ifname;
     let addresses = comma_list_or_dash(record.leasing.addresses());
 
     let line = format!("{verb}: {target} {ifname} with {addresses}");
-    out.print_json_or_line(&AttachmentView::from(&record), &line);
-    Ok(())
+    out.print_json_or_line(&AttachmentView::from(record), &line);
 }
 
 pub fn run_or_spawn_lease_renewer(
@@ -213,6 +203,7 @@ fn print_leases(ctx: &Context, out: &ConsolePrinter, target: Option<&Target>) ->
             ]
         };
 
+        // The table also has a row for each requested kind that has no lease.
         for kind in &record.leasing.requested_kinds {
             let mut leases = record.leasing.leases_of_kind(*kind).peekable();
             if leases.peek().is_none() {
@@ -220,13 +211,17 @@ fn print_leases(ctx: &Context, out: &ConsolePrinter, target: Option<&Target>) ->
             }
             table_rows.extend(leases.map(|lease| format_row(*kind, Some(lease))));
         }
-        views.extend(record.leasing.leases.iter().map(|lease| LeaseView {
-            target: target.clone(),
-            ifname: ifname.as_str(),
-            left: Some(lease.remaining_secs(now)).filter(|seconds| *seconds != INFINITE_LEASE_SECS),
-            holder: renewer_pid,
-            lease,
-        }));
+
+        for lease in &record.leasing.leases {
+            let seconds_left = lease.remaining_secs(now);
+            views.push(LeaseView {
+                target: target.clone(),
+                ifname: ifname.as_str(),
+                left: (seconds_left != INFINITE_LEASE_SECS).then_some(seconds_left),
+                holder: renewer_pid,
+                lease,
+            });
+        }
     }
 
     out.print_json(&views);

@@ -66,70 +66,88 @@ impl RunCommand for ListDnsRecordsCommand {
             return Err(error.with_hint("list the DNS records with: netpipe dns"));
         }
 
-        let has_tenants = records.iter().any(|record| record.tenant.is_some());
-        let columns = if has_tenants {
-            "NAME NETWORK ADDRESS HOST TENANT"
-        } else {
-            "NAME NETWORK ADDRESS HOST"
-        };
-        out.print_json_or_table(columns, records.into_iter(), |record| {
-            let network = record.network.clone().unwrap_or_default();
-            let mut row = vec![
-                record.name.clone(),
-                network,
-                record.address.to_string(),
-                if record.is_service {
-                    "(service)".into()
-                } else {
-                    record.host.clone()
-                },
-            ];
-            let tenant = record.tenant.as_ref().map(ToString::to_string);
-            row.extend(has_tenants.then(|| tenant.unwrap_or_default()));
-            row
-        });
-
+        print_records(records, out);
         if self.name.is_none() && !out.is_json() {
-            let tenants: Vec<_> = selected_tables
-                .iter()
-                .filter_map(|table| table.tenant())
-                .collect();
-            let serves_tenants = !tenants.is_empty() && server::is_dns_enabled_on_host(ctx);
-            if serves_tenants {
-                for tenant in tenants {
-                    out.print_line(&format!(
-                        "DNS is served for {tenant} at {}",
-                        join_with_commas(tables.tenant_gateways(tenant))
-                    ));
-                }
-            }
-            if self.tenant.is_none() || !serves_tenants {
-                probe_and_print_listen_addresses(ctx, out, serves_tenants)?;
-            }
+            self.print_server_addresses(ctx, &tables, &selected_tables, out)?;
         }
         Ok(())
     }
 }
 
+fn print_records(records: Vec<&NameRecord>, out: &ConsolePrinter) {
+    let has_tenants = records.iter().any(|record| record.tenant.is_some());
+    let columns = if has_tenants {
+        "NAME NETWORK ADDRESS HOST TENANT"
+    } else {
+        "NAME NETWORK ADDRESS HOST"
+    };
+
+    out.print_json_or_table(columns, records.into_iter(), |record| {
+        let network = record.network.clone().unwrap_or_default();
+        let host = if record.is_service {
+            "(service)".into()
+        } else {
+            record.host.clone()
+        };
+        let mut row = vec![
+            record.name.clone(),
+            network,
+            record.address.to_string(),
+            host,
+        ];
+        if has_tenants {
+            let tenant = record.tenant.as_ref().map(ToString::to_string);
+            row.push(tenant.unwrap_or_default());
+        }
+        row
+    });
+}
+
 impl ListDnsRecordsCommand {
+    /// Prints the addresses at which the DNS server answers queries for `selected_tables`.
+    fn print_server_addresses(
+        &self,
+        ctx: &Context,
+        tables: &NameTablesByTenant,
+        selected_tables: &[&NameTable],
+        out: &ConsolePrinter,
+    ) -> Result<()> {
+        let tenants: Vec<_> = selected_tables
+            .iter()
+            .filter_map(|table| table.tenant())
+            .collect();
+        let serves_tenants = !tenants.is_empty() && server::is_dns_enabled_on_host(ctx);
+
+        if serves_tenants {
+            for tenant in tenants {
+                out.print_line(&format!(
+                    "DNS is served for {tenant} at {}",
+                    join_with_commas(tables.tenant_gateways(tenant))
+                ));
+            }
+        }
+        if self.tenant.is_none() || !serves_tenants {
+            probe_and_print_listen_addresses(ctx, out, serves_tenants)?;
+        }
+        Ok(())
+    }
+
     fn find_matching_records<'n>(
         &self,
         tables: &NameTablesByTenant,
         table: &'n NameTable,
     ) -> Vec<&'n NameRecord> {
-        match &self.name {
-            None => table.all_records().collect(),
-            Some(name) => match name.parse() {
-                Ok(ip) => table.reverse_lookup(ip, None).into_iter().collect(),
-                Err(_) => {
-                    let resolve_tasks = || tables.excluded_hosts.resolve_tasks_name(table, name);
-                    table
-                        .find(name, None)
-                        .or_else(resolve_tasks)
-                        .unwrap_or_default()
-                }
-            },
+        let Some(name) = &self.name else {
+            return table.all_records().collect();
+        };
+        if let Ok(ip) = name.parse() {
+            return table.reverse_lookup(ip, None).into_iter().collect();
         }
+
+        table
+            .find(name, None)
+            .or_else(|| tables.excluded_hosts.resolve_tasks_name(table, name))
+            .unwrap_or_default()
     }
 }
 
@@ -148,21 +166,15 @@ fn probe_and_print_listen_addresses(
         .peekable();
 
     if responding.peek().is_none() && !serves_tenants {
-        out.print_line(
-            match (
-                agent::query_status(&ctx.state_dir),
-                listen_addresses.is_empty(),
-            ) {
-                (Err(_), _) => {
-                    "DNS is not served: the agent is not running; start it with: netpipe agent"
-                }
-                (_, true) => {
-                    "DNS is not served: no bridge has an address; add one with: netpipe bridge add \
+        let explanation = if agent::query_status(&ctx.state_dir).is_err() {
+            "DNS is not served: the agent is not running; start it with: netpipe agent"
+        } else if listen_addresses.is_empty() {
+            "DNS is not served: no bridge has an address; add one with: netpipe bridge add \
                  BRIDGE --address ADDRESS/LENGTH"
-                }
-                _ => "DNS is not served: see the agent's log",
-            },
-        );
+        } else {
+            "DNS is not served: see the agent's log"
+        };
+        out.print_line(explanation);
     }
     for server in responding {
         out.print_line(&format!("DNS is served at {}", server.ip()));

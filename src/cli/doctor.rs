@@ -52,13 +52,8 @@ impl DoctorCommand {
             ));
         }
 
-        let [failed, warnings] = [FindingStatus::Bad, FindingStatus::Warn].map(|status| {
-            findings
-                .iter()
-                .filter(|finding| finding.status == status && finding.matters)
-                .map(|finding| finding.check.as_str())
-                .collect::<Vec<_>>()
-        });
+        let failed = list_relevant_checks(&findings, FindingStatus::Bad);
+        let warnings = list_relevant_checks(&findings, FindingStatus::Warn);
         let (colour, verdict) = format_overall_verdict(failed.len(), warnings.len());
         out.print_line(&format!("verdict: {}", out.colourize(colour, &verdict)));
 
@@ -70,6 +65,15 @@ impl DoctorCommand {
             failed.join(", ")
         )))
     }
+}
+
+/// Returns the names of the checks that ended with `status` and are relevant to this host.
+fn list_relevant_checks(findings: &[Finding], status: FindingStatus) -> Vec<&str> {
+    findings
+        .iter()
+        .filter(|finding| finding.status == status && finding.matters)
+        .map(|finding| finding.check.as_str())
+        .collect()
 }
 
 fn format_overall_verdict(failures: usize, warnings: usize) -> (StatusColour, String) {

@@ -12,6 +12,7 @@ use netpipe_console::seconds_parser;
 use netpipe_context::Context;
 use netpipe_observe::host_list;
 use netpipe_registry::Registry;
+use netpipe_registry::fabric::FabricHosts;
 use netpipe_spec::{escape_and_truncate, find_similar_name};
 use netpipe_sys::boot::{self, BootPhase};
 use netpipe_tenants::drain::{
@@ -46,35 +47,13 @@ pub struct DrainArgs {
 impl DrainArgs {
     pub fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         let host = self.name.as_deref().unwrap_or(&ctx.host);
-        let name = escape_and_truncate(host);
-        let undo_command = format!("netpipe host drain {} --undo", escape_and_truncate(host));
-        let timeout = self
-            .timeout
-            .map_or(DEFAULT_DRAIN_TIMEOUT, Duration::from_secs);
-        let wait_options = DrainWaitOptions {
-            // With `--close`, wait at least `PROXY_GRACE_PERIOD`: a proxy that has not yet noticed
-            // the drain would reconnect.
-            timeout: timeout.max(PROXY_GRACE_PERIOD * u32::from(self.close)),
-            progress: &ConsolePrinter::print_notice,
-        };
-
         if self.shutdown {
-            return drain_for_shutdown(ctx, out, wait_options);
+            return drain_for_shutdown(ctx, out, self.wait_options());
         }
 
         require_known_host(ctx, host)?;
         if self.undo {
-            let changed = drain::end_host_drain_if(ctx, host, |_| true)?;
-            let line = if changed {
-                format!("undone: the drain of host {name}")
-            } else {
-                format!("unchanged: host {name} is not drained")
-            };
-            out.print_json_or_line(
-                &json!({ "host": host, "drained": false, "changed": changed }),
-                &line,
-            );
-            return Ok(());
+            return undo_drain(ctx, host, out);
         }
 
         let impact = HostDrainImpactOnServices::read(ctx, host)?;
@@ -82,21 +61,51 @@ impl DrainArgs {
         for warning in impact.warnings() {
             out.print_warning(&warning);
         }
+
         if self.no_wait {
-            out.print_json(&drain_result_to_json(
-                host,
-                changed,
-                &impact,
-                &ConnectionsLeftOnDrainedHost(None),
-            ));
+            let not_counted = ConnectionsLeftOnDrainedHost(None);
+            let name = escape_and_truncate(host);
+            out.print_json(&drain_result_to_json(host, changed, &impact, &not_counted));
             out.print_line(&format!("draining: host {name}"));
             return Ok(());
         }
+        self.wait_and_report(ctx, host, changed, &impact, out)
+    }
+
+    fn wait_options(&self) -> DrainWaitOptions<'static> {
+        let mut timeout = self
+            .timeout
+            .map_or(DEFAULT_DRAIN_TIMEOUT, Duration::from_secs);
+        // With `--close`, wait at least `PROXY_GRACE_PERIOD`: a proxy that has not yet noticed
+        // the drain would reconnect.
+        if self.close {
+            timeout = timeout.max(PROXY_GRACE_PERIOD);
+        }
+
+        DrainWaitOptions {
+            timeout,
+            progress: &ConsolePrinter::print_notice,
+        }
+    }
+
+    /// Waits for the connections of a drained host to close, and fails if any remain. `changed`
+    /// says whether this command started the drain.
+    fn wait_and_report(
+        &self,
+        ctx: &Context,
+        host: &str,
+        changed: bool,
+        impact: &HostDrainImpactOnServices,
+        out: &ConsolePrinter,
+    ) -> Result<()> {
+        let name = escape_and_truncate(host);
+        let undo_command = format!("netpipe host drain {} --undo", escape_and_truncate(host));
 
         let still_drained_hint = format!(
             "the host stays drained; repeat the command to wait again, or end the drain: \
              {undo_command}"
         );
+        let wait_options = self.wait_options();
         let mut remaining = wait_options
             .wait_until_drained(ctx, host, &impact.awaited)
             .map_err(|error| error.with_hint(&still_drained_hint))?;
@@ -110,9 +119,10 @@ impl DrainArgs {
             ConsolePrinter::print_notice(&format!("closed: {closed} connection{plural}"));
         }
 
-        let mut view = drain_result_to_json(host, changed, &impact, &remaining);
+        let mut view = drain_result_to_json(host, changed, impact, &remaining);
         view["closed"] = closed.into();
         out.print_json(&view);
+
         if remaining.count() != Some(0) {
             let seconds = wait_options.timeout.as_secs();
             let open_connections = remaining.describe();
@@ -124,10 +134,14 @@ impl DrainArgs {
             } else {
                 "to close such connections at the timeout, pass --close"
             };
-            let remedy = remaining.count().map(|_| remedy.to_owned());
-            let hints = remaining.describe_clients(ctx).into_iter().chain(remedy);
+
+            let mut hints = Vec::from_iter(remaining.describe_clients(ctx));
+            if remaining.count().is_some() {
+                hints.push(remedy.to_owned());
+            }
+            hints.push(still_drained_hint);
             return Err(hints
-                .chain([still_drained_hint])
+                .into_iter()
                 .fold(Error::failed(message), Error::with_hint));
         }
 
@@ -135,6 +149,23 @@ impl DrainArgs {
         out.print_line(&format!("next: after the maintenance, run: {undo_command}"));
         Ok(())
     }
+}
+
+/// Runs `host drain --undo`, after which the host's backends receive new connections again.
+fn undo_drain(ctx: &Context, host: &str, out: &ConsolePrinter) -> Result<()> {
+    let changed = drain::end_host_drain_if(ctx, host, |_| true)?;
+
+    let name = escape_and_truncate(host);
+    let line = if changed {
+        format!("undone: the drain of host {name}")
+    } else {
+        format!("unchanged: host {name} is not drained")
+    };
+    out.print_json_or_line(
+        &json!({ "host": host, "drained": false, "changed": changed }),
+        &line,
+    );
+    Ok(())
 }
 
 fn drain_result_to_json(
@@ -164,7 +195,8 @@ fn require_known_host(ctx: &Context, host: &str) -> Result<()> {
     }
 
     let mut known_hosts = BTreeSet::from_iter(host_list::list_with_agents(ctx)?.into_keys());
-    known_hosts.extend(mesh::read_fabric_hosts(ctx)?.0.into_keys());
+    let FabricHosts(fabric_hosts) = mesh::read_fabric_hosts(ctx)?;
+    known_hosts.extend(fabric_hosts.into_keys());
     if known_hosts.contains(host) {
         return Ok(());
     }

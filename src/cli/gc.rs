@@ -58,11 +58,12 @@ impl RunCommand for GcCommand {
 
         let errors: Vec<_> = outcome.errors.iter().map(ToString::to_string).collect();
         let changes = &outcome.actions;
-        out.print_json(&if self.dry_run {
+        let view = if self.dry_run {
             json!({ "done": [], "errors": errors, "would": changes })
         } else {
             json!({ "done": changes, "errors": errors })
-        });
+        };
+        out.print_json(&view);
 
         let prefix = if self.dry_run { "would be done: " } else { "" };
         for change in changes {

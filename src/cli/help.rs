@@ -129,15 +129,13 @@ mod tests {
         for line in OPTION_GROUP_HEADINGS.lines() {
             let (name, group) = line.split_once(": ").unwrap();
             let (_, options) = group.split_once(": ").unwrap();
-            let mut path = name.split('-');
-            let command = path.try_fold(&root, |parent, subcommand| {
-                parent.find_subcommand(subcommand)
-            });
+            let mut command = &root;
+            for subcommand in name.split('-') {
+                command = command.find_subcommand(subcommand).unwrap();
+            }
+
             for option in options.split(' ') {
-                let mut longs = command
-                    .unwrap()
-                    .get_arguments()
-                    .filter_map(|arg| arg.get_long());
+                let mut longs = command.get_arguments().filter_map(|arg| arg.get_long());
                 assert!(longs.any(|long| long == option), "{name} has no --{option}");
             }
         }

@@ -125,9 +125,11 @@ fn remove_host_and_its_records(
 
     // An interrupted removal has already revoked the host, so finish the removal even if the host's
     // agent is running again.
-    let is_already_revoked = (fabric_host.as_ref())
+    let is_already_revoked = fabric_host
+        .as_ref()
         .is_some_and(|(fabric_host, _)| removed_hosts.0.contains_key(&fabric_host.key));
-    let allow_running = is_already_revoked || force && ctx.membership.is_some();
+    let is_forced_in_fabric = force && ctx.membership.is_some();
+    let allow_running = is_already_revoked || is_forced_in_fabric;
     let host_records = if allow_running {
         registry.records_of_other_host(host)?
     } else {
@@ -135,9 +137,10 @@ fn remove_host_and_its_records(
     };
 
     let host_exists = !host_records.is_empty() || fabric_host.is_some();
+    let was_removed_before = removed_hosts.0.values().any(|record| record.name == host);
     // Repeating the command for a removed host finishes its removal. Any other unknown name is a
     // mistake, and must not look like success.
-    if allow_running && !host_exists && removed_hosts.0.values().all(|record| record.name != host) {
+    if allow_running && !host_exists && !was_removed_before {
         return Err(Error::not_found(format!(
             "the fabric has no host `{}`",
             escape_and_truncate(host)
@@ -155,6 +158,8 @@ fn remove_host_and_its_records(
         report
     };
 
+    // In a fabric, the admin client removes and revokes the host. Otherwise only its records are
+    // deleted.
     match &ctx.membership {
         #[cfg(feature = "cluster")]
         Some(membership) if !dry_run && (host_exists || force) => {
@@ -280,11 +285,13 @@ fn print_tunnel_peer_del_commands(
     out.print_line(
         "tunnels still send to its address, and trust that address's next owner; to stop that:",
     );
-    let print_and_convert = |PeerRemovalCommandLine { host, command }: &PeerRemovalCommandLine| {
+
+    let mut views = Vec::new();
+    for PeerRemovalCommandLine { host, command } in removals {
         out.print_line(&format!("  {command}  # on {}", escape_and_truncate(host)));
-        json!({ "host": host, "command": command })
-    };
-    removals.iter().map(print_and_convert).collect()
+        views.push(json!({ "host": host, "command": command }));
+    }
+    Value::Array(views)
 }
 
 fn print_hosts(ctx: &Context, out: &ConsolePrinter) -> Result<()> {
@@ -307,42 +314,54 @@ fn print_hosts(ctx: &Context, out: &ConsolePrinter) -> Result<()> {
 
     let has_states = !drained.is_empty() || !unreachable.is_empty();
     let format_state = |host: &String| {
-        let drain_label = drained.get(host).map(|record| match record.boot {
-            Some(_) => out.colourize(StatusColour::Warn, "drained for a reboot"),
-            None => out.colourize(StatusColour::Warn, "drained"),
-        });
-        let unreachable_label =
-            (unreachable.contains(host)).then(|| out.colourize(StatusColour::Bad, "unreachable"));
-        Vec::from_iter(drain_label.into_iter().chain(unreachable_label)).join(", ")
+        let mut labels = Vec::new();
+        if let Some(record) = drained.get(host) {
+            let label = if record.boot.is_some() {
+                "drained for a reboot"
+            } else {
+                "drained"
+            };
+            labels.push(out.colourize(StatusColour::Warn, label));
+        }
+        if unreachable.contains(host) {
+            labels.push(out.colourize(StatusColour::Bad, "unreachable"));
+        }
+        labels.join(", ")
     };
 
     let rows = hosts.iter().map(|(host, agent)| {
-        let [state, since, release] = match agent {
-            Some(agent) => [
-                out.colourize(StatusColour::Good, "running"),
-                match agent.since {
-                    0 => String::new(),
-                    since => format_time_ago(unix_now_secs().saturating_sub(since)),
-                },
-                agent.release.clone(),
-            ],
-            None => [
-                out.colourize(StatusColour::Warn, "none"),
-                String::new(),
-                String::new(),
-            ],
+        let state = match agent {
+            Some(_) => out.colourize(StatusColour::Good, "running"),
+            None => out.colourize(StatusColour::Warn, "none"),
         };
+        let since = match agent {
+            Some(agent) if agent.since != 0 => {
+                format_time_ago(unix_now_secs().saturating_sub(agent.since))
+            }
+            _ => String::new(),
+        };
+        let release = agent
+            .as_ref()
+            .map(|agent| agent.release.clone())
+            .unwrap_or_default();
+
         let mut row = vec![host.clone(), state, since, release];
-        row.extend(has_states.then(|| format_state(host)));
+        if has_states {
+            row.push(format_state(host));
+        }
         row
     });
 
     let mut header = split_column_names("HOST AGENT SINCE VERSION");
-    header.extend(has_states.then_some("STATE"));
+    if has_states {
+        header.push("STATE");
+    }
     out.print_table(&header, rows);
 
-    let mut other_hosts = hosts.iter().filter(|(host, _)| **host != ctx.host);
-    if other_hosts.any(|(_, agent)| agent.is_none()) && !out.is_json() {
+    let other_host_lacks_agent = hosts
+        .iter()
+        .any(|(host, agent)| *host != ctx.host && agent.is_none());
+    if other_host_lacks_agent && !out.is_json() {
         ConsolePrinter::print_notice(
             "hint: if a host is permanently lost, remove it and free its addresses: netpipe host \
              del HOST",

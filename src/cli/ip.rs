@@ -48,8 +48,10 @@ pub struct NetworkAndIpArgs {
     ip: IpAddr,
 }
 
+const MAX_NOTE_BYTES: usize = 256;
+
 fn parse_reservation_note(text: &str) -> std::result::Result<String, String> {
-    if text.len() > 256 || text.chars().any(char::is_control) {
+    if text.len() > MAX_NOTE_BYTES || text.chars().any(char::is_control) {
         return Err("a note is at most 256 bytes, without control characters".into());
     }
     if text.starts_with(OWNER_MARK_PREFIX) {
@@ -127,10 +129,8 @@ pub(super) fn read_allocated_ips_with_owners(
     let veth_owners = registry.list_veth_owners()?;
 
     for (_, ip, address_record) in &mut allocations {
-        if let Some(owner) = address_record
-            .owner
-            .as_mut()
-            .filter(|owner| veth_owners.contains(owner))
+        if let Some(owner) = &mut address_record.owner
+            && veth_owners.contains(&*owner)
             && let Ok(Some(record)) = registry.attachment(owner)
             && let Some(peer) = record.peer
             && peer.addresses.iter().any(|address| address.ip() == *ip)
@@ -150,7 +150,8 @@ pub(super) fn find_address_owner(
     let allocations = network::list_allocated_addresses(ctx, None)?;
     if let Some(allocation) = allocations.iter().find(|(_, address, _)| *address == ip) {
         let owner = format_address_owner(&RegisteredAddressView::from(allocation));
-        return Ok(Some((allocation.0.clone(), owner)));
+        let (network, ..) = allocation;
+        return Ok(Some((network.clone(), owner)));
     }
 
     let gateway_network = ctx
@@ -184,32 +185,36 @@ pub(super) fn print_address_table(views: &[RegisteredAddressView<'_>], out: &Con
 /// Describes an address's owner. An address that a container engine allocated is stored as a
 /// reservation, but is shown as the container's address.
 fn format_address_owner(view: &RegisteredAddressView<'_>) -> String {
-    let note = view.note.map(ReservationNote::from);
-    match (view.holder, view.owner, note) {
-        (Some(link), ..) => format!(
+    if let Some(link) = view.holder {
+        return format!(
             "{}/{}:{}",
             escape_and_truncate(&link.host),
             link.kind.as_str(),
             link.name
-        ),
-        (None, Some(owner), _) if view.reserved && !view.is_engines => {
+        );
+    }
+    if let Some(owner) = view.owner {
+        let is_users_reservation = view.reserved && !view.is_engines;
+        return if is_users_reservation {
             format!("{owner} (reserved)")
-        }
-        (None, Some(owner), _) => owner.to_string(),
-        (None, None, Some(ReservationNote::Docker(host, container))) => {
-            let name = Some(container.name.as_str()).filter(|name| !name.is_empty());
+        } else {
+            owner.to_string()
+        };
+    }
+
+    match view.note.map(ReservationNote::from) {
+        Some(ReservationNote::Docker(host, container)) => {
+            let name = if container.name.is_empty() {
+                "?"
+            } else {
+                container.name.as_str()
+            };
             let state = if container.in_use { "" } else { " (stopped)" };
-            format!(
-                "{}/{}{state}",
-                escape_and_truncate(host),
-                name.unwrap_or("?")
-            )
+            format!("{}/{}{state}", escape_and_truncate(host), name)
         }
-        (None, None, Some(ReservationNote::Service(name))) => {
-            format!("service {}", escape_and_truncate(name))
-        }
-        (None, None, _) if view.is_engines => "container".to_owned(),
-        (None, None, _) => "reserved".to_owned(),
+        Some(ReservationNote::Service(name)) => format!("service {}", escape_and_truncate(name)),
+        _ if view.is_engines => "container".to_owned(),
+        _ => "reserved".to_owned(),
     }
 }
 

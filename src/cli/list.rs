@@ -76,49 +76,61 @@ const OPTIONAL_COLUMNS: [ColumnSpec; 4] = [
 type AttachmentRow<'a> = (&'a AttachmentRecord, KernelLinkState);
 
 impl ListAttachmentsCommand {
+    fn matches_tenant(&self, record: &AttachmentRecord) -> bool {
+        self.tenant.is_none() || record.tenant == self.tenant
+    }
+
+    /// Lists the attachments that TARGET matched as an alias. Without `--all-hosts`, only warns of
+    /// the matches on other hosts.
+    fn list_alias_matches(
+        &self,
+        ctx: &Context,
+        records: Vec<AttachmentRecord>,
+    ) -> Result<Vec<ListedAttachment>> {
+        let (local, remote): (Vec<_>, Vec<_>) = records
+            .into_iter()
+            .filter(|record| self.matches_tenant(record))
+            .partition(|record| record.owner.host == ctx.host);
+        let mut attachments = list::read_attachment_link_states(ctx, local)?;
+
+        if self.all_hosts {
+            attachments.extend(list::remote_attachments(ctx, None, |record| {
+                remote.contains(record)
+            })?);
+        } else if !remote.is_empty() {
+            let hosts: BTreeSet<_> = remote
+                .iter()
+                .map(|record| escape_and_truncate(&record.owner.host))
+                .collect();
+            ctx.warn(format!(
+                "to list those on {}, add --all-hosts",
+                join_with_commas(hosts)
+            ));
+        }
+        Ok(attachments)
+    }
+
     fn find_attachments(&self, ctx: &Context) -> Result<Vec<ListedAttachment>> {
         if let Some(name) = &self.tenant {
             tenant::require_local_overview(ctx, name)?;
         }
 
-        let matches_tenant =
-            |record: &AttachmentRecord| self.tenant.is_none() || record.tenant == self.tenant;
         let target = match &self.target {
             Some(arg) => Some(ctx.resolve_target_arg(arg)?),
             None => None,
         };
         let target = target.as_ref();
 
-        let mut alias_matches = match &self.target {
+        let alias_matches = match &self.target {
             None | Some(TargetArg::HostWord) => Vec::new(),
             Some(arg) => ctx.find_by_alias_if_no_target(&arg.clone().into_target_as_container())?,
         };
         if !alias_matches.is_empty() {
-            alias_matches.retain(matches_tenant);
-            let (local, remote): (_, Vec<_>) = alias_matches
-                .into_iter()
-                .partition(|record| record.owner.host == ctx.host);
-            let mut attachments = list::read_attachment_link_states(ctx, local)?;
-            if self.all_hosts {
-                attachments.extend(list::remote_attachments(ctx, None, |record| {
-                    remote.contains(record)
-                })?);
-            } else if !remote.is_empty() {
-                let hosts = BTreeSet::from_iter(
-                    remote
-                        .iter()
-                        .map(|record| escape_and_truncate(&record.owner.host)),
-                );
-                ctx.warn(format!(
-                    "to list those on {}, add --all-hosts",
-                    join_with_commas(hosts)
-                ));
-            }
-            return Ok(attachments);
+            return self.list_alias_matches(ctx, alias_matches);
         }
 
         let mut attachments = if self.all_hosts {
-            list::remote_attachments(ctx, target, matches_tenant)?
+            list::remote_attachments(ctx, target, |record| self.matches_tenant(record))?
         } else {
             Vec::new()
         };
@@ -128,7 +140,7 @@ impl ListAttachmentsCommand {
             local_result => attachments.extend(
                 local_result?
                     .into_iter()
-                    .filter(|attachment| matches_tenant(&attachment.record)),
+                    .filter(|attachment| self.matches_tenant(&attachment.record)),
             ),
         }
 
@@ -146,11 +158,11 @@ impl RunCommand for ListAttachmentsCommand {
             ctx,
             attachments.iter().map(|attachment| &attachment.record),
         )?;
-        out.print_json(&Vec::from_iter(
-            attachments
-                .iter()
-                .map(|attachment| attachment_to_json(attachment, &lookup)),
-        ));
+        let views: Vec<_> = attachments
+            .iter()
+            .map(|attachment| attachment_to_json(attachment, &lookup))
+            .collect();
+        out.print_json(&views);
 
         let is_used = |(_, cell): &ColumnSpec| {
             attachments
@@ -158,16 +170,14 @@ impl RunCommand for ListAttachmentsCommand {
                 .any(|attachment| cell(&attachment.record) != "-")
         };
         let extra_columns: Vec<ColumnSpec> = OPTIONAL_COLUMNS.into_iter().filter(is_used).collect();
-        let rows: Vec<AttachmentRow<'_>> = attachments
-            .iter()
-            .flat_map(|attachment| {
-                let peer = attachment
-                    .peer
-                    .as_ref()
-                    .map(|(record, kernel)| (record, *kernel));
-                std::iter::once((&attachment.record, attachment.kernel)).chain(peer)
-            })
-            .collect();
+
+        let mut rows: Vec<AttachmentRow<'_>> = Vec::new();
+        for attachment in &attachments {
+            rows.push((&attachment.record, attachment.kernel));
+            if let Some((peer_record, peer_kernel)) = &attachment.peer {
+                rows.push((peer_record, *peer_kernel));
+            }
+        }
 
         let format_row = |&(record, kernel): &AttachmentRow<'_>| {
             let is_local = record.owner.host == ctx.host;
@@ -205,17 +215,15 @@ fn hideable_columns(rows: &[AttachmentRow<'_>], host: &str) -> Vec<&'static str>
         record.kind == LinkKind::Routed
             || record.link_label() == comma_list_or_dash(&record.network)
     };
+    let tenant_repeats_network = |record: &AttachmentRecord| {
+        comma_list_or_dash(&record.tenant) == comma_list_or_dash(&record.network)
+    };
 
     let columns = [
         ("LINK", all_records(repeats_network)),
         ("STATE", all_records(|record| !record.is_unfinished())),
         ("KERNEL", rows.iter().all(is_up)),
-        (
-            "TENANT",
-            all_records(|record| {
-                comma_list_or_dash(&record.tenant) == comma_list_or_dash(&record.network)
-            }),
-        ),
+        ("TENANT", all_records(tenant_repeats_network)),
         ("ALIASES", true),
         ("IFNAME", true),
         ("TENANT", true),

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 use std::io::Write as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::{fs, process};
 
 use clap::{Args, Command};
@@ -39,14 +39,7 @@ pub struct ManCommand {
 impl ManCommand {
     pub fn run(self, out: &ConsolePrinter) -> Result<()> {
         if let Some(dir) = &self.dir {
-            fs::create_dir_all(dir)
-                .or_fail_with(|| format!("cannot create `{}`", dir.display()))?;
-            for (name, text) in render_all_pages()? {
-                let path = dir.join(name);
-                fs::write(&path, text)
-                    .or_fail_with(|| format!("cannot write `{}`", path.display()))?;
-            }
-            return Ok(());
+            return write_all_pages(dir);
         }
 
         let root = build_root_command();
@@ -69,6 +62,15 @@ impl ManCommand {
         }
         Ok(())
     }
+}
+
+fn write_all_pages(dir: &Path) -> Result<()> {
+    fs::create_dir_all(dir).or_fail_with(|| format!("cannot create `{}`", dir.display()))?;
+    for (name, text) in render_all_pages()? {
+        let path = dir.join(name);
+        fs::write(&path, text).or_fail_with(|| format!("cannot write `{}`", path.display()))?;
+    }
+    Ok(())
 }
 
 /// Shows a page with man(1). Returns false if man is missing or fails.
@@ -97,39 +99,34 @@ fn build_root_command() -> Command {
 /// command, and a redirect for each nested subcommand.
 pub(super) fn render_all_pages() -> Result<Vec<(String, String)>> {
     let root = build_root_command();
-    let commands = root
-        .get_subcommands()
-        .map(|command| (command, &["netpipe"][..]));
-    let render = |(command, parents)| {
-        Ok((
-            format!("{}.1", page_name(command)),
-            render_page(command, parents)?,
-        ))
-    };
-    let redirects = root
-        .get_subcommands()
-        .flat_map(|command| render_subcommand_redirect_pages(command, command));
+    let mut pages = vec![(page_file_name(&root), render_page(&root, &[])?)];
 
-    std::iter::once((&root, &[][..]))
-        .chain(commands)
-        .map(render)
-        .chain(redirects.map(Ok))
-        .collect()
+    for command in root.get_subcommands() {
+        pages.push((page_file_name(command), render_page(command, &["netpipe"])?));
+    }
+    for command in root.get_subcommands() {
+        pages.extend(render_subcommand_redirect_pages(command, command));
+    }
+    Ok(pages)
+}
+
+fn page_file_name(command: &Command) -> String {
+    format!("{}.1", page_name(command))
 }
 
 /// Returns a redirect to the page of `top` for each subcommand of `command`, at any depth. Each
 /// redirect contains `MAN_PAGE_TITLE`, by which `netpipe setup` recognises its own files.
 fn render_subcommand_redirect_pages(command: &Command, top: &Command) -> Vec<(String, String)> {
     let text = format!(".so man1/{}.1\n.\\\" {MAN_PAGE_TITLE}\n", page_name(top));
-    let redirect = |subcommand| (format!("{}.1", page_name(subcommand)), text.clone());
-    let nested = command
-        .get_subcommands()
-        .flat_map(|subcommand| render_subcommand_redirect_pages(subcommand, top));
-    command
-        .get_subcommands()
-        .map(redirect)
-        .chain(nested)
-        .collect()
+
+    let mut pages = Vec::new();
+    for subcommand in command.get_subcommands() {
+        pages.push((page_file_name(subcommand), text.clone()));
+    }
+    for subcommand in command.get_subcommands() {
+        pages.extend(render_subcommand_redirect_pages(subcommand, top));
+    }
+    pages
 }
 
 /// Renders one manual page. The page has no date, so that the output is reproducible.
@@ -176,10 +173,12 @@ fn append_subcommand_sections(command: &Command, page: &mut String) -> Result<()
         {
             page.push_str(&backquotes_to_bold(&escape_roff(&about.to_string())));
         }
-        page.push_str(
-            &format!("\n{}", render_page_body(&without_inherited)?).replace("\n.SH ", "\n.SS ")
-                [1..],
-        );
+
+        // Demote the body's sections to subsections. The temporary leading newline lets the
+        // pattern match the first line too.
+        let body = format!("\n{}", render_page_body(&without_inherited)?);
+        page.push_str(&body.replace("\n.SH ", "\n.SS ")[1..]);
+
         append_subcommand_sections(subcommand, page)?;
     }
     Ok(())
@@ -285,17 +284,18 @@ fn backquotes_to_bold(text: &str) -> String {
 
 fn line_backquotes_to_bold(line: &str) -> String {
     let parts: Vec<_> = line.split('`').collect();
-    if parts.len() % 2 == 0 {
+    let has_unpaired_backquote = parts.len() % 2 == 0;
+    if has_unpaired_backquote {
         return line.to_owned();
     }
 
     let mut out = String::new();
     for (index, part) in parts.into_iter().enumerate() {
-        match index % 2 {
-            0 => out.push_str(part),
-            _ => {
-                let _ = write!(out, "\\fB{part}\\fR");
-            }
+        let is_quoted = index % 2 == 1;
+        if is_quoted {
+            let _ = write!(out, "\\fB{part}\\fR");
+        } else {
+            out.push_str(part);
         }
     }
     out

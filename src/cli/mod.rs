@@ -353,22 +353,23 @@ pub fn main() -> ExitCode {
         return ExitCode::SUCCESS;
     }
 
-    if args
+    let program_name = args
         .first()
-        .and_then(|program| Path::new(program).file_name())
-        == Some(RUNC_WRAPPER_NAME.as_ref())
-    {
+        .and_then(|program| Path::new(program).file_name());
+    if program_name == Some(RUNC_WRAPPER_NAME.as_ref()) {
         // This call returns only if runc could not be executed.
         let error = runc_wrapper::add_hook_and_exec_runc(&args[1..]);
         ConsolePrinter::new(false).print_error(&error);
         return ExitCode::FAILURE;
     }
 
-    run_if_cni_or_netavark_call(&args).unwrap_or_else(|| {
-        parse_args_and_run(args, |mut cli, out| {
-            sidecar::enter_host_mount_namespace(&mut cli.global.host)?;
-            cli.command.dispatch(&cli.global, out)
-        })
+    if let Some(exit_code) = run_if_cni_or_netavark_call(&args) {
+        return exit_code;
+    }
+
+    parse_args_and_run(args, |mut cli, out| {
+        sidecar::enter_host_mount_namespace(&mut cli.global.host)?;
+        cli.command.dispatch(&cli.global, out)
     })
 }
 
@@ -408,6 +409,22 @@ pub fn kv_server_main() -> ExitCode {
     )
 }
 
+/// Prints clap's usage error, help or version text, and returns the exit code.
+fn report_parse_error(args: &[OsString], error: clap::Error, called_by_compose: bool) -> ExitCode {
+    let error = help::rerender_help_or_usage_error(args, error);
+    let error = escape_user_input_in_clap_error(error);
+    let error = suggest::add_corrected_command_hint(args, error);
+
+    if called_by_compose && error.use_stderr() {
+        compose::print_usage_error_for_compose(&ConsolePrinter::new(false), &error);
+    }
+    // Help and version go to stdout with status 0, errors to stderr with 2.
+    let _ = error.print();
+
+    let status = u8::try_from(error.exit_code()).unwrap_or(2);
+    hook::log_if_ignorable_and_get_exit_code(args, &error, status)
+}
+
 fn parse_args_and_run(
     args: Vec<OsString>,
     command: impl FnOnce(Cli, &ConsolePrinter) -> Result<()>,
@@ -420,25 +437,13 @@ fn parse_args_and_run(
         return ExitCode::SUCCESS;
     }
 
-    let cli = match fast_parse::try_parse_args(&args).map_or_else(|| Cli::try_parse_from(&args), Ok)
-    {
+    let parsed = match fast_parse::try_parse_args(&args) {
+        Some(cli) => Ok(cli),
+        None => Cli::try_parse_from(&args),
+    };
+    let cli = match parsed {
         Ok(cli) => cli,
-        Err(error) => {
-            let error = suggest::add_corrected_command_hint(
-                &args,
-                escape_user_input_in_clap_error(help::rerender_help_or_usage_error(&args, error)),
-            );
-            if called_by_compose && error.use_stderr() {
-                compose::print_usage_error_for_compose(&ConsolePrinter::new(false), &error);
-            }
-            // Help and version go to stdout with status 0, errors to stderr with 2.
-            let _ = error.print();
-            return hook::log_if_ignorable_and_get_exit_code(
-                &args,
-                &error,
-                u8::try_from(error.exit_code()).unwrap_or(2),
-            );
-        }
+        Err(error) => return report_parse_error(&args, error, called_by_compose),
     };
 
     logging::init_cli_log(cli.global.verbose);

@@ -148,52 +148,15 @@ impl RunCommand for NetworkCommand {
                     |view| format_table_row(view, show_tenant_columns),
                 );
             }
-            Self::Show(NetworkNameArg { name }) => {
-                let spec = network::find(ctx, &name)?.ok_or_else(|| {
-                    Error::not_found(format!("no such network: {name}"))
-                        .with_hint("see `netpipe network list`")
-                })?;
-                let allocations = ip::read_allocated_ips_with_owners(ctx, Some(&name))?;
-                let addresses: Vec<_> = allocations
-                    .iter()
-                    .map(ip::RegisteredAddressView::from)
-                    .collect();
-
-                let network = (name, spec);
-                let view = NetworkView::from(&network);
-                let mut details = json!(view);
-                details["addresses"] = json!(addresses);
-                out.print_json(&details);
-
-                let show_tenant_columns = view.spec.is_managed();
-                out.print_table(
-                    &split_column_names(&format_table_header(show_tenant_columns)),
-                    [format_table_row(&view, show_tenant_columns)],
-                );
-
-                if view.spec.has_access_lists() || view.spec.port_security {
-                    out.print_line("");
-                }
-                if view.spec.port_security {
-                    out.print_field("security", "port security by default");
-                }
-                for (key, text) in view.spec.default_access_lists().text_by_direction() {
-                    if let Some(text) = text {
-                        out.print_field(key, text);
-                    }
-                }
-
-                if !addresses.is_empty() {
-                    out.print_line("");
-                    ip::print_address_table(&addresses, out);
-                }
-            }
+            Self::Show(NetworkNameArg { name }) => print_network_details(ctx, name, out)?,
         }
         Ok(())
     }
 }
 
 impl NetworkAddArgs {
+    /// Returns the network's tenant. Without `--tenant`, `--nat`, `--subnet` and `--bridge`, that is
+    /// a tenant with the network's name.
     fn effective_tenant(&self) -> Result<Option<TenantName>> {
         if self.options.tenant.is_some() || self.options.nat || !self.options.subnets.is_empty() {
             return Ok(self.options.tenant.clone());
@@ -239,11 +202,25 @@ impl NetworkAddArgs {
             return Ok(None);
         };
 
+        // Keep each existing setting, unless a `--no-…` option removes it.
+        let stored = &existing.spec;
         let kept_lists = AccessLists {
-            inbound: existing.spec.inbound.clone().filter(|_| !self.no_in),
-            outbound: existing.spec.outbound.clone().filter(|_| !self.no_out),
+            inbound: if self.no_in {
+                None
+            } else {
+                stored.inbound.clone()
+            },
+            outbound: if self.no_out {
+                None
+            } else {
+                stored.outbound.clone()
+            },
         };
-        let kept_exit = existing.spec.exit.clone().filter(|_| !self.no_exit);
+        let kept_exit = if self.no_exit {
+            None
+        } else {
+            stored.exit.clone()
+        };
         let lists = request
             .spec
             .default_access_lists()
@@ -306,6 +283,7 @@ impl NetworkAddArgs {
         let requested = request.spec.clone();
         let mut differences = Vec::new();
 
+        // Apply the request: exactly, as an update of an existing network, or as a new network.
         let action = if self.exact {
             request.spec.tenant = self.effective_tenant()?;
             if self.no_exit {
@@ -346,24 +324,19 @@ impl NetworkAddArgs {
             )?;
         }
 
-        let verb = match (created, updated) {
-            (true, _) => "registered",
-            (_, true) => "updated",
-            _ => "there already",
+        let verb = if created {
+            "registered"
+        } else if updated {
+            "updated"
+        } else {
+            "there already"
         };
         let mut line = format!("{verb}: network {}", self.name);
         let mut view = json!({ "name": self.name });
-        if let Some(spec) = spec.filter(|spec| auto_vlan || spec.is_managed()) {
-            line.extend(
-                spec.tenant
-                    .iter()
-                    .map(|tenant| format!(" of tenant {tenant}")),
-            );
-            line.extend(spec.vlan.map(|id| format!(" in VLAN {id}")));
-            line.extend(spec.subnets.iter().map(|subnet| format!(", {subnet}")));
-            let lists = spec.default_access_lists().to_shell_options();
-            line.extend(lists.iter().map(|option| format!(" {option}")));
-            line.extend(spec.exit.iter().map(|exit| format!(" --exit {exit}")));
+        if let Some(spec) = spec
+            && (auto_vlan || spec.is_managed())
+        {
+            line.push_str(&describe_settings(&spec));
             view = json!(NetworkView::from(&(self.name, spec)));
         }
 
@@ -379,6 +352,69 @@ impl NetworkAddArgs {
         exact_output::print_corrected_differences(&differences, out);
         Ok(())
     }
+}
+
+/// Returns the text that follows the network's name in the output of `network add`.
+fn describe_settings(spec: &NetworkSpec) -> String {
+    let mut parts = Vec::new();
+    if let Some(tenant) = &spec.tenant {
+        parts.push(format!(" of tenant {tenant}"));
+    }
+    if let Some(id) = spec.vlan {
+        parts.push(format!(" in VLAN {id}"));
+    }
+    for subnet in &spec.subnets {
+        parts.push(format!(", {subnet}"));
+    }
+    for option in spec.default_access_lists().to_shell_options() {
+        parts.push(format!(" {option}"));
+    }
+    if let Some(exit) = &spec.exit {
+        parts.push(format!(" --exit {exit}"));
+    }
+    parts.concat()
+}
+
+/// Runs `network show`: prints the network, its security settings and its addresses.
+fn print_network_details(ctx: &Context, name: NetworkName, out: &ConsolePrinter) -> Result<()> {
+    let spec = network::find(ctx, &name)?.ok_or_else(|| {
+        Error::not_found(format!("no such network: {name}")).with_hint("see `netpipe network list`")
+    })?;
+    let allocations = ip::read_allocated_ips_with_owners(ctx, Some(&name))?;
+    let addresses: Vec<_> = allocations
+        .iter()
+        .map(ip::RegisteredAddressView::from)
+        .collect();
+
+    let network = (name, spec);
+    let view = NetworkView::from(&network);
+    let mut details = json!(view);
+    details["addresses"] = json!(addresses);
+    out.print_json(&details);
+
+    let show_tenant_columns = view.spec.is_managed();
+    out.print_table(
+        &split_column_names(&format_table_header(show_tenant_columns)),
+        [format_table_row(&view, show_tenant_columns)],
+    );
+
+    if view.spec.has_access_lists() || view.spec.port_security {
+        out.print_line("");
+    }
+    if view.spec.port_security {
+        out.print_field("security", "port security by default");
+    }
+    for (key, text) in view.spec.default_access_lists().text_by_direction() {
+        if let Some(text) = text {
+            out.print_field(key, text);
+        }
+    }
+
+    if !addresses.is_empty() {
+        out.print_line("");
+        ip::print_address_table(&addresses, out);
+    }
+    Ok(())
 }
 
 /// Returns the table header, with the TENANT and OUTSIDE columns if `show_tenant_columns` is set.
@@ -401,17 +437,17 @@ pub(super) fn format_nat_or_exit(spec: &NetworkSpec) -> String {
 }
 
 fn format_table_row(view: &NetworkView<'_>, show_tenant_columns: bool) -> Vec<String> {
+    let default_route_text = if view.spec.default_route {
+        " (default route)"
+    } else {
+        ""
+    };
     let mut cells = vec![
         view.name.to_string(),
         comma_list_or_dash(&view.spec.bridge),
         comma_list_or_dash(view.spec.vlan),
         comma_list_or_dash(&view.spec.subnets),
-        comma_list_or_dash(&view.spec.gateways)
-            + if view.spec.default_route {
-                " (default route)"
-            } else {
-                ""
-            },
+        comma_list_or_dash(&view.spec.gateways) + default_route_text,
         comma_list_or_dash(&view.spec.ranges),
         comma_list_or_dash(&view.spec.exclude),
     ];

@@ -167,12 +167,17 @@ impl NetworkAclAndServiceStatusLookup {
     /// its network.
     pub fn inherited_access_lists(&self, record: &AttachmentRecord) -> Vec<(&'static str, String)> {
         let defaults = self.network_access_lists(record).text_by_direction();
-        defaults
-            .into_iter()
-            .zip(record.own_access_lists().text_by_direction())
-            .filter(|(_, (_, own_list))| own_list.is_none())
-            .filter_map(|((key, text), _)| Some((key, text?)))
-            .collect()
+        let overrides = record.own_access_lists().text_by_direction();
+
+        let mut inherited = Vec::new();
+        for ((direction, default_list), (_, own_list)) in defaults.into_iter().zip(overrides) {
+            if let Some(text) = default_list
+                && own_list.is_none()
+            {
+                inherited.push((direction, text));
+            }
+        }
+        inherited
     }
 
     /// Converts an attachment to JSON, adding inherited access lists as `network_in` and

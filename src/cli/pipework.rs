@@ -93,18 +93,16 @@ impl PipeworkCompatCommand {
         match parsed.action {
             // `--wait` runs inside a container, where there is no netpipe state to build a context
             // from.
-            PipeworkAction::Wait(ifname) => interface_wait::wait_until_any_ready(
-                &[ifname],
-                None,
-                &Interrupt::install_handlers()?,
-            )
-            .map(|_| ()),
+            PipeworkAction::Wait(ifname) => {
+                let interrupt = Interrupt::install_handlers()?;
+                interface_wait::wait_until_any_ready(&[ifname], None, &interrupt)?;
+                Ok(())
+            }
             // There is nothing to roll back, so keep the default signal handling.
-            PipeworkAction::Run(command) => exec_in_guest_netns(
-                &open_context(StoreAccessMode::Claim, Interrupt::default())?,
-                out,
-                &command,
-            ),
+            PipeworkAction::Run(command) => {
+                let ctx = open_context(StoreAccessMode::Claim, Interrupt::default())?;
+                exec_in_guest_netns(&ctx, out, &command)
+            }
             PipeworkAction::Attach(attach_args) => {
                 let store_access = StoreAccessMode::from_read_only_flag(self.dry_run);
                 let ctx = open_context(store_access, Interrupt::install_handlers()?)?;
@@ -157,14 +155,11 @@ fn attach_guest(
     let guest = resolved.request.target.clone();
     let mut request = resolved.request;
     if dry_run {
-        return out.print_dry_run_commands(pipework::with_container_or_cgroup(
-            ctx,
-            &guest,
-            |guest, wait| {
-                request.target.clone_from(guest);
-                attach::dry_run_attach(ctx, &request, wait)
-            },
-        ));
+        let commands = pipework::with_container_or_cgroup(ctx, &guest, |guest, wait| {
+            request.target.clone_from(guest);
+            attach::dry_run_attach(ctx, &request, wait)
+        });
+        return out.print_dry_run_commands(commands);
     }
 
     let outcome: AttachOutcome = pipework::with_container_or_cgroup(ctx, &guest, |guest, wait| {
@@ -176,21 +171,24 @@ fn attach_guest(
     }
     out.print_json(&AttachOutcomeView::from(&outcome));
 
-    let owner = &outcome.record.owner;
-    if !resolved.keeps_renewing {
-        return Ok(());
+    if resolved.keeps_renewing {
+        ensure_renewer_is_running(ctx, &outcome)?;
     }
+    Ok(())
+}
 
-    // A DHCP renewer from an earlier attach is still running, unless its link was removed. Start a
-    // new renewer only if none is left.
+/// Starts a background DHCP renewer unless the attachment has one. A renewer from an earlier attach
+/// is still running, unless its link was removed.
+fn ensure_renewer_is_running(ctx: &Context, outcome: &AttachOutcome) -> Result<()> {
+    let owner = &outcome.record.owner;
     let has_no_renewer = if outcome.may_have_stale_renewer() {
         renewer_process::wait_for_exit(ctx, owner)?
     } else {
         renewer_process::find_renewer_pid(ctx, owner).is_none()
     };
+
     if has_no_renewer {
-        renewer_process::start_in_background(ctx, owner).map(drop)
-    } else {
-        Ok(())
+        renewer_process::start_in_background(ctx, owner)?;
     }
+    Ok(())
 }

@@ -73,25 +73,25 @@ fn print_planned_change(
     }
 }
 
+fn count_changes(plan: &apply::ApplyPlan, action: ChangeAction) -> usize {
+    plan.changes
+        .iter()
+        .filter(|(change, _)| change.action == action)
+        .count()
+}
+
 /// Prints a plan, and returns whether it has any changes. Fails if a change is impossible.
 pub fn print_plan(plan: &apply::ApplyPlan, out: &ConsolePrinter) -> Result<bool> {
     let views: Vec<_> = plan.changes.iter().map(change_to_json).collect();
-    let [add, change, remove] = [
-        ChangeAction::Add,
-        ChangeAction::Change,
-        ChangeAction::Remove,
-    ]
-    .map(|action| {
-        plan.changes
-            .iter()
-            .filter(|(change, _)| change.action == action)
-            .count()
-    });
+    let add = count_changes(plan, ChangeAction::Add);
+    let change = count_changes(plan, ChangeAction::Change);
+    let remove = count_changes(plan, ChangeAction::Remove);
     out.print_json(&json!({
         "add": add, "change": change, "remove": remove,
         "unchanged": plan.unchanged, "changes": views, "kept": plan.prunable,
     }));
 
+    // Print a heading whenever the kind of object changes. Removals get their own headings.
     let mut section = None;
     for (change, commands) in &plan.changes {
         let change_section = (change.kind, change.action == ChangeAction::Remove);

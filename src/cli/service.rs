@@ -110,24 +110,20 @@ fn format_table_rows(services: &[ServiceView], out: &ConsolePrinter) -> Vec<Vec<
         let name = service.name.to_string();
         let tenant = service.tenant.to_string();
         let service_cells = [name, comma_list_or_dash(&service.addresses), tenant];
-        let mut backend_rows = Vec::from_iter(
-            service
-                .backends
-                .iter()
-                .map(|backend| format_backend_cells(backend, out)),
-        );
-        if backend_rows.is_empty() {
-            backend_rows.push(["-"; 5].map(String::from));
+
+        if service.backends.is_empty() {
+            let placeholders = ["-"; 5].map(String::from);
+            rows.push([&service_cells[..], &placeholders[..]].concat());
         }
-        rows.extend(
-            backend_rows
-                .iter()
-                .map(|backend_cells| [&service_cells[..], backend_cells].concat()),
-        );
+        for backend in &service.backends {
+            let backend_cells = format_backend_cells(backend, out);
+            rows.push([&service_cells[..], &backend_cells[..]].concat());
+        }
     }
     rows
 }
 
+/// Returns the cells of the columns BACKEND, HOST, STATE, CONNECTIONS and PORTS.
 fn format_backend_cells(backend: &BackendView, out: &ConsolePrinter) -> [String; 5] {
     let connections = backend.connections.map(|count| count.to_string());
     [
@@ -140,13 +136,13 @@ fn format_backend_cells(backend: &BackendView, out: &ConsolePrinter) -> [String;
 }
 
 fn print_backends_and_port_conflicts(services: &[ServiceView], out: &ConsolePrinter) {
+    let has_single_tenant = services
+        .windows(2)
+        .all(|pair| pair[0].tenant == pair[1].tenant);
     let mut hideable = vec!["PORTS"];
-    hideable.extend(
-        services
-            .windows(2)
-            .all(|pair| pair[0].tenant == pair[1].tenant)
-            .then_some("TENANT"),
-    );
+    if has_single_tenant {
+        hideable.push("TENANT");
+    }
     out.print_table_to_fit(
         &split_column_names(TABLE_HEADER),
         &hideable,

@@ -102,6 +102,7 @@ impl SetupCommand {
         let paths = SetupPaths::under_root(&self.root);
         let interrupt = Interrupt::install_handlers()?;
         let manages_units = paths.is_host && !self.no_start && !self.dry_run;
+        // During an undo, this guard keeps the mirroring of networks to Docker suspended.
         let mut _suspended = None;
 
         let plan = if self.undo {
@@ -113,34 +114,13 @@ impl SetupCommand {
             }
             plan_undo()?
         } else {
-            if self.docker_runtime {
-                require_runc_wrapper_file_exists()?;
-            }
-            let member = if self.member {
-                Some(parse_kv_serve_settings(&self.options)?)
-            } else {
-                None
-            };
-            SetupPlan::new(
-                global,
-                member.as_ref(),
-                self.docker_runtime,
-                paths.clone(),
-                interrupt,
-            )?
+            self.plan_install(global, &paths, interrupt)?
         };
-
-        if self.undo
-            && !netpipe_host::dns::fallback::FallbackDnsBlockSymlinkDir::new(&plan.ctx.state_dir)
-                .tracked_netns_cookies()
-                .is_empty()
-        {
-            out.print_warning(
-                "running containers get their engines' DNS back, which asks public servers for \
-                 netpipe's names",
-            );
+        if self.undo {
+            warn_if_engine_dns_returns(&plan.ctx, out);
         }
 
+        // Change the files and units. Print the warnings even if that fails.
         let units = if self.dry_run {
             Ok(Vec::new())
         } else {
@@ -169,7 +149,38 @@ impl SetupCommand {
             let state = if self.undo { "stopped" } else { "running" };
             out.print_line(&format!("{state}: {}", units.join(" ")));
         }
-        if manages_units && !self.undo && !systemd::is_init_system() {
+        self.print_advice(&plan, manages_units, out);
+        Ok(())
+    }
+
+    fn plan_install(
+        &self,
+        global: &GlobalOptions,
+        paths: &SetupPaths,
+        interrupt: Interrupt,
+    ) -> Result<SetupPlan> {
+        if self.docker_runtime {
+            require_runc_wrapper_file_exists()?;
+        }
+
+        let member = if self.member {
+            Some(parse_kv_serve_settings(&self.options)?)
+        } else {
+            None
+        };
+        SetupPlan::new(
+            global,
+            member.as_ref(),
+            self.docker_runtime,
+            paths.clone(),
+            interrupt,
+        )
+    }
+
+    /// Prints what the user should know or do after the setup.
+    fn print_advice(&self, plan: &SetupPlan, manages_units: bool, out: &ConsolePrinter) {
+        let installs_units = manages_units && !self.undo;
+        if installs_units && !systemd::is_init_system() {
             let member = if plan.has_member {
                 "`netpipe kv serve` and "
             } else {
@@ -177,7 +188,7 @@ impl SetupCommand {
             };
             out.print_line(&format!(
                 "next: without systemd, keep {member}`netpipe agent --docker-plugin \
-                 {}` running, from before the engines start",
+                         {}` running, from before the engines start",
                 systemd::DOCKER_PLUGIN_SOCKET
             ));
         }
@@ -190,14 +201,14 @@ impl SetupCommand {
         if !self.undo && !out.is_json() {
             print_engine_cdi_support(&plan.ctx, out);
         }
-        if manages_units && !self.undo {
+
+        if installs_units {
             out.print_line(if plan.has_networks {
                 "next: check this host with `netpipe doctor`"
             } else {
                 "next: netpipe network add shop, and then docker run --network shop IMAGE"
             });
         }
-        Ok(())
     }
 
     fn converge_if_store_moved(&self, plan: &SetupPlan, out: &ConsolePrinter) {
@@ -239,9 +250,10 @@ impl SetupCommand {
         let uninstaller = Uninstaller::new(global, paths.clone())?;
 
         let mut removals = uninstaller.describe_removals(&warn)?;
-        if !sync_man_and_completion_files(Ok(ManPagesAndCompletions::default()), &paths, true, out)
-            .is_empty()
-        {
+        let no_manual_files = || Ok(ManPagesAndCompletions::default());
+        let planned_manual_steps =
+            sync_man_and_completion_files(no_manual_files(), &paths, true, out);
+        if !planned_manual_steps.is_empty() {
             removals.push("the manual pages and completions".into());
         }
 
@@ -253,18 +265,12 @@ impl SetupCommand {
             return Ok(());
         }
 
-        if !self.yes && !out.is_interactive() {
-            let message =
-                "nothing was removed, because there is no terminal to ask for confirmation";
-            return Err(Error::usage(message)
-                .with_hint("to remove all of it: netpipe setup --undo --all --yes"));
-        }
-        if !self.yes && !ConsolePrinter::prompt_yes_no("This cannot be undone. Remove all of it?") {
-            return Err(Error::failed("nothing was removed"));
+        if !self.yes {
+            confirm_uninstall(out)?;
         }
 
         let steps = uninstaller.run(&Interrupt::install_handlers()?, &warn)?;
-        sync_man_and_completion_files(Ok(ManPagesAndCompletions::default()), &paths, false, out);
+        sync_man_and_completion_files(no_manual_files(), &paths, false, out);
         let report = json!({ "done": removals, "would": [] });
         out.print_json_or_line(&report, "removed: everything but netpipe's programs");
 
@@ -300,6 +306,30 @@ impl SetupCommand {
                  edit`, delete the file, and run `netpipe setup` again"
             ));
         }
+    }
+}
+
+/// Asks the user to confirm the removal. Fails if the user declines or there is no terminal.
+fn confirm_uninstall(out: &ConsolePrinter) -> Result<()> {
+    if !out.is_interactive() {
+        let message = "nothing was removed, because there is no terminal to ask for confirmation";
+        return Err(Error::usage(message)
+            .with_hint("to remove all of it: netpipe setup --undo --all --yes"));
+    }
+    if !ConsolePrinter::prompt_yes_no("This cannot be undone. Remove all of it?") {
+        return Err(Error::failed("nothing was removed"));
+    }
+    Ok(())
+}
+
+/// Warns if the undo will unblock the engines' DNS servers in running containers.
+fn warn_if_engine_dns_returns(ctx: &Context, out: &ConsolePrinter) {
+    let blocks = netpipe_host::dns::fallback::FallbackDnsBlockSymlinkDir::new(&ctx.state_dir);
+    if !blocks.tracked_netns_cookies().is_empty() {
+        out.print_warning(
+            "running containers get their engines' DNS back, which asks public servers for \
+             netpipe's names",
+        );
     }
 }
 

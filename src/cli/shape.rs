@@ -73,12 +73,11 @@ define_json_view! {
 
 impl RunCommand for ShapeCommand {
     fn store_access(&self) -> StoreAccessMode {
-        StoreAccessMode::from_read_only_flag(self.dry_run || !self.clear && self.shape.is_empty())
+        StoreAccessMode::from_read_only_flag(self.dry_run || !self.is_change())
     }
 
     fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
-        let requested = self.shape;
-        let is_change = self.clear || !requested.is_empty();
+        let is_change = self.is_change();
         let target = match &self.target {
             Some(arg) => Some(ctx.resolve_single_local_target(&ctx.resolve_target_arg(arg)?)?),
             None => None,
@@ -86,11 +85,7 @@ impl RunCommand for ShapeCommand {
 
         match (&target, &self.ifname) {
             (Some(target), ifname) if is_change => {
-                let shape = if self.clear {
-                    None
-                } else {
-                    Some(requested.validated()?)
-                };
+                let shape = self.validated_shape()?;
                 let ifname = match ifname {
                     Some(ifname) => ifname.clone(),
                     None => shape::require_only_ifname_of_target(ctx, target)?,
@@ -109,6 +104,19 @@ impl RunCommand for ShapeCommand {
 }
 
 impl ShapeCommand {
+    /// Returns whether the command changes the shaping rather than showing it.
+    fn is_change(&self) -> bool {
+        self.clear || !self.shape.is_empty()
+    }
+
+    /// Returns the requested settings, or `None` for `--clear`.
+    fn validated_shape(&self) -> Result<Option<TrafficShape>> {
+        if self.clear {
+            return Ok(None);
+        }
+        Ok(Some(self.shape.validated()?))
+    }
+
     pub fn build_hook_request(
         &self,
         resolve_target: impl Fn(&TargetArg) -> Result<HookTarget>,
@@ -119,11 +127,7 @@ impl ShapeCommand {
         Ok(Some(HookCommand::Shape(ShapeHook {
             target: resolve_target(target)?,
             ifname: self.ifname.clone(),
-            shape: if self.clear {
-                None
-            } else {
-                Some(self.shape.validated()?)
-            },
+            shape: self.validated_shape()?,
         })))
     }
 

@@ -62,11 +62,11 @@ impl RunCommand for ShowAttachmentsCommand {
             ctx,
             attachments.iter().map(|attachment| &attachment.record),
         )?;
-        out.print_json(&Vec::from_iter(
-            attachments
-                .iter()
-                .map(|attachment| attachment_to_json(attachment, &lookup)),
-        ));
+        let views: Vec<_> = attachments
+            .iter()
+            .map(|attachment| attachment_to_json(attachment, &lookup))
+            .collect();
+        out.print_json(&views);
         for attachment in &attachments {
             print_attachment(attachment, &lookup, &ctx.host, out);
         }
@@ -76,6 +76,7 @@ impl RunCommand for ShowAttachmentsCommand {
 
 impl ShowAttachmentsCommand {
     fn find_by_target(&self, ctx: &Context, target: &Target) -> Result<Vec<AttachmentDrift>> {
+        // First try the target as an alias, and then as another name that `netpipe ls` prints.
         let mut matches = ctx.find_attachments_by_alias(target)?;
         if !matches.is_empty() && ctx.resolve_target(target, None).is_ok() {
             // The name belongs to a local container. Keep only the records that still await the
@@ -92,6 +93,7 @@ impl ShowAttachmentsCommand {
             return self.check_selected_for_drift(ctx, target, matches);
         }
 
+        // Otherwise show the target's own interfaces.
         let Some(name) = &self.ifname else {
             return check::list_attachments_with_drift(ctx, target, None);
         };
@@ -239,6 +241,28 @@ fn print_host_link_fields(record: &AttachmentRecord, print_field: &dyn Fn(&str, 
     print_field("router port", comma_list_or_dash(&record.router_port));
 }
 
+/// Prints the attachment's own access lists, and the defaults that it inherits from its network.
+fn print_access_list_fields(
+    record: &AttachmentRecord,
+    lookup: &NetworkAclAndServiceStatusLookup,
+    print_field: &dyn Fn(&str, String),
+) {
+    let narrowed = record
+        .own_access_lists()
+        .narrowed_by_defaults(lookup.network_access_lists(record));
+    for (direction, own_list) in record.own_access_lists().text_by_direction() {
+        let text = match narrowed.iter().find(|(key, _)| *key == direction) {
+            Some((_, effective)) => format!("{effective} ({IMAGE_LABEL_NARROWS_HINT})"),
+            None => comma_list_or_dash(own_list),
+        };
+        print_field(direction, text);
+    }
+
+    for (direction, text) in lookup.inherited_access_lists(record) {
+        print_field(direction, format!("{text} (the network's default)"));
+    }
+}
+
 fn print_attachment(
     attachment: &AttachmentDrift,
     lookup: &NetworkAclAndServiceStatusLookup,
@@ -247,6 +271,7 @@ fn print_attachment(
 ) {
     let record = &attachment.record;
     out.print_line(&format!("{} {}", record.owner.target, record.owner.ifname));
+    // Omit empty fields, which are formatted as a dash.
     let print_field = |name: &str, value: String| {
         if value != "-" {
             out.print_field(name, value);
@@ -278,14 +303,8 @@ fn print_attachment(
     );
 
     for service in record.services() {
-        print_field(
-            "service",
-            format!(
-                "{} {}",
-                service.name,
-                comma_list_or_dash(&service.addresses)
-            ),
-        );
+        let addresses = comma_list_or_dash(&service.addresses);
+        print_field("service", format!("{} {}", service.name, addresses));
     }
     let state = lookup.services.backend_state(&record.owner);
     print_field(
@@ -293,20 +312,7 @@ fn print_attachment(
         comma_list_or_dash(state.map(|state| colourize_backend_state(state, out))),
     );
 
-    let narrowed = record
-        .own_access_lists()
-        .narrowed_by_defaults(lookup.network_access_lists(record));
-    for (key, own_list) in record.own_access_lists().text_by_direction() {
-        match narrowed.iter().find(|entry| entry.0 == key) {
-            Some((_, effective)) => {
-                print_field(key, format!("{effective} ({IMAGE_LABEL_NARROWS_HINT})"));
-            }
-            None => print_field(key, comma_list_or_dash(own_list)),
-        }
-    }
-    for (key, text) in lookup.inherited_access_lists(record) {
-        print_field(key, format!("{text} (the network's default)"));
-    }
+    print_access_list_fields(record, lookup, &print_field);
 
     print_field("sysctls", comma_list_or_dash(&record.sysctls));
     print_field("shape", comma_list_or_dash(record.shape));

@@ -46,6 +46,7 @@ pub fn enter_host_mount_namespace(options: &mut HostGlobalOptions) -> Result<()>
         return Ok(());
     }
 
+    // Collect the paths that must still be reachable after the switch.
     let engine = engine_socket::find(options.engine.as_deref()).ok();
     let state_dir = options.state_dir_or_default();
     let remote = &mut options.remote;
@@ -81,6 +82,7 @@ pub fn enter_host_mount_namespace(options: &mut HostGlobalOptions) -> Result<()>
         return Ok(());
     };
 
+    // Point the options at the host's paths.
     for path in option_paths {
         if let Some(host_path) = host_paths.get(path) {
             path.clone_from(host_path);
@@ -110,21 +112,18 @@ pub fn wait_for_hooks_then_prune(global: &GlobalOptions, out: &ConsolePrinter) -
     }
 
     // Build a new context, because the settings may have changed during the wait.
-    run_and_print_warnings(
-        global.build_context(StoreAccessMode::RESTORE, ctx.interrupt)?,
-        out,
-        |ctx| {
-            let report = session.finish_run_and_prune(ctx)?;
-            for change in &report.changes {
-                out.print_line(change);
-            }
-            for error in &report.errors {
-                out.print_warning(&format!("{error}; see `netpipe check --repair`"));
-            }
-            out.print_line("done: all hooks have run");
-            Ok(())
-        },
-    )
+    let ctx = global.build_context(StoreAccessMode::RESTORE, ctx.interrupt)?;
+    run_and_print_warnings(ctx, out, |ctx| {
+        let report = session.finish_run_and_prune(ctx)?;
+        for change in &report.changes {
+            out.print_line(change);
+        }
+        for error in &report.errors {
+            out.print_warning(&format!("{error}; see `netpipe check --repair`"));
+        }
+        out.print_line("done: all hooks have run");
+        Ok(())
+    })
 }
 
 /// In a Compose hook, returns a context that resolves targets as services of the hook's project
@@ -148,6 +147,7 @@ fn context_with_compose_services(
     ctx: &Context,
 ) -> Result<Context> {
     let mut services = session.list_services(read_ctx)?;
+    // An argument `docker:NAME` means a container, so hide any service with that name.
     services.retain(|name, _| {
         args_with_pipework_verb_from_argv0().all(|arg| arg != *format!("docker:{name}"))
     });
@@ -168,14 +168,12 @@ pub fn run_compose_hook(
     // A hook that is already recorded only restores its objects, and must work while the shared
     // store is unreachable. So check for the record with a context that tolerates an outage.
     let is_read_only = command.store_access().is_read_only();
-    let restore_ctx = global.build_context(
-        if is_read_only {
-            StoreAccessMode::Report
-        } else {
-            StoreAccessMode::RESTORE
-        },
-        interrupt,
-    )?;
+    let restore_mode = if is_read_only {
+        StoreAccessMode::Report
+    } else {
+        StoreAccessMode::RESTORE
+    };
+    let restore_ctx = global.build_context(restore_mode, interrupt)?;
     let restore_ctx = context_with_compose_services(&session, &restore_ctx, &restore_ctx)?;
 
     let objects = command.requested_objects(&restore_ctx);
@@ -196,40 +194,47 @@ pub fn run_compose_hook(
     };
 
     run_and_print_warnings(ctx, out, |ctx| match (command, request, objects) {
-        (Command::Attach(attach), Some(request), _) => attach.print_hook_and_renew_leases(
-            ctx,
-            &session.apply_and_record_link_hook(ctx, request)?,
-            out,
-        ),
+        (Command::Attach(attach), Some(request), _) => {
+            let outcomes = session.apply_and_record_link_hook(ctx, request)?;
+            attach.print_hook_and_renew_leases(ctx, &outcomes, out)
+        }
         (Command::Shape(_), Some(request), _) => {
-            super::shape::print_compose_hook_outcomes(
-                &session.apply_and_record_link_hook(ctx, request)?,
-                out,
-            );
+            let outcomes = session.apply_and_record_link_hook(ctx, request)?;
+            super::shape::print_compose_hook_outcomes(&outcomes, out);
             Ok(())
         }
         (command, Some(request), Some(objects)) => {
             session
                 .apply_and_record_object_hook(ctx, request, &objects, |ctx| command.run(ctx, out))
         }
-        (command, ..) => {
-            let may_undo_hooks = matches!(
-                command,
-                Command::Detach(_)
-                    | Command::Tunnel(_)
-                    | Command::Vlan(_)
-                    | Command::Bridge(_)
-                    | Command::Network(_)
-                    | Command::DirectRoute(_)
-            );
-            command.run(ctx, out)?;
-            if may_undo_hooks && !is_read_only {
-                session.delete_undone_hook_records(ctx)
-            } else {
-                Ok(())
-            }
-        }
+        (command, ..) => run_unrecorded_command(command, &session, ctx, out),
     })
+}
+
+/// Runs a command that is not recorded as a hook. Then deletes the records of the hooks that the
+/// command has undone.
+fn run_unrecorded_command(
+    command: Command,
+    session: &OwnComposeSidecarContext,
+    ctx: &Context,
+    out: &ConsolePrinter,
+) -> Result<()> {
+    let is_read_only = command.store_access().is_read_only();
+    let may_undo_hooks = matches!(
+        command,
+        Command::Detach(_)
+            | Command::Tunnel(_)
+            | Command::Vlan(_)
+            | Command::Bridge(_)
+            | Command::Network(_)
+            | Command::DirectRoute(_)
+    );
+
+    command.run(ctx, out)?;
+    if may_undo_hooks && !is_read_only {
+        session.delete_undone_hook_records(ctx)?;
+    }
+    Ok(())
 }
 
 /// Converts a command into a hook to record. Returns `None` for a command that is run but not
@@ -253,10 +258,8 @@ fn command_to_recordable_hook(
     match (command, objects) {
         (Command::Attach(attach), _) => {
             let definition = AttachLinkArgs::augment_args(clap::Command::new("attach"));
-            let args = clap_matches_to_canonical_argv(
-                &definition,
-                &parse_innermost_subcommand(args_with_pipework_verb_from_argv0())?.1,
-            );
+            let (_, matches) = parse_innermost_subcommand(args_with_pipework_verb_from_argv0())?;
+            let args = clap_matches_to_canonical_argv(&definition, &matches);
             attach
                 .build_hook_request(ctx, args, resolve_target)
                 .map(Some)
@@ -304,9 +307,9 @@ fn clap_matches_to_canonical_argv(definition: &clap::Command, matches: &ArgMatch
         .filter(|arg| !arg.is_global_set())
     {
         let id = arg.get_id().as_str();
-        if !matches.ids().any(|matched_id| matched_id == id)
-            || matches.value_source(id) != Some(ValueSource::CommandLine)
-        {
+        let is_on_command_line = matches.ids().any(|matched_id| matched_id == id)
+            && matches.value_source(id) == Some(ValueSource::CommandLine);
+        if !is_on_command_line {
             continue;
         }
 

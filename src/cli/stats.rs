@@ -44,25 +44,15 @@ impl RunCommand for ContainerStatsCommand {
     const STORE_ACCESS: StoreAccessMode = StoreAccessMode::Read;
 
     fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
-        // Reject the ambiguous `--watch 5`. This needs the raw arguments, because clap does not
-        // report which argument followed the option.
-        let mut args = std::env::args_os().skip_while(|arg| arg != "--watch");
-        let next_arg = args.nth(1).and_then(|arg| arg.into_string().ok());
-        if let Some(number @ 1..=3600_u32) = next_arg.and_then(|arg| arg.parse().ok()) {
-            let error = Error::usage(format!(
-                "`{number}` could be a number of seconds or a container"
-            ));
-            return Err(error.with_hint(format!(
-                "write --watch={number}, or the container before --watch"
-            )));
-        }
+        reject_ambiguous_watch_argument()?;
 
         let has_targets = !self.targets.is_empty();
-        let targets = self
-            .targets
-            .iter()
-            .map(|target| ctx.resolve_local_targets(target));
-        let mut sampler = StatsSampler::new(ctx, targets.collect::<Result<Vec<_>>>()?.concat())?;
+        let mut targets = Vec::new();
+        for target in &self.targets {
+            targets.extend(ctx.resolve_local_targets(target)?);
+        }
+        let mut sampler = StatsSampler::new(ctx, targets)?;
+
         let Some(interval_secs) = self.watch else {
             let stats = sampler.sample()?;
             out.print_json(&stats);
@@ -76,19 +66,40 @@ impl RunCommand for ContainerStatsCommand {
             out.print_json_line(&stats);
             out.clear_screen();
             print_resource_usage(&stats, has_targets, out);
+            print_new_warnings(ctx, &mut printed_warnings, out);
 
-            // Print each warning only once: an unresponsive source warns again on every sample.
-            for warning in ctx.take_warnings() {
-                if printed_warnings.insert(warning.clone()) {
-                    out.print_warning(&warning);
-                }
-            }
             out.check_stdout_open()?;
             ctx.interrupt
                 .sleep_for(Duration::from_secs(interval_secs.into()))?;
         };
-
         out.set_status_if_interrupted(watch_loop())
+    }
+}
+
+/// Rejects `--watch 5`, in which the number could be an interval or a container. This needs the raw
+/// arguments, because clap does not report which argument followed the option.
+fn reject_ambiguous_watch_argument() -> Result<()> {
+    let mut args = std::env::args_os().skip_while(|arg| arg != "--watch");
+    let next_arg = args.nth(1).and_then(|arg| arg.into_string().ok());
+    let Some(number @ 1..=3600_u32) = next_arg.and_then(|arg| arg.parse().ok()) else {
+        return Ok(());
+    };
+
+    let error = Error::usage(format!(
+        "`{number}` could be a number of seconds or a container"
+    ));
+    Err(error.with_hint(format!(
+        "write --watch={number}, or the container before --watch"
+    )))
+}
+
+/// Prints each warning only once, because an unresponsive source warns again on every sample.
+fn print_new_warnings(ctx: &Context, printed_warnings: &mut HashSet<String>, out: &ConsolePrinter) {
+    for warning in ctx.take_warnings() {
+        let is_new = printed_warnings.insert(warning.clone());
+        if is_new {
+            out.print_warning(&warning);
+        }
     }
 }
 
@@ -180,6 +191,7 @@ fn print_host_cpu_memory_disk_and_links(host: &HostStats, out: &ConsolePrinter) 
 
     let rows = host.interfaces.iter().map(|interface| {
         let mut cells = format_interface_row("", interface, out);
+        // The host's table has no CONTAINER column.
         cells.remove(0);
         cells
     });
@@ -249,9 +261,7 @@ fn format_interface_row(
     let format_rate = |traffic: &OneWayTrafficStats| {
         format!("{}/s", format_bytes(traffic.bytes_per_second as u64))
     };
-    let format_count = |counter: fn(&OneWayTrafficStats) -> u64| match counter(&interface.received)
-        + counter(&interface.sent)
-    {
+    let format_count = |count: u64| match count {
         0 => "0".to_owned(),
         total => out.colourize(StatusColour::Warn, &total.to_string()),
     };
@@ -265,10 +275,12 @@ fn format_interface_row(
         text_or_empty(&interface.network),
         format_rate(&interface.received),
         format_rate(&interface.sent),
-        format_count(|traffic| traffic.dropped),
-        format_count(|traffic| traffic.errors),
+        format_count(interface.received.dropped + interface.sent.dropped),
+        format_count(interface.received.errors + interface.sent.errors),
     ];
-    cells.extend(interface.tenant.clone());
+    if let Some(tenant) = &interface.tenant {
+        cells.push(tenant.clone());
+    }
     cells
 }
 

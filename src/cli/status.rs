@@ -61,45 +61,53 @@ impl StatusCommand {
         let health = health.recheck_until_confirmed(&mut ctx, HealthCheckScope::Full)?;
 
         let summary = StatusSummary::read(&ctx, &health);
-        out.print_json(&summary);
-        let rows = summary
-            .hosts
-            .iter()
-            .map(|host| format_host_row(host, &summary, out));
-        out.print_table(
-            &split_column_names("HOST ADDRESS ROLE CONTAINERS STATE"),
-            rows,
-        );
-
-        out.print_line("");
-        for (name, text) in format_store_and_network_summary(&summary) {
-            out.print_line(&format!("{:<9} {text}", format!("{name}:")));
-        }
-
-        out.print_line("");
-        print_findings(
-            &summary.problems,
-            &out.colourize(StatusColour::Bad, "problem"),
-            out,
-        );
-        print_findings(
-            &summary.warnings,
-            &out.colourize(StatusColour::Warn, "warning"),
-            out,
-        );
-
-        let ok = out.colourize(StatusColour::Good, "ok");
-        match (summary.problems.len(), summary.warnings.len()) {
-            (0, 0) => out.print_line(&format!("{ok}: all is well")),
-            (0, count) => out.print_line(&format!(
-                "{ok}: no problems, {}",
-                format_count_with_noun(count, "warning")
-            )),
-            (1, _) => return Err(Error::failed("there is 1 problem")),
-            (count, _) => return Err(Error::failed(format!("there are {count} problems"))),
-        }
-        Ok(())
+        print_summary(&summary, out);
+        print_verdict(&summary, out)
     }
+}
+
+/// Prints the table of hosts, the lines about the store and the networks, and the findings.
+fn print_summary(summary: &StatusSummary, out: &ConsolePrinter) {
+    out.print_json(summary);
+    let rows = summary
+        .hosts
+        .iter()
+        .map(|host| format_host_row(host, summary, out));
+    out.print_table(
+        &split_column_names("HOST ADDRESS ROLE CONTAINERS STATE"),
+        rows,
+    );
+
+    out.print_line("");
+    for (name, text) in format_store_and_network_summary(summary) {
+        out.print_line(&format!("{:<9} {text}", format!("{name}:")));
+    }
+
+    out.print_line("");
+    let problem_label = out.colourize(StatusColour::Bad, "problem");
+    let warning_label = out.colourize(StatusColour::Warn, "warning");
+    print_findings(&summary.problems, &problem_label, out);
+    print_findings(&summary.warnings, &warning_label, out);
+}
+
+/// Prints the final `ok` line, or fails if there are problems.
+fn print_verdict(summary: &StatusSummary, out: &ConsolePrinter) -> Result<()> {
+    match summary.problems.len() {
+        0 => {}
+        1 => return Err(Error::failed("there is 1 problem")),
+        count => return Err(Error::failed(format!("there are {count} problems"))),
+    }
+
+    let ok = out.colourize(StatusColour::Good, "ok");
+    let line = match summary.warnings.len() {
+        0 => format!("{ok}: all is well"),
+        count => format!(
+            "{ok}: no problems, {}",
+            format_count_with_noun(count, "warning")
+        ),
+    };
+    out.print_line(&line);
+    Ok(())
 }
 
 pub(super) fn format_count_with_noun(count: usize, noun: &str) -> String {
@@ -135,8 +143,11 @@ fn format_host_row(
 
 fn format_store_and_network_summary(summary: &StatusSummary) -> Vec<(&'static str, String)> {
     let store = &summary.store;
+    if !store.answers {
+        return vec![("store", "does not respond".into())];
+    }
+
     let location = match &store.copies[..] {
-        _ if !store.answers => return vec![("store", "does not respond".into())],
         [] => store.place.clone(),
         copies => format!(
             "on {}",
@@ -171,6 +182,7 @@ fn format_store_and_network_summary(summary: &StatusSummary) -> Vec<(&'static st
         format_truncated_list(summary.networks.iter().map(format_network)),
     ));
 
+    // List the services with unhealthy backends first, because the list may be truncated.
     let mut services = Vec::from_iter(&summary.services);
     services.sort_by_key(|service| service.healthy == service.backends);
     let services = services.iter().map(|service| {
@@ -197,24 +209,28 @@ fn format_truncated_list(items: impl ExactSizeIterator<Item = String>) -> String
 }
 
 fn format_time_ago(timestamp: Option<u64>) -> String {
-    match timestamp.map(|timestamp| unix_now_secs().saturating_sub(timestamp) / 60) {
-        None => "none".into(),
-        Some(minutes @ ..120) => {
-            format!("{} ago", format_count_with_noun(minutes as usize, "minute"))
-        }
-        Some(minutes @ ..2880) => format!("{} hours ago", minutes / 60),
-        Some(minutes) => format!("{} days ago", minutes / 1440),
+    let Some(timestamp) = timestamp else {
+        return "none".into();
+    };
+    let minutes = unix_now_secs().saturating_sub(timestamp) / 60;
+    let hours = minutes / 60;
+    let days = hours / 24;
+
+    if hours < 2 {
+        format!("{} ago", format_count_with_noun(minutes as usize, "minute"))
+    } else if days < 2 {
+        format!("{hours} hours ago")
+    } else {
+        format!("{days} days ago")
     }
 }
 
 fn print_findings(findings: &[Finding], label: &str, out: &ConsolePrinter) {
     for finding in findings {
-        let host = String::from_iter(
-            finding
-                .host
-                .iter()
-                .map(|host| escape_and_truncate(host) + ": "),
-        );
+        let host = match &finding.host {
+            Some(host) => escape_and_truncate(host) + ": ",
+            None => String::new(),
+        };
         out.print_line(&format!("{label}: {host}{}", finding.detail));
         let fix = finding.fix_hint().replace('\n', "\n       ");
         out.print_line(&format!("  fix: {fix}"));

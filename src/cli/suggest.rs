@@ -16,7 +16,7 @@ use netpipe_spec::{AddressSpec, IfName, StaticAddress};
 /// syntax, or contain a common mistake with `attach`, such as the wrong order.
 pub fn add_corrected_command_hint(args: &[OsString], mut error: clap::Error) -> clap::Error {
     if error.kind() == ErrorKind::ValueValidation
-        && let Some((problem, hint)) =
+        && let Some(Diagnosis { problem, hint }) =
             attach_argv::scan_positional_args(args).and_then(|argv| diagnose_attach_args(&argv))
     {
         let text = format!("{problem}\nhint: {hint}\n");
@@ -54,48 +54,69 @@ fn looks_like_link_name(word: &str) -> bool {
     word.parse::<IfName>().is_ok() && parse_error.is_some_and(|error| !is_misspelt(&error))
 }
 
-/// Diagnoses a common mistake in the arguments of `attach`. Returns a description of the mistake
-/// and a hint with the correction, or `None` if no known mistake matches.
-fn diagnose_attach_args(argv: &OriginalAttachArgv) -> Option<(String, String)> {
-    if let Some(diagnosis) = diagnose_missing_equals(argv) {
-        return Some(diagnosis);
-    }
+/// A mistake in the arguments of `attach`, and its correction.
+struct Diagnosis {
+    problem: String,
+    hint: String,
+}
 
-    let [target, link, third] = [
-        argv.positional_arg(0)?,
-        argv.positional_arg(1)?,
-        argv.positional_arg(2)?,
-    ];
-    if parses_as_address_spec_list(link)
+/// Diagnoses a common mistake in the arguments of `attach`. Returns `None` if no known mistake
+/// matches.
+fn diagnose_attach_args(argv: &OriginalAttachArgv) -> Option<Diagnosis> {
+    diagnose_missing_equals(argv)
+        .or_else(|| diagnose_address_before_link(argv))
+        .or_else(|| diagnose_several_containers(argv))
+        .or_else(|| diagnose_separate_gateway(argv))
+}
+
+/// Diagnoses `attach web 10.0.0.5/24 br0`.
+fn diagnose_address_before_link(argv: &OriginalAttachArgv) -> Option<Diagnosis> {
+    let link = argv.positional_arg(1)?;
+    let third = argv.positional_arg(2)?;
+    let is_swapped = parses_as_address_spec_list(link)
         && link.contains('/')
-        && !parses_as_address_spec_list(third)
-    {
-        let line = argv.format_with_replacements(&[(1, third), (2, link)]);
-        return Some((
-            format!("`{link}` is an address, but the link must come before the address"),
-            line,
-        ));
+        && !parses_as_address_spec_list(third);
+    if !is_swapped {
+        return None;
     }
 
-    if looks_like_link_name(third)
-        && argv
-            .positional_arg(3)
-            .is_some_and(parses_as_address_spec_list)
-    {
-        let line = argv.format_with_replacements(&[(1, third), (2, "")]);
-        return Some((
-            format!("`{third}` is not an address: each command attaches one container to one link"),
-            format!("{line}, and the same for `{link}`; `netpipe batch` attaches many at once"),
-        ));
+    Some(Diagnosis {
+        problem: format!("`{link}` is an address, but the link must come before the address"),
+        hint: argv.format_with_replacements(&[(1, third), (2, link)]),
+    })
+}
+
+/// Diagnoses `attach web db br0 10.0.0.5/24`.
+fn diagnose_several_containers(argv: &OriginalAttachArgv) -> Option<Diagnosis> {
+    let link = argv.positional_arg(1)?;
+    let third = argv.positional_arg(2)?;
+    let fourth = argv.positional_arg(3)?;
+    if !looks_like_link_name(third) || !parses_as_address_spec_list(fourth) {
+        return None;
     }
 
-    let mut positionals =
+    let line = argv.format_with_replacements(&[(1, third), (2, "")]);
+    Some(Diagnosis {
+        problem: format!(
+            "`{third}` is not an address: each command attaches one container to one link"
+        ),
+        hint: format!("{line}, and the same for `{link}`; `netpipe batch` attaches many at once"),
+    })
+}
+
+/// Diagnoses `attach web br0 10.0.0.5/24 10.0.0.1`, whose gateway must be joined with `@`.
+fn diagnose_separate_gateway(argv: &OriginalAttachArgv) -> Option<Diagnosis> {
+    let target = argv.positional_arg(0)?;
+    let mut addresses =
         (2..).map_while(|position| Some((position, argv.positional_arg(position)?)));
-    let (position, gateway) = positionals.find(|(_, word)| word.parse::<IpAddr>().is_ok())?;
+    let (position, gateway) = addresses.find(|(_, word)| word.parse::<IpAddr>().is_ok())?;
+
     let previous = argv.positional_arg(position - 1)?;
     let address: StaticAddress = previous.parse().ok()?;
     let ip: IpAddr = gateway.parse().ok()?;
-    if address.gateway.is_some() || !address.ip.contains(ip) || address.ip.ip() == ip {
+    let could_be_gateway =
+        address.gateway.is_none() && address.ip.contains(ip) && address.ip.ip() != ip;
+    if !could_be_gateway {
         return None;
     }
 
@@ -103,30 +124,32 @@ fn diagnose_attach_args(argv: &OriginalAttachArgv) -> Option<(String, String)> {
         (position - 1, &format!("{previous}@{gateway}")),
         (position, ""),
     ]);
-    Some((
-        format!("`{gateway}` has no prefix length, so it cannot be an address of `{target}`"),
-        format!("if it is the default gateway: {line}"),
-    ))
+    Some(Diagnosis {
+        problem: format!(
+            "`{gateway}` has no prefix length, so it cannot be an address of `{target}`"
+        ),
+        hint: format!("if it is the default gateway: {line}"),
+    })
 }
 
 /// Diagnoses `--hold VALUE` and `--wait VALUE`, whose values must be joined with `=`.
-fn diagnose_missing_equals(argv: &OriginalAttachArgv) -> Option<(String, String)> {
-    let mut indices = argv.positional_indices.iter().filter(|index| **index > 0);
-    indices.find_map(|index| {
+fn diagnose_missing_equals(argv: &OriginalAttachArgv) -> Option<Diagnosis> {
+    for &index in argv.positional_indices.iter().filter(|index| **index > 0) {
         let option = argv.arguments[index - 1].as_str();
-        let value = argv.arguments[*index].as_str();
+        let value = argv.arguments[index].as_str();
         let is_value = match option {
             "--hold" => ["background", "foreground"].contains(&value),
             "--wait" => netpipe_spec::parse_duration_as_seconds(value).is_some(),
             _ => false,
         };
-        is_value.then(|| {
-            (
-                format!("`{option}` and its value must be joined with `=`"),
-                format!("write `{option}={value}`"),
-            )
-        })
-    })
+        if is_value {
+            return Some(Diagnosis {
+                problem: format!("`{option}` and its value must be joined with `=`"),
+                hint: format!("write `{option}={value}`"),
+            });
+        }
+    }
+    None
 }
 
 fn pipework_or_docker_syntax_hints(args: &[OsString]) -> Vec<String> {
@@ -135,14 +158,14 @@ fn pipework_or_docker_syntax_hints(args: &[OsString]) -> Vec<String> {
         .map(|arg| arg.to_str())
         .collect::<Option<_>>()
         .unwrap_or_default();
-    let parsed = pipework::parse_command_line(args.to_vec());
+    let is_pipework_attach = pipework::parse_command_line(args.to_vec())
+        .is_ok_and(|parsed| matches!(parsed.action, PipeworkAction::Attach(_)));
+
     let docker_hint = "write `netpipe attach CONTAINER net:NETWORK`, or `netpipe detach CONTAINER`";
     match texts.as_slice() {
         ["network", "connect" | "disconnect", ..] => return vec![docker_hint.into()],
         ["help", _] => return vec!["`netpipe --help` lists the commands and the topics".into()],
-        _ if !parsed.is_ok_and(|parsed| matches!(parsed.action, PipeworkAction::Attach(_))) => {
-            return Vec::new();
-        }
+        _ if !is_pipework_attach => return Vec::new(),
         _ => {}
     }
 
@@ -156,10 +179,10 @@ fn pipework_or_docker_syntax_hints(args: &[OsString]) -> Vec<String> {
             format!("write `netpipe attach {target} {link} {address}`"),
             format!("as with pipework: `netpipe pipework {link} {target} {address}`"),
         ],
-        texts => shlex::try_join(texts.iter().copied())
-            .map(|line| format!("write `netpipe pipework {line}`"))
-            .into_iter()
-            .collect(),
+        texts => match shlex::try_join(texts.iter().copied()) {
+            Ok(line) => vec![format!("write `netpipe pipework {line}`")],
+            Err(_) => Vec::new(),
+        },
     }
 }
 

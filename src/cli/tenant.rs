@@ -116,18 +116,16 @@ struct TenantAcrossHosts {
 
 impl TenantAcrossHosts {
     fn read(ctx: &Context, tenants: Vec<tenant::LocalTenantOverview>) -> Result<Vec<Self>> {
-        let mut by_name: BTreeMap<_, _> = tenants
-            .into_iter()
-            .map(|local| {
-                (
-                    local.name.clone(),
-                    Self {
-                        local,
-                        remote_hosts: Vec::new(),
-                    },
-                )
-            })
-            .collect();
+        let mut by_name = BTreeMap::new();
+        for local in tenants {
+            by_name.insert(
+                local.name.clone(),
+                Self {
+                    local,
+                    remote_hosts: Vec::new(),
+                },
+            );
+        }
 
         let is_in_listed_tenant = |record: &AttachmentRecord| {
             record
@@ -140,9 +138,9 @@ impl TenantAcrossHosts {
 
         for host in hosts {
             for (name, attachments) in host.split_by_tenant() {
-                by_name
-                    .entry(name)
-                    .and_modify(|tenant| tenant.remote_hosts.push(attachments));
+                if let Some(tenant) = by_name.get_mut(&name) {
+                    tenant.remote_hosts.push(attachments);
+                }
             }
         }
         Ok(by_name.into_values().collect())
@@ -201,6 +199,11 @@ fn format_table_row(overview: &TenantAcrossHosts) -> Vec<String> {
         .map(|mapping| usize::from(mapping.count))
         .sum();
     let is_elsewhere = !tenant.is_up && !tenant.is_needed && !overview.remote_hosts.is_empty();
+    let state = if is_elsewhere {
+        "elsewhere"
+    } else {
+        router_state_label(tenant)
+    };
 
     vec![
         tenant.name.to_string(),
@@ -209,12 +212,7 @@ fn format_table_row(overview: &TenantAcrossHosts) -> Vec<String> {
         ports.to_string(),
         comma_list_or_dash(&tenant.uplink),
         tenant.router.clone(),
-        if is_elsewhere {
-            "elsewhere"
-        } else {
-            router_state_label(tenant)
-        }
-        .to_owned(),
+        state.to_owned(),
     ]
 }
 
@@ -224,8 +222,12 @@ fn print_tenant_table(tenants: &[TenantAcrossHosts], out: &ConsolePrinter) {
     let mut header = split_column_names("TENANT NETWORKS ATTACHMENTS PORTS UPLINK ROUTER STATE");
     let has_remote_hosts = tenants.iter().any(|tenant| !tenant.remote_hosts.is_empty());
     let has_exits = tenants.iter().any(|tenant| tenant.local.exit.is_some());
-    header.extend(has_exits.then_some("EXIT"));
-    header.extend(has_remote_hosts.then_some("HOSTS"));
+    if has_exits {
+        header.push("EXIT");
+    }
+    if has_remote_hosts {
+        header.push("HOSTS");
+    }
 
     let rows = tenants.iter().map(|tenant| {
         let hosts: BTreeSet<_> = tenant
@@ -233,8 +235,12 @@ fn print_tenant_table(tenants: &[TenantAcrossHosts], out: &ConsolePrinter) {
             .map(|record| &record.owner.host)
             .collect();
         let mut row = format_table_row(tenant);
-        row.extend(has_exits.then(|| comma_list_or_dash(&tenant.local.exit)));
-        row.extend(has_remote_hosts.then(|| comma_list_or_dash(hosts)));
+        if has_exits {
+            row.push(comma_list_or_dash(&tenant.local.exit));
+        }
+        if has_remote_hosts {
+            row.push(comma_list_or_dash(hosts));
+        }
         row
     });
     out.print_table_to_fit(&header, &["ROUTER", "UPLINK"], rows);
@@ -262,30 +268,33 @@ impl RunCommand for TenantCommand {
                 }
             }
             Self::Set(set) => set.run(ctx, out)?,
-            Self::Del(TenantNameArg { tenant }) => {
-                stray_links::refuse_network_removal_if_strays(ctx, |_, spec| {
-                    spec.tenant.as_ref() == Some(&tenant)
-                })?;
-                let networks: Vec<NetworkName> = tenant::delete_with_all_networks(ctx, &tenant)?;
-                mirrored_network::sync_changed_networks(ctx, &networks);
-
-                let removed = !networks.is_empty();
-                let line = if removed {
-                    format!(
-                        "removed: tenant {tenant}, with {}",
-                        netpipe_spec::join_with_commas(&networks)
-                    )
-                } else {
-                    format!("not there: tenant {tenant}")
-                };
-                out.print_json_or_line(
-                    &json!({ "name": tenant, "removed": removed, "networks": networks }),
-                    &line,
-                );
-            }
+            Self::Del(TenantNameArg { tenant }) => delete_tenant(ctx, &tenant, out)?,
         }
         Ok(())
     }
+}
+
+fn delete_tenant(ctx: &Context, tenant: &TenantName, out: &ConsolePrinter) -> Result<()> {
+    stray_links::refuse_network_removal_if_strays(ctx, |_, spec| {
+        spec.tenant.as_ref() == Some(tenant)
+    })?;
+    let networks: Vec<NetworkName> = tenant::delete_with_all_networks(ctx, tenant)?;
+    mirrored_network::sync_changed_networks(ctx, &networks);
+
+    let removed = !networks.is_empty();
+    let line = if removed {
+        format!(
+            "removed: tenant {tenant}, with {}",
+            netpipe_spec::join_with_commas(&networks)
+        )
+    } else {
+        format!("not there: tenant {tenant}")
+    };
+    out.print_json_or_line(
+        &json!({ "name": tenant, "removed": removed, "networks": networks }),
+        &line,
+    );
+    Ok(())
 }
 
 fn print_tenant_details(overview: &TenantAcrossHosts, out: &ConsolePrinter) {
@@ -337,7 +346,9 @@ fn print_access_lists(overview: &TenantAcrossHosts, out: &ConsolePrinter) {
     let mut rows = Vec::new();
     for (target, network, lists) in default_lists.chain(container_lists) {
         for (key, text) in lists.text_by_direction() {
-            rows.extend(text.map(|text| vec![target.clone(), network.clone(), key.into(), text]));
+            if let Some(text) = text {
+                rows.push(vec![target.clone(), network.clone(), key.into(), text]);
+            }
         }
     }
 
@@ -358,13 +369,19 @@ fn print_tenant_attachment_table(overview: &TenantAcrossHosts, out: &ConsolePrin
             comma_list_or_dash(record.static_and_leased_addresses()),
             comma_list_or_dash(&record.publish),
         ];
-        row.extend(has_remote_hosts.then(|| record.owner.host.clone()));
+        if has_remote_hosts {
+            row.push(record.owner.host.clone());
+        }
         row
     });
 
     let mut header = split_column_names("TARGET IFNAME NETWORK ADDRESSES PORTS");
-    header.extend(has_remote_hosts.then_some("HOST"));
+    if has_remote_hosts {
+        header.push("HOST");
+    }
     let mut hideable = vec!["IFNAME"];
-    hideable.extend((overview.local.networks.len() == 1).then_some("NETWORK"));
+    if overview.local.networks.len() == 1 {
+        hideable.push("NETWORK");
+    }
     out.print_table_to_fit(&header, &hideable, rows);
 }

@@ -108,14 +108,13 @@ impl TopologyApplyArgs {
 
     fn read_file_text(&self) -> Result<String> {
         let name = self.file_display_name();
-        let read_failed_message = || format!("cannot read `{name}`");
-        let bytes =
-            read_file_or_stdin(&self.file, MAX_TOPOLOGY_FILE_BYTES).map_err(|error| match error
-                .kind()
-            {
-                ErrorKind::NotFound => Error::not_found(read_failed_message()).with_cause(error),
-                _ => Error::failed(read_failed_message()).with_cause(error),
-            })?;
+        let bytes = read_file_or_stdin(&self.file, MAX_TOPOLOGY_FILE_BYTES).map_err(|error| {
+            let message = format!("cannot read `{name}`");
+            match error.kind() {
+                ErrorKind::NotFound => Error::not_found(message).with_cause(error),
+                _ => Error::failed(message).with_cause(error),
+            }
+        })?;
 
         if bytes.len() as u64 > MAX_TOPOLOGY_FILE_BYTES {
             return Err(Error::usage(format!(

@@ -70,19 +70,15 @@ impl FromStr for DestinationArg {
     /// without a port, and `netns:vrf:80` can be read both ways.
     fn from_str(text: &str) -> Result<Self> {
         let without_port = text.parse::<TraceEndpointArg>();
-        let with_port = text.rsplit_once(':').and_then(|(prefix, port)| {
-            let has_target_prefix = prefix.contains(':') && text.parse::<IpAddr>().is_err();
-            let port = port.parse().ok().filter(|port| *port > 0);
-            let unbracketed = prefix
-                .strip_prefix('[')
-                .and_then(|rest| rest.strip_suffix(']'));
-            let endpoint = unbracketed.unwrap_or(prefix).parse().ok();
-            if without_port.is_err() || has_target_prefix {
-                endpoint.zip(port)
-            } else {
-                None
-            }
-        });
+
+        // If the whole text is a valid endpoint, also split it only when it looks like
+        // `KIND:NAME:PORT`.
+        let has_target_prefix = text.matches(':').count() >= 2 && text.parse::<IpAddr>().is_err();
+        let with_port = if without_port.is_err() || has_target_prefix {
+            split_endpoint_and_port(text)
+        } else {
+            None
+        };
 
         let without_port = match with_port {
             Some(_) => without_port.ok(),
@@ -95,19 +91,29 @@ impl FromStr for DestinationArg {
     }
 }
 
+/// Parses `ENDPOINT:PORT` or `[ENDPOINT]:PORT`.
+fn split_endpoint_and_port(text: &str) -> Option<(TraceEndpointArg, u16)> {
+    let (prefix, port) = text.rsplit_once(':')?;
+    let port = port.parse::<u16>().ok().filter(|port| *port > 0)?;
+    let unbracketed = prefix
+        .strip_prefix('[')
+        .and_then(|rest| rest.strip_suffix(']'));
+    let endpoint = unbracketed.unwrap_or(prefix).parse().ok()?;
+    Some((endpoint, port))
+}
+
 impl DestinationArg {
+    /// Picks one interpretation. If both are possible, the one without a port wins only if that
+    /// endpoint exists.
     fn into_endpoint_and_port(
         self,
         exists: impl Fn(&TraceEndpointArg) -> bool,
     ) -> Option<(TraceEndpointArg, Option<u16>)> {
-        let without_port = self
-            .without_port
-            .filter(|endpoint| self.with_port.is_none() || exists(endpoint));
-        match without_port {
-            Some(endpoint) => Some((endpoint, None)),
-            None => self
-                .with_port
-                .map(|(endpoint, port)| (endpoint, Some(port))),
+        match (self.without_port, self.with_port) {
+            (Some(endpoint), None) => Some((endpoint, None)),
+            (Some(endpoint), Some(_)) if exists(&endpoint) => Some((endpoint, None)),
+            (_, Some((endpoint, port))) => Some((endpoint, Some(port))),
+            (None, None) => None,
         }
     }
 }
@@ -125,70 +131,74 @@ impl RunCommand for TracePathCommand {
             destination.ok_or_else(|| Error::usage("no destination is given"))?;
 
         let separate_port = self.port.or(self.named_port);
-        if inline_port
-            .zip(separate_port)
-            .is_some_and(|(inline_port, separate_port)| inline_port != separate_port)
-        {
+        if inline_port.is_some() && separate_port.is_some() && inline_port != separate_port {
             return Err(Error::usage("two ports are given").with_hint("specify only one port"));
         }
         let port = inline_port.or(separate_port);
 
         let trace_result = trace::trace_and_probe_path(ctx, &self.from, &to, port)?;
-        out.print_json(&trace_result);
-        if !trace_result.hops.is_empty() {
-            let rows = trace_result
-                .hops
-                .iter()
-                .map(|hop| vec![hop.at.clone(), hop.link.clone(), hop.detail.clone()]);
-            out.print_table(&split_column_names("AT LINK DETAIL"), rows);
-        }
-
-        let port = port.map(|port| format!(" port {port}")).unwrap_or_default();
-        let results: Vec<_> = std::iter::once(&trace_result)
-            .chain(&trace_result.others)
-            .collect();
-        let hosts = BTreeSet::from_iter(results.iter().filter_map(|result| result.host.as_ref()));
-        for result in &results {
-            let host = match &result.host {
-                Some(host) if hosts.len() > 1 => format!(" on {}", escape_and_truncate(host)),
-                _ => String::new(),
-            };
-            let endpoints = format!(
-                "{} to {} ({}{port}){host}",
-                result.from, result.to, result.address
-            );
-            print_trace_result(result, &endpoints, results.len() > 1, out);
-        }
-
-        let backends = trace_result
-            .service
-            .iter()
-            .flat_map(|service| &service.backends);
-        for backend in backends.filter(|backend| !backend.is_healthy()) {
-            let state = colourize_backend_state(backend.state, out);
-            out.print_line(&format!(
-                "left out: {} on {} is {state}",
-                backend.target, backend.host
-            ));
-        }
-
-        let notes = BTreeSet::from_iter(results.iter().flat_map(|result| &result.notes));
-        for note in notes {
-            out.print_line(&format!(
-                "{}: {note}",
-                out.colourize(StatusColour::Warn, "note")
-            ));
-        }
-
-        if results.len() > 1 {
-            let reached = results.iter().filter(|result| result.reached).count();
-            let total = results.len();
-            out.print_line(&format!("reached: {reached} of {total} addresses"));
-        }
+        print_report(&trace_result, port, out);
         if !trace_result.reached {
             out.set_exit_status(1);
         }
         Ok(())
+    }
+}
+
+/// Prints the hops, the result for each tested address, and the notes.
+fn print_report(trace_result: &trace::TraceResult, port: Option<u16>, out: &ConsolePrinter) {
+    out.print_json(trace_result);
+    if !trace_result.hops.is_empty() {
+        let rows = trace_result
+            .hops
+            .iter()
+            .map(|hop| vec![hop.at.clone(), hop.link.clone(), hop.detail.clone()]);
+        out.print_table(&split_column_names("AT LINK DETAIL"), rows);
+    }
+
+    // Name each result's host only if the results are from several hosts.
+    let port = port.map(|port| format!(" port {port}")).unwrap_or_default();
+    let results: Vec<_> = std::iter::once(trace_result)
+        .chain(&trace_result.others)
+        .collect();
+    let hosts = BTreeSet::from_iter(results.iter().filter_map(|result| result.host.as_ref()));
+    for result in &results {
+        let host = match &result.host {
+            Some(host) if hosts.len() > 1 => format!(" on {}", escape_and_truncate(host)),
+            _ => String::new(),
+        };
+        let endpoints = format!(
+            "{} to {} ({}{port}){host}",
+            result.from, result.to, result.address
+        );
+        print_trace_result(result, &endpoints, results.len() > 1, out);
+    }
+
+    // List the service's backends that were not tested because they are not healthy.
+    let backends = trace_result
+        .service
+        .iter()
+        .flat_map(|service| &service.backends);
+    for backend in backends.filter(|backend| !backend.is_healthy()) {
+        let state = colourize_backend_state(backend.state, out);
+        out.print_line(&format!(
+            "left out: {} on {} is {state}",
+            backend.target, backend.host
+        ));
+    }
+
+    let notes = BTreeSet::from_iter(results.iter().flat_map(|result| &result.notes));
+    for note in notes {
+        out.print_line(&format!(
+            "{}: {note}",
+            out.colourize(StatusColour::Warn, "note")
+        ));
+    }
+
+    if results.len() > 1 {
+        let reached = results.iter().filter(|result| result.reached).count();
+        let total = results.len();
+        out.print_line(&format!("reached: {reached} of {total} addresses"));
     }
 }
 

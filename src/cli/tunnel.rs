@@ -169,26 +169,13 @@ impl TunnelAddArgs {
     }
 
     fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
-        let dry_run = self.dry_run;
         let spec = self.to_spec();
 
         if self.exact {
-            let name = spec.name.clone();
-            let object = ExactObjectRequest::for_tunnel(ctx, spec)?;
-            if dry_run {
-                return exact_output::print_dry_run(ctx, &object, out);
-            }
-
-            let result = object.apply(ctx)?;
-            let view = json!(TunnelView::from(
-                &tunnel::require_recorded_or_foreign_tunnel(ctx, &name)?
-            ));
-            let description = format!("tunnel {name}, MTU {}", view["mtu"]);
-            exact_output::print_bridge_or_tunnel_outcome(&result, view, &description, out);
-            return Ok(());
+            return self.run_exact(ctx, spec, out);
         }
 
-        if dry_run {
+        if self.dry_run {
             return out.print_dry_run_commands(tunnel::dry_run_add(
                 ctx,
                 &spec,
@@ -219,6 +206,23 @@ impl TunnelAddArgs {
         view["state"] = "active".into();
         let description = format!("tunnel {}, MTU {}", spec.name, view["mtu"]);
         out.print_change("made", added.changed, view, &description);
+        Ok(())
+    }
+
+    /// Runs `tunnel add --exact`, which changes an existing tunnel to match `spec`.
+    fn run_exact(&self, ctx: &Context, spec: TunnelSpec, out: &ConsolePrinter) -> Result<()> {
+        let name = spec.name.clone();
+        let object = ExactObjectRequest::for_tunnel(ctx, spec)?;
+        if self.dry_run {
+            return exact_output::print_dry_run(ctx, &object, out);
+        }
+
+        let result = object.apply(ctx)?;
+
+        let entry = tunnel::require_recorded_or_foreign_tunnel(ctx, &name)?;
+        let view = json!(TunnelView::from(&entry));
+        let description = format!("tunnel {name}, MTU {}", view["mtu"]);
+        exact_output::print_bridge_or_tunnel_outcome(&result, view, &description, out);
         Ok(())
     }
 }
@@ -354,16 +358,21 @@ fn encap_params_of_list_entry(entry: &TunnelListEntry) -> &TunnelEncapParams {
 const PLACEHOLDER_ENCAP: TunnelEncapParams =
     netpipe_sys::tunnel::empty_encap_params(TunnelKind::Gre);
 
+/// The TTL setting that makes a tunnel copy the TTL of the inner packet.
+const INHERIT_TTL: u8 = 0;
+/// The TOS setting that makes a tunnel copy the TOS of the inner packet.
+const INHERIT_TOS: u8 = 1;
+
+fn format_or_inherit(number: u8, inherit_value: u8) -> String {
+    if number == inherit_value {
+        "inherit".to_owned()
+    } else {
+        number.to_string()
+    }
+}
+
 impl TunnelView<'_> {
     fn print_details(&self, out: &ConsolePrinter) {
-        let format_or_inherit = |number: u8, inherit_value: u8| {
-            if number == inherit_value {
-                "inherit".to_owned()
-            } else {
-                number.to_string()
-            }
-        };
-
         out.print_line(self.name);
         out.print_field("kind", self.kind);
         out.print_field("state", self.state);
@@ -377,8 +386,8 @@ impl TunnelView<'_> {
         }
 
         out.print_field("dev", comma_list_or_dash(self.dev));
-        out.print_field("ttl", format_or_inherit(self.ttl, 0));
-        out.print_field("tos", format_or_inherit(self.tos, 1));
+        out.print_field("ttl", format_or_inherit(self.ttl, INHERIT_TTL));
+        out.print_field("tos", format_or_inherit(self.tos, INHERIT_TOS));
         if self.kind == TunnelKind::Vxlan {
             out.print_field("learning", if self.learning { "on" } else { "off" });
         }
@@ -398,15 +407,16 @@ impl TunnelView<'_> {
 }
 
 fn format_table_row(view: &TunnelView<'_>) -> Vec<String> {
+    let mut remotes = Vec::from_iter(view.remote);
+    if view.kind != TunnelKind::Vxlan {
+        remotes.extend_from_slice(view.peers);
+    }
+
     vec![
         view.name.to_owned(),
         view.kind.to_string(),
         comma_list_or_dash(view.local),
-        comma_list_or_dash(
-            view.remote
-                .iter()
-                .chain(view.peers.iter().filter(|_| view.kind != TunnelKind::Vxlan)),
-        ),
+        comma_list_or_dash(remotes),
         comma_list_or_dash(view.key.or(view.vni)),
         view.mtu.to_string(),
         comma_list_or_dash(view.bridge),

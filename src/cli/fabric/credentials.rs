@@ -73,7 +73,10 @@ impl JoinTokenCommand {
                 let id: Option<TokenId> = token.map(|arg| arg.parse()).transpose()?;
                 let admin = open_admin("revoke a token")?;
                 let ids = match id {
-                    Some(id) => admin.revoke_token(id).map(|()| vec![id])?,
+                    Some(id) => {
+                        admin.revoke_token(id)?;
+                        vec![id]
+                    }
                     None => admin.revoke_all_tokens()?,
                 };
 

@@ -70,8 +70,8 @@ impl FabricAddArgs {
         }
 
         out.print_json(&report);
-        if let Ok(settings) = global.load_settings()
-            && report.created
+        if report.created
+            && let Ok(settings) = global.load_settings()
             && let Some(membership) = settings.membership
         {
             let transport = membership.fabric.transport;
@@ -80,15 +80,7 @@ impl FabricAddArgs {
             out.print_line(&format!(
                 "created: fabric over {transport}, with {name} at {address}"
             ));
-            if systemd::is_init_system() {
-                let paths = SetupPaths::for_this_host();
-                setup::sync_man_and_completion_files(
-                    setup::render_man_and_completions(&paths),
-                    &paths,
-                    false,
-                    out,
-                );
-            }
+            install_man_pages_if_systemd(out);
         }
 
         for host in &report.hosts {
@@ -101,6 +93,14 @@ impl FabricAddArgs {
             });
         }
         result
+    }
+}
+
+fn install_man_pages_if_systemd(out: &ConsolePrinter) {
+    if systemd::is_init_system() {
+        let paths = SetupPaths::for_this_host();
+        let manual_files = setup::render_man_and_completions(&paths);
+        setup::sync_man_and_completion_files(manual_files, &paths, false, out);
     }
 }
 

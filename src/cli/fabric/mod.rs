@@ -31,9 +31,13 @@ use netpipe_tenants::drain::{self, DrainWaitOptions};
 
 const SECONDS_PER_DAY: u64 = 24 * 60 * 60;
 
-/// How many other hosts a newly joined host probes, and how long it waits for those hosts to learn
-/// of the join.
-const JOIN_PROBE_COUNT_AND_TIMEOUT: (usize, Duration) = (16, Duration::from_secs(3));
+/// How many other hosts a newly joined host probes.
+const JOIN_PROBE_COUNT: usize = 16;
+/// How long a newly joined host waits for the probed hosts to learn of the join.
+const JOIN_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The maximum length of a join token that is read from standard input.
+const MAX_TOKEN_BYTES: u64 = 4096;
 
 /// Manage a fabric: a cluster of hosts that share all tenant networks
 #[derive(Debug, Subcommand)]
@@ -244,37 +248,7 @@ impl FabricCommand {
                     control_port,
                     recover,
                 };
-                let changes_mtu = underlay.mtu.is_some();
-                let enrolment = enrol_and_install_man_pages(out, |interrupt| {
-                    netpipe_fabric::init(global, init_options, underlay.into(), interrupt)
-                })?;
-                if enrolment.is_new {
-                    warn_if_unencrypted_or_firewalled(&enrolment.ctx);
-                }
-
-                // Create no token if the command only changes `--mtu`: `fabric status` suggests
-                // that command, and users paste its output into bug reports.
-                let wants_token = enrolment.is_new || recover || !changes_mtu || out.is_json();
-                let token = if wants_token
-                    && let Ok(admin) =
-                        FabricAdminClient::open_for_command(&enrolment.ctx, "create a token")
-                {
-                    Some(admin.create_token(SECONDS_PER_DAY, None)?)
-                } else {
-                    None
-                };
-
-                let verb = if recover { "recovered" } else { "created" };
-                let is_new = enrolment.is_new || recover;
-                probe_and_print_join_result(
-                    out,
-                    &EnrolmentOutcome {
-                        is_new,
-                        ..enrolment
-                    },
-                    verb,
-                    token.as_ref(),
-                )
+                init_fabric(global, out, init_options, underlay)
             }
             Self::Token(tokens) => tokens.run(global, out),
             Self::RotateCa => credentials::rotate_ca(global, out),
@@ -302,27 +276,7 @@ impl FabricCommand {
                     prompt_before_leaving_fabric(global)?;
                 }
 
-                let wait_options = DrainWaitOptions {
-                    timeout: timeout.map_or(drain::DEFAULT_DRAIN_TIMEOUT, Duration::from_secs),
-                    progress: &ConsolePrinter::print_notice,
-                };
-                let (was_member, warnings) = netpipe_fabric::leave(
-                    global,
-                    force,
-                    wait_options,
-                    &Interrupt::install_handlers()?,
-                )?;
-                for warning in &warnings {
-                    out.print_warning(warning);
-                }
-
-                let line = if was_member {
-                    "left: the fabric"
-                } else {
-                    "unchanged: this host is not in a fabric"
-                };
-                out.print_json_or_line(&json!({ "left": was_member }), line);
-                Ok(())
+                leave_fabric(global, out, force, timeout)
             }
             Self::Backup { file } => save_backup(global, out, &file),
             Self::Restore {
@@ -330,18 +284,80 @@ impl FabricCommand {
                 own: underlay,
             } => restore_from_backup(global, out, &file, underlay.into()),
             Self::Status => status::probe_and_print_fabric_status(global, out),
-            Self::Controller => {
-                netpipe_sys::heap::tune_malloc_for_low_memory();
-                match std::env::var("NETPIPE_LOG_FORMAT").as_deref() {
-                    Ok("text") => {
-                        logging::init_server_log("warn", ConsolePrinter::print_json_log_line);
-                    }
-                    _ => logging::init_json_log("warn", ConsolePrinter::print_json_log_line),
-                }
-                netpipe_fabric::controller::run(global, &Interrupt::install_handlers()?)
-            }
+            Self::Controller => run_controller(global),
         }
     }
+}
+
+/// Runs `fabric init`, and prints the join command.
+fn init_fabric(
+    global: &GlobalOptions,
+    out: &ConsolePrinter,
+    init_options: FabricInitOptions,
+    underlay: UnderlayAddressAndMtuArgs,
+) -> Result<()> {
+    let recover = init_options.recover;
+    let changes_mtu = underlay.mtu.is_some();
+    let mut enrolment = enrol_and_install_man_pages(out, |interrupt| {
+        netpipe_fabric::init(global, init_options, underlay.into(), interrupt)
+    })?;
+    if enrolment.is_new {
+        warn_if_unencrypted_or_firewalled(&enrolment.ctx);
+    }
+
+    // From here on, treat a recovered fabric like a new one.
+    if recover {
+        enrolment.is_new = true;
+    }
+
+    // Create no token if the command only changes `--mtu`: `fabric status` suggests that command,
+    // and users paste its output into bug reports.
+    let wants_token = enrolment.is_new || !changes_mtu || out.is_json();
+    let token = if wants_token
+        && let Ok(admin) = FabricAdminClient::open_for_command(&enrolment.ctx, "create a token")
+    {
+        Some(admin.create_token(SECONDS_PER_DAY, None)?)
+    } else {
+        None
+    };
+
+    let verb = if recover { "recovered" } else { "created" };
+    probe_and_print_join_result(out, &enrolment, verb, token.as_ref())
+}
+
+fn leave_fabric(
+    global: &GlobalOptions,
+    out: &ConsolePrinter,
+    force: bool,
+    timeout_secs: Option<u64>,
+) -> Result<()> {
+    let wait_options = DrainWaitOptions {
+        timeout: timeout_secs.map_or(drain::DEFAULT_DRAIN_TIMEOUT, Duration::from_secs),
+        progress: &ConsolePrinter::print_notice,
+    };
+    let (was_member, warnings) =
+        netpipe_fabric::leave(global, force, wait_options, &Interrupt::install_handlers()?)?;
+
+    for warning in &warnings {
+        out.print_warning(warning);
+    }
+    let line = if was_member {
+        "left: the fabric"
+    } else {
+        "unchanged: this host is not in a fabric"
+    };
+    out.print_json_or_line(&json!({ "left": was_member }), line);
+    Ok(())
+}
+
+fn run_controller(global: &GlobalOptions) -> Result<()> {
+    netpipe_sys::heap::tune_malloc_for_low_memory();
+    match std::env::var("NETPIPE_LOG_FORMAT").as_deref() {
+        Ok("text") => logging::init_server_log("warn", ConsolePrinter::print_json_log_line),
+        _ => logging::init_json_log("warn", ConsolePrinter::print_json_log_line),
+    }
+
+    netpipe_fabric::controller::run(global, &Interrupt::install_handlers()?)
 }
 
 /// Warns if a new fabric sends unencrypted traffic from a public address, or if the firewall would
@@ -433,10 +449,17 @@ fn restore_from_backup(
     for warning in ctx.take_warnings() {
         out.print_warning(&warning);
     }
-    out.print_json_or_line(
-        &json!({ "host": membership.name, "address": membership.address, "backup_at": backup_at, "missing": missing_hosts }),
-        &format!("restored: the fabric, with {} at {} as its manager", membership.name, membership.address),
+    let view = json!({
+    "host": membership.name,
+    "address": membership.address,
+    "backup_at": backup_at,
+    "missing": missing_hosts,
+    });
+    let line = format!(
+        "restored: the fabric, with {} at {} as its manager",
+        membership.name, membership.address
     );
+    out.print_json_or_line(&view, &line);
 
     if !missing_hosts.is_empty() {
         out.print_warning(&format!(
@@ -474,7 +497,7 @@ fn read_join_token_from_arg_or_stdin(arg: &str) -> Result<JoinToken> {
 
     let mut text = String::new();
     std::io::stdin()
-        .take(4096)
+        .take(MAX_TOKEN_BYTES)
         .read_to_string(&mut text)
         .or_fail_with(|| "cannot read the token".into())?;
     text.parse()
@@ -498,8 +521,8 @@ fn probe_and_print_join_result(
     let probe_result = fabric_view::probe_hosts_and_collect_status(
         ctx,
         membership,
-        Some(JOIN_PROBE_COUNT_AND_TIMEOUT.0),
-        JOIN_PROBE_COUNT_AND_TIMEOUT.1,
+        Some(JOIN_PROBE_COUNT),
+        JOIN_PROBE_TIMEOUT,
     );
     let mut faults = probe_result.map(|status| status.faults).unwrap_or_default();
     faults.retain(|fault| fault.host.as_ref() != Some(&membership.name));
@@ -519,8 +542,15 @@ fn probe_and_print_join_result(
     let transport = membership.fabric.transport;
     let mtu = membership.overlay_config().inner_mtu();
     out.print_json(&json!({
-        "host": membership.name, "address": membership.address, "transport": transport, "port": membership.overlay_config().port, "mtu": mtu,
-        "changed": is_new, "brought": imported_count, "token": token.map(JoinToken::to_string), "faults": faults,
+    "host": membership.name,
+    "address": membership.address,
+    "transport": transport,
+    "port": membership.overlay_config().port,
+    "mtu": mtu,
+    "changed": is_new,
+    "brought": imported_count,
+    "token": token.map(JoinToken::to_string),
+    "faults": faults,
     }));
 
     let verb = if *is_new { verb } else { "there already" };

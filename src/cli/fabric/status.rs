@@ -16,19 +16,8 @@ pub fn probe_and_print_fabric_status(global: &GlobalOptions, out: &ConsolePrinte
     let membership = &*ctx.membership.clone().ok_or_else(not_in_fabric_error)?;
 
     let result = HealthReport::collect_when_settled(global, &mut ctx, &SetupPaths::for_this_host())
-        .and_then(|health| {
-            let mut other_problems = health.root_causes();
-            let mut status = health.fabric.ok_or_else(not_in_fabric_error)??;
-            other_problems
-                .retain(|problem| problem.is_problem() && !status.faults.contains(problem));
-            for mut problem in other_problems {
-                problem.detail = problem.detail_with_remote_host(&membership.name);
-                status
-                    .warnings
-                    .push(problem.with_default_host(&membership.name));
-            }
-            Ok(status)
-        });
+        .and_then(|health| fabric_status_from_report(health, &membership.name));
+    // If the failure is due to this host's removal from the fabric, report the removal instead.
     let status = result.map_err(|error| {
         netpipe_fabric::query_removal_via_cert_renewal(&ctx.state_dir, membership).unwrap_or(error)
     })?;
@@ -42,7 +31,30 @@ pub fn probe_and_print_fabric_status(global: &GlobalOptions, out: &ConsolePrinte
         return Err(removal);
     }
 
-    out.print_json(&status);
+    print_fabric_status(&status, &membership.name, out);
+    match status.faults.len() {
+        0 => Ok(()),
+        1 => Err(Error::failed("the fabric has a fault")),
+        count => Err(Error::failed(format!("the fabric has {count} faults"))),
+    }
+}
+
+/// Returns the fabric's part of a health report. The report's other problems become warnings.
+fn fabric_status_from_report(health: HealthReport, local_host: &str) -> Result<FabricStatus> {
+    let mut other_problems = health.root_causes();
+    let mut status = health.fabric.ok_or_else(not_in_fabric_error)??;
+    other_problems.retain(|problem| problem.is_problem() && !status.faults.contains(problem));
+
+    for mut problem in other_problems {
+        problem.detail = problem.detail_with_remote_host(local_host);
+        status.warnings.push(problem.with_default_host(local_host));
+    }
+    Ok(status)
+}
+
+fn print_fabric_status(status: &FabricStatus, local_host: &str, out: &ConsolePrinter) {
+    out.print_json(status);
+
     let FabricStatus {
         transport,
         port,
@@ -51,7 +63,7 @@ pub fn probe_and_print_fabric_status(global: &GlobalOptions, out: &ConsolePrinte
         hosts,
         faults,
         ..
-    } = &status;
+    } = status;
     let port = port
         .map(|port| format!(" at UDP port {port}"))
         .unwrap_or_default();
@@ -62,7 +74,7 @@ pub fn probe_and_print_fabric_status(global: &GlobalOptions, out: &ConsolePrinte
     out.print_table(&header, hosts.iter().map(|host| format_host_row(out, host)));
 
     for finding in faults {
-        let host = escape_and_truncate(finding.host.as_ref().unwrap_or(&membership.name));
+        let host = escape_and_truncate(finding.host.as_deref().unwrap_or(local_host));
         out.print_line(&format!(
             "{host}: {}\n  hint: {}",
             finding.detail,
@@ -71,12 +83,6 @@ pub fn probe_and_print_fabric_status(global: &GlobalOptions, out: &ConsolePrinte
     }
     for finding in &status.warnings {
         out.print_warning(&format!("{}; {}", finding.detail, finding.fix_hint()));
-    }
-
-    match faults.len() {
-        0 => Ok(()),
-        1 => Err(Error::failed("the fabric has a fault")),
-        count => Err(Error::failed(format!("the fabric has {count} faults"))),
     }
 }
 
@@ -89,34 +95,36 @@ fn format_host_row(out: &ConsolePrinter, host: &FabricHostStatus) -> Vec<String>
     let format_probe = |select: fn(fabric_view::HostTunnelProbeResult) -> bool| {
         format_flag(host.probe.map(select), "ok", "lost")
     };
-    let round_trip_ms = host.probe.and_then(|probe| probe.round_trip_ms);
+
+    let nat_text = match &host.relay {
+        Some(relay) => format!(" (NAT, through {})", escape_and_truncate(relay)),
+        None if host.behind_nat => " (NAT)".into(),
+        None => String::new(),
+    };
+    let role = if host.drained {
+        format!(
+            "{} ({})",
+            host.role.as_str(),
+            out.colourize(StatusColour::Warn, "drained")
+        )
+    } else {
+        host.role.as_str().into()
+    };
+    let round_trip = match host.probe.and_then(|probe| probe.round_trip_ms) {
+        Some(ms) => format!("{ms:.2} ms"),
+        None if host.this_host => "here".into(),
+        None => "-".into(),
+    };
 
     vec![
         escape_and_truncate(&host.name),
-        format!(
-            "{}{}",
-            host.address,
-            match &host.relay {
-                Some(relay) => format!(" (NAT, through {})", escape_and_truncate(relay)),
-                None => if host.behind_nat { " (NAT)" } else { "" }.into(),
-            }
-        ),
-        if host.drained {
-            format!(
-                "{} ({})",
-                host.role.as_str(),
-                out.colourize(StatusColour::Warn, "drained")
-            )
-        } else {
-            host.role.as_str().into()
-        },
+        format!("{}{}", host.address, nat_text),
+        role,
         format_flag(host.agent, "running", "none"),
         format_probe(|probe| probe.small),
         format_probe(|probe| probe.full),
         format_probe(|probe| probe.tcp),
-        round_trip_ms.map_or(if host.this_host { "here" } else { "-" }.into(), |ms| {
-            format!("{ms:.2} ms")
-        }),
+        round_trip,
         host.mtu.to_string(),
     ]
 }

@@ -12,45 +12,53 @@ pub const OK_GREEN: &str = "#1a7f37";
 pub const ERROR_RED: &str = "#cf222e";
 pub const WARNING_AMBER: &str = "#bf8700";
 
+/// Assigns colours to networks by their position in a list.
 #[derive(Debug, Clone)]
-pub struct NetworkPalette<'a>(Vec<&'a str>);
+pub struct NetworkPalette<'a> {
+    networks: Vec<&'a str>,
+}
 
 impl<'a> NetworkPalette<'a> {
     pub fn new(networks: Vec<&'a str>) -> Self {
-        Self(networks)
+        Self { networks }
     }
 
     pub fn colour_for(&self, network: Option<&str>) -> String {
-        let index = network.and_then(|name| self.0.iter().position(|candidate| *candidate == name));
-        match index {
-            None => NEUTRAL_GREY.to_owned(),
-            Some(index) => match BASE_PALETTE.get(index) {
-                Some(colour) => (*colour).to_owned(),
-                None => generate_distinct_colour(index),
-            },
+        let position = self.networks.iter().position(|name| Some(*name) == network);
+        let Some(index) = position else {
+            return NEUTRAL_GREY.to_owned();
+        };
+
+        match BASE_PALETTE.get(index) {
+            Some(colour) => (*colour).to_owned(),
+            None => generate_distinct_colour(index),
         }
     }
 
     pub fn networks(&self) -> &[&'a str] {
-        &self.0
+        &self.networks
     }
 }
 
 /// Generates a colour beyond the base palette. Each index advances the hue by the golden angle,
 /// which keeps the colours apart.
 fn generate_distinct_colour(index: usize) -> String {
-    let angle = (index % 997) as f64 * 137.508 % 360.0;
+    const GOLDEN_ANGLE_DEGREES: f64 = 137.508;
+    const LIGHTNESS: f64 = 0.36;
+    const HALF_CHROMA: f64 = 0.22;
+
+    // Convert from HSL to RGB with the formula of CSS Color Module Level 4.
+    let hue = (index % 997) as f64 * GOLDEN_ANGLE_DEGREES % 360.0;
     let channel = |offset: f64| {
-        let sector = (offset + angle / 30.0) % 12.0;
-        let intensity = 0.36 - 0.22 * (sector - 3.0).min(9.0 - sector).clamp(-1.0, 1.0);
+        let sector = (offset + hue / 30.0) % 12.0;
+        let intensity = LIGHTNESS - HALF_CHROMA * (sector - 3.0).min(9.0 - sector).clamp(-1.0, 1.0);
         (intensity * 255.0).round().clamp(0.0, 255.0) as u8
     };
-    format!(
-        "#{:02x}{:02x}{:02x}",
-        channel(0.0),
-        channel(8.0),
-        channel(4.0)
-    )
+
+    let red = channel(0.0);
+    let green = channel(8.0);
+    let blue = channel(4.0);
+    format!("#{red:02x}{green:02x}{blue:02x}")
 }
 
 #[cfg(test)]

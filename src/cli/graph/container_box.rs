@@ -9,6 +9,17 @@ use netpipe_observe::graph::model::{EdgeKind, GraphEdge, GraphNode, NetworkGraph
 pub(super) const ROW_HEIGHT_PX: i32 = 15;
 const MAX_ADDRESSES_OR_PORTS_SHOWN: usize = 4;
 const MAX_IFNAME_WIDTH_PX: i32 = 120;
+const MIN_BOX_WIDTH_PX: i32 = 150;
+const MAX_BOX_WIDTH_PX: i32 = 330;
+/// The distance between the box's left edge and its text.
+const TEXT_INDENT_PX: i32 = 10;
+/// The gap between the interface names and the addresses.
+const IFNAME_GAP_PX: i32 = 8;
+/// The height of a box without rows.
+const EMPTY_HEIGHT_PX: i32 = 28;
+/// The distances from the top of the box to the baselines of the name and of the first row.
+const NAME_BASELINE_PX: i32 = 17;
+const FIRST_ROW_BASELINE_PX: i32 = 33;
 
 struct InterfaceTextRow {
     ifname: String,
@@ -16,12 +27,37 @@ struct InterfaceTextRow {
     faint: bool,
 }
 
+impl InterfaceTextRow {
+    fn normal(text: String) -> Self {
+        Self {
+            ifname: String::new(),
+            text,
+            faint: false,
+        }
+    }
+
+    fn faint(text: String) -> Self {
+        Self {
+            ifname: String::new(),
+            text,
+            faint: true,
+        }
+    }
+}
+
+/// An edge that ends at a container, and its place in the container's box.
+pub(super) struct EdgeRow<'g> {
+    /// The index of the edge's first text row.
+    pub(super) index: usize,
+    pub(super) edge: &'g GraphEdge,
+    /// Whether the container is the peer end of a veth pair.
+    pub(super) is_peer_end: bool,
+}
+
 pub(super) struct ContainerBox<'g> {
     pub(super) node: &'g GraphNode,
     rows: Vec<InterfaceTextRow>,
-    /// For each edge: the index of its first text row, the edge, and whether this container is the
-    /// edge's peer end.
-    pub(super) edge_rows: Vec<(usize, &'g GraphEdge, bool)>,
+    pub(super) edge_rows: Vec<EdgeRow<'g>>,
     /// The ID of the node (such as a bridge) to which the container's first attachment leads.
     pub(super) parent_id: Option<&'g str>,
 }
@@ -65,75 +101,20 @@ pub(super) fn build_container_boxes<'g>(
 
 impl<'g> ContainerBox<'g> {
     fn add_interface_rows(&mut self, edge: &'g GraphEdge, is_peer_end: bool) {
-        let (ifname, addresses) = edge_ifname_and_addresses(edge, is_peer_end);
-        self.edge_rows.push((self.rows.len(), edge, is_peer_end));
+        self.edge_rows.push(EdgeRow {
+            index: self.rows.len(),
+            edge,
+            is_peer_end,
+        });
         if edge.kind == EdgeKind::Attachment && self.parent_id.is_none() {
             self.parent_id = edge.to.as_deref();
         }
 
-        let mut texts: Vec<(String, bool)> = addresses
-            .iter()
-            .take(MAX_ADDRESSES_OR_PORTS_SHOWN)
-            .map(|ip| (ip.clone(), false))
-            .collect();
-        if addresses.len() > MAX_ADDRESSES_OR_PORTS_SHOWN {
-            texts.push((
-                format!(
-                    "and {} more",
-                    addresses.len() - MAX_ADDRESSES_OR_PORTS_SHOWN
-                ),
-                true,
-            ));
-        }
-
-        let ports = if is_peer_end { &[][..] } else { &edge.publish };
-        texts.extend(
-            ports
-                .iter()
-                .take(MAX_ADDRESSES_OR_PORTS_SHOWN)
-                .map(|port| (format!("port {port}"), true)),
-        );
-        if ports.len() > MAX_ADDRESSES_OR_PORTS_SHOWN {
-            texts.push((
-                format!("and {} more", ports.len() - MAX_ADDRESSES_OR_PORTS_SHOWN),
-                true,
-            ));
-        }
-
-        let notes = [
-            edge.vlan
-                .as_deref()
-                .filter(|vlan| vlan.starts_with("trunk:"))
-                .map(str::to_owned),
-            (edge.to.is_none()).then(|| "leads nowhere".to_owned()),
-            if is_peer_end {
-                None
-            } else {
-                edge.shape.clone()
-            },
-            edge.format_backend_state(),
-        ];
-        texts.extend(notes.into_iter().flatten().map(|note| (note, true)));
-        if texts.is_empty() {
-            texts.push(("no address".into(), true));
-        }
-
-        for (index, (text, faint)) in texts.into_iter().enumerate() {
-            let ifname = if index == 0 {
-                ifname.unwrap_or_default().to_owned()
-            } else {
-                String::new()
-            };
-            self.rows.push(InterfaceTextRow {
-                ifname,
-                text,
-                faint,
-            });
-        }
+        self.rows.extend(build_interface_rows(edge, is_peer_end));
     }
 
     pub(super) fn height(&self) -> i32 {
-        28 + ROW_HEIGHT_PX * i32::try_from(self.rows.len()).unwrap_or(0)
+        EMPTY_HEIGHT_PX + ROW_HEIGHT_PX * i32::try_from(self.rows.len()).unwrap_or(0)
     }
 
     fn address_column_offset(&self) -> i32 {
@@ -142,7 +123,7 @@ impl<'g> ContainerBox<'g> {
                 .text_width(&row.ifname)
                 .min(MAX_IFNAME_WIDTH_PX)
         });
-        10 + widths.max().unwrap_or(0) + 8
+        TEXT_INDENT_PX + widths.max().unwrap_or(0) + IFNAME_GAP_PX
     }
 
     pub(super) fn width(&self) -> i32 {
@@ -150,9 +131,62 @@ impl<'g> ContainerBox<'g> {
             .rows
             .iter()
             .map(|row| self.address_column_offset() + FontStyle::Code.text_width(&row.text))
-            .chain([10 + FontStyle::Name.text_width(&self.node.name)])
+            .chain([TEXT_INDENT_PX + FontStyle::Name.text_width(&self.node.name)])
             .max();
-        (widest.unwrap_or(0) + 12).clamp(150, 330)
+        (widest.unwrap_or(0) + 12).clamp(MIN_BOX_WIDTH_PX, MAX_BOX_WIDTH_PX)
+    }
+}
+
+/// Returns the rows of one interface: its addresses, its published ports, and then notes. Only the
+/// first row shows the interface's name.
+fn build_interface_rows(edge: &GraphEdge, is_peer_end: bool) -> Vec<InterfaceTextRow> {
+    let (ifname, addresses) = edge_ifname_and_addresses(edge, is_peer_end);
+    let mut rows = Vec::new();
+
+    push_truncated_list(&mut rows, addresses, |ip| {
+        InterfaceTextRow::normal(ip.to_owned())
+    });
+    if !is_peer_end {
+        push_truncated_list(&mut rows, &edge.publish, |port| {
+            InterfaceTextRow::faint(format!("port {port}"))
+        });
+    }
+
+    if let Some(vlan) = &edge.vlan
+        && vlan.starts_with("trunk:")
+    {
+        rows.push(InterfaceTextRow::faint(vlan.clone()));
+    }
+    if edge.to.is_none() {
+        rows.push(InterfaceTextRow::faint("leads nowhere".to_owned()));
+    }
+    if !is_peer_end && let Some(shape) = &edge.shape {
+        rows.push(InterfaceTextRow::faint(shape.clone()));
+    }
+    if let Some(state) = edge.format_backend_state() {
+        rows.push(InterfaceTextRow::faint(state));
+    }
+
+    if rows.is_empty() {
+        rows.push(InterfaceTextRow::faint("no address".into()));
+    }
+    rows[0].ifname.push_str(ifname.unwrap_or_default());
+    rows
+}
+
+/// Appends a row for each of the first items, and one row that counts the rest.
+fn push_truncated_list(
+    rows: &mut Vec<InterfaceTextRow>,
+    items: &[String],
+    to_row: impl Fn(&str) -> InterfaceTextRow,
+) {
+    for item in items.iter().take(MAX_ADDRESSES_OR_PORTS_SHOWN) {
+        rows.push(to_row(item));
+    }
+
+    let hidden_count = items.len().saturating_sub(MAX_ADDRESSES_OR_PORTS_SHOWN);
+    if hidden_count > 0 {
+        rows.push(InterfaceTextRow::faint(format!("and {hidden_count} more")));
     }
 }
 
@@ -161,26 +195,16 @@ pub(super) fn build_container_box_text_labels(
     area: Rect,
 ) -> Vec<TextLabel> {
     let name = FontStyle::Name.truncate_to_width(&container_box.node.name, area.w - 18);
-    let mut labels = vec![new_text_label(
-        area.x + 10,
-        area.y + 17,
-        FontStyle::Name,
-        name,
-        false,
-    )];
+    let left = area.x + TEXT_INDENT_PX;
+    let name_y = area.y + NAME_BASELINE_PX;
+    let mut labels = vec![new_text_label(left, name_y, FontStyle::Name, name, false)];
 
     let indent = container_box.address_column_offset();
     for (index, row) in container_box.rows.iter().enumerate() {
-        let y = area.y + 33 + ROW_HEIGHT_PX * i32::try_from(index).unwrap_or(0);
+        let y = area.y + FIRST_ROW_BASELINE_PX + ROW_HEIGHT_PX * i32::try_from(index).unwrap_or(0);
         if !row.ifname.is_empty() {
             let ifname = FontStyle::Code.truncate_to_width(&row.ifname, MAX_IFNAME_WIDTH_PX);
-            labels.push(new_text_label(
-                area.x + 10,
-                y,
-                FontStyle::Code,
-                ifname,
-                false,
-            ));
+            labels.push(new_text_label(left, y, FontStyle::Code, ifname, false));
         }
         let text = FontStyle::Code.truncate_to_width(&row.text, area.w - indent - 10);
         labels.push(new_text_label(

@@ -25,6 +25,32 @@ const BOX_GAP_PX: i32 = 9;
 const PARENT_GAP_PX: i32 = 20;
 const COLUMN_GAP_PX: i32 = 72;
 const MIN_SEGMENT_HEIGHT_PX: i32 = 46;
+const MIN_HOST_WIDTH_PX: i32 = 200;
+
+const PARENT_HEADER_HEIGHT_PX: i32 = 38;
+const MIN_PARENT_HEIGHT_PX: i32 = 44;
+/// The distance between a segment's box and the sides of its parent's box.
+const SEGMENT_INSET_PX: i32 = 7;
+
+const PORT_HEIGHT_PX: i32 = 40;
+const MIN_PORT_WIDTH_PX: i32 = 84;
+const MAX_PORT_WIDTH_PX: i32 = 200;
+const PORT_COLUMN_GAP_PX: i32 = 44;
+/// The preferred y coordinate of a port that connects to no box. Such ports sort last.
+const NO_PREFERRED_Y: i32 = i32::MAX / 2;
+
+/// The horizontal extent of a column of boxes.
+#[derive(Clone, Copy)]
+struct Column {
+    x: i32,
+    width: i32,
+}
+
+impl Column {
+    fn right(self) -> i32 {
+        self.x + self.width
+    }
+}
 
 pub struct HostDrawing {
     pub diagram: Diagram,
@@ -60,57 +86,70 @@ pub fn draw_host<'g>(
 
     let containers = build_container_boxes(graph, name);
     let parents = collect_bridges_routers_and_nics(graph, name);
-    let veth_count = edges_of_kind(graph, EdgeKind::VethPair)
-        .filter(|edge| {
-            containers
-                .iter()
-                .any(|container| container.node.id == edge.from)
-        })
-        .count();
+    let (container_column, parent_column) = lay_out_columns(graph, &containers, &parents);
 
-    let margin = 22 + 10 * i32::try_from(veth_count.min(6)).unwrap_or(6);
-    let left = PADDING_PX + if veth_count > 0 { margin } else { 0 };
-    let container_width = containers
-        .iter()
-        .map(ContainerBox::width)
-        .max()
-        .unwrap_or(0);
-    let has_one_column = containers.is_empty() || parents.is_empty();
-    let parent_x = left + container_width + if has_one_column { 0 } else { COLUMN_GAP_PX };
-    let parent_width = parents
-        .iter()
-        .map(parent_device_box_width)
-        .max()
-        .unwrap_or(0);
-
-    let bottom = builder.draw_parents_and_containers(
-        &containers,
-        &parents,
-        (left, container_width),
-        (parent_x, parent_width),
-    );
-    let parents_right = parent_x + parent_width;
-    let (ports_end, ports_bottom) = builder.draw_port_column(name, parents_right);
-    builder.draw_attachment_lines(&containers, left);
+    let bottom =
+        builder.draw_parents_and_containers(&containers, &parents, container_column, parent_column);
+    let (ports_end, ports_bottom) = builder.draw_port_column(name, parent_column.right());
+    builder.draw_attachment_lines(&containers, container_column.x);
     builder.draw_router_vlan_links();
 
     let title_width = FontStyle::Name.text_width(name) + 2 * PADDING_PX + 60;
     let height = bottom.max(ports_bottom).max(HEADER_HEIGHT_PX + 20) + PADDING_PX;
     builder.draw_host_frame(
         name,
-        (ports_end + PADDING_PX).max(title_width).max(200),
+        (ports_end + PADDING_PX)
+            .max(title_width)
+            .max(MIN_HOST_WIDTH_PX),
         height,
     );
 
     // Move each tunnel anchor to the host's inner edge, so that no tunnel line crosses the host's
     // boxes.
-    for anchor in builder.tunnel_anchors.values_mut() {
-        anchor.0 = anchor.0.max(ports_end);
+    for (x, _) in builder.tunnel_anchors.values_mut() {
+        *x = (*x).max(ports_end);
     }
     HostDrawing {
         diagram: builder.diagram,
         tunnel_anchors: builder.tunnel_anchors,
     }
+}
+
+/// Returns the column of the containers and the column of their parent devices.
+fn lay_out_columns(
+    graph: &NetworkGraph,
+    containers: &[ContainerBox<'_>],
+    parents: &[ParentDeviceBox<'_>],
+) -> (Column, Column) {
+    // Veth pairs are drawn as nested arcs to the left of the containers, so leave a margin.
+    let is_container = |id: &str| containers.iter().any(|container| container.node.id == id);
+    let veth_count = edges_of_kind(graph, EdgeKind::VethPair)
+        .filter(|edge| is_container(&edge.from))
+        .count();
+    let arc_margin = match i32::try_from(veth_count.min(6)).unwrap_or(6) {
+        0 => 0,
+        arc_count => 22 + 10 * arc_count,
+    };
+    let container_column = Column {
+        x: PADDING_PX + arc_margin,
+        width: containers
+            .iter()
+            .map(ContainerBox::width)
+            .max()
+            .unwrap_or(0),
+    };
+
+    let has_one_column = containers.is_empty() || parents.is_empty();
+    let gap = if has_one_column { 0 } else { COLUMN_GAP_PX };
+    let parent_column = Column {
+        x: container_column.right() + gap,
+        width: parents
+            .iter()
+            .map(parent_device_box_width)
+            .max()
+            .unwrap_or(0),
+    };
+    (container_column, parent_column)
 }
 
 /// Mirrors a host's drawing left to right. Labels keep their offset from the left edge of their
@@ -130,8 +169,8 @@ pub fn mirror_horizontally(host: &mut HostDrawing) {
         line.to.0 = width - line.to.0;
         line.curve = (-line.curve.0, -line.curve.1);
     }
-    for anchor in host.tunnel_anchors.values_mut() {
-        anchor.0 = width - anchor.0;
+    for (x, _) in host.tunnel_anchors.values_mut() {
+        *x = width - *x;
     }
 }
 
@@ -173,35 +212,37 @@ impl<'g> HostDrawingBuilder<'g> {
         &mut self,
         containers: &[ContainerBox<'g>],
         parents: &[ParentDeviceBox<'g>],
-        (left, container_width): (i32, i32),
-        (parent_x, parent_width): (i32, i32),
+        container_column: Column,
+        parent_column: Column,
     ) -> i32 {
         let mut y = HEADER_HEIGHT_PX;
         for parent in parents {
             let top = y;
             let block_index = self.diagram.boxes.len();
-            y += 38;
+            y += PARENT_HEADER_HEIGHT_PX;
             for segment in &parent.segments {
                 let attached = containers
                     .iter()
                     .filter(|container| container.parent_id == Some(segment.id.as_str()));
-                let end = self.draw_container_column(attached, (left, container_width), y);
+                let end = self.draw_container_column(attached, container_column, y);
                 let area = Rect::new(
-                    parent_x + 7,
+                    parent_column.x + SEGMENT_INSET_PX,
                     y,
-                    parent_width - 14,
+                    parent_column.width - 2 * SEGMENT_INSET_PX,
                     (end - y).max(MIN_SEGMENT_HEIGHT_PX),
                 );
                 self.draw_segment_box(parent, segment, area);
                 y = area.bottom() + BOX_GAP_PX;
             }
 
-            let area = Rect {
-                x: parent_x,
-                y: top,
-                w: parent_width,
-                h: (y - top - if parent.segments.is_empty() { 0 } else { 2 }).max(44),
+            // Below the last segment, leave the same inset as at the sides.
+            let excess_gap = if parent.segments.is_empty() {
+                0
+            } else {
+                BOX_GAP_PX - SEGMENT_INSET_PX
             };
+            let height = (y - top - excess_gap).max(MIN_PARENT_HEIGHT_PX);
+            let area = Rect::new(parent_column.x, top, parent_column.width, height);
             let diagram_box = self.lay_out_parent_box(parent.node, area);
             // Insert the parent's box before the boxes of its segments, so that the parent is drawn
             // behind the segments.
@@ -214,7 +255,7 @@ impl<'g> HostDrawingBuilder<'g> {
         let unattached = containers
             .iter()
             .filter(|container| !container.parent_id.is_some_and(is_drawn));
-        let end = self.draw_container_column(unattached, (left, container_width), y);
+        let end = self.draw_container_column(unattached, container_column, y);
         if end > y { end } else { y - PARENT_GAP_PX }
     }
 
@@ -222,7 +263,7 @@ impl<'g> HostDrawingBuilder<'g> {
     fn draw_container_column<'c>(
         &mut self,
         containers: impl Iterator<Item = &'c ContainerBox<'g>>,
-        (left, container_width): (i32, i32),
+        column: Column,
         top: i32,
     ) -> i32
     where
@@ -230,7 +271,7 @@ impl<'g> HostDrawingBuilder<'g> {
     {
         let mut y = top;
         for container in containers {
-            let area = Rect::new(left, y, container_width, container.height());
+            let area = Rect::new(column.x, y, column.width, container.height());
             self.draw_container_box(container, area);
             y = area.bottom() + BOX_GAP_PX;
         }
@@ -239,11 +280,13 @@ impl<'g> HostDrawingBuilder<'g> {
 
     fn draw_attachment_lines(&mut self, containers: &[ContainerBox<'g>], left: i32) {
         let mut veth_count = 0;
-        for (_, edge, is_peer_end) in containers.iter().flat_map(|container| &container.edge_rows) {
+        for row in containers.iter().flat_map(|container| &container.edge_rows) {
+            let edge = row.edge;
             let Some(to) = edge.to.as_deref() else {
                 continue;
             };
-            if *is_peer_end {
+            // A veth pair has a row at each end. Draw its line only once.
+            if row.is_peer_end {
                 continue;
             }
 
@@ -258,27 +301,24 @@ impl<'g> HostDrawingBuilder<'g> {
                 continue;
             };
 
-            let container_area = self
-                .node_areas
-                .get(edge.from.as_str())
-                .copied()
-                .unwrap_or_default();
-            let (from, to, curve) = match edge.kind {
-                EdgeKind::VethPair => {
-                    let Some(to) = find_anchor(to, &edge.peer_ifname) else {
-                        continue;
-                    };
-                    veth_count += 1;
-                    let bulge = -(20 + 10 * veth_count).min(left - 8) * 4 / 3;
-                    (from, to, (bulge, bulge))
-                }
-                _ => (
-                    (container_area.right(), from.1),
-                    left_edge_anchor(target_area, from.1),
-                    (30, -30),
-                ),
-            };
-            self.draw_edge_line(edge, from, to, curve);
+            if edge.kind == EdgeKind::VethPair {
+                let Some(peer_anchor) = find_anchor(to, &edge.peer_ifname) else {
+                    continue;
+                };
+                // Each further arc bulges more to the left, as far as the margin allows.
+                veth_count += 1;
+                let bulge = -(20 + 10 * veth_count).min(left - 8) * 4 / 3;
+                self.draw_edge_line(edge, from, peer_anchor, (bulge, bulge));
+            } else {
+                let container_area = self
+                    .node_areas
+                    .get(edge.from.as_str())
+                    .copied()
+                    .unwrap_or_default();
+                let (_, y) = from;
+                let end = left_edge_anchor(target_area, y);
+                self.draw_edge_line(edge, (container_area.right(), y), end, (30, -30));
+            }
         }
     }
 
@@ -421,59 +461,57 @@ impl<'g> HostDrawingBuilder<'g> {
     /// placed at the height of the box that it connects to, if there is room. Returns the column's
     /// right and bottom coordinates.
     fn draw_port_column(&mut self, host: &'g str, parents_right: i32) -> (i32, i32) {
-        let is_port = |node: &&GraphNode| {
-            node.kind == NodeKind::Tunnel || !self.node_areas.contains_key(node.id.as_str())
-        };
-        let nodes = self
-            .graph
-            .nodes_on_host(host, NodeKind::Tunnel)
-            .chain(self.graph.nodes_on_host(host, NodeKind::Nic))
-            .chain(self.graph.nodes_on_host(host, NodeKind::Uplink))
-            .chain(self.graph.nodes_on_host(host, NodeKind::Service))
-            .filter(is_port);
-
-        let port_edge_of = |node: &GraphNode| {
-            edges_of_kind(self.graph, EdgeKind::Port).find(|edge| edge.from == node.id)
-        };
-        let mut ports: Vec<(i32, &'g GraphNode)> = nodes
-            .map(|node| {
-                let edge = port_edge_of(node);
-                let target_area = edge.and_then(|edge| self.node_areas.get(edge.to.as_deref()?));
-                let y = target_area.map_or(i32::MAX / 2, |target_area| {
-                    self.port_line_start_y(target_area, edge)
-                });
-                (y, node)
-            })
-            .collect();
-        if ports.is_empty() {
+        let ports = self.list_ports_top_to_bottom(host);
+        let Some(widest) = ports.iter().map(|(_, node)| port_box_width(node)).max() else {
             return (parents_right, 0);
-        }
-
-        ports.sort_by(compare_by_y_then_name);
-        let width = ports
-            .iter()
-            .map(|(_, node)| {
-                let subtitle_width =
-                    FontStyle::Small.text_width(&format_port_address_and_kind(node));
-                subtitle_width.max(FontStyle::Name.text_width(&format_node_title(node))) + 22
-            })
-            .max()
-            .unwrap_or(0)
-            .clamp(84, 200);
-        let left = parents_right + if parents_right > PADDING_PX { 44 } else { 0 };
+        };
+        let width = widest.clamp(MIN_PORT_WIDTH_PX, MAX_PORT_WIDTH_PX);
+        let gap = if parents_right > PADDING_PX {
+            PORT_COLUMN_GAP_PX
+        } else {
+            0
+        };
+        let left = parents_right + gap;
 
         let mut y = HEADER_HEIGHT_PX;
         for (preferred_y, node) in ports {
-            let preferred_y = if preferred_y > i32::MAX / 4 {
-                y
-            } else {
-                preferred_y - 20
-            };
-            let area = Rect::new(left, y.max(preferred_y), width, 40);
+            if preferred_y != NO_PREFERRED_Y {
+                y = y.max(preferred_y - PORT_HEIGHT_PX / 2);
+            }
+            let area = Rect::new(left, y, width, PORT_HEIGHT_PX);
             self.draw_port_box(node, area);
             y = area.bottom() + BOX_GAP_PX;
         }
         (left + width, y - BOX_GAP_PX)
+    }
+
+    /// Returns the nodes of the port column, each with the preferred y coordinate of its centre.
+    fn list_ports_top_to_bottom(&self, host: &'g str) -> Vec<(i32, &'g GraphNode)> {
+        let mut ports = Vec::new();
+        for kind in [
+            NodeKind::Tunnel,
+            NodeKind::Nic,
+            NodeKind::Uplink,
+            NodeKind::Service,
+        ] {
+            for node in self.graph.nodes_on_host(host, kind) {
+                let is_drawn = self.node_areas.contains_key(node.id.as_str());
+                if kind == NodeKind::Tunnel || !is_drawn {
+                    ports.push((self.preferred_port_y(node), node));
+                }
+            }
+        }
+
+        ports.sort_by(compare_by_y_then_name);
+        ports
+    }
+
+    fn preferred_port_y(&self, node: &GraphNode) -> i32 {
+        let edge = edges_of_kind(self.graph, EdgeKind::Port).find(|edge| edge.from == node.id);
+        match edge.and_then(|edge| self.node_areas.get(edge.to.as_deref()?)) {
+            Some(target_area) => self.port_line_start_y(target_area, edge),
+            None => NO_PREFERRED_Y,
+        }
     }
 
     /// Returns the y coordinate at which the line to a port leaves the box `target_area`: at the
@@ -539,18 +577,20 @@ impl<'g> HostDrawingBuilder<'g> {
     fn draw_container_box(&mut self, container: &ContainerBox<'g>, area: Rect) {
         let mut tooltip_lines = vec![container.node.name.clone()];
         let mut networks = Vec::new();
-        for (row, edge, is_peer_end) in &container.edge_rows {
-            let y = area.y + 29 + ROW_HEIGHT_PX * i32::try_from(*row).unwrap_or(0);
-            let (name, _) = edge_ifname_and_addresses(edge, *is_peer_end);
+        for row in &container.edge_rows {
+            let edge = row.edge;
+            let y = area.y + 29 + ROW_HEIGHT_PX * i32::try_from(row.index).unwrap_or(0);
+            let (name, _) = edge_ifname_and_addresses(edge, row.is_peer_end);
             let key = (
                 container.node.id.as_str(),
                 name.unwrap_or_default().to_owned(),
             );
             self.interface_anchors.insert(key, (area.x, y));
-            tooltip_lines.push(format_edge_tooltip(edge, *is_peer_end));
+            tooltip_lines.push(format_edge_tooltip(edge, row.is_peer_end));
             networks.push(edge.network.as_deref());
         }
 
+        // Colour the box only if all of its interfaces are in the same network.
         networks.dedup();
         let network = match networks[..] {
             [network] => network,
@@ -598,7 +638,9 @@ fn collect_bridges_routers_and_nics<'g>(
             child_segments.sort_by(|a, b| compare_natural_order(&a.name, &b.name));
 
             let mut segments: Vec<&GraphNode> = Vec::new();
-            segments.extend(has_attachments(&node.id).then_some(node));
+            if has_attachments(&node.id) {
+                segments.push(node);
+            }
             segments.extend(child_segments);
             // A NIC without segments is only a bridge port, and is drawn in the port column.
             if kind == NodeKind::Bridge || !segments.is_empty() {
@@ -659,6 +701,12 @@ fn parent_device_box_width(parent: &ParentDeviceBox<'_>) -> i32 {
         .clamp(112, 200)
 }
 
+fn port_box_width(node: &GraphNode) -> i32 {
+    let title_width = FontStyle::Name.text_width(&format_node_title(node));
+    let subtitle_width = FontStyle::Small.text_width(&format_port_address_and_kind(node));
+    title_width.max(subtitle_width) + 22
+}
+
 fn node_kind_label(node: &GraphNode) -> &str {
     node.about.as_deref().unwrap_or_else(|| node.kind.label())
 }
@@ -676,6 +724,7 @@ fn format_port_address_and_kind(node: &GraphNode) -> String {
     if let Some(first) = node.addresses.first() {
         return format!("{first}, {about}");
     }
+    // Cut the description before the tunnel's endpoints.
     let end = [" from ", " to "]
         .iter()
         .filter_map(|word| about.find(word))

@@ -18,6 +18,9 @@ use netpipe_observe::graph::model::{
 const MARGIN_PX: i32 = 20;
 const TUNNEL_LANE_WIDTH_PX: i32 = 150;
 const HOST_ROW_GAP_PX: i32 = 24;
+const MIN_DIAGRAM_WIDTH_PX: i32 = 460;
+const PEER_HEIGHT_PX: i32 = 38;
+const PEER_GAP_PX: i32 = 10;
 
 /// Draws all hosts, sorted by name.
 fn draw_hosts(graph: &NetworkGraph, palette: &NetworkPalette<'_>) -> Vec<HostDrawing> {
@@ -35,6 +38,7 @@ pub fn lay_out_hosts_and_tunnels(graph: &NetworkGraph, palette: &NetworkPalette<
     let hosts = draw_hosts(graph, palette);
     let peers: Vec<&GraphNode> = nodes_of_kind(graph, NodeKind::Peer).collect();
     let lane_width = tunnel_lane_width(graph, hosts.len(), &peers);
+    // Hosts alternate between the left and the right column.
     let column_width = |side: usize| {
         hosts
             .iter()
@@ -46,39 +50,47 @@ pub fn lay_out_hosts_and_tunnels(graph: &NetworkGraph, palette: &NetworkPalette<
     };
     let left_width = column_width(0);
     let right_width = column_width(1);
-    let width = (left_width + lane_width + right_width + 2 * MARGIN_PX).max(460);
+    let width = (left_width + lane_width + right_width + 2 * MARGIN_PX).max(MIN_DIAGRAM_WIDTH_PX);
 
     let mut diagram = draw_title_and_legend(graph, palette, width);
     let mut y = diagram.height;
     let mut anchors = HashMap::new();
     let mut row_height = 0;
     for (index, mut host) in hosts.into_iter().enumerate() {
-        let x = match index % 2 {
-            0 => MARGIN_PX + left_width - host.diagram.width,
-            _ => {
-                host_layout::mirror_horizontally(&mut host);
-                MARGIN_PX + left_width + lane_width
-            }
+        let is_left = index % 2 == 0;
+        let x = if is_left {
+            MARGIN_PX + left_width - host.diagram.width
+        } else {
+            host_layout::mirror_horizontally(&mut host);
+            MARGIN_PX + left_width + lane_width
         };
 
         host.diagram.shift_by(x, y);
-        let shift_anchor =
-            |(id, point): (_, (i32, i32))| (id, (point.0 + x, point.1 + y, index % 2 == 0));
-        anchors.extend(host.tunnel_anchors.into_iter().map(shift_anchor));
+        for (id, (anchor_x, anchor_y)) in host.tunnel_anchors {
+            anchors.insert(
+                id,
+                TunnelAnchor {
+                    x: anchor_x + x,
+                    y: anchor_y + y,
+                    opens_right: is_left,
+                },
+            );
+        }
         row_height = row_height.max(host.diagram.height);
         diagram.boxes.extend(host.diagram.boxes);
         diagram.lines.extend(host.diagram.lines);
 
-        if index % 2 == 1 {
+        if !is_left {
             y += row_height + HOST_ROW_GAP_PX;
             row_height = 0;
         }
     }
 
-    let bottom = y + if row_height > 0 {
-        row_height
+    let has_half_filled_row = row_height > 0;
+    let bottom = if has_half_filled_row {
+        y + row_height
     } else {
-        -HOST_ROW_GAP_PX
+        y - HOST_ROW_GAP_PX
     };
     let lane_x = MARGIN_PX + left_width;
     let tunnels_bottom = draw_tunnels_and_peers(
@@ -117,9 +129,16 @@ fn remote_tunnel_endpoint_caption(peer: &GraphNode) -> &str {
     peer.about.as_deref().unwrap_or("another host")
 }
 
-/// For each tunnel's node ID: the x and y at which its line starts, and whether the line leaves to
-/// the right.
-type TunnelAnchorPoints = HashMap<String, (i32, i32, bool)>;
+/// The point at which a tunnel's line starts.
+struct TunnelAnchor {
+    x: i32,
+    y: i32,
+    /// Whether the line leaves to the right, as it does for hosts in the left column.
+    opens_right: bool,
+}
+
+/// The anchor of each tunnel, by node ID.
+type TunnelAnchorPoints = HashMap<String, TunnelAnchor>;
 
 /// Draws the tunnel lines and the boxes of remote endpoints. Returns the y coordinate of the
 /// bottom.
@@ -141,21 +160,22 @@ fn draw_tunnels_and_peers<'g>(
     let mut y = diagram.height;
     for (preferred_y, peer) in sorted_peers {
         let w = peer_box_width(peer);
-        let has_one_column = anchors.values().all(|anchor| anchor.2);
-        let x = lane_x
-            + if has_one_column {
-                lane_width - w
-            } else {
-                (lane_width - w) / 2
-            };
-        let area = Rect::new(x, y.max(preferred_y - 19), w, 38);
-        y = area.bottom() + 10;
+        let has_one_column = anchors.values().all(|anchor| anchor.opens_right);
+        let indent = if has_one_column {
+            lane_width - w
+        } else {
+            (lane_width - w) / 2
+        };
+        let top = y.max(preferred_y - PEER_HEIGHT_PX / 2);
+        let area = Rect::new(lane_x + indent, top, w, PEER_HEIGHT_PX);
+        y = area.bottom() + PEER_GAP_PX;
         peer_areas.insert(&peer.id, area);
     }
 
     for edge in edges_of_kind(graph, EdgeKind::Tunnel) {
-        let line = build_tunnel_line(graph, palette, edge, anchors, &peer_areas);
-        diagram.lines.extend(line);
+        if let Some(line) = build_tunnel_line(graph, palette, edge, anchors, &peer_areas) {
+            diagram.lines.push(line);
+        }
     }
     for peer in peers {
         if let Some(area) = peer_areas.get(peer.id.as_str()) {
@@ -174,7 +194,7 @@ fn mean_tunnel_anchor_y(
     let ys: Vec<i32> = edges_of_kind(graph, EdgeKind::Tunnel)
         .filter(|edge| edge.to.as_ref() == Some(&peer.id))
         .filter_map(|edge| anchors.get(&edge.from))
-        .map(|anchor| anchor.1)
+        .map(|anchor| anchor.y)
         .collect();
     let count = i32::try_from(ys.len()).unwrap_or(1).max(1);
     ys.iter().sum::<i32>() / count
@@ -209,11 +229,11 @@ fn build_tunnel_line(
     anchors: &TunnelAnchorPoints,
     peer_areas: &BTreeMap<&str, Rect>,
 ) -> Option<ConnectorLine> {
-    let (x, y, opens_right) = *anchors.get(&edge.from)?;
+    let TunnelAnchor { x, y, opens_right } = *anchors.get(&edge.from)?;
     let curve_for = |opens_right: bool| if opens_right { 60 } else { -60 };
     let to = edge.to.as_deref()?;
     let (to, end_curve) = match (anchors.get(to), peer_areas.get(to)) {
-        (Some((x, y, opens_right)), _) => ((*x, *y), curve_for(*opens_right)),
+        (Some(end), _) => ((end.x, end.y), curve_for(end.opens_right)),
         (None, Some(area)) if opens_right => ((area.x, area.center_y()), -30),
         (None, Some(area)) => ((area.right(), area.center_y()), 30),
         (None, None) => return None,
@@ -258,59 +278,72 @@ fn draw_title_and_legend(
 ) -> Diagram {
     let counts = format_object_counts(graph, palette.networks().len());
     let mut diagram = Diagram::default();
-    let mut add_box =
-        |area: Rect, labels: Vec<TextLabel>, colour: String, state: GraphElementState| {
-            diagram.boxes.push(DiagramBox {
-                kind: DiagramBoxKind::Key,
-                area,
-                colour,
-                state,
-                tooltip: String::new(),
-                labels,
-            });
-        };
 
+    // The title is a box without an area.
     let x = MARGIN_PX + FontStyle::Name.text_width("netpipe") + 10;
-    let area = Rect::new(MARGIN_PX, 16, 0, 0);
-    let labels = vec![
-        new_text_label(MARGIN_PX, 30, FontStyle::Name, "netpipe".into(), false),
-        new_text_label(x, 30, FontStyle::Plain, counts, true),
-    ];
-    add_box(
-        area,
-        labels,
-        palette.colour_for(None),
-        GraphElementState::Recorded,
-    );
+    diagram.boxes.push(DiagramBox {
+        kind: DiagramBoxKind::Key,
+        area: Rect::new(MARGIN_PX, 16, 0, 0),
+        colour: palette.colour_for(None),
+        state: GraphElementState::Recorded,
+        tooltip: String::new(),
+        labels: vec![
+            new_text_label(MARGIN_PX, 30, FontStyle::Name, "netpipe".into(), false),
+            new_text_label(x, 30, FontStyle::Plain, counts, true),
+        ],
+    });
 
-    let entries = legend_entries(graph, palette, width);
+    // Each legend entry is a colour swatch with a label. Entries wrap like words.
     let mut x = MARGIN_PX;
     let mut y = 42;
-    for (text, colour, state) in entries {
-        let w = 26 + FontStyle::Plain.text_width(&text);
-        if x + w > width - MARGIN_PX && x > MARGIN_PX {
+    for LegendEntry {
+        text,
+        colour,
+        state,
+    } in legend_entries(graph, palette, width)
+    {
+        let entry_width = 26 + FontStyle::Plain.text_width(&text);
+        let overflows = x + entry_width > width - MARGIN_PX;
+        if overflows && x > MARGIN_PX {
             x = MARGIN_PX;
             y += 22;
         }
-        let area = Rect::new(x, y + 3, 16, 11);
-        let text = new_text_label(x + 22, y + 13, FontStyle::Plain, text, false);
-        add_box(area, vec![text], colour, state);
-        x += w + 16;
+
+        let label: TextLabel = new_text_label(x + 22, y + 13, FontStyle::Plain, text, false);
+        diagram.boxes.push(DiagramBox {
+            kind: DiagramBoxKind::Key,
+            area: Rect::new(x, y + 3, 16, 11),
+            colour,
+            state,
+            tooltip: String::new(),
+            labels: vec![label],
+        });
+        x += entry_width + 16;
     }
+
     diagram.height = y + 30;
     diagram
 }
 
+struct LegendEntry {
+    text: String,
+    colour: String,
+    state: GraphElementState,
+}
+
+/// Returns an entry for each network, and for each faulty state that occurs in the graph.
 fn legend_entries(
     graph: &NetworkGraph,
     palette: &NetworkPalette<'_>,
     width: i32,
-) -> Vec<(String, String, GraphElementState)> {
-    let mut entries: Vec<(String, String, GraphElementState)> = Vec::new();
+) -> Vec<LegendEntry> {
+    let mut entries = Vec::new();
     for name in palette.networks() {
-        let colour = palette.colour_for(Some(name));
-        let name = FontStyle::Plain.truncate_to_width(name, width - 2 * MARGIN_PX - 30);
-        entries.push((name, colour, GraphElementState::Recorded));
+        entries.push(LegendEntry {
+            text: FontStyle::Plain.truncate_to_width(name, width - 2 * MARGIN_PX - 30),
+            colour: palette.colour_for(Some(name)),
+            state: GraphElementState::Recorded,
+        });
     }
 
     for (state, text) in [
@@ -320,7 +353,11 @@ fn legend_entries(
         let is_used = graph.nodes.iter().any(|node| node.state == state)
             || graph.edges.iter().any(|edge| edge.state == state);
         if is_used {
-            entries.push((text.to_owned(), palette.colour_for(None), state));
+            entries.push(LegendEntry {
+                text: text.to_owned(),
+                colour: palette.colour_for(None),
+                state,
+            });
         }
     }
     entries
@@ -336,8 +373,8 @@ mod tests {
         let name = "w".repeat(60);
         let palette = NetworkPalette::new(vec![&name]);
 
-        let (label, colour, _) = &legend_entries(&sample_graph(), &palette, 300)[0];
-        assert_ne!(*label, name);
-        assert_eq!(*colour, palette.colour_for(Some(&name)));
+        let entry = &legend_entries(&sample_graph(), &palette, 300)[0];
+        assert_ne!(entry.text, name);
+        assert_eq!(entry.colour, palette.colour_for(Some(&name)));
     }
 }

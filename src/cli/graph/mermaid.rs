@@ -23,6 +23,7 @@ pub fn render(graph: &NetworkGraph) -> String {
         .collect();
 
     let mut out = String::from("flowchart LR\n") + &format_all_nodes(graph, &ids);
+    // Mermaid styles a link by its position among all links, so count them.
     let mut link_count = 0;
     let mut styles = String::new();
     for node in &graph.nodes {

@@ -167,15 +167,17 @@ fn format_node_title(node: &GraphNode) -> String {
 
 /// Returns a node's label for Graphviz or Mermaid.
 fn format_node_label(node: &GraphNode) -> String {
-    let is_vlan = node.kind == NodeKind::Vlan;
-    let network = if is_vlan { node.network.clone() } else { None };
-    let lines = [Some(format_node_title(node)), node.about.clone(), network];
-    lines
-        .into_iter()
-        .flatten()
-        .chain(node.addresses.clone())
-        .collect::<Vec<_>>()
-        .join("\n")
+    let mut lines = vec![format_node_title(node)];
+    if let Some(about) = &node.about {
+        lines.push(about.clone());
+    }
+    if node.kind == NodeKind::Vlan
+        && let Some(network) = &node.network
+    {
+        lines.push(network.clone());
+    }
+    lines.extend_from_slice(&node.addresses);
+    lines.join("\n")
 }
 
 /// Returns an edge's label for Graphviz or Mermaid.
@@ -204,7 +206,10 @@ fn edge_network_name<'g>(graph: &'g NetworkGraph, edge: &'g GraphEdge) -> Option
 }
 
 /// Orders nodes by their preferred y coordinate, and then by name.
-fn compare_by_y_then_name(a: &(i32, &GraphNode), b: &(i32, &GraphNode)) -> Ordering {
-    let by_name = || text_metrics::compare_natural_order(&a.1.name, &b.1.name);
-    a.0.cmp(&b.0).then_with(by_name)
+fn compare_by_y_then_name(
+    (a_y, a_node): &(i32, &GraphNode),
+    (b_y, b_node): &(i32, &GraphNode),
+) -> Ordering {
+    let by_name = || text_metrics::compare_natural_order(&a_node.name, &b_node.name);
+    a_y.cmp(b_y).then_with(by_name)
 }

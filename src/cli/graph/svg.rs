@@ -122,8 +122,9 @@ fn draw_label(out: &mut String, label: &TextLabel) {
 fn draw_line(out: &mut String, line: &ConnectorLine) {
     let (x1, y1) = line.from;
     let (x2, y2) = line.to;
-    let control_x1 = x1 + line.curve.0;
-    let control_x2 = x2 + line.curve.1;
+    let (start_curve, end_curve) = line.curve;
+    let control_x1 = x1 + start_curve;
+    let control_x2 = x2 + end_curve;
     let width = if line.thick { "2.5" } else { "1.5" };
     let stroke = format_stroke_for_link_state(&line.colour, line.state);
 

@@ -37,6 +37,7 @@ pub fn sample_attachment_edge(
     edge
 }
 
+/// Each tenant's name, VLAN and the second byte of its subnet.
 const SAMPLE_TENANTS: [(&str, &str, u8); 3] = [
     ("acme", "10", 10),
     ("globex", "20", 20),
@@ -102,6 +103,7 @@ fn add_host(graph: &mut NetworkGraph, host_index: usize, host: &str, state: Grap
 
         for number in 0..CONTAINER_NAMES[tenant].len() {
             let container = add_container(graph, (host_index, host, state), (tenant, number), &id);
+            // Each tenant's first container also has a macvlan.
             if number == 0 {
                 let address = format!("192.0.2.{}/24", 100 + tenant * 10 + host_index);
                 let mut edge = sample_attachment_edge(&container, Some(&nic), "lan0", &[&address]);
@@ -133,7 +135,11 @@ fn add_container(
     let v4 = format!("10.{subnet}.0.{host_part}/24");
     let v6 = format!("fd00:{subnet}::{host_part}/64");
     let addresses = [v4.as_str(), v6.as_str()];
-    let addresses = &addresses[..1 + usize::from(number == 0)];
+    let addresses = if number == 0 {
+        &addresses[..]
+    } else {
+        &addresses[..1]
+    };
     let mut edge = sample_attachment_edge(&container, Some(segment_id), "eth1", addresses);
     edge.state = state;
     edge.vlan = Some(vlan.to_owned());

@@ -26,6 +26,16 @@ fn is_inside(inner: Rect, outer: Rect) -> bool {
         && inner.bottom() <= outer.bottom()
 }
 
+/// Returns whether `inner` lies inside `outer`, and is of a kind that belongs there.
+fn is_nested_in(inner: &DiagramBox, outer: &DiagramBox) -> bool {
+    let may_contain = match outer.kind {
+        DiagramBoxKind::Host => !matches!(inner.kind, DiagramBoxKind::Host | DiagramBoxKind::Peer),
+        DiagramBoxKind::Parent => inner.kind == DiagramBoxKind::Segment,
+        _ => false,
+    };
+    may_contain && is_inside(inner.area, outer.area)
+}
+
 fn assert_no_overlaps(graph: &NetworkGraph) {
     let diagram = lay_out_graph(graph);
     let canvas = Rect::new(0, 0, diagram.width, diagram.height);
@@ -37,17 +47,9 @@ fn assert_no_overlaps(graph: &NetworkGraph) {
     for (index, block) in blocks.iter().enumerate() {
         assert!(is_inside(block.area, canvas), "{block:?}");
         for other in &blocks[index + 1..] {
-            let may_contain =
-                |outer: &DiagramBox, inner: &DiagramBox| match (outer.kind, inner.kind) {
-                    (DiagramBoxKind::Host, inner_kind) => {
-                        !matches!(inner_kind, DiagramBoxKind::Host | DiagramBoxKind::Peer)
-                    }
-                    (DiagramBoxKind::Parent, DiagramBoxKind::Segment) => true,
-                    _ => false,
-                };
-            let nested = may_contain(block, other) && is_inside(other.area, block.area)
-                || may_contain(other, block) && is_inside(block.area, other.area);
-            let is_tidy = nested || are_disjoint(block.area, other.area);
+            let is_tidy = is_nested_in(other, block)
+                || is_nested_in(block, other)
+                || are_disjoint(block.area, other.area);
             assert!(is_tidy, "{block:?}\n{other:?}");
         }
 
@@ -201,6 +203,22 @@ fn add_copy_of_sample_host(graph: &mut NetworkGraph, sample: &NetworkGraph, host
     }
 }
 
+/// Adds `count` tunnels to a host, each to a remote endpoint with a long address.
+fn add_tunnels_to_peers(graph: &mut NetworkGraph, host: &str, count: usize) {
+    let up = GraphElementState::Up;
+    for number in 0..count {
+        let mut tunnel = sample_node(NodeKind::Tunnel, host, &format!("gre{number}"), up);
+        tunnel.about = Some("gre key 7 from 2001:db8::1 to 2001:db8::2".into());
+        let name = format!("2001:db8:1234:5678:9abc:def0:1234:{count}{number}");
+        let peer = sample_node(NodeKind::Peer, "", &name, GraphElementState::Recorded);
+
+        graph
+            .edges
+            .push(GraphEdge::new(EdgeKind::Tunnel, &tunnel.id, &peer.id, up));
+        graph.nodes.extend([tunnel, peer]);
+    }
+}
+
 #[test]
 fn any_size_is_tidy() {
     assert_no_overlaps(&NetworkGraph::default());
@@ -216,29 +234,23 @@ fn any_size_is_tidy() {
         for host_index in 0..hosts {
             let host = format!("host{host_index}");
             add_copy_of_sample_host(&mut graph, &sample, &host);
-            for number in 0..host_index {
-                let mut tunnel = sample_node(
-                    NodeKind::Tunnel,
-                    &host,
-                    &format!("gre{number}"),
-                    GraphElementState::Up,
-                );
-                tunnel.about = Some("gre key 7 from 2001:db8::1 to 2001:db8::2".into());
-                let name = format!("2001:db8:1234:5678:9abc:def0:1234:{host_index}{number}");
-                let peer = sample_node(NodeKind::Peer, "", &name, GraphElementState::Recorded);
-                let edge = GraphEdge::new(
-                    EdgeKind::Tunnel,
-                    &tunnel.id,
-                    &peer.id,
-                    GraphElementState::Up,
-                );
-                graph.edges.push(edge);
-                graph.nodes.extend([tunnel, peer]);
-            }
+            add_tunnels_to_peers(&mut graph, &host, host_index);
         }
         assert_no_overlaps(&graph);
         extract_svg_texts(&graph);
     }
+}
+
+fn is_mermaid_id(text: &str) -> bool {
+    text.starts_with('n') && text.chars().all(|c| c.is_ascii_alphanumeric())
+}
+
+/// Returns whether `text` is in double quotes and contains none of Mermaid's delimiters.
+fn is_safely_quoted(text: &str) -> bool {
+    let inner = text
+        .strip_prefix('"')
+        .and_then(|text| text.strip_suffix('"'));
+    inner.is_some_and(|inner| !inner.contains(['"', '|', '[', ']', '`']))
 }
 
 #[test]
@@ -254,34 +266,27 @@ fn mermaid_is_a_flowchart() {
 
         let mut depth = 0;
         for line in lines.map(str::trim) {
-            let is_id = |text: &str| {
-                text.starts_with('n') && text.chars().all(|c| c.is_ascii_alphanumeric())
-            };
-            let is_quoted = |text: &str| {
-                let inner = text
-                    .strip_prefix('"')
-                    .and_then(|text| text.strip_suffix('"'));
-                inner.is_some_and(|inner| !inner.contains(['"', '|', '[', ']', '`']))
-            };
             let word = line.split([' ', '[', '{', '>', '(']).next().unwrap();
             match word {
                 "subgraph" => depth += 1,
                 "end" => depth -= 1,
                 "style" | "linkStyle" => assert!(line.contains(" stroke:#"), "{line}"),
-                id if is_id(id) && (line.contains(" --- ") || line.contains(" === ")) => {}
-                id if is_id(id) && (line.contains(" ---|") || line.contains(" ===|")) => {
+                _ if !is_mermaid_id(word) => panic!("{line}"),
+                // A link without a label.
+                _ if line.contains(" --- ") || line.contains(" === ") => {}
+                // A link with a label.
+                _ if line.contains(" ---|") || line.contains(" ===|") => {
                     let label = line.split('|').nth(1).unwrap();
-                    assert!(is_quoted(label), "{line}");
+                    assert!(is_safely_quoted(label), "{line}");
                     assert_eq!(line.matches('|').count(), 2, "{line}");
                 }
-                id if is_id(id) => {
-                    let rest = &line[id.len()..];
-                    let inner = rest
+                // A node.
+                id => {
+                    let label = line[id.len()..]
                         .trim_start_matches(['[', '{', '>', '(', '/'])
                         .trim_end_matches([']', '}', ')', '/']);
-                    assert!(is_quoted(inner), "{line}");
+                    assert!(is_safely_quoted(label), "{line}");
                 }
-                _ => panic!("{line}"),
             }
         }
         assert_eq!(depth, 0);

@@ -63,6 +63,7 @@ impl FontStyle {
 pub fn compare_natural_order(left_name: &str, right_name: &str) -> Ordering {
     let mut left = left_name;
     let mut right = right_name;
+    // Each round compares a number, if both names have one, and then the next character.
     loop {
         let (left_digits, left_rest) = split_leading_digits(left);
         let (right_digits, right_rest) = split_leading_digits(right);

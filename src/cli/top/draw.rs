@@ -16,21 +16,36 @@ use netpipe_observe::stats::{ContainerResourceUsage, ContainerStats, HostStats, 
 const TENANT_COLUMN: &str = "TENANT";
 const SERVICE_COLUMN: &str = "SERVICE";
 
-/// For each column: the minimum terminal width at which it is shown, its header, and its width.
-const TABLE_COLUMNS: [(u16, &str, Constraint); 13] = [
-    (0, "CONTAINER", Constraint::Fill(2)),
-    (50, "ADDRESS", Constraint::Length(15)),
-    (80, TENANT_COLUMN, Constraint::Fill(1)),
-    (100, SERVICE_COLUMN, Constraint::Fill(2)),
-    (0, "CPU", Constraint::Length(6)),
-    (100, "LAST MINUTE", Constraint::Length(12)),
-    (0, "MEMORY", Constraint::Length(8)),
-    (70, "RECEIVES", Constraint::Length(10)),
-    (70, "SENDS", Constraint::Length(10)),
-    (120, "DISK", Constraint::Length(10)),
-    (120, "STATE", Constraint::Length(9)),
-    (140, "IMAGE", Constraint::Fill(2)),
-    (160, "NETWORKS", Constraint::Fill(1)),
+struct TableColumn {
+    /// The column is hidden in terminals narrower than this.
+    min_terminal_width: u16,
+    header: &'static str,
+    width: Constraint,
+}
+
+const fn column(min_terminal_width: u16, header: &'static str, width: Constraint) -> TableColumn {
+    TableColumn {
+        min_terminal_width,
+        header,
+        width,
+    }
+}
+
+/// All columns, in the order of the cells that `format_container_row` returns.
+const TABLE_COLUMNS: [TableColumn; 13] = [
+    column(0, "CONTAINER", Constraint::Fill(2)),
+    column(50, "ADDRESS", Constraint::Length(15)),
+    column(80, TENANT_COLUMN, Constraint::Fill(1)),
+    column(100, SERVICE_COLUMN, Constraint::Fill(2)),
+    column(0, "CPU", Constraint::Length(6)),
+    column(100, "LAST MINUTE", Constraint::Length(12)),
+    column(0, "MEMORY", Constraint::Length(8)),
+    column(70, "RECEIVES", Constraint::Length(10)),
+    column(70, "SENDS", Constraint::Length(10)),
+    column(120, "DISK", Constraint::Length(10)),
+    column(120, "STATE", Constraint::Length(9)),
+    column(140, "IMAGE", Constraint::Fill(2)),
+    column(160, "NETWORKS", Constraint::Fill(1)),
 ];
 
 pub(super) fn draw_screen(screen: &mut ScreenState, frame: &mut Frame<'_>) {
@@ -128,17 +143,18 @@ fn draw_container_table(screen: &ScreenState, frame: &mut Frame<'_>, area: Rect)
         .containers()
         .iter()
         .any(|container| !container_tenant_names(container).is_empty());
-    let is_shown = |min_width: u16, header: &str| match header {
-        _ if area.width < min_width => false,
+    let is_shown = |column: &TableColumn| match column.header {
+        _ if area.width < column.min_terminal_width => false,
         TENANT_COLUMN => has_tenants,
         SERVICE_COLUMN => !screen.backends.is_empty(),
         _ => true,
     };
+    let all_columns = &TABLE_COLUMNS;
     let columns = || {
-        TABLE_COLUMNS
+        all_columns
             .iter()
             .enumerate()
-            .filter(|(_, column)| is_shown(column.0, column.1))
+            .filter(|(_, column)| is_shown(column))
     };
 
     let rows = table_rows.iter().map(|line| match line {
@@ -154,8 +170,8 @@ fn draw_container_table(screen: &ScreenState, frame: &mut Frame<'_>, area: Rect)
         }
     });
 
-    let header = Row::new(columns().map(|(_, column)| column.1));
-    let widths = columns().map(|(_, column)| column.2);
+    let header = Row::new(columns().map(|(_, column)| column.header));
+    let widths = columns().map(|(_, column)| column.width);
     let table = Table::new(rows, widths)
         .header(header.style(Style::new().add_modifier(Modifier::BOLD)))
         .row_highlight_style(Style::new().add_modifier(Modifier::REVERSED));
@@ -257,12 +273,13 @@ fn format_cpu_sparkline(history: impl Iterator<Item = f64>) -> String {
     let full_scale = samples.iter().copied().fold(100.0, f64::max);
     let peak = |chunk: &[f64]| chunk.iter().copied().fold(0.0, f64::max);
 
-    let mut bars: Vec<char> = samples
-        .rchunks(SAMPLES_PER_BAR)
-        .map(|chunk| SPARKLINE_CHARS[((peak(chunk) / full_scale * 8.0).ceil() as usize).min(8)])
-        .collect();
-    bars.reverse();
-    bars.into_iter().collect()
+    let to_bar = |chunk: &[f64]| {
+        let eighths = (peak(chunk) / full_scale * 8.0).ceil() as usize;
+        SPARKLINE_CHARS[eighths.min(8)]
+    };
+
+    // Group from the newest sample backwards, so that only the oldest bar can be incomplete.
+    samples.rchunks(SAMPLES_PER_BAR).rev().map(to_bar).collect()
 }
 
 /// Draws the result of a trace in a bordered box on top of the table.
@@ -282,12 +299,15 @@ fn draw_trace_popup(lines: &[String], frame: &mut Frame<'_>, area: Rect) {
 /// Formats a byte count in at most eight characters.
 fn format_bytes(bytes: u64) -> String {
     let text = HumanBytes(bytes).to_string();
-    match text.split_once('.').zip(text.split_once(' ')) {
-        Some(((integer_part, _), (_, unit))) if integer_part.len() > 1 => {
-            format!("{integer_part} {unit}")
-        }
-        _ => text,
+
+    // Drop the decimals of a number with several digits before the point.
+    if let Some((integer_part, _)) = text.split_once('.')
+        && let Some((_, unit)) = text.split_once(' ')
+        && integer_part.len() > 1
+    {
+        return format!("{integer_part} {unit}");
     }
+    text
 }
 
 #[cfg(test)]
@@ -439,13 +459,17 @@ mod tests {
         };
 
         // The busiest container is selected at first, and stays selected after sorting by name.
-        assert_eq!(press("np").0, KeyPressAction::Trace("web\u{1b}[2J".into()));
+        let (action, _) = press("np");
+        assert_eq!(action, KeyPressAction::Trace("web\u{1b}[2J".into()));
         let (_, by_name) = press("n");
         assert!(by_name.find("db") < by_name.find("web"), "{by_name}");
+
         let (_, grouped) = press("t");
         assert!(grouped.contains("lab VLAN 10 (1)"), "{grouped}");
+
         let (_, filtered) = press("/db");
         assert!(!filtered.contains("web"), "{filtered}");
+
         screen.handle_key(KeyEvent::from(KeyCode::Enter));
         assert_eq!(
             screen.handle_key(KeyEvent::from(KeyCode::Enter)),

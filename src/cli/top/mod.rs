@@ -4,6 +4,7 @@ mod draw;
 mod screen_state;
 
 use std::collections::BTreeSet;
+use std::ops::ControlFlow;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
@@ -19,7 +20,7 @@ use netpipe_console::seconds_parser;
 use netpipe_context::{Context, StoreAccessMode};
 use netpipe_observe::health::{HealthCheckScope, HealthReport};
 use netpipe_observe::service::AllServicesStatus;
-use netpipe_observe::stats::StatsSampler;
+use netpipe_observe::stats::{InterfaceStats, StatsSampler};
 use netpipe_observe::trace::{self, TraceEndpointArg, TraceResult};
 use screen_state::{KeyPressAction, ScreenState};
 
@@ -123,24 +124,23 @@ impl TopCommand {
         terminal: &mut DefaultTerminal,
         seen_warnings: &mut BTreeSet<String>,
     ) -> Result<()> {
-        let draw_failed_message = || "cannot draw on this terminal".to_owned();
-        let mut screen =
-            ScreenState::new(std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty()));
+        let has_colours = std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
+        let mut screen = ScreenState::new(has_colours);
         let health_receiver = spawn_all_hosts_health_poller(ctx);
 
         loop {
             let height = terminal.size().map_or(0, |size| usize::from(size.height));
             sampler.set_detailed_containers(screen.containers_near_selection(height));
             screen.update_stats(sampler.sample()?);
-            screen.health = health_receiver.try_iter().last().or(screen.health.take());
+            if let Some(health) = health_receiver.try_iter().last() {
+                screen.health = Some(health);
+            }
 
             // Reread the services on every sample, because a change in a backend's health causes no
             // link event.
             if sampler.has_queried_engines() || !screen.services.is_empty() {
-                screen.set_services(
-                    AllServicesStatus::read(ctx).unwrap_or_default().all,
-                    &ctx.host,
-                );
+                let services = AllServicesStatus::read(ctx).unwrap_or_default();
+                screen.set_services(services.all, &ctx.host);
             }
 
             let warnings = ctx.take_warnings();
@@ -150,33 +150,46 @@ impl TopCommand {
             seen_warnings.extend(warnings);
 
             let next_sample_at = Instant::now() + Duration::from_secs(self.interval.into());
-            loop {
-                ctx.interrupt.fail_if_interrupted()?;
-                terminal
-                    .draw(|frame| draw::draw_screen(&mut screen, frame))
-                    .or_fail_with(draw_failed_message)?;
-
-                let remaining = next_sample_at.saturating_duration_since(Instant::now());
-                if remaining.is_zero()
-                    || !event::poll(remaining).or_fail_with(draw_failed_message)?
-                {
-                    break;
-                }
-                // Any event other than a key is a resize, which only needs a redraw.
-                let Event::Key(key) = event::read().or_fail_with(draw_failed_message)? else {
-                    continue;
-                };
-                if key.kind == KeyEventKind::Release {
-                    continue;
-                }
-                match screen.handle_key(key) {
-                    KeyPressAction::Quit => return Ok(()),
-                    KeyPressAction::Trace(target) => {
-                        screen.popup = Some(trace_from_host_to_container(ctx, &screen, &target));
-                    }
-                    KeyPressAction::Nothing => {}
-                }
+            if handle_keys_until(ctx, &mut screen, terminal, next_sample_at)?.is_break() {
+                return Ok(());
             }
+        }
+    }
+}
+
+/// Redraws the screen and handles keys until `deadline`. Returns `Break` if the user quits.
+fn handle_keys_until(
+    ctx: &Context,
+    screen: &mut ScreenState,
+    terminal: &mut DefaultTerminal,
+    deadline: Instant,
+) -> Result<ControlFlow<()>> {
+    let draw_failed_message = || "cannot draw on this terminal".to_owned();
+
+    loop {
+        ctx.interrupt.fail_if_interrupted()?;
+        terminal
+            .draw(|frame| draw::draw_screen(screen, frame))
+            .or_fail_with(draw_failed_message)?;
+
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        if remaining.is_zero() || !event::poll(remaining).or_fail_with(draw_failed_message)? {
+            return Ok(ControlFlow::Continue(()));
+        }
+
+        // Any event other than a key is a resize, which only needs a redraw.
+        let Event::Key(key) = event::read().or_fail_with(draw_failed_message)? else {
+            continue;
+        };
+        if key.kind == KeyEventKind::Release {
+            continue;
+        }
+        match screen.handle_key(key) {
+            KeyPressAction::Quit => return Ok(ControlFlow::Break(())),
+            KeyPressAction::Trace(target) => {
+                screen.popup = Some(trace_from_host_to_container(ctx, screen, &target));
+            }
+            KeyPressAction::Nothing => {}
         }
     }
 }
@@ -184,44 +197,24 @@ impl TopCommand {
 /// Returns the lines of the trace popup: the container's interfaces, and the path from this host to
 /// the container.
 fn trace_from_host_to_container(ctx: &Context, screen: &ScreenState, target: &str) -> Vec<String> {
-    let container = screen
+    let mut lines = Vec::new();
+    if let Some(container) = screen
         .containers()
         .iter()
-        .find(|container| container.target == target);
-    let mut lines: Vec<String> = container
-        .into_iter()
-        .flat_map(|container| &container.interfaces)
-        .map(|interface| {
-            let details = [
-                ("on ", &interface.link),
-                ("in VLAN ", &interface.vlan),
-                ("in network ", &interface.network),
-                ("of tenant ", &interface.tenant),
-            ]
-            .iter()
-            .filter_map(|(prefix, value)| Some(format!("{prefix}{}", value.as_ref()?)))
-            .collect::<Vec<_>>()
-            .join(", ");
-            format!("{} {details}", interface.ifname)
-        })
-        .collect();
+        .find(|container| container.target == target)
+    {
+        lines.extend(container.interfaces.iter().map(describe_interface));
+    }
 
     let result = target.parse().and_then(|target| {
-        trace::trace_and_probe_path(
-            ctx,
-            &TraceEndpointArg::Host,
-            &TraceEndpointArg::Target(target),
-            None,
-        )
+        let destination = TraceEndpointArg::Target(target);
+        trace::trace_and_probe_path(ctx, &TraceEndpointArg::Host, &destination, None)
     });
     match result {
         Ok(trace_result) => {
-            lines.extend(
-                trace_result
-                    .hops
-                    .iter()
-                    .map(|hop| format!("{} {} {}", hop.at, hop.link, hop.detail)),
-            );
+            for hop in &trace_result.hops {
+                lines.push(format!("{} {} {}", hop.at, hop.link, hop.detail));
+            }
             lines.extend(format_trace_result(&trace_result));
         }
         Err(error) => lines.push(error.to_string()),
@@ -229,15 +222,30 @@ fn trace_from_host_to_container(ctx: &Context, screen: &ScreenState, target: &st
     lines
 }
 
+fn describe_interface(interface: &InterfaceStats) -> String {
+    let properties = [
+        ("on ", &interface.link),
+        ("in VLAN ", &interface.vlan),
+        ("in network ", &interface.network),
+        ("of tenant ", &interface.tenant),
+    ];
+    let details = properties
+        .iter()
+        .filter_map(|(prefix, value)| Some(format!("{prefix}{}", value.as_ref()?)))
+        .collect::<Vec<_>>()
+        .join(", ");
+    format!("{} {details}", interface.ifname)
+}
+
 fn format_trace_result(result: &TraceResult) -> Vec<String> {
     let Some(blockage) = &result.blockage else {
         return vec![format!("reaches {}", result.address)];
     };
-    let reason = format!("ends at {}: {}", blockage.at, blockage.why);
-    let proof = blockage
-        .proof
-        .as_ref()
-        .map(|proof| format!("proof: {proof}"));
-    let hint = format!("hint: {}", blockage.hint);
-    std::iter::once(reason).chain(proof).chain([hint]).collect()
+
+    let mut lines = vec![format!("ends at {}: {}", blockage.at, blockage.why)];
+    if let Some(proof) = &blockage.proof {
+        lines.push(format!("proof: {proof}"));
+    }
+    lines.push(format!("hint: {}", blockage.hint));
+    lines
 }

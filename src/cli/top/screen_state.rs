@@ -157,37 +157,46 @@ impl ScreenState {
         self.stats.as_ref().map_or(&[], |stats| &stats.containers)
     }
 
-    /// Returns the table's rows, filtered, sorted and, if requested, grouped by network.
-    pub fn table_rows(&self) -> Vec<NetworkHeadingOrContainerRow> {
-        let containers = self.containers();
-        let is_shown = |index: &usize| {
-            let container = &containers[*index];
-            let tenants = container
-                .interfaces
-                .iter()
-                .filter_map(|interface| interface.tenant.as_ref());
-            let mut names =
-                tenants.chain(self.backends.get(&container.target).into_iter().flatten());
-            container.target.contains(&self.filter) || names.any(|name| name.contains(&self.filter))
-        };
-        let mut shown: Vec<usize> = (0..containers.len()).filter(is_shown).collect();
+    /// Returns whether the filter matches the name of a container, or of its tenants or services.
+    fn matches_filter(&self, container: &ContainerStats) -> bool {
+        let tenants = container
+            .interfaces
+            .iter()
+            .filter_map(|interface| interface.tenant.as_ref());
+        let services = self.backends.get(&container.target).into_iter().flatten();
+        container.target.contains(&self.filter)
+            || tenants
+                .chain(services)
+                .any(|name| name.contains(&self.filter))
+    }
 
-        let sort_value = |container: &ContainerStats| match self.sort {
+    /// Returns the value by which containers are sorted, highest first. Containers without a
+    /// measurement sort last.
+    fn sort_value(&self, container: &ContainerStats) -> f64 {
+        match self.sort {
             ContainerSortKey::Cpu => container.usage.map_or(-1.0, |usage| usage.cpu_percent),
             ContainerSortKey::Memory => container
                 .usage
                 .map_or(-1.0, |usage| usage.memory_bytes as f64),
             ContainerSortKey::Traffic => total_traffic_rate(container),
             ContainerSortKey::Name => 0.0,
-        };
+        }
+    }
+
+    /// Returns the table's rows, filtered, sorted and, if requested, grouped by network.
+    pub fn table_rows(&self) -> Vec<NetworkHeadingOrContainerRow> {
+        use NetworkHeadingOrContainerRow::{Container, Group};
+
+        let containers = self.containers();
+        let mut shown: Vec<usize> = (0..containers.len())
+            .filter(|index| self.matches_filter(&containers[*index]))
+            .collect();
         // The sort is stable, so containers with equal values stay in name order.
-        shown.sort_by(|a, b| sort_value(&containers[*b]).total_cmp(&sort_value(&containers[*a])));
+        let value_of = |index: usize| self.sort_value(&containers[index]);
+        shown.sort_by(|a, b| value_of(*b).total_cmp(&value_of(*a)));
 
         if !self.grouped {
-            return shown
-                .into_iter()
-                .map(NetworkHeadingOrContainerRow::Container)
-                .collect();
+            return shown.into_iter().map(Container).collect();
         }
 
         let mut groups: BTreeMap<String, Vec<usize>> = BTreeMap::new();
@@ -197,15 +206,12 @@ impl ScreenState {
             }
         }
 
-        let rows = groups.into_iter().flat_map(|(name, members)| {
-            let heading = NetworkHeadingOrContainerRow::Group(name, members.len());
-            std::iter::once(heading).chain(
-                members
-                    .into_iter()
-                    .map(NetworkHeadingOrContainerRow::Container),
-            )
-        });
-        rows.collect()
+        let mut rows = Vec::new();
+        for (name, members) in groups {
+            rows.push(Group(name, members.len()));
+            rows.extend(members.into_iter().map(Container));
+        }
+        rows
     }
 
     /// Returns at most `max_rows` rows, scrolled to include the selection, and the selection's
@@ -229,12 +235,11 @@ impl ScreenState {
     /// if all containers need detailed statistics: before the first sample, and when sorting by
     /// memory or traffic.
     pub fn containers_near_selection(&self, height: usize) -> Option<HashSet<String>> {
-        if self.stats.is_none()
-            || matches!(
-                self.sort,
-                ContainerSortKey::Memory | ContainerSortKey::Traffic
-            )
-        {
+        let sorts_by_details = matches!(
+            self.sort,
+            ContainerSortKey::Memory | ContainerSortKey::Traffic
+        );
+        if self.stats.is_none() || sorts_by_details {
             return None;
         }
 
@@ -262,11 +267,16 @@ impl ScreenState {
             .get(self.listed_container_indices().nth(self.selected)?)
     }
 
+    fn sort_by(&mut self, key: ContainerSortKey) {
+        self.update_keeping_selection(|screen| screen.sort = key);
+    }
+
     pub fn handle_key(&mut self, key: KeyEvent) -> KeyPressAction {
         if key.modifiers.contains(KeyModifiers::CONTROL) && key.code == KeyCode::Char('c') {
             return KeyPressAction::Quit;
         }
-        if self.popup.take().is_some() {
+        if self.popup.is_some() {
+            self.popup = None;
             return KeyPressAction::Nothing;
         }
         if self.is_editing_filter {
@@ -277,24 +287,15 @@ impl ScreenState {
         match key.code {
             KeyCode::Char('q') => return KeyPressAction::Quit,
             KeyCode::Char('p') | KeyCode::Enter => {
-                return self
-                    .selected_container()
-                    .map_or(KeyPressAction::Nothing, |container| {
-                        KeyPressAction::Trace(container.target.clone())
-                    });
+                return match self.selected_container() {
+                    Some(container) => KeyPressAction::Trace(container.target.clone()),
+                    None => KeyPressAction::Nothing,
+                };
             }
-            KeyCode::Char('c') => {
-                self.update_keeping_selection(|screen| screen.sort = ContainerSortKey::Cpu);
-            }
-            KeyCode::Char('m') => {
-                self.update_keeping_selection(|screen| screen.sort = ContainerSortKey::Memory);
-            }
-            KeyCode::Char('r') => {
-                self.update_keeping_selection(|screen| screen.sort = ContainerSortKey::Traffic);
-            }
-            KeyCode::Char('n') => {
-                self.update_keeping_selection(|screen| screen.sort = ContainerSortKey::Name);
-            }
+            KeyCode::Char('c') => self.sort_by(ContainerSortKey::Cpu),
+            KeyCode::Char('m') => self.sort_by(ContainerSortKey::Memory),
+            KeyCode::Char('r') => self.sort_by(ContainerSortKey::Traffic),
+            KeyCode::Char('n') => self.sort_by(ContainerSortKey::Name),
             KeyCode::Char('t') => {
                 self.update_keeping_selection(|screen| screen.grouped = !screen.grouped);
             }
@@ -305,9 +306,8 @@ impl ScreenState {
             _ => {}
         }
 
-        self.selected = self
-            .selected
-            .min(self.listed_container_indices().count().saturating_sub(1));
+        let last_row = self.listed_container_indices().count().saturating_sub(1);
+        self.selected = self.selected.min(last_row);
         KeyPressAction::Nothing
     }
 

@@ -1,8 +1,9 @@
 //! Places boxes in columns, so that arrows lead from left to right (Sugiyama, Tagawa and Toda,
 //! 1981).
 //!
-//! Each arrow gets a slot in every column that it passes, and one of these slots holds its label.
-//! Thus no arrow crosses a box or a label.
+//! A slot is a vertical space in one column. Boxes are in the even columns, and labels in the odd
+//! ones. Each arrow gets a slot in every column that it passes, and one of these slots holds its
+//! label. Thus no arrow crosses a box or a label.
 
 use super::super::shapes::Rect;
 
@@ -10,6 +11,19 @@ pub const LABEL_HEIGHT_PX: i32 = 18;
 
 /// The vertical distance between adjacent arrow ends on one side of a box.
 const ARROW_END_SPACING_PX: i32 = 11;
+
+/// The free space above and below a box, and above and below an arrow's slot.
+const BOX_MARGIN_PX: i32 = 9;
+const ARROW_MARGIN_PX: i32 = 4;
+
+/// The height of an arrow's slot that has no label.
+const PASSING_ARROW_HEIGHT_PX: i32 = 4;
+
+const MIN_COLUMN_GAP_PX: i32 = 32;
+const MAX_COLUMN_GAP_PX: i32 = 110;
+
+/// The scale of the provisional y positions, which serve only to order the slots.
+const PROVISIONAL_Y_SCALE: i32 = 10_000;
 
 /// The number of passes that refine the order and the y positions of the slots.
 const REFINEMENT_PASSES: usize = 24;
@@ -47,6 +61,39 @@ pub struct LayeredLayout {
     pub height: i32,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Side {
+    Left,
+    Right,
+}
+
+/// The indices of an edge's nodes, in the order in which they are drawn.
+#[derive(Clone, Copy)]
+struct EdgeEnds {
+    left: usize,
+    right: usize,
+}
+
+/// The x coordinates of a column's edges.
+#[derive(Clone, Copy)]
+struct ColumnSpan {
+    left: i32,
+    right: i32,
+}
+
+/// Adjacent slots of a column that touch each other, and therefore move together.
+struct SlotGroup {
+    /// The sum of the shifts that the slots prefer, relative to a tightly packed column.
+    shift_sum: i32,
+    slot_count: usize,
+}
+
+impl SlotGroup {
+    fn mean_shift(&self) -> i32 {
+        self.shift_sum / count_to_i32(self.slot_count)
+    }
+}
+
 /// The space that a node, or an arrow passing through, occupies in one column.
 #[derive(Default)]
 struct ColumnSlot {
@@ -56,12 +103,28 @@ struct ColumnSlot {
     /// The free space above and below the slot, in pixels.
     margin: i32,
     center_y: i32,
-    /// The indices of the connected slots in the column to the left (`[0]`) and to the right
-    /// (`[1]`).
-    neighbours: [Vec<usize>; 2],
+    /// The indices of the connected slots in the column to the left.
+    left_neighbours: Vec<usize>,
+    /// The indices of the connected slots in the column to the right.
+    right_neighbours: Vec<usize>,
 }
 
 impl ColumnSlot {
+    fn neighbours(&self, side: Side) -> &[usize] {
+        match side {
+            Side::Left => &self.left_neighbours,
+            Side::Right => &self.right_neighbours,
+        }
+    }
+
+    fn top(&self) -> i32 {
+        self.center_y - self.h / 2
+    }
+
+    fn bottom(&self) -> i32 {
+        self.center_y + self.h / 2
+    }
+
     /// Returns half of the height that the slot occupies in its column, including the margin.
     fn half_height_with_margin(&self) -> i32 {
         self.h / 2 + self.margin
@@ -76,111 +139,102 @@ struct ColumnGrid {
 }
 
 pub fn compute_layout(nodes: &[LayoutNode], arrows: &[LayoutEdge]) -> LayeredLayout {
-    let ends = orient_edges_acyclic(nodes.len(), arrows);
-    let ranks = compute_node_ranks(nodes, &ends);
-    let slots = nodes.iter().zip(&ranks).map(|(node, rank)| ColumnSlot {
-        column: 2 * rank,
-        w: node.w,
-        h: node.h,
-        margin: 9,
-        ..ColumnSlot::default()
-    });
-    let mut grid = ColumnGrid {
-        slots: slots.collect(),
-        columns: Vec::new(),
-    };
+    // Choose each node's column, and give each arrow a chain of slots between its nodes.
+    let edges = orient_edges_acyclic(nodes.len(), arrows);
+    let mut grid = ColumnGrid::with_node_slots(nodes, &compute_node_ranks(nodes, &edges));
+    let mut chains = Vec::new();
+    for (arrow, ends) in arrows.iter().zip(&edges) {
+        chains.push(grid.add_arrow_slots(*ends, arrow.label_width));
+    }
 
-    let add_chain =
-        |(arrow, ends): (&LayoutEdge, &[usize; 2])| grid.add_arrow_slots(*ends, arrow.label_width);
-    let chains = Vec::from_iter(arrows.iter().zip(&ends).map(add_chain));
-
+    // Order the slots within each column.
     grid.assign_slots_to_columns();
     grid.sort_to_reduce_crossings();
     grid.swap_to_reduce_crossings(nodes.len());
+
+    // Assign coordinates.
     grid.assign_y_positions();
     for chain in &chains {
-        grid.straighten_arrow(&chain[1..chain.len() - 1]);
+        let slots_between_nodes = &chain[1..chain.len() - 1];
+        grid.straighten_arrow(slots_between_nodes);
     }
+    grid.move_top_to_zero();
+    let spans = grid.column_spans();
 
-    let top = grid
-        .slots
-        .iter()
-        .map(|slot| slot.center_y - slot.h / 2)
-        .min();
-    for slot in &mut grid.slots {
-        slot.center_y -= top.unwrap_or(0);
-    }
-
-    let spans = grid.column_x_ranges();
-    let bottoms = grid.slots.iter().map(|slot| slot.center_y + slot.h / 2);
-    let mut layout = LayeredLayout {
-        width: spans.last().map_or(0, |(_, right)| *right),
-        height: bottoms.max().unwrap_or(0),
-        ..LayeredLayout::default()
+    let box_area = |slot: &ColumnSlot| {
+        let ColumnSpan { left, right } = spans[slot.column];
+        Rect::new(left, slot.top(), right - left, slot.h)
     };
-    for slot in &grid.slots[..nodes.len()] {
-        let (left, right) = spans[slot.column];
-        let top = slot.center_y - slot.h / 2;
-        layout
-            .boxes
-            .push(Rect::new(left, top, right - left, slot.h));
+    LayeredLayout {
+        boxes: grid.slots[..nodes.len()].iter().map(box_area).collect(),
+        arrows: chains
+            .iter()
+            .zip(arrows)
+            .map(|(chain, arrow)| grid.compute_arrow_geometry(chain, arrow, &spans))
+            .collect(),
+        width: spans.last().map_or(0, |span| span.right),
+        height: grid.slots.iter().map(ColumnSlot::bottom).max().unwrap_or(0),
     }
-
-    for (chain, arrow) in chains.iter().zip(arrows) {
-        layout
-            .arrows
-            .push(grid.compute_arrow_geometry(chain, arrow, &spans));
-    }
-    layout
 }
 
 /// Returns the left and right node of each edge. An edge that would close a cycle is reversed.
-fn orient_edges_acyclic(node_count: usize, arrows: &[LayoutEdge]) -> Vec<[usize; 2]> {
+fn orient_edges_acyclic(node_count: usize, arrows: &[LayoutEdge]) -> Vec<EdgeEnds> {
     let mut successors = vec![Vec::new(); node_count];
     let mut oriented = Vec::new();
 
     for &LayoutEdge { from, to, .. } in arrows {
-        let mut reached = vec![false; node_count];
-        let mut stack = vec![to];
-        while let Some(node) = stack.pop() {
-            if !std::mem::replace(&mut reached[node], true) {
-                stack.extend(&successors[node]);
-            }
-        }
-
-        let [left, right] = if reached[from] {
-            [to, from]
-        } else {
-            [from, to]
-        };
+        let closes_cycle = has_path(&successors, to, from);
+        let (left, right) = if closes_cycle { (to, from) } else { (from, to) };
         successors[left].push(right);
-        oriented.push([left, right]);
+        oriented.push(EdgeEnds { left, right });
     }
     oriented
 }
 
-/// Assigns each node a rank (its column among the boxes): the length of the longest path to the
-/// node. A node with more outgoing than incoming edges then moves right, which shortens its arrows.
-fn compute_node_ranks(nodes: &[LayoutNode], ends: &[[usize; 2]]) -> Vec<usize> {
-    let start = usize::from(nodes.iter().any(|node| node.is_first));
-    let initial_rank = |node: &LayoutNode| if node.is_first { 0 } else { start };
-    let mut ranks = Vec::from_iter(nodes.iter().map(initial_rank));
-    while let Some(&[left, right]) = ends
+fn has_path(successors: &[Vec<usize>], start: usize, goal: usize) -> bool {
+    let mut reached = vec![false; successors.len()];
+    let mut stack = vec![start];
+    while let Some(node) = stack.pop() {
+        if !reached[node] {
+            reached[node] = true;
+            stack.extend(&successors[node]);
+        }
+    }
+    reached[goal]
+}
+
+/// Returns each node's rank, which is its column among the boxes.
+fn compute_node_ranks(nodes: &[LayoutNode], edges: &[EdgeEnds]) -> Vec<usize> {
+    // Reserve rank 0 for the nodes that must come first, if there are any.
+    let has_first_nodes = nodes.iter().any(|node| node.is_first);
+    let initial_rank = |node: &LayoutNode| usize::from(has_first_nodes && !node.is_first);
+    let mut ranks: Vec<usize> = nodes.iter().map(initial_rank).collect();
+
+    // Push nodes to the right until every edge leads to a higher rank.
+    while let Some(edge) = edges
         .iter()
-        .find(|[left, right]| ranks[*right] <= ranks[*left])
+        .find(|edge| ranks[edge.right] <= ranks[edge.left])
     {
-        ranks[right] = ranks[left] + 1;
+        ranks[edge.right] = ranks[edge.left] + 1;
     }
 
-    let mut movable = Vec::from_iter((0..nodes.len()).filter(|index| !nodes[*index].is_first));
+    // Move each node with more outgoing than incoming edges next to its nearest successor, which
+    // shortens its arrows.
+    let mut movable: Vec<usize> = (0..nodes.len())
+        .filter(|index| !nodes[*index].is_first)
+        .collect();
     movable.sort_by_key(|index| std::cmp::Reverse(ranks[*index]));
-    for index in movable {
-        let edges_at = |side: usize| ends.iter().filter(move |ends| ends[side] == index);
-        let nearest = edges_at(0).map(|[_, right]| ranks[*right]).min();
-        if let Some(nearest) = nearest
-            && edges_at(0).count() > edges_at(1).count()
+    for node in movable {
+        let successor_ranks: Vec<usize> = edges
+            .iter()
+            .filter(|edge| edge.left == node)
+            .map(|edge| ranks[edge.right])
+            .collect();
+        let incoming_count = edges.iter().filter(|edge| edge.right == node).count();
+        if successor_ranks.len() > incoming_count
+            && let Some(&nearest) = successor_ranks.iter().min()
         {
-            ranks[index] = nearest - 1;
+            ranks[node] = nearest - 1;
         }
     }
     ranks
@@ -191,31 +245,48 @@ fn count_to_i32(count: usize) -> i32 {
 }
 
 impl ColumnGrid {
+    /// Creates a grid with a slot for each node. Every second column stays free for labels.
+    fn with_node_slots(nodes: &[LayoutNode], ranks: &[usize]) -> Self {
+        let slots = nodes.iter().zip(ranks).map(|(node, rank)| ColumnSlot {
+            column: 2 * rank,
+            w: node.w,
+            h: node.h,
+            margin: BOX_MARGIN_PX,
+            ..ColumnSlot::default()
+        });
+        Self {
+            slots: slots.collect(),
+            columns: Vec::new(),
+        }
+    }
+
     /// Adds a slot for an arrow in each column between its nodes, and returns the chain of slot
     /// indices, including both nodes. The label is in the slot next to the right node.
-    fn add_arrow_slots(&mut self, [left, right]: [usize; 2], w: i32) -> Vec<usize> {
-        let mut chain = vec![left];
-        let end = self.slots[right].column;
-        for column in self.slots[left].column + 1..end {
-            let (w, h) = if column + 1 == end {
-                (w, LABEL_HEIGHT_PX)
+    fn add_arrow_slots(&mut self, ends: EdgeEnds, label_width: i32) -> Vec<usize> {
+        let mut chain = vec![ends.left];
+        let right_column = self.slots[ends.right].column;
+        for column in self.slots[ends.left].column + 1..right_column {
+            let has_label = column + 1 == right_column;
+            let (w, h) = if has_label {
+                (label_width, LABEL_HEIGHT_PX)
             } else {
-                (0, 4)
+                (0, PASSING_ARROW_HEIGHT_PX)
             };
             chain.push(self.slots.len());
             self.slots.push(ColumnSlot {
                 column,
                 w,
                 h,
-                margin: 4,
+                margin: ARROW_MARGIN_PX,
                 ..ColumnSlot::default()
             });
         }
-        chain.push(right);
+        chain.push(ends.right);
 
         for pair in chain.windows(2) {
-            self.slots[pair[0]].neighbours[1].push(pair[1]);
-            self.slots[pair[1]].neighbours[0].push(pair[0]);
+            let (left, right) = (pair[0], pair[1]);
+            self.slots[left].right_neighbours.push(right);
+            self.slots[right].left_neighbours.push(left);
         }
         chain
     }
@@ -225,7 +296,7 @@ impl ColumnGrid {
         let columns = self.slots.iter().map(|slot| slot.column + 1).max();
         self.columns = vec![Vec::new(); columns.unwrap_or(0)];
         for (index, slot) in self.slots.iter_mut().enumerate() {
-            let ends = slot.neighbours[0].len().max(slot.neighbours[1].len());
+            let ends = slot.left_neighbours.len().max(slot.right_neighbours.len());
             if ends > 1 {
                 slot.h = slot.h.max(ARROW_END_SPACING_PX * (count_to_i32(ends) + 1));
             }
@@ -236,33 +307,46 @@ impl ColumnGrid {
     /// Sorts each column by the mean y of the slots' neighbours, sweeping from the left and from
     /// the right in turn, and keeps the order with the fewest crossings.
     fn sort_to_reduce_crossings(&mut self) {
-        let mut best = (usize::MAX, Vec::new());
-        for pass in 0..REFINEMENT_PASSES {
-            let side = pass % 2;
-            let mut columns = Vec::from_iter(0..self.columns.len());
-            if side == 1 {
-                columns.reverse();
-            }
+        let mut fewest_crossings = usize::MAX;
+        let mut best_order = Vec::new();
 
-            self.set_provisional_y();
-            for column in columns {
-                let mut order = std::mem::take(&mut self.columns[column]);
-                // In half of the passes, reverse the slots that sort as equal, to escape a local
-                // minimum.
-                if pass % 4 >= 2 {
-                    order.reverse();
-                }
-                order.sort_by_key(|index| self.mean_neighbour_y(*index, &[side]));
-                self.columns[column] = order;
-                self.set_provisional_y_in_column(column);
-            }
+        for pass in 0..REFINEMENT_PASSES {
+            let start_side = if pass % 2 == 0 {
+                Side::Left
+            } else {
+                Side::Right
+            };
+            // In half of the passes, reverse the slots that sort as equal, to escape a local
+            // minimum.
+            let reverse_ties = pass % 4 >= 2;
+            self.sort_columns_from(start_side, reverse_ties);
 
             let crossings = self.count_crossings();
-            if crossings < best.0 {
-                best = (crossings, self.columns.clone());
+            if crossings < fewest_crossings {
+                fewest_crossings = crossings;
+                best_order.clone_from(&self.columns);
             }
         }
-        self.columns = best.1;
+        self.columns = best_order;
+    }
+
+    /// Sweeps over the columns from `start_side`, and sorts each by its neighbours on that side.
+    fn sort_columns_from(&mut self, start_side: Side, reverse_ties: bool) {
+        let mut columns = Vec::from_iter(0..self.columns.len());
+        if start_side == Side::Right {
+            columns.reverse();
+        }
+
+        self.set_provisional_y();
+        for column in columns {
+            let mut order = std::mem::take(&mut self.columns[column]);
+            if reverse_ties {
+                order.reverse();
+            }
+            order.sort_by_key(|index| self.mean_neighbour_y(*index, &[start_side]));
+            self.columns[column] = order;
+            self.set_provisional_y_in_column(column);
+        }
     }
 
     /// Sorts each column of labels by the order of the boxes to its right, so that no arrows cross
@@ -273,8 +357,8 @@ impl ColumnGrid {
             let mut order = std::mem::take(&mut self.columns[column]);
             order.sort_by_key(|index| {
                 (
-                    self.mean_neighbour_y(*index, &[1]),
-                    self.mean_neighbour_y(*index, &[0]),
+                    self.mean_neighbour_y(*index, &[Side::Right]),
+                    self.mean_neighbour_y(*index, &[Side::Left]),
                 )
             });
             self.columns[column] = order;
@@ -290,16 +374,19 @@ impl ColumnGrid {
         for column in (0..self.columns.len()).step_by(2) {
             for position in 1..self.columns[column].len() {
                 let pair = &self.columns[column][position - 1..=position];
-                if fewest == 0 || pair.iter().all(|index| *index >= node_count) {
+                let has_box = pair.iter().any(|index| *index < node_count);
+                if fewest == 0 || !has_box {
                     continue;
                 }
 
                 let previous_order = self.columns.clone();
                 self.columns[column].swap(position - 1, position);
                 self.sort_label_columns();
-                match self.count_crossings() {
-                    crossings if crossings < fewest => fewest = crossings,
-                    _ => self.columns = previous_order,
+                let crossings = self.count_crossings();
+                if crossings < fewest {
+                    fewest = crossings;
+                } else {
+                    self.columns = previous_order;
                 }
             }
         }
@@ -315,15 +402,15 @@ impl ColumnGrid {
     fn set_provisional_y_in_column(&mut self, column: usize) {
         let total = count_to_i32(self.columns[column].len());
         for (position, index) in (0..).zip(&self.columns[column]) {
-            self.slots[*index].center_y = 10_000 * (2 * position + 1) / total;
+            self.slots[*index].center_y = PROVISIONAL_Y_SCALE * (2 * position + 1) / total;
         }
     }
 
     /// Returns the mean y of a slot's neighbours on the given sides, or the slot's own y if it has
     /// no neighbours.
-    fn mean_neighbour_y(&self, index: usize, sides: &[usize]) -> i32 {
+    fn mean_neighbour_y(&self, index: usize, sides: &[Side]) -> i32 {
         let slot = &self.slots[index];
-        let neighbours = || sides.iter().flat_map(|side| &slot.neighbours[*side]);
+        let neighbours = || sides.iter().flat_map(|side| slot.neighbours(*side));
         let sum: i32 = neighbours()
             .map(|neighbour| self.slots[*neighbour].center_y)
             .sum();
@@ -332,22 +419,32 @@ impl ColumnGrid {
     }
 
     fn count_crossings(&self) -> usize {
-        let crossings_in_column = |column: &Vec<usize>| {
-            let mut ends_above = Vec::new();
-            let mut crossings = 0;
-            for index in column {
-                let end_ys: Vec<_> = self.slots[*index].neighbours[1]
+        self.columns
+            .iter()
+            .map(|column| self.count_crossings_right_of(column))
+            .sum()
+    }
+
+    /// Counts the crossings between a column and the next. Two arrows cross if the one that starts
+    /// higher ends lower.
+    fn count_crossings_right_of(&self, column: &[usize]) -> usize {
+        let mut earlier_end_ys: Vec<i32> = Vec::new();
+        let mut crossings = 0;
+        for index in column {
+            let end_ys: Vec<i32> = self.slots[*index]
+                .right_neighbours
+                .iter()
+                .map(|neighbour| self.slots[*neighbour].center_y)
+                .collect();
+            for end_y in &end_ys {
+                crossings += earlier_end_ys
                     .iter()
-                    .map(|neighbour| self.slots[*neighbour].center_y)
-                    .collect();
-                let count_crossed =
-                    |end: &i32| ends_above.iter().filter(|other| *other > end).count();
-                crossings += end_ys.iter().map(count_crossed).sum::<usize>();
-                ends_above.extend(end_ys);
+                    .filter(|earlier_y| *earlier_y > end_y)
+                    .count();
             }
-            crossings
-        };
-        self.columns.iter().map(crossings_in_column).sum()
+            earlier_end_ys.extend(end_ys);
+        }
+        crossings
     }
 
     /// Moves each slot as close to its neighbours' y as the order of its column permits.
@@ -356,29 +453,45 @@ impl ColumnGrid {
             slot.center_y = 0;
         }
 
-        for pass in 0..2 * REFINEMENT_PASSES {
-            let last = self.columns.len().saturating_sub(1);
-            for step in 0..self.columns.len() {
-                self.assign_y_in_column(if pass % 2 == 0 { step } else { last - step });
+        // Sweep from the left and from the right in turn.
+        for _ in 0..REFINEMENT_PASSES {
+            for column in 0..self.columns.len() {
+                self.assign_y_in_column(column);
             }
+            for column in (0..self.columns.len()).rev() {
+                self.assign_y_in_column(column);
+            }
+        }
+    }
+
+    /// Moves all slots so that the highest one starts at y = 0.
+    fn move_top_to_zero(&mut self) {
+        let top = self.slots.iter().map(ColumnSlot::top).min().unwrap_or(0);
+        for slot in &mut self.slots {
+            slot.center_y -= top;
         }
     }
 
     /// Aligns an arrow's slots at the same y, across as many consecutive columns as have room.
     fn straighten_arrow(&mut self, mut slots: &[usize]) {
         while let Some(last) = slots.last() {
-            let mut low = i32::MIN;
-            let mut high = i32::MAX;
-            let mut length = 0;
-            for (top, bottom) in slots.iter().rev().map(|index| self.free_y_range(*index)) {
-                if length > 0 && low.max(top) > high.min(bottom) {
+            // Going left from the last slot, find the longest run that has a free y in common.
+            let mut min_y = i32::MIN;
+            let mut max_y = i32::MAX;
+            let mut run_length = 0;
+            for index in slots.iter().rev() {
+                let (top, bottom) = self.free_y_range(*index);
+                let has_common_y = min_y.max(top) <= max_y.min(bottom);
+                if run_length > 0 && !has_common_y {
                     break;
                 }
-                (low, high, length) = (low.max(top), high.min(bottom), length + 1);
+                min_y = min_y.max(top);
+                max_y = max_y.min(bottom);
+                run_length += 1;
             }
 
-            let center_y = self.slots[*last].center_y.max(low).min(high);
-            let (rest, run) = slots.split_at(slots.len() - length);
+            let center_y = self.slots[*last].center_y.max(min_y).min(max_y);
+            let (rest, run) = slots.split_at(slots.len() - run_length);
             for index in run {
                 self.slots[*index].center_y = center_y;
             }
@@ -390,118 +503,132 @@ impl ColumnGrid {
     /// slot of its column.
     fn free_y_range(&self, index: usize) -> (i32, i32) {
         let slot = &self.slots[index];
-        let mut range = (i32::MIN, i32::MAX);
-        for other in self.columns[slot.column]
-            .iter()
-            .map(|other_index| &self.slots[*other_index])
-        {
+        let mut min_y = i32::MIN;
+        let mut max_y = i32::MAX;
+
+        for other_index in &self.columns[slot.column] {
+            let other = &self.slots[*other_index];
             let distance = slot.half_height_with_margin() + other.half_height_with_margin();
             if other.center_y < slot.center_y {
-                range.0 = range.0.max(other.center_y + distance);
+                min_y = min_y.max(other.center_y + distance);
             } else if other.center_y > slot.center_y {
-                range.1 = range.1.min(other.center_y - distance);
+                max_y = max_y.min(other.center_y - distance);
             }
         }
-        range
+        (min_y, max_y)
     }
 
     /// Moves a column's slots to their preferred y. Slots that would overlap are merged into a
     /// group, which is placed at the mean of their preferred positions.
     fn assign_y_in_column(&mut self, column: usize) {
-        let mut offsets = Vec::new();
-        let mut bottom = 0;
-        // For each group: the sum of the column offsets that its slots prefer, and the number of
-        // slots.
-        let mut groups: Vec<(i32, usize)> = Vec::new();
-        for index in &self.columns[column] {
-            let half = self.slots[*index].half_height_with_margin();
-            offsets.push(bottom + half);
-            let mut group = (self.mean_neighbour_y(*index, &[0, 1]) - bottom - half, 1);
-            bottom += 2 * half;
+        // Each slot's centre if the column were packed tightly from y = 0.
+        let mut packed_ys = Vec::new();
+        let mut packed_bottom = 0;
+        let mut groups: Vec<SlotGroup> = Vec::new();
 
-            let mean = |(sum, size): (i32, usize)| sum / count_to_i32(size);
-            while let Some(above) = groups.pop_if(|above| mean(*above) > mean(group)) {
-                group = (above.0 + group.0, above.1 + group.1);
+        for index in &self.columns[column] {
+            let half_height = self.slots[*index].half_height_with_margin();
+            let packed_y = packed_bottom + half_height;
+            packed_ys.push(packed_y);
+            packed_bottom += 2 * half_height;
+
+            // A group overlaps the one below it if it wants to shift further down.
+            let preferred_y = self.mean_neighbour_y(*index, &[Side::Left, Side::Right]);
+            let mut group = SlotGroup {
+                shift_sum: preferred_y - packed_y,
+                slot_count: 1,
+            };
+            while let Some(above) = groups.pop_if(|above| above.mean_shift() > group.mean_shift()) {
+                group.shift_sum += above.shift_sum;
+                group.slot_count += above.slot_count;
             }
             groups.push(group);
         }
 
-        let tops = groups
-            .into_iter()
-            .flat_map(|(sum, size)| std::iter::repeat_n(sum / count_to_i32(size), size));
-        for ((index, offset), top) in self.columns[column].iter().zip(offsets).zip(tops) {
-            self.slots[*index].center_y = top + offset;
+        let shifts = groups
+            .iter()
+            .flat_map(|group| std::iter::repeat_n(group.mean_shift(), group.slot_count));
+        for ((index, packed_y), shift) in self.columns[column].iter().zip(packed_ys).zip(shifts) {
+            self.slots[*index].center_y = packed_y + shift;
         }
     }
 
-    /// Returns the left and right x of each column. The gap after a column is wider if its arrows
+    /// Returns the horizontal extent of each column. The gap after a column is wider if its arrows
     /// are steep.
-    fn column_x_ranges(&self) -> Vec<(i32, i32)> {
-        let mut ranges = Vec::new();
+    fn column_spans(&self) -> Vec<ColumnSpan> {
+        let mut spans = Vec::new();
         let mut left = 0;
         for column in &self.columns {
-            let slots = || column.iter().map(|index| &self.slots[*index]);
-            let right = left + slots().map(|slot| slot.w).max().unwrap_or(0);
-            let max_rise = |slot: &ColumnSlot| {
-                let next_ys = slot.neighbours[1]
-                    .iter()
-                    .map(|other| self.slots[*other].center_y);
-                next_ys
-                    .map(|center_y| (center_y - slot.center_y).abs())
-                    .max()
-            };
-            ranges.push((left, right));
-            left = right + (slots().filter_map(max_rise).max().unwrap_or(0) * 2 / 3).clamp(32, 110);
+            let width = column.iter().map(|index| self.slots[*index].w).max();
+            let right = left + width.unwrap_or(0);
+            spans.push(ColumnSpan { left, right });
+
+            let gap = self.steepest_rise_right_of(column) * 2 / 3;
+            left = right + gap.clamp(MIN_COLUMN_GAP_PX, MAX_COLUMN_GAP_PX);
         }
-        ranges
+        spans
+    }
+
+    /// Returns the largest vertical distance that an arrow covers between a column and the next.
+    fn steepest_rise_right_of(&self, column: &[usize]) -> i32 {
+        let mut steepest = 0;
+        for index in column {
+            let slot = &self.slots[*index];
+            for neighbour in &slot.right_neighbours {
+                let rise = (self.slots[*neighbour].center_y - slot.center_y).abs();
+                steepest = rise.max(steepest);
+            }
+        }
+        steepest
     }
 
     /// Returns the y coordinate at which an arrow meets a box. The arrows on one side of the box
     /// are spread out vertically, in the order of the slots that they lead to.
-    fn arrow_end_y(&self, node: usize, side: usize, next: usize) -> i32 {
+    fn arrow_end_y(&self, node: usize, side: Side, next_slot: usize) -> i32 {
         let slot = &self.slots[node];
-        let next_y = self.slots[next].center_y;
-        let neighbours = &slot.neighbours[side];
-        let above = neighbours
+        let next_y = self.slots[next_slot].center_y;
+        let neighbours = slot.neighbours(side);
+        let count_above = neighbours
             .iter()
-            .filter(|neighbour| self.slots[**neighbour].center_y < next_y);
-        slot.center_y
-            + ARROW_END_SPACING_PX
-                * (2 * count_to_i32(above.count()) + 1 - count_to_i32(neighbours.len()))
-                / 2
+            .filter(|neighbour| self.slots[**neighbour].center_y < next_y)
+            .count();
+
+        let half_steps_from_center =
+            2 * count_to_i32(count_above) + 1 - count_to_i32(neighbours.len());
+        slot.center_y + ARROW_END_SPACING_PX * half_steps_from_center / 2
     }
 
     fn compute_arrow_geometry(
         &self,
         chain: &[usize],
         arrow: &LayoutEdge,
-        spans: &[(i32, i32)],
+        spans: &[ColumnSpan],
     ) -> ArrowGeometry {
         let last = chain.len() - 1;
-        let span = |index: usize| spans[self.slots[chain[index]].column];
-        let mut points = vec![(span(0).1, self.arrow_end_y(chain[0], 1, chain[1]))];
-        for (index, slot) in chain.iter().enumerate().take(last).skip(1) {
-            let center_y = self.slots[*slot].center_y;
-            let (left, right) = span(index);
+        let left_node = chain[0];
+        let right_node = chain[last];
+        let label_slot = chain[last - 1];
+        let span_of = |slot: usize| spans[self.slots[slot].column];
+
+        // Leave the left box, pass straight through each slot, and enter the right box.
+        let start_y = self.arrow_end_y(left_node, Side::Right, chain[1]);
+        let end_y = self.arrow_end_y(right_node, Side::Left, label_slot);
+        let mut points = vec![(span_of(left_node).right, start_y)];
+        for &slot in &chain[1..last] {
+            let center_y = self.slots[slot].center_y;
+            let ColumnSpan { left, right } = span_of(slot);
             points.extend([(left, center_y), (right, center_y)]);
         }
-        points.push((
-            span(last).0,
-            self.arrow_end_y(chain[last], 0, chain[last - 1]),
-        ));
+        points.push((span_of(right_node).left, end_y));
 
-        let center_y = self.slots[chain[last - 1]].center_y;
-        let (left, right) = span(last - 1);
-        let x = (left + right - arrow.label_width) / 2;
+        // Centre the label in its slot.
+        let ColumnSpan { left, right } = span_of(label_slot);
+        let label_x = (left + right - arrow.label_width) / 2;
+        let label_y = self.slots[label_slot].center_y - LABEL_HEIGHT_PX / 2;
         ArrowGeometry {
             points,
-            is_backwards: chain[0] != arrow.from,
-            label: Rect::new(
-                x,
-                center_y - LABEL_HEIGHT_PX / 2,
-                arrow.label_width,
-                LABEL_HEIGHT_PX,
-            ),
+            is_backwards: left_node != arrow.from,
+            label: Rect::new(label_x, label_y, arrow.label_width, LABEL_HEIGHT_PX),
         }
     }
 }

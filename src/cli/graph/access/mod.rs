@@ -71,34 +71,40 @@ fn format_node_hosts_and_access_lists(node: &AccessNode) -> Vec<String> {
         count => format!("{count} on {hosts}"),
     };
 
-    let summarise = |(direction, list): (&str, &Option<String>)| match list.as_deref() {
-        None => Some(format!("{direction}: any")),
-        Some("none") => Some(format!("{direction}: none")),
-        Some(list) => {
-            (list.rsplit(", ").next() == Some("watch")).then(|| format!("{direction}: watch"))
-        }
-    };
-    let lists = [("in", &node.inbound), ("out", &node.outbound)]
-        .into_iter()
-        .filter_map(summarise)
-        .collect::<Vec<_>>()
-        .join(", ");
+    let lists = [
+        summarise_access_list("in", node.inbound.as_deref()),
+        summarise_access_list("out", node.outbound.as_deref()),
+    ];
+    let lists: Vec<String> = lists.into_iter().flatten().collect();
 
-    node.services
+    let mut lines: Vec<String> = node
+        .services
         .iter()
         .map(|name| format!("service {name}"))
-        .chain([location, lists])
-        .filter(|line| !line.is_empty())
-        .collect()
+        .collect();
+    lines.push(location);
+    if !lists.is_empty() {
+        lines.push(lists.join(", "));
+    }
+    lines
+}
+
+/// Summarises an access list. Returns `None` if the arrows already show all that the list says.
+fn summarise_access_list(direction: &str, list: Option<&str>) -> Option<String> {
+    match list {
+        None => Some(format!("{direction}: any")),
+        Some("none") => Some(format!("{direction}: none")),
+        Some(list) if list.rsplit(", ").next() == Some("watch") => {
+            Some(format!("{direction}: watch"))
+        }
+        Some(_) => None,
+    }
 }
 
 fn format_node_label(node: &AccessNode) -> String {
-    [
-        vec![node.name.clone()],
-        format_node_hosts_and_access_lists(node),
-    ]
-    .concat()
-    .join("\n")
+    let mut lines = vec![node.name.clone()];
+    lines.extend(format_node_hosts_and_access_lists(node));
+    lines.join("\n")
 }
 
 pub fn render_dot(graphs: &[AccessGraph]) -> String {

@@ -23,6 +23,14 @@ const MAX_TEXT_WIDTH_PX: i32 = 220;
 
 const ARROWHEAD_LENGTH_PX: i32 = 8;
 
+/// The height of a box that has only a name, and of each further line.
+const NAME_HEIGHT_PX: i32 = 28;
+const DETAIL_LINE_HEIGHT_PX: i32 = 13;
+
+/// The horizontal distance between the text and the edge of a box, and of an arrow's label.
+const BOX_PADDING_PX: i32 = 12;
+const LABEL_PADDING_PX: i32 = 6;
+
 pub fn render_svg(graphs: &[AccessGraph]) -> String {
     let mut body = String::new();
     draw_text(&mut body, (MARGIN_PX, 30), "n", "netpipe");
@@ -33,8 +41,8 @@ pub fn render_svg(graphs: &[AccessGraph]) -> String {
     };
     let left = MARGIN_PX + FontStyle::Name.text_width("netpipe") + 10;
     draw_text(&mut body, (left, 30), "p f", subtitle);
-    let mut width =
-        (left + FontStyle::Plain.text_width(subtitle)).max(draw_legend(&mut body, graphs));
+    let legend_right = draw_legend(&mut body, graphs);
+    let mut width = legend_right.max(left + FontStyle::Plain.text_width(subtitle));
 
     let mut top = 74;
     for graph in graphs {
@@ -52,7 +60,8 @@ pub fn render_svg(graphs: &[AccessGraph]) -> String {
         draw_tenant_graph(&mut body, graph, &layout);
         body.push_str("</g>\n");
 
-        (width, top) = (width.max(frame.right()), frame.bottom() + MARGIN_PX);
+        width = width.max(frame.right());
+        top = frame.bottom() + MARGIN_PX;
     }
     wrap_in_svg_document((width + MARGIN_PX, top), &body)
 }
@@ -108,77 +117,105 @@ fn truncated_node_name(node: &AccessNode) -> String {
     FontStyle::Name.truncate_to_width(&node.name, MAX_TEXT_WIDTH_PX)
 }
 
-pub(super) fn lay_out_tenant_access_graph(graph: &AccessGraph) -> LayeredLayout {
-    let to_layout_node = |(index, node): (usize, &AccessNode)| {
-        let lines = format_detail_lines(graph, index);
-        let widths = lines.iter().map(|line| FontStyle::Small.text_width(line));
-        LayoutNode {
-            w: widths.fold(
-                FontStyle::Name.text_width(&truncated_node_name(node)),
-                i32::max,
-            ) + 24,
-            h: lines.iter().fold(28, |height, _| height + 13),
-            is_first: node.kind == AccessNodeKind::Client,
-        }
-    };
-    let to_layout_edge = |edge: &AllowedOrDeniedEdge| LayoutEdge {
-        from: edge.from,
-        to: edge.to,
-        label_width: FontStyle::Code.text_width(&format_edge_label(edge)) + 12,
-    };
+fn detail_lines_height(lines: &[String]) -> i32 {
+    DETAIL_LINE_HEIGHT_PX * i32::try_from(lines.len()).unwrap_or(0)
+}
 
-    let nodes = Vec::from_iter(graph.nodes.iter().enumerate().map(to_layout_node));
-    layered_layout::compute_layout(
-        &nodes,
-        &Vec::from_iter(
-            sorted_edges_without_self_loops(graph)
-                .into_iter()
-                .map(to_layout_edge),
-        ),
-    )
+/// Returns the size of the box for the node at `index`.
+fn measure_node(graph: &AccessGraph, index: usize) -> LayoutNode {
+    let node = &graph.nodes[index];
+    let lines = format_detail_lines(graph, index);
+    let name_width = FontStyle::Name.text_width(&truncated_node_name(node));
+    let text_width = lines
+        .iter()
+        .map(|line| FontStyle::Small.text_width(line))
+        .fold(name_width, i32::max);
+
+    LayoutNode {
+        w: text_width + 2 * BOX_PADDING_PX,
+        h: NAME_HEIGHT_PX + detail_lines_height(&lines),
+        is_first: node.kind == AccessNodeKind::Client,
+    }
+}
+
+pub(super) fn lay_out_tenant_access_graph(graph: &AccessGraph) -> LayeredLayout {
+    let nodes: Vec<_> = (0..graph.nodes.len())
+        .map(|index| measure_node(graph, index))
+        .collect();
+    let edges: Vec<_> = sorted_edges_without_self_loops(graph)
+        .into_iter()
+        .map(|edge| LayoutEdge {
+            from: edge.from,
+            to: edge.to,
+            label_width: FontStyle::Code.text_width(&format_edge_label(edge))
+                + 2 * LABEL_PADDING_PX,
+        })
+        .collect();
+
+    layered_layout::compute_layout(&nodes, &edges)
 }
 
 fn draw_tenant_graph(out: &mut String, graph: &AccessGraph, layout: &LayeredLayout) {
-    for (edge, geometry) in sorted_edges_without_self_loops(graph)
-        .into_iter()
-        .zip(&layout.arrows)
-    {
-        let from = &graph.nodes[edge.from].name;
-        let to = &graph.nodes[edge.to].name;
-        let mut tooltip = format!("{from} to {to}, {}", edge.state.as_str());
-        tooltip.extend(edge.ports.iter().map(|port| format!(" {port}")));
-        tooltip.extend(edge.packets.map(|count| format!(", {count} packets")));
+    let edges = sorted_edges_without_self_loops(graph);
+    for (edge, geometry) in edges.into_iter().zip(&layout.arrows) {
+        let tooltip = format_edge_tooltip(graph, edge);
         let _ = write!(out, "<g><title>{}</title>", escape_xml(&tooltip));
         draw_arrow(out, edge, geometry);
         out.push_str("</g>\n");
     }
 
     for (index, (node, area)) in graph.nodes.iter().zip(&layout.boxes).enumerate() {
-        let mut tooltip = node.name.clone();
-        tooltip.extend(node.inbound.iter().map(|list| format!("\nin: {list}")));
-        tooltip.extend(node.outbound.iter().map(|list| format!("\nout: {list}")));
+        let tooltip = format_node_tooltip(node);
         let _ = write!(out, "<g><title>{}</title>", escape_xml(&tooltip));
-
-        let (radius, fill) = match node.kind {
-            AccessNodeKind::Service => (6, "#ffffff"),
-            AccessNodeKind::Client | AccessNodeKind::Destination => (14, "#ddebf7"),
-        };
-        let attributes = format!("fill=\"{fill}\" stroke=\"{NEUTRAL_GREY}\" stroke-width=\"1.25\"");
-        draw_rect(out, *area, radius, &attributes);
-
-        let lines = format_detail_lines(graph, index);
-        let x = area.x + 12;
-        let mut y = lines.iter().fold(2 * area.center_y() + 8, |y, _| y - 13) / 2;
-        draw_text(out, (x, y), "n", &truncated_node_name(node));
-        for line in lines {
-            y += 13;
-            draw_text(out, (x, y), "s f", &line);
-        }
+        draw_node(out, node, *area, &format_detail_lines(graph, index));
         out.push_str("</g>\n");
     }
 }
 
+fn format_edge_tooltip(graph: &AccessGraph, edge: &AllowedOrDeniedEdge) -> String {
+    let from = &graph.nodes[edge.from].name;
+    let to = &graph.nodes[edge.to].name;
+    let mut tooltip = format!("{from} to {to}, {}", edge.state.as_str());
+    for port in &edge.ports {
+        let _ = write!(tooltip, " {port}");
+    }
+    if let Some(count) = edge.packets {
+        let _ = write!(tooltip, ", {count} packets");
+    }
+    tooltip
+}
+
+fn format_node_tooltip(node: &AccessNode) -> String {
+    let mut tooltip = node.name.clone();
+    if let Some(list) = &node.inbound {
+        let _ = write!(tooltip, "\nin: {list}");
+    }
+    if let Some(list) = &node.outbound {
+        let _ = write!(tooltip, "\nout: {list}");
+    }
+    tooltip
+}
+
+fn draw_node(out: &mut String, node: &AccessNode, area: Rect, detail_lines: &[String]) {
+    let (radius, fill) = match node.kind {
+        AccessNodeKind::Service => (6, "#ffffff"),
+        AccessNodeKind::Client | AccessNodeKind::Destination => (14, "#ddebf7"),
+    };
+    let attributes = format!("fill=\"{fill}\" stroke=\"{NEUTRAL_GREY}\" stroke-width=\"1.25\"");
+    draw_rect(out, area, radius, &attributes);
+
+    // Centre the text vertically.
+    let x = area.x + BOX_PADDING_PX;
+    let mut y = (2 * area.center_y() + 8 - detail_lines_height(detail_lines)) / 2;
+    draw_text(out, (x, y), "n", &truncated_node_name(node));
+    for line in detail_lines {
+        y += DETAIL_LINE_HEIGHT_PX;
+        draw_text(out, (x, y), "s f", line);
+    }
+}
+
 fn draw_arrow(out: &mut String, edge: &AllowedOrDeniedEdge, geometry: &ArrowGeometry) {
+    // Shorten the line at the arrow's tip, to make room for the arrowhead.
     let mut points = geometry.points.clone();
     let (end, length) = if geometry.is_backwards {
         (0, -ARROWHEAD_LENGTH_PX)
@@ -188,6 +225,7 @@ fn draw_arrow(out: &mut String, edge: &AllowedOrDeniedEdge, geometry: &ArrowGeom
     let tip = points[end];
     points[end].0 -= length;
 
+    // Curves and horizontal lines alternate.
     let mut path = format!("M{} {}", points[0].0, points[0].1);
     for (index, pair) in points.windows(2).enumerate() {
         let (x1, y1) = pair[0];
@@ -207,7 +245,7 @@ fn draw_arrow(out: &mut String, edge: &AllowedOrDeniedEdge, geometry: &ArrowGeom
     draw_rect(out, area, 9, &attributes);
     draw_text(
         out,
-        (area.x + 6, area.center_y() + 4),
+        (area.x + LABEL_PADDING_PX, area.center_y() + 4),
         "c",
         &format_edge_label(edge),
     );
@@ -238,6 +276,8 @@ fn draw_rect(out: &mut String, Rect { x, y, w, h }: Rect, radius: i32, attribute
     );
 }
 
+/// Draws text with CSS classes of the stylesheet: `n` name, `p` plain, `s` small, `c` code, `f`
+/// faint.
 fn draw_text(out: &mut String, (x, y): (i32, i32), class: &str, text: &str) {
     let text = escape_xml(text);
     let _ = write!(

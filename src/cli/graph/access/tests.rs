@@ -9,6 +9,17 @@ use netpipe_observe::access::access_graph::{
     AccessGraph, AccessNode, AccessNodeKind, AllowedOrDeniedEdge,
 };
 
+/// Returns the index of `name` in `names`, after appending the name if it is new.
+fn intern_name<'a>(names: &mut Vec<&'a str>, name: &'a str) -> usize {
+    if !names.contains(&name) {
+        names.push(name);
+    }
+    names
+        .iter()
+        .position(|known_name| *known_name == name)
+        .unwrap()
+}
+
 /// Builds a graph from lines of the form `FROM TO PORTS STATE`. A client's name starts with `<`,
 /// and a destination's with `>`.
 fn parse_access_graph(lines: &str) -> AccessGraph {
@@ -18,11 +29,8 @@ fn parse_access_graph(lines: &str) -> AccessGraph {
         let [from, to, ports, state] = Vec::from_iter(line.split_whitespace())[..] else {
             continue;
         };
-        let [from, to] = [from, to].map(|name| {
-            let position = names.iter().position(|known_name| *known_name == name);
-            names.extend(position.is_none().then_some(name));
-            position.unwrap_or(names.len() - 1)
-        });
+        let from = intern_name(&mut names, from);
+        let to = intern_name(&mut names, to);
         let verdicts = [
             AccessVerdict::Allowed,
             AccessVerdict::Watched,
@@ -96,6 +104,7 @@ fn no_box_or_label_is_covered_and_each_arrow_joins_its_boxes() {
     let graph = parse_access_graph(SAMPLE_SHOP_EDGES);
     let layout = super::svg::lay_out_tenant_access_graph(&graph);
 
+    // Boxes and labels lie inside the drawing, and do not overlap.
     let labels = layout.arrows.iter().map(|arrow| &arrow.label);
     let areas = Vec::from_iter(layout.boxes.iter().chain(labels));
     for (index, area) in areas.iter().enumerate() {
@@ -107,17 +116,24 @@ fn no_box_or_label_is_covered_and_each_arrow_joins_its_boxes() {
         assert!(area.y >= 0 && area.bottom() <= layout.height + 1 && area.right() <= layout.width);
     }
 
+    // Each edge has an arrow from its source's box to its destination's box.
     let touches = |(x, y): (i32, i32), area: &Rect| {
         (x == area.x || x == area.right()) && (area.y..area.bottom()).contains(&y)
     };
     for edge in graph.edges.iter().filter(|edge| edge.from != edge.to) {
         assert!(layout.arrows.iter().any(|arrow| {
-            let mut ends = [arrow.points[0], *arrow.points.last().unwrap()];
-            ends.rotate_left(arrow.is_backwards.into());
-            touches(ends[0], &layout.boxes[edge.from]) && touches(ends[1], &layout.boxes[edge.to])
+            let left = arrow.points[0];
+            let right = *arrow.points.last().unwrap();
+            let (tail, head) = if arrow.is_backwards {
+                (right, left)
+            } else {
+                (left, right)
+            };
+            touches(tail, &layout.boxes[edge.from]) && touches(head, &layout.boxes[edge.to])
         }));
     }
 
+    // Only the arrow that closes the sample's cycle points left.
     let backwards = layout.arrows.iter().filter(|arrow| arrow.is_backwards);
     assert_eq!(backwards.count(), 1);
 }
