@@ -39,18 +39,33 @@ pub struct DnsLaunchConfig {
     settings: Vec<u8>,
 }
 
+/// The global options that are not passed to the DNS server as arguments.
+const OPTIONS_NOT_PASSED: [&str; 3] = ["engine", "ovs-db", "kv-user"];
+
+/// Formats an option as `--KEY=VALUE`. The values of a list are separated by commas.
+fn format_option_arg(key: &str, value: serde_json::Value) -> String {
+    let values = match value {
+        serde_json::Value::Array(values) => values,
+        value => vec![value],
+    };
+    let texts: Vec<_> = values
+        .iter()
+        .map(|value| value.as_str().map_or_else(|| value.to_string(), Into::into))
+        .collect();
+    format!("--{key}={}", texts.join(","))
+}
+
 impl DnsLaunchConfig {
     pub fn new(options: &HostGlobalOptions, settings: &ResolvedHostOptions) -> Self {
-        let to_arg = |(key, value): (_, Option<serde_json::Value>)| {
-            let value = value.filter(|_| !["engine", "ovs-db", "kv-user"].contains(&key))?;
-            let values = value.as_array().cloned().unwrap_or_else(|| vec![value]);
-            let values = values
-                .iter()
-                .map(|value| value.as_str().map_or_else(|| value.to_string(), Into::into));
-            Some(format!("--{key}={}", values.collect::<Vec<_>>().join(",")))
-        };
+        let mut args = Vec::new();
+        for (key, value) in options.name_value_pairs() {
+            if let Some(value) = value
+                && !OPTIONS_NOT_PASSED.contains(&key)
+            {
+                args.push(format_option_arg(key, value));
+            }
+        }
 
-        let args = Vec::from_iter(options.name_value_pairs().into_iter().filter_map(to_arg));
         let has_unit = SetupPaths::under_root("/".as_ref())
             .effective_unit_file(units::DNS_UNIT)
             .is_file();
@@ -125,56 +140,27 @@ fn ensure_server_running(
 ) {
     let desired = DnsLaunchConfig::new(options, settings);
     let state_dir = settings.state_dir.clone();
-    let running =
-        agent::dns_server_pid(&state_dir).and_then(|_| query_running_server_config(&state_dir));
+    stop_or_restart_outdated_server(&state_dir, &desired);
 
-    if let Some(current) = running.filter(|current| *current != desired) {
-        let can_restart_in_place = (&current.program, &current.options, current.is_unit)
-            == (&desired.program, &desired.options, desired.is_unit);
-        let request = if can_restart_in_place {
-            DnsControlRequest::Restart
-        } else {
-            DnsControlRequest::Stop
-        };
-        agent::call_dns_server(&state_dir, &request);
-        if can_restart_in_place {
-            query_running_server_config(&state_dir);
+    if desired.is_unit {
+        if agent::dns_server_pid(&state_dir).is_some() {
+            return;
+        }
+        // Use `restart` instead of `start`: a unit that was just asked to stop may still count as
+        // active.
+        if systemd::run_systemctl(&["restart", "--no-block"], &[units::DNS_UNIT]).is_ok() {
+            return;
         }
     }
 
-    // Use `restart` instead of `start`: a unit that was just asked to stop may still count as
-    // active.
-    let start_unit =
-        || systemd::run_systemctl(&["restart", "--no-block"], &[units::DNS_UNIT]).is_ok();
-    if desired.is_unit && (agent::dns_server_pid(&state_dir).is_some() || start_unit()) {
-        return;
-    }
-
-    let user = options.remote.kv_user.clone();
-    let spawn = move || {
-        let mut command =
-            process::set_cloexec_and_build_self_command(process::ParentDeathPolicy::None)?;
-        command
-            .arg("dns-server")
-            .args(&desired.options)
-            .current_dir(".");
-        command.envs(user.iter().map(|user| ("NETPIPE_KV_USER", user)));
-        command.env("NETPIPE_LOG_FORMAT", json_log.map_or("text", |_| "json"));
-        command
-            .stdout(forward_server_output(1, move |line| {
-                if let (Some(log), Ok(line)) = (json_log, line.parse()) {
-                    log(&line);
-                }
-            })?)
-            .stderr(forward_server_output(2, |line| {
-                drop(writeln!(io::stderr(), "{line}"));
-            })?);
-        command.spawn().map(|child| child.id())
-    };
-
+    // Without systemd, supervise the server in a thread.
+    let kv_user = options.remote.kv_user.clone();
     thread::spawn(move || {
         while state_dir.exists() && interrupt.fail_if_interrupted().is_ok() {
-            let pid = agent::dns_server_pid(&state_dir).map_or_else(&spawn, Ok);
+            let pid = match agent::dns_server_pid(&state_dir) {
+                Some(pid) => Ok(pid),
+                None => spawn_server(&desired.options, kv_user.as_deref(), json_log),
+            };
             let started = std::time::Instant::now();
             match pid.and_then(wait_for_exit_or_kill_if_hung) {
                 Ok(()) => tracing::info!("the DNS server has stopped, and is being restarted"),
@@ -183,6 +169,59 @@ fn ensure_server_running(
             thread::sleep(MIN_RESTART_INTERVAL.saturating_sub(started.elapsed()));
         }
     });
+}
+
+/// Stops a running DNS server that does not match `desired`. If its command line stays the same,
+/// the server restarts itself instead, and this function waits for it.
+fn stop_or_restart_outdated_server(state_dir: &Path, desired: &DnsLaunchConfig) {
+    if agent::dns_server_pid(state_dir).is_none() {
+        return;
+    }
+    let Some(current) = query_running_server_config(state_dir) else {
+        return;
+    };
+    if current == *desired {
+        return;
+    }
+
+    let can_restart_in_place = current.program == desired.program
+        && current.options == desired.options
+        && current.is_unit == desired.is_unit;
+    if can_restart_in_place {
+        agent::call_dns_server(state_dir, &DnsControlRequest::Restart);
+        query_running_server_config(state_dir);
+    } else {
+        agent::call_dns_server(state_dir, &DnsControlRequest::Stop);
+    }
+}
+
+const STDOUT_FD: u8 = 1;
+const STDERR_FD: u8 = 2;
+
+/// Starts the DNS server as a child process with the global options `args`, and returns its PID.
+fn spawn_server(
+    args: &[String],
+    kv_user: Option<&str>,
+    json_log: JsonLogWriter,
+) -> io::Result<u32> {
+    let mut command =
+        process::set_cloexec_and_build_self_command(process::ParentDeathPolicy::None)?;
+    command.arg("dns-server").args(args).current_dir(".");
+    if let Some(user) = kv_user {
+        command.env("NETPIPE_KV_USER", user);
+    }
+    command.env("NETPIPE_LOG_FORMAT", json_log.map_or("text", |_| "json"));
+
+    let stdout = forward_server_output(STDOUT_FD, move |line| {
+        if let (Some(log), Ok(line)) = (json_log, line.parse()) {
+            log(&line);
+        }
+    })?;
+    let stderr = forward_server_output(STDERR_FD, |line| {
+        let _ = writeln!(io::stderr(), "{line}");
+    })?;
+    let child = command.stdout(stdout).stderr(stderr).spawn()?;
+    Ok(child.id())
 }
 
 /// Returns the `Stdio` that connects the DNS server to the agent's output `fd`. If `fd` is a pipe,

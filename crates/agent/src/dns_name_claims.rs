@@ -36,16 +36,15 @@ pub fn claim_stopped_compose_services(state_dir: &Path, socket: &Path) {
         let filters = [("label", &[COMPOSE_SERVICE_LABEL][..])];
         let containers = EngineClient::from_url(Some(&engine))
             .and_then(|mut client| client.list_containers(&filters, &Interrupt::default()));
-        let stopped = containers.iter().flatten().filter(|container| {
-            container.state != "running" && compose_dns_alias(&container.labels).is_some()
-        });
-        for (project, service) in
-            stopped.filter_map(|container| compose_project_and_service(&container.labels))
-        {
-            agent::call_dns_server_with_retries::<()>(
-                &state_dir,
-                &DnsControlRequest::Claim(project, service),
-            );
+        for container in containers.unwrap_or_default() {
+            let is_stopped_service =
+                container.state != "running" && compose_dns_alias(&container.labels).is_some();
+            if is_stopped_service
+                && let Some((project, service)) = compose_project_and_service(&container.labels)
+            {
+                let request = DnsControlRequest::Claim(project, service);
+                agent::call_dns_server_with_retries::<()>(&state_dir, &request);
+            }
         }
     });
 }

@@ -195,7 +195,8 @@ impl WorkInbox {
     /// Replaces the topics that `key` subscribes to, and returns whether they changed. Callers
     /// subscribe before they read the state, so that they miss no event.
     pub fn subscribe(&self, key: WorkKey, topics: Vec<WatchKey>) -> bool {
-        lock_ignoring_poison(&self.subscriptions).insert(key, topics.clone()) != Some(topics)
+        let previous = lock_ignoring_poison(&self.subscriptions).insert(key, topics.clone());
+        previous != Some(topics)
     }
 
     pub fn unsubscribe(&self, key: &WorkKey) {
@@ -220,10 +221,11 @@ impl WorkInbox {
                 Some(_) => (EVENT_COALESCE_DELAY, WorkPriority::Event),
             };
 
-            let may_change_lists =
-                |topic: &&WatchKey| matches!(topic, WatchKey::FirewallOf(_) | WatchKey::File(_));
-            let mut list_topics = topics.iter().filter(may_change_lists);
-            if list_topics.any(|topic| changed.contains(topic)) {
+            let may_change_lists = topics.iter().any(|topic| {
+                matches!(topic, WatchKey::FirewallOf(_) | WatchKey::File(_))
+                    && changed.contains(topic)
+            });
+            if may_change_lists {
                 self.request_full_router_check(key);
             }
 

@@ -42,6 +42,9 @@ use netpipe_sys::{process, watchdog};
 use status::AgentReporter;
 use work::AgentSharedResources;
 
+/// How long the agent's start waits for the DNS server.
+const DNS_START_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// Runs the agent until a signal arrives, or until `options` and the host's settings file no longer
 /// resolve to `settings`. `log` receives each event.
 pub fn run_agent(
@@ -63,24 +66,19 @@ pub fn run_agent(
     let retry_inbox = inbox.clone();
     let warning_reporter = reporter.clone();
 
+    // Start serving Docker's plugin calls.
     let _port_guard =
         netpipe_tenants::ports::reservation_sockets::PortReservationGuard::enable_for_process();
     let plugin = server::start_plugin_server_thread(
         options,
         &settings,
         docker_plugin,
-        move |cleanup| match cleanup {
-            // Delay the cleanup: Docker's container list still shows the address while Docker
-            // releases it.
-            DockerCleanupTask::Addresses => {
-                retry_inbox.add(WorkKey::Cleanup(cleanup), REMOVED_CONTAINER_GRACE);
-            }
-            _ => retry_inbox.add(WorkKey::Cleanup(cleanup), Duration::ZERO),
-        },
+        move |cleanup| queue_docker_cleanup(&retry_inbox, cleanup),
         move |text| warning_reporter.warn(text),
     )?;
     let docker = &plugin.driver;
 
+    // Become the host's only agent, and start the helper processes.
     let _agent_locks = agent::try_acquire_agent_locks(&settings.state_dir)?.ok_or_else(|| {
         Error::conflict("another agent is already running on this host")
             .with_hint("netpipe agent status")
@@ -90,6 +88,7 @@ pub fn run_agent(
     #[cfg(feature = "cluster")]
     netpipe_fabric::controller_process::supervise(settings.state_dir.clone(), interrupt.clone());
 
+    // Start the threads that follow the store.
     let cache = settings.start_cache()?;
     let ctx = settings.build_context(StoreAccessMode::Claim, Interrupt::default())?;
     let (routers, saver) =
@@ -100,23 +99,17 @@ pub fn run_agent(
         host_probes::spawn_prober_thread(&ctx, &cache, routers, &discovery, reporter.clone())?;
     }
 
-    // Ignore a default socket that comes from the settings file: it only selects the engine for
-    // commands, and the agent should watch both Docker and Podman.
-    let engine = settings.engine.as_deref();
-    let engine =
-        engine.filter(|url| options.engine.is_some() || !engine_socket::is_default_socket_url(url));
-    let engines = engine_socket::sockets_to_watch(engine)?;
+    // Start the event sources, which add keys to the inbox.
+    let engines = choose_engine_sockets(options, &settings)?;
     let watches = event_sources::kernel::spawn_watcher(inbox.clone())?;
     let _socket = reporter.serve_status_socket(&settings, &engines, docker.is_serving)?;
 
-    let store_inbox = inbox.clone();
-    let store_reporter = reporter.clone();
     event_sources::store::start_queueing_work_on_changes(
         &cache,
         ctx.host,
         engines.clone(),
-        store_inbox,
-        store_reporter,
+        inbox.clone(),
+        reporter.clone(),
     );
     spawn_stop_on_signal(interrupt.clone(), inbox.clone());
 
@@ -138,11 +131,12 @@ pub fn run_agent(
 
     // Ignore a failure: the agent's first full check retries the sync, and reports the error.
     let _ = shared.resync_with_store(STORE_TIMEOUT_AT_BOOT);
-    let _ = dns_ready.recv_timeout(Duration::from_secs(3));
+    let _ = dns_ready.recv_timeout(DNS_START_TIMEOUT);
     start_engine_watchers(&shared)?;
     inbox.add(WorkKey::All, Duration::ZERO);
     inbox.add(WorkKey::Connections, Duration::ZERO);
 
+    // Process the queue until the agent is asked to stop.
     let runtime = netpipe_sys::watch::new_current_thread_runtime()?;
     runtime.spawn(watchdog_pings);
     let _ = sd_notify::notify(false, &[NotifyState::Ready]);
@@ -159,6 +153,29 @@ pub fn run_agent(
     }
     shared.revoke_heartbeat();
     result
+}
+
+fn queue_docker_cleanup(inbox: &WorkInbox, cleanup: DockerCleanupTask) {
+    let delay = match cleanup {
+        // Docker's container list still shows an address while Docker releases it.
+        DockerCleanupTask::Addresses => REMOVED_CONTAINER_GRACE,
+        _ => Duration::ZERO,
+    };
+    inbox.add(WorkKey::Cleanup(cleanup), delay);
+}
+
+/// Returns the sockets of the container engines to watch.
+fn choose_engine_sockets(
+    options: &HostGlobalOptions,
+    settings: &ResolvedHostOptions,
+) -> Result<Vec<std::path::PathBuf>> {
+    // Ignore a default socket that comes from the settings file: it only selects the engine for
+    // commands, and the agent should watch both Docker and Podman.
+    let engine = settings
+        .engine
+        .as_deref()
+        .filter(|url| options.engine.is_some() || !engine_socket::is_default_socket_url(url));
+    engine_socket::sockets_to_watch(engine)
 }
 
 fn start_engine_watchers(shared: &Arc<AgentSharedResources>) -> Result<()> {
@@ -185,9 +202,11 @@ fn start_engine_watchers(shared: &Arc<AgentSharedResources>) -> Result<()> {
 
 fn spawn_stop_on_signal(interrupt: Interrupt, inbox: Arc<WorkInbox>) {
     thread::spawn(move || {
-        while interrupt.fail_if_interrupted().is_ok()
-            && interrupt.wait_any_readable(&[], None).is_ok()
-        {}
+        while interrupt.fail_if_interrupted().is_ok() {
+            if interrupt.wait_any_readable(&[], None).is_err() {
+                break;
+            }
+        }
         inbox.request_shutdown(Ok(()));
     });
 }

@@ -33,6 +33,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// because it can take longer than a Prometheus scrape may.
 static CACHED_FINDING_METRICS: Mutex<Option<(Instant, String)>> = Mutex::new(None);
 const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(20);
+/// Older findings are dropped, so that a hung health check does not keep reporting an old result.
+const MAX_FINDINGS_AGE: Duration = HEALTH_CHECK_INTERVAL.saturating_mul(6);
 
 /// Starts the metrics server on background threads. With `cadvisor`, it also serves
 /// cAdvisor-compatible metrics.
@@ -52,19 +54,7 @@ pub fn start_server(
         .or_fail_with(context)?;
 
     let (settings, check_settings) = (settings.clone(), settings.clone());
-    std::thread::spawn(move || {
-        // Delay the first health check, because the agent's status socket is not up yet.
-        std::thread::sleep(RETRY_DELAY);
-        loop {
-            let findings = HealthReport::collect_confirmed_findings(
-                &check_settings,
-                HealthCheckScope::OwnView,
-            );
-            *lock_ignoring_poison(&CACHED_FINDING_METRICS) =
-                Some((Instant::now(), metrics::render_finding_metrics(&findings)));
-            std::thread::sleep(HEALTH_CHECK_INTERVAL);
-        }
-    });
+    std::thread::spawn(move || run_health_checks(&check_settings));
 
     std::thread::spawn(move || {
         if let Err(error) = runtime.block_on(serve_http_connections(listener, settings, cadvisor)) {
@@ -74,8 +64,29 @@ pub fn start_server(
     Ok(())
 }
 
-/// The maximum number of connections per client address, and in total.
-const CONNECTION_LIMITS: (usize, usize) = (16, 64);
+/// Refreshes `CACHED_FINDING_METRICS` for as long as the process runs.
+fn run_health_checks(settings: &ResolvedHostOptions) {
+    // Delay the first health check, because the agent's status socket is not up yet.
+    std::thread::sleep(RETRY_DELAY);
+    loop {
+        let findings =
+            HealthReport::collect_confirmed_findings(settings, HealthCheckScope::OwnView);
+        *lock_ignoring_poison(&CACHED_FINDING_METRICS) =
+            Some((Instant::now(), metrics::render_finding_metrics(&findings)));
+        std::thread::sleep(HEALTH_CHECK_INTERVAL);
+    }
+}
+
+/// Returns the metrics of the latest health check, or an empty string if there is no recent check.
+fn recent_finding_metrics() -> String {
+    match &*lock_ignoring_poison(&CACHED_FINDING_METRICS) {
+        Some((checked_at, text)) if checked_at.elapsed() < MAX_FINDINGS_AGE => text.clone(),
+        _ => String::new(),
+    }
+}
+
+const MAX_CONNECTIONS_PER_CLIENT: usize = 16;
+const MAX_CONNECTIONS: usize = 64;
 
 async fn serve_http_connections(
     listener: TcpListener,
@@ -83,7 +94,7 @@ async fn serve_http_connections(
     cadvisor: bool,
 ) -> std::io::Result<()> {
     let listener = tokio::net::TcpListener::from_std(listener)?;
-    let connections = PerClientQuota::new(CONNECTION_LIMITS.0, CONNECTION_LIMITS.1);
+    let connections = PerClientQuota::new(MAX_CONNECTIONS_PER_CLIENT, MAX_CONNECTIONS);
     let scrape_slots = Arc::new(Semaphore::new(MAX_CONCURRENT_SCRAPES));
     let files = Arc::new(OpenFileCache::new_with_raised_fd_limit());
 
@@ -139,13 +150,7 @@ async fn handle_http_request(
                 text
             });
 
-            // Drop stale findings, so that a hung health check does not keep reporting an old
-            // result.
-            let latest = lock_ignoring_poison(&CACHED_FINDING_METRICS).clone();
-            let findings = latest
-                .filter(|(checked_at, _)| checked_at.elapsed() < 6 * HEALTH_CHECK_INTERVAL)
-                .map(|(_, text)| text)
-                .unwrap_or_default();
+            let findings = recent_finding_metrics();
             match task.await {
                 Ok(Ok(text)) => (StatusCode::OK, text + &findings),
                 Ok(Err(error)) => (StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),

@@ -22,37 +22,63 @@ const MAX_BUSY_RUNS: usize = 4;
 /// only below half of this limit.
 const DEFAULT_MAX_CONCURRENT_RUNS: usize = 128;
 
-/// A reduced limit on concurrent runs, and how long it applies after a slow run has ended. A slow
-/// run that finishes was not hung, so more parallel runs would only compete for the same resource.
-const RUN_LIMIT_AFTER_SLOW_RUN: (usize, Duration) = (16, Duration::from_secs(3));
+/// The reduced limit on concurrent runs after a slow run has ended. A slow run that finishes was
+/// not hung, so more parallel runs would only compete for the same resource.
+const MAX_RUNS_AFTER_SLOW_RUN: usize = 16;
+/// How long the reduced limit applies.
+const SLOW_RUN_COOLDOWN: Duration = Duration::from_secs(3);
 
 /// The maximum time that a key waits for keys of a lower rank.
 const RANK_ORDER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The minimum and maximum backoff after a failure. The delay doubles with each failure.
-const FAILURE_BACKOFF_RANGE: (Duration, Duration) =
-    (Duration::from_secs(1), Duration::from_mins(1));
+/// A delay that starts at `min`, and doubles each time until it reaches `max`.
+struct Backoff {
+    min: Duration,
+    max: Duration,
+}
+
+impl Backoff {
+    /// More doublings than this would only risk an overflow.
+    const MAX_DOUBLINGS: u32 = 16;
+
+    /// Returns the delay after `count` occurrences in a row.
+    fn delay(&self, count: u32) -> Duration {
+        let doublings = count.saturating_sub(1).min(Self::MAX_DOUBLINGS);
+        self.max.min(self.min * (1 << doublings))
+    }
+}
+
+/// The delay after a failure.
+const FAILURE_BACKOFF: Backoff = Backoff {
+    min: Duration::from_secs(1),
+    max: Duration::from_mins(1),
+};
 
 /// Events within this time after a failed repair are ignored, because the repair's rollback
 /// probably caused them.
 const SELF_CAUSED_EVENT_WINDOW: Duration = Duration::from_millis(250);
 
 /// A key counts as contested, meaning that another program keeps undoing its repair, after this
-/// many identical repairs in a row (first value), or repairs of any kind (second value).
-const CONTESTED_REPAIR_THRESHOLDS: (u32, u32) = (10, 50);
+/// many identical repairs in a row.
+const CONTESTED_IDENTICAL_REPAIRS: u32 = 10;
+/// A key also counts as contested after this many repairs of any kind.
+const CONTESTED_TOTAL_REPAIRS: u32 = 50;
 
 /// A key's repair history is forgotten after this long without a repair.
 const REPAIR_HISTORY_EXPIRY: Duration = Duration::from_mins(2);
 
-/// The minimum and maximum delay between repairs of a contested key. The delay doubles with each
-/// repair.
-const CONTESTED_BACKOFF_RANGE: (Duration, Duration) =
-    (Duration::from_secs(1), Duration::from_mins(10));
+/// The delay between repairs of a contested key.
+const CONTESTED_BACKOFF: Backoff = Backoff {
+    min: Duration::from_secs(1),
+    max: Duration::from_mins(10),
+};
 
-/// After this many consecutive runs with nothing to do, a key runs at most once per this interval.
-/// Without the throttle, constant route changes would keep the agent busy. An engine event lifts
-/// the throttle, because a container is waiting.
-const IDLE_RUN_THROTTLE: (u32, Duration) = (5, Duration::from_secs(1));
+/// A key is throttled after this many consecutive runs with nothing to do. Without the throttle,
+/// constant route changes would keep the agent busy. An engine event lifts the throttle, because a
+/// container is waiting.
+const IDLE_RUNS_BEFORE_THROTTLE: u32 = 5;
+/// The minimum time between two runs of a throttled key.
+const THROTTLE_INTERVAL: Duration = Duration::from_secs(1);
 
 pub trait RankedWorkKey: Ord + Clone {
     const MAX_CONCURRENT_RUNS: usize = DEFAULT_MAX_CONCURRENT_RUNS;
@@ -121,18 +147,18 @@ struct QueueEntry {
     problem: Option<WorkHealthChange>,
 }
 
-fn exponential_backoff_delay((min, max): (Duration, Duration), count: u32) -> Duration {
-    max.min(min * (1 << count.saturating_sub(1).min(16)))
-}
-
 impl QueueEntry {
     fn schedule(&mut self, at: Instant, priority: WorkPriority) {
-        let throttled = self.idle.filter(|(count, _)| *count >= IDLE_RUN_THROTTLE.0);
-        let not_before = self
-            .not_before
-            .max(throttled.map(|(_, last)| last + IDLE_RUN_THROTTLE.1));
+        let throttled_until = match self.idle {
+            Some((count, last)) if count >= IDLE_RUNS_BEFORE_THROTTLE => {
+                Some(last + THROTTLE_INTERVAL)
+            }
+            _ => None,
+        };
+        let not_before = self.not_before.max(throttled_until);
         let at = not_before.map_or(at, |not_before| not_before.max(at));
 
+        // Keep an earlier time and a more urgent priority that are already set.
         let (due_at, due_priority) = self.due.unwrap_or((at, priority));
         self.due = Some((at.min(due_at), priority.min(due_priority)));
     }
@@ -142,8 +168,9 @@ impl QueueEntry {
         // Forget earlier repairs unless the key is contested. With a flapping NIC, failures and
         // repairs alternate, which must not look like another program undoing the repairs.
         self.repairs.take_if(|history| history.contested == 0);
-        self.not_before = Some(now + FAILURE_BACKOFF_RANGE.0);
+        self.not_before = Some(now + FAILURE_BACKOFF.min);
 
+        // Drop the events that the failed run may itself have caused.
         let pending = self
             .due
             .take()
@@ -151,7 +178,7 @@ impl QueueEntry {
         self.ignore_events_until = may_cause_events.then(|| now + SELF_CAUSED_EVENT_WINDOW);
 
         self.schedule(
-            now + exponential_backoff_delay(FAILURE_BACKOFF_RANGE, self.failures),
+            now + FAILURE_BACKOFF.delay(self.failures),
             WorkPriority::Event,
         );
         if let Some((at, priority)) = pending {
@@ -162,7 +189,7 @@ impl QueueEntry {
     fn recent_idle_run_count(&self, now: Instant) -> u32 {
         let recent = self
             .idle
-            .filter(|(_, last)| now < *last + IDLE_RUN_THROTTLE.1 * 2);
+            .filter(|(_, last)| now < *last + THROTTLE_INTERVAL * 2);
         recent.map_or(0, |(count, _)| count)
     }
 
@@ -173,10 +200,20 @@ impl QueueEntry {
         }
     }
 
+    /// Returns whether the key has just started, or is about to start.
+    fn is_active(&self, now: Instant) -> bool {
+        match (self.started, self.due) {
+            (Some(started), _) => now < started + RANK_ORDER_TIMEOUT,
+            (None, Some((at, WorkPriority::Background))) => at <= now,
+            (None, Some((at, _))) => at <= now + EVENT_COALESCE_DELAY,
+            (None, None) => false,
+        }
+    }
+
     /// Returns whether the entry has any state that the queue must keep.
     fn has_state_to_keep(&self, now: Instant) -> bool {
-        let is_active = self.due.is_some() || self.started.is_some();
-        is_active || self.repairs.is_some() || self.recent_idle_run_count(now) > 0
+        let is_queued = self.due.is_some() || self.started.is_some();
+        is_queued || self.repairs.is_some() || self.recent_idle_run_count(now) > 0
     }
 
     fn record_repair(&mut self, now: Instant, differences: String) {
@@ -192,12 +229,11 @@ impl QueueEntry {
             previous.map_or((1, 0), |history| (history.total + 1, history.contested));
 
         if contested > 0
-            || identical_in_a_row >= CONTESTED_REPAIR_THRESHOLDS.0
-            || total >= CONTESTED_REPAIR_THRESHOLDS.1
+            || identical_in_a_row >= CONTESTED_IDENTICAL_REPAIRS
+            || total >= CONTESTED_TOTAL_REPAIRS
         {
             contested += 1;
-            self.not_before =
-                Some(now + exponential_backoff_delay(CONTESTED_BACKOFF_RANGE, contested));
+            self.not_before = Some(now + CONTESTED_BACKOFF.delay(contested));
             self.due = None;
         }
 
@@ -234,6 +270,7 @@ impl QueueEntry {
 
 pub struct WorkQueue<K> {
     entries: BTreeMap<K, QueueEntry>,
+    /// When the latest slow run ended.
     slow_end: Option<Instant>,
 }
 
@@ -272,15 +309,10 @@ impl<K: RankedWorkKey> WorkQueue<K> {
 
     /// Returns the lowest rank among the keys that have just started or are about to start.
     fn lowest_active_rank(&self, now: Instant) -> Option<u8> {
-        let active = self.entries.iter().filter(|(_, entry)| match entry {
-            QueueEntry {
-                started: Some(at), ..
-            } => now < *at + RANK_ORDER_TIMEOUT,
-            QueueEntry { due, .. } => due.is_some_and(|(at, priority)| {
-                at <= now + EVENT_COALESCE_DELAY
-                    && (priority != WorkPriority::Background || at <= now)
-            }),
-        });
+        let active = self
+            .entries
+            .iter()
+            .filter(|(_, entry)| entry.is_active(now));
         active.filter_map(|(key, _)| key.rank()).min()
     }
 
@@ -288,49 +320,65 @@ impl<K: RankedWorkKey> WorkQueue<K> {
     pub fn start_next(&mut self, now: Instant) -> NextWork<K> {
         self.entries.retain(|_, entry| entry.has_state_to_keep(now));
 
-        let starts = self.entries.values().filter_map(|entry| entry.started);
-        let busy = starts
-            .clone()
-            .filter(|at| now < *at + SLOW_RUN_THRESHOLD)
-            .count();
-        let running = starts.count();
-        let active_rank = self.lowest_active_rank(now);
+        let Some(key) = self.find_ready_key(now).cloned() else {
+            return NextWork::Wait(self.next_check_time(now));
+        };
+        let entry = self.entries.entry(key.clone()).or_default();
+        entry.due = None;
+        entry.started = Some(now);
+        NextWork::Run(key)
+    }
 
-        let not_running = self
-            .entries
+    /// Returns the keys that are scheduled and not running, each with its due time and priority.
+    fn waiting_keys(&self) -> impl Iterator<Item = (&K, Instant, WorkPriority)> {
+        self.entries
             .iter()
-            .filter(|(_, entry)| entry.started.is_none());
-        let waiting = not_running.filter_map(|(key, entry)| Some((key, entry.due?)));
+            .filter(|(_, entry)| entry.started.is_none())
+            .filter_map(|(key, entry)| entry.due.map(|(at, priority)| (key, at, priority)))
+    }
 
-        let recent_slow_end = self
-            .slow_end
-            .filter(|at| now < *at + RUN_LIMIT_AFTER_SLOW_RUN.1);
-        let max_runs =
-            recent_slow_end.map_or(K::MAX_CONCURRENT_RUNS, |_| RUN_LIMIT_AFTER_SLOW_RUN.0);
-        let may_start = |(key, (at, priority)): &(&K, (Instant, WorkPriority))| {
-            let divisor = 1 + usize::from(*priority == WorkPriority::Background);
-            let is_turn = key.rank() <= active_rank || now >= *at + RANK_ORDER_TIMEOUT;
-            *at <= now && is_turn && busy < MAX_BUSY_RUNS / divisor && running < max_runs / divisor
+    /// Returns the most urgent key that is due, whose rank has its turn, and for which a slot is
+    /// free.
+    fn find_ready_key(&self, now: Instant) -> Option<&K> {
+        let starts = self.entries.values().filter_map(|entry| entry.started);
+        let running = starts.clone().count();
+        let busy = starts.filter(|at| now < *at + SLOW_RUN_THRESHOLD).count();
+        let is_cooling_down = self.slow_end.is_some_and(|at| now < at + SLOW_RUN_COOLDOWN);
+        let max_runs = if is_cooling_down {
+            MAX_RUNS_AFTER_SLOW_RUN
+        } else {
+            K::MAX_CONCURRENT_RUNS
+        };
+        let has_free_slot = |priority| match priority {
+            WorkPriority::Background => busy < MAX_BUSY_RUNS / 2 && running < max_runs / 2,
+            _ => busy < MAX_BUSY_RUNS && running < max_runs,
         };
 
-        let ready = waiting.clone().filter(may_start);
-        let next = ready.min_by_key(|(key, (at, priority))| (*priority, key.rank(), *at));
-        let Some(key) = next.map(|(key, _)| key.clone()) else {
-            let next_check = |at: Instant| {
+        let active_rank = self.lowest_active_rank(now);
+        let ready = self.waiting_keys().filter(|&(key, at, priority)| {
+            let has_turn = key.rank() <= active_rank || now >= at + RANK_ORDER_TIMEOUT;
+            at <= now && has_turn && has_free_slot(priority)
+        });
+        let (key, _, _) = ready.min_by_key(|&(key, at, priority)| (priority, key.rank(), at))?;
+        Some(key)
+    }
+
+    /// Returns when to look for a ready key again. A key that is due but held back is retried
+    /// shortly.
+    fn next_check_time(&self, now: Instant) -> Option<Instant> {
+        self.waiting_keys()
+            .map(|(_, at, _)| {
                 if at > now {
                     at
                 } else {
                     now + EVENT_COALESCE_DELAY
                 }
-            };
-            return NextWork::Wait(waiting.map(|(_, (at, _))| next_check(at)).min());
-        };
-
-        let entry = self.entries.entry(key.clone()).or_default();
-        (entry.due, entry.started) = (None, Some(now));
-        NextWork::Run(key)
+            })
+            .min()
     }
 
+    /// Records the outcome of a run. Returns the change in the key's health, if there is one to
+    /// report.
     pub fn finish_run(
         &mut self,
         key: &K,
@@ -364,19 +412,24 @@ impl<K: RankedWorkKey> WorkQueue<K> {
 
         let problem = failure.or_else(|| entry.update_contested_state(now));
         let previous = std::mem::replace(&mut entry.problem, problem.clone());
-        match problem {
-            _ if problem == previous => None,
-            Some(WorkHealthChange::Failed(reason))
-                if matches!(previous, Some(WorkHealthChange::Failed(_))) =>
-            {
-                Some(WorkHealthChange::StillFailing(reason))
-            }
-            Some(WorkHealthChange::Contested(_))
-                if matches!(previous, Some(WorkHealthChange::Contested(_))) =>
-            {
-                None
-            }
-            problem => Some(problem.unwrap_or(WorkHealthChange::Healthy)),
-        }
+        health_change_to_report(previous.as_ref(), problem)
+    }
+}
+
+/// Compares a key's `previous` and `current` problem, and returns the change to report.
+fn health_change_to_report(
+    previous: Option<&WorkHealthChange>,
+    current: Option<WorkHealthChange>,
+) -> Option<WorkHealthChange> {
+    use WorkHealthChange::{Contested, Failed, Healthy, StillFailing};
+
+    if current.as_ref() == previous {
+        return None;
+    }
+    match (previous, current) {
+        (Some(Failed(_)), Some(Failed(reason))) => Some(StillFailing(reason)),
+        (Some(Contested(_)), Some(Contested(_))) => None,
+        (_, Some(problem)) => Some(problem),
+        (_, None) => Some(Healthy),
     }
 }

@@ -23,6 +23,13 @@ use netpipe_registry::record::AttachmentId;
 /// The delay after a failed `accept`, which usually means that file descriptors have run out.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_secs(1);
 
+/// How long a client may take to read the status.
+const STATUS_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long to wait for the DNS server's warnings. It is short, so that a hung DNS server does not
+/// make the agent look hung.
+const DNS_WARNINGS_TIMEOUT: Duration = Duration::from_millis(250);
+
 /// The hint for a failure to update the records.
 pub const REPAIR_HINT: &str = "netpipe check --repair";
 /// The hint for a failure to write a file.
@@ -82,7 +89,9 @@ impl AgentReporter {
         let line = serde_json::to_string(event).unwrap_or_default() + "\n";
 
         let mut state = lock_ignoring_poison(&self.state);
-        state.connected.extend(event.engine.iter().map(Into::into));
+        if let Some(engine) = &event.engine {
+            state.connected.insert(engine.into());
+        }
         *state.counts.entry(event.event.clone()).or_default() += 1;
         let followers = &mut state.followers;
         followers.retain_mut(|stream| stream.write_all(line.as_bytes()).is_ok());
@@ -108,17 +117,15 @@ impl AgentReporter {
 
         let (kind, detail) = match change {
             WorkHealthChange::Healthy => {
-                return drop(lock_ignoring_poison(&self.state).problems.remove(&key));
+                lock_ignoring_poison(&self.state).problems.remove(&key);
+                return;
             }
             WorkHealthChange::StillFailing(reason) => {
                 let updated = problem(reason);
-                let update = |existing: &mut UnrepairedProblemReport| {
-                    (existing.detail, existing.hint) = (updated.detail, updated.hint);
-                };
-                lock_ignoring_poison(&self.state)
-                    .problems
-                    .entry(key)
-                    .and_modify(update);
+                if let Some(existing) = lock_ignoring_poison(&self.state).problems.get_mut(&key) {
+                    existing.detail = updated.detail;
+                    existing.hint = updated.hint;
+                }
                 return;
             }
             WorkHealthChange::Failed(reason) => (AgentEventKind::Failed, reason),
@@ -168,25 +175,7 @@ impl AgentReporter {
 
         thread::spawn(move || {
             for stream in listener.incoming() {
-                status.paused = pause::list_active_agent_pauses(&state_dir).unwrap_or_default();
-                status.dns = FallbackDnsBlockSymlinkDir::new(&state_dir).is_active();
-                status.dns_pid = agent::dns_server_pid(&state_dir);
-                let dns_warnings =
-                    agent::connect_and_write_dns_request(&state_dir, &DnsControlRequest::Warnings)
-                        .and_then(|dns_stream| {
-                            // Use a short timeout, so that a hung DNS server does not make the
-                            // agent look hung.
-                            dns_stream
-                                .set_read_timeout(Some(ACCEPT_RETRY_DELAY / 4))
-                                .ok()?;
-                            serde_json::from_reader(BufReader::new(dns_stream)).ok()
-                        });
-                status.warnings = [
-                    agent::list_active_warnings(),
-                    dns_warnings.unwrap_or_default(),
-                ]
-                .concat();
-
+                refresh_pauses_dns_and_warnings(&mut status, &state_dir);
                 match stream {
                     Ok(stream) => reporter.send_status_and_subscribe(stream, &mut status),
                     Err(_) => thread::sleep(ACCEPT_RETRY_DELAY),
@@ -211,15 +200,34 @@ impl AgentReporter {
             .retain(|socket| engine_status::is_engine_running(socket));
 
         let line = serde_json::to_string(status).unwrap_or_default() + "\n";
-        let sent = stream.set_write_timeout(Some(ACCEPT_RETRY_DELAY));
-        let sent = sent.and_then(|()| stream.write_all(line.as_bytes()));
-        if sent.and_then(|()| stream.set_nonblocking(true)).is_ok() {
+        let sent = stream
+            .set_write_timeout(Some(STATUS_WRITE_TIMEOUT))
+            .and_then(|()| stream.write_all(line.as_bytes()))
+            .and_then(|()| stream.set_nonblocking(true));
+        if sent.is_ok() {
             let followers = &mut lock_ignoring_poison(&self.state).followers;
             // Prune the clients that only wanted the status, and have disconnected.
             followers.retain(|follower| !is_peer_closed(follower));
             followers.push(stream);
         }
     }
+}
+
+fn refresh_pauses_dns_and_warnings(status: &mut AgentStatus, state_dir: &std::path::Path) {
+    status.paused = pause::list_active_agent_pauses(state_dir).unwrap_or_default();
+    status.dns = FallbackDnsBlockSymlinkDir::new(state_dir).is_active();
+    status.dns_pid = agent::dns_server_pid(state_dir);
+
+    let dns_stream = agent::connect_and_write_dns_request(state_dir, &DnsControlRequest::Warnings);
+    let dns_warnings = dns_stream.and_then(|stream| {
+        stream.set_read_timeout(Some(DNS_WARNINGS_TIMEOUT)).ok()?;
+        serde_json::from_reader(BufReader::new(stream)).ok()
+    });
+    status.warnings = [
+        agent::list_active_warnings(),
+        dns_warnings.unwrap_or_default(),
+    ]
+    .concat();
 }
 
 /// Returns whether the client has disconnected. Clients never send data, so any readable state

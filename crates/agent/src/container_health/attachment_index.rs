@@ -14,12 +14,28 @@ use netpipe_store::CacheContents;
 
 /// The IDs of the cached attachments, keyed by the short ID of their container.
 #[derive(Default)]
-pub(super) struct AttachmentsByContainerId(Mutex<BTreeMap<String, BTreeSet<AttachmentId>>>);
+pub(super) struct AttachmentsByContainerId(Mutex<AttachmentIndex>);
 
-fn record_to_container_and_attachment_id(
-    record: &AttachmentRecord,
-) -> Option<(String, AttachmentId)> {
-    Some((record.short_container_id()?.into(), record.owner.clone()))
+type AttachmentIndex = BTreeMap<String, BTreeSet<AttachmentId>>;
+
+fn add_to_index(index: &mut AttachmentIndex, record: &AttachmentRecord) {
+    if let Some(id) = record.short_container_id() {
+        index
+            .entry(id.into())
+            .or_default()
+            .insert(record.owner.clone());
+    }
+}
+
+fn remove_from_index(index: &mut AttachmentIndex, record: &AttachmentRecord) {
+    if let Some(id) = record.short_container_id()
+        && let Some(owners) = index.get_mut(id)
+    {
+        owners.remove(&record.owner);
+        if owners.is_empty() {
+            index.remove(id);
+        }
+    }
 }
 
 impl AttachmentsByContainerId {
@@ -30,40 +46,26 @@ impl AttachmentsByContainerId {
         host: &str,
     ) {
         let mut index = lock_ignoring_poison(&self.0);
-        let added: Vec<_> = match event {
+        match event {
             RecordCacheEvent::Listed => {
                 index.clear();
                 let prefix = keys::one_host_attachments_prefix(host);
                 let records = contents
                     .iter_prefix(&prefix)
-                    .flat_map(|entry| attachment_list::decode_attachment(entry.0, &entry.1));
-                records
-                    .filter_map(|record| record_to_container_and_attachment_id(&record))
-                    .collect()
-            }
-            RecordCacheEvent::Changed(_, RecordChange::OwnAttachment(record)) => {
-                if let Some((id, owner)) = record
-                    .before
-                    .get()
-                    .and_then(record_to_container_and_attachment_id)
-                    && index
-                        .get_mut(&id)
-                        .is_some_and(|owners| owners.remove(&owner) && owners.is_empty())
-                {
-                    index.remove(&id);
+                    .flat_map(|(key, value)| attachment_list::decode_attachment(key, &value));
+                for record in records {
+                    add_to_index(&mut index, &record);
                 }
-                Vec::from_iter(
-                    record
-                        .now
-                        .get()
-                        .and_then(record_to_container_and_attachment_id),
-                )
             }
-            _ => return,
-        };
-
-        for (id, owner) in added {
-            index.entry(id).or_default().insert(owner);
+            RecordCacheEvent::Changed(_, RecordChange::OwnAttachment(change)) => {
+                if let Some(record) = change.before.get() {
+                    remove_from_index(&mut index, record);
+                }
+                if let Some(record) = change.now.get() {
+                    add_to_index(&mut index, record);
+                }
+            }
+            _ => {}
         }
     }
 
@@ -92,14 +94,12 @@ impl AttachmentsByContainerId {
 
         let is_cached =
             ctx.records.purpose() == StoreAccessMode::Report && !ctx.records.is_offline();
-        match is_cached
-            .then(|| owners.iter().map(read).collect())
-            .flatten()
-        {
-            Some(records) => Ok(records),
-            // Search all records if the cache cannot be used, as while the store is unreachable, or
-            // if an indexed record was just renamed.
-            None => registry.find_attachments(&[AttachmentFilter::ShortId(id)]),
+        if is_cached && let Some(records) = owners.iter().map(read).collect::<Option<Vec<_>>>() {
+            return Ok(records);
         }
+
+        // Search all records if the cache cannot be used, as while the store is unreachable, or if
+        // an indexed record was just renamed.
+        registry.find_attachments(&[AttachmentFilter::ShortId(id)])
     }
 }

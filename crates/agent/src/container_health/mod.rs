@@ -121,13 +121,12 @@ pub fn start_tracker(shared: Arc<AgentSharedResources>) -> Result<Arc<HealthTrac
         });
     });
 
+    // Let the discovery server request a review of all containers.
     let queries = tracker.queries.clone();
     let review = move || {
-        drop(queries.send(WorkQueueMessage::Add(
-            HealthJob::Review,
-            Duration::ZERO,
-            WorkPriority::Engine,
-        )));
+        let message =
+            WorkQueueMessage::Add(HealthJob::Review, Duration::ZERO, WorkPriority::Engine);
+        let _ = queries.send(message);
     };
     let _ = tracker
         .shared
@@ -144,25 +143,7 @@ pub fn start_tracker(shared: Arc<AgentSharedResources>) -> Result<Arc<HealthTrac
         tracker
             .attachments
             .apply_cache_event(event, contents, &host);
-        match event {
-            RecordCacheEvent::Changed(_, RecordChange::OwnAttachment(record)) => {
-                let discovery = &tracker.shared.discovery;
-                let may_be_listed = || {
-                    record
-                        .now
-                        .get()
-                        .filter(|attachment| discovery.needs_listing(attachment))
-                };
-                let listed_record = || discovery.is_used().then(may_be_listed).flatten();
-                if let Some(tracked) = record.now.get_if_backend().or_else(listed_record) {
-                    tracker.queue_query_if_record_differs(tracked);
-                }
-            }
-            RecordCacheEvent::Listed | RecordCacheEvent::Resumed => {
-                tracker.enqueue(HealthJob::Review, Duration::ZERO);
-            }
-            _ => {}
-        }
+        tracker.handle_cache_event(event);
     });
     Ok(tracker)
 }
@@ -183,46 +164,69 @@ impl WorkRunner<HealthJob> for Arc<HealthTracker> {
     }
 
     fn report_health_change(&self, job: HealthJob, (): (), change: WorkHealthChange) {
-        let problem = match (&job, change) {
-            (
-                HealthJob::Write(id) | HealthJob::Ask(id),
-                WorkHealthChange::Failed(reason) | WorkHealthChange::StillFailing(reason),
-            ) => {
+        let problem = match change {
+            WorkHealthChange::Failed(reason) | WorkHealthChange::StillFailing(reason) => {
+                self.describe_failure(&job, &reason)
+            }
+            _ => None,
+        };
+        if let Some(warning) = agent::replace_active_warnings(&format!("{job:?}"), problem) {
+            self.shared.reporter.warn(&warning);
+        }
+    }
+}
+
+impl HealthTracker {
+    /// Queues the queries that a change in the cached records calls for.
+    fn handle_cache_event(&self, event: &RecordCacheEvent<'_>) {
+        match event {
+            RecordCacheEvent::Changed(_, RecordChange::OwnAttachment(change)) => {
+                let discovery = &self.shared.discovery;
+                if let Some(backend) = change.now.get_if_backend() {
+                    self.queue_query_if_record_differs(backend);
+                } else if discovery.is_used()
+                    && let Some(record) = change.now.get()
+                    && discovery.needs_listing(record)
+                {
+                    self.queue_query_if_record_differs(record);
+                }
+            }
+            RecordCacheEvent::Listed | RecordCacheEvent::Resumed => {
+                self.enqueue(HealthJob::Review, Duration::ZERO);
+            }
+            _ => {}
+        }
+    }
+
+    /// Builds the problem report for a failed job, or returns `None` if such a failure is not
+    /// reported.
+    fn describe_failure(&self, job: &HealthJob, reason: &str) -> Option<UnrepairedProblemReport> {
+        let (name, detail) = match job {
+            HealthJob::Write(id) | HealthJob::Ask(id) => {
                 let name = self
                     .attachments
                     .container_name(id)
                     .unwrap_or_else(|| id.clone());
                 let detail = format!("cannot update the health of container `{name}`: {reason}");
-                Some(UnrepairedProblemReport::new(
-                    "agent",
-                    name,
-                    detail,
-                    REPAIR_HINT,
-                ))
+                (name, detail)
             }
-            (
-                HealthJob::Route,
-                WorkHealthChange::Failed(reason) | WorkHealthChange::StillFailing(reason),
-            ) => {
-                let detail = format!("cannot change the backends of a service: {reason}");
-                Some(UnrepairedProblemReport::new(
-                    "agent",
-                    "services",
-                    detail,
-                    REPAIR_HINT,
-                ))
-            }
-            _ => None,
+            HealthJob::Route => (
+                "services".to_owned(),
+                format!("cannot change the backends of a service: {reason}"),
+            ),
+            _ => return None,
         };
-
-        agent::replace_active_warnings(&format!("{job:?}"), problem)
-            .inspect(|warning| self.shared.reporter.warn(warning));
+        Some(UnrepairedProblemReport::new(
+            "agent",
+            name,
+            detail,
+            REPAIR_HINT,
+        ))
     }
-}
 
-impl HealthTracker {
     /// Handles an event from the engine at `socket`, without blocking.
     pub fn handle_engine_event(&self, socket: &Path, event: &EngineEvent) {
+        // Update the discovery clients and the sidecars.
         match event {
             EngineEvent::Removed { id, .. } => {
                 self.shared.discovery.remove_client(id);
@@ -238,6 +242,7 @@ impl HealthTracker {
             _ => {}
         }
 
+        // Update the tracked health.
         match event {
             EngineEvent::Connected => {
                 for state in lock_ignoring_poison(&self.containers).values_mut() {
@@ -305,13 +310,17 @@ impl HealthTracker {
     /// arrived yet.
     fn queue_query_if_record_differs(&self, record: &AttachmentRecord) {
         if let Some(id) = record.short_container_id()
-            && self
-                .record_with_current_health(record, &record.boot_id)
-                .as_ref()
-                != Some(record)
+            && self.differs_from_tracked_state(record)
         {
             self.enqueue(HealthJob::Ask(id.into()), Duration::ZERO);
         }
+    }
+
+    /// Returns whether `record` differs from its container's tracked state, or that state is
+    /// unknown.
+    fn differs_from_tracked_state(&self, record: &AttachmentRecord) -> bool {
+        let current = self.record_with_current_health(record, &record.boot_id);
+        current.as_ref() != Some(record)
     }
 
     /// Returns `record` updated with its container's current health and discovery listing, or
@@ -344,8 +353,11 @@ impl HealthTracker {
         )?;
 
         let recorded = record.listing.as_ref().map(|listing| &listing.container);
-        let description = state.description.as_ref().or(recorded);
-        let description = description.filter(|_| is_listed);
+        let description = if is_listed {
+            state.description.as_ref().or(recorded)
+        } else {
+            None
+        };
         let sidecar_ids = self.sidecars_of(record.short_container_id()?);
         updated.listing = description
             .cloned()
@@ -518,6 +530,7 @@ impl HealthTracker {
             .map(|_| WorkOutcome::Done)
     }
 
+    /// Queries the engines for a container's health, and queues the same query for its sidecars.
     fn refresh_from_engine(&self, id: &str) -> Result<WorkOutcome> {
         let attachments =
             self.find_attachments_or_untrack(&self.shared.open_read_context(None)?, id)?;
@@ -526,7 +539,6 @@ impl HealthTracker {
         };
 
         let is_main = record.short_container_id() == Some(id);
-        let mut is_unknown_to_engine = false;
         // Re-add the recorded sidecars, so that a restarted agent keeps them until their engine has
         // responded.
         if is_main {
@@ -546,58 +558,71 @@ impl HealthTracker {
         if let Some(record_engine) = &record.engine {
             engines.retain(|socket| engine_socket::is_same_socket(socket, record_engine));
         }
-        for socket in engines
-            .into_iter()
-            .filter(|socket| engine_status::is_engine_running(socket))
-        {
-            let ctx = self.shared.open_read_context(Some(&socket))?;
-            let event_count = lock_ignoring_poison(&self.containers)
-                .entry(id.into())
-                .or_default()
-                .event_count;
-            let status = match ctx
-                .connect_engine()?
-                .query_health_and_signals(id, &ctx.interrupt)
-            {
-                Err(error) if error.kind() == ErrorKind::NotFound => {
-                    is_unknown_to_engine = true;
-                    continue;
-                }
-                status => status?,
-            };
 
-            if status.is_podman {
-                self.set_podman_polling(socket, id, status.health != BackendHealth::Stopped);
+        let mut is_unknown_to_engine = false;
+        for socket in engines {
+            if !engine_status::is_engine_running(&socket) {
+                continue;
             }
-            let client_pid = status
-                .pid
-                .filter(|_| is_main && self.shared.discovery.is_client_attachment(record));
-            let cookie = status.cookie;
-
-            let mut containers = lock_ignoring_poison(&self.containers);
-            let state = containers.get_mut(id);
-            if !state.is_some_and(|state| state.apply_engine_status(status, event_count)) {
-                self.enqueue(HealthJob::Ask(id.into()), Duration::ZERO);
+            if self.refresh_from_socket(socket, id, record)? {
+                return Ok(WorkOutcome::Done);
             }
-            drop(containers);
-
-            self.enqueue(HealthJob::Write(id.into()), Duration::ZERO);
-            if let Some(pid) = client_pid {
-                let path = format!("/proc/{pid}/ns/net");
-                self.shared.discovery.listen_in_client_netns(
-                    id,
-                    path.as_ref(),
-                    client_pid,
-                    cookie,
-                )?;
-            }
-            return Ok(WorkOutcome::Done);
+            is_unknown_to_engine = true;
         }
-
         if is_unknown_to_engine {
             self.remove_sidecar(id);
         }
         Ok(WorkOutcome::Done)
+    }
+
+    /// Queries the engine at `socket` for the health of container `id`, and stores the answer.
+    /// `record` is an attachment of that container or of its main container. Returns whether the
+    /// engine knows `id`.
+    fn refresh_from_socket(
+        &self,
+        socket: PathBuf,
+        id: &str,
+        record: &AttachmentRecord,
+    ) -> Result<bool> {
+        let ctx = self.shared.open_read_context(Some(&socket))?;
+        let event_count = lock_ignoring_poison(&self.containers)
+            .entry(id.into())
+            .or_default()
+            .event_count;
+        let status = match ctx
+            .connect_engine()?
+            .query_health_and_signals(id, &ctx.interrupt)
+        {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),
+            status => status?,
+        };
+
+        if status.is_podman {
+            self.set_podman_polling(socket, id, status.health != BackendHealth::Stopped);
+        }
+        let is_client = record.short_container_id() == Some(id)
+            && self.shared.discovery.is_client_attachment(record);
+        let (pid, cookie) = (status.pid, status.cookie);
+
+        // Query again if the answer cannot be applied, as when an event has overtaken it.
+        let mut containers = lock_ignoring_poison(&self.containers);
+        let is_applied = match containers.get_mut(id) {
+            Some(state) => state.apply_engine_status(status, event_count),
+            None => false,
+        };
+        if !is_applied {
+            self.enqueue(HealthJob::Ask(id.into()), Duration::ZERO);
+        }
+        drop(containers);
+
+        self.enqueue(HealthJob::Write(id.into()), Duration::ZERO);
+        if is_client && let Some(pid) = pid {
+            let path = format!("/proc/{pid}/ns/net");
+            self.shared
+                .discovery
+                .listen_in_client_netns(id, path.as_ref(), Some(pid), cookie)?;
+        }
+        Ok(true)
     }
 
     fn queue_periodic_resync(&self) -> Result<WorkOutcome> {
@@ -618,31 +643,38 @@ impl HealthTracker {
             self.queue_sidecar_search(socket, "");
         }
 
-        let tracked = records.iter().filter(|record| self.is_tracked(record));
-        for (id, record) in
-            tracked.filter_map(|record| record.short_container_id().zip(Some(record)))
-        {
-            let query = HealthJob::Ask(id.into());
-            let discovery = &self.shared.discovery;
-            let priority = match (discovery.needs_listing(record), record.listing.is_some()) {
-                // Query sooner if the listing is missing or the container is a discovery client:
-                // clients wait for missing listings, and for their API port.
-                (true, has_listing) if !has_listing || discovery.is_client_attachment(record) => {
-                    WorkPriority::Event
-                }
-                (true, _) if record.backend.is_none() && !self.is_resync_due(id, record) => {
-                    continue;
-                }
-                // Remove an unneeded listing right away, even while its engine is unreachable.
-                (false, true) => {
-                    self.enqueue(HealthJob::Write(id.into()), Duration::ZERO);
-                    WorkPriority::Background
-                }
-                _ => WorkPriority::Background,
-            };
-            let _ = (self.queries).send(WorkQueueMessage::Add(query, Duration::ZERO, priority));
+        for record in &records {
+            if self.is_tracked(record)
+                && let Some(id) = record.short_container_id()
+            {
+                self.queue_resync_of_container(id, record);
+            }
         }
         Ok(WorkOutcome::Again(next_resync))
+    }
+
+    /// Queues the engine query for one tracked container, unless a later resync can take it.
+    fn queue_resync_of_container(&self, id: &str, record: &AttachmentRecord) {
+        let discovery = &self.shared.discovery;
+        let has_listing = record.listing.is_some();
+
+        let mut priority = WorkPriority::Background;
+        if !discovery.needs_listing(record) {
+            // Remove an unneeded listing right away, even while its engine is unreachable.
+            if has_listing {
+                self.enqueue(HealthJob::Write(id.into()), Duration::ZERO);
+            }
+        } else if !has_listing || discovery.is_client_attachment(record) {
+            // Query sooner: clients wait for missing listings, and for their API port.
+            priority = WorkPriority::Event;
+        } else if record.backend.is_none() && !self.is_resync_due(id, record) {
+            return;
+        }
+
+        let query = HealthJob::Ask(id.into());
+        let _ = self
+            .queries
+            .send(WorkQueueMessage::Add(query, Duration::ZERO, priority));
     }
 
     /// Returns whether the current periodic resync should query the engine about a container. A
@@ -651,11 +683,7 @@ impl HealthTracker {
     /// queried.
     fn is_resync_due(&self, id: &str, record: &AttachmentRecord) -> bool {
         let id_prefix = format!("{:x}", unix_now_secs() / RESYNC_INTERVAL.as_secs() % 16);
-        id.starts_with(&id_prefix)
-            || self
-                .record_with_current_health(record, &record.boot_id)
-                .as_ref()
-                != Some(record)
+        id.starts_with(&id_prefix) || self.differs_from_tracked_state(record)
     }
 
     /// Starts or stops polling a container at a Podman socket, according to `is_running`. Podman is
@@ -700,20 +728,21 @@ fn warn_if_too_large_for_discovery(
     before: &AttachmentRecord,
     after: &AttachmentRecord,
 ) {
-    let changed_listing = after
-        .listing
-        .as_ref()
-        .filter(|_| before.listing != after.listing);
-    for (description, _) in changed_listing
-        .into_iter()
-        .flat_map(ContainerDiscoveryRecord::container_and_sidecars)
-        .filter(|(description, _)| description.is_too_large)
-    {
-        ctx.warn(format!(
-            "discovery does not list container `{}`, because its labels and exposed ports are \
-             larger than {} KiB",
-            escape_and_truncate(&description.name),
-            ContainerDescription::MAX_JSON_BYTES >> 10
-        ));
+    let Some(listing) = &after.listing else {
+        return;
+    };
+    if before.listing == after.listing {
+        return;
+    }
+
+    for (description, _) in listing.container_and_sidecars() {
+        if description.is_too_large {
+            ctx.warn(format!(
+                "discovery does not list container `{}`, because its labels and exposed ports are \
+         larger than {} KiB",
+                escape_and_truncate(&description.name),
+                ContainerDescription::MAX_JSON_BYTES >> 10
+            ));
+        }
     }
 }

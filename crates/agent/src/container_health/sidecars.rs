@@ -20,25 +20,36 @@ pub(super) fn current_descriptions_and_health(
     is_in_netns: impl Fn(u64) -> bool,
 ) -> Vec<(Arc<ContainerDescription>, BackendHealth)> {
     let sidecars = ids.iter().filter_map(|id| {
-        let mut recorded_sidecars = recorded.iter().flat_map(|listing| &listing.sidecars);
-        let previous = recorded_sidecars.find(|(description, _)| description.id.starts_with(id));
-        let reported = states.get(id).and_then(|state| {
-            let health = state.effective_health(
-                previous.map_or(BackendHealth::Starting, |(_, health)| *health),
-                &is_in_netns,
-            )?;
-            let description = state
-                .description
-                .as_ref()
-                .or(previous.map(|(description, _)| description))?;
-            Some((Arc::clone(description), health))
+        let previous = recorded.and_then(|listing| {
+            listing
+                .sidecars
+                .iter()
+                .find(|(description, _)| description.id.starts_with(id))
         });
+        let reported = states
+            .get(id)
+            .and_then(|state| describe_from_state(state, previous, &is_in_netns));
         reported.or_else(|| previous.cloned())
     });
 
-    Vec::from_iter(
-        sidecars
-            .filter(|(_, health)| *health != BackendHealth::Stopped)
-            .take(MAX_SIDECARS_PER_LISTING),
-    )
+    sidecars
+        .filter(|(_, health)| *health != BackendHealth::Stopped)
+        .take(MAX_SIDECARS_PER_LISTING)
+        .collect()
+}
+
+/// Returns a sidecar's description and health from its tracked `state`, completed from its
+/// `previous` entry in the listing. Returns `None` if too little is known.
+fn describe_from_state(
+    state: &ContainerHealthState,
+    previous: Option<&(Arc<ContainerDescription>, BackendHealth)>,
+    is_in_netns: impl Fn(u64) -> bool,
+) -> Option<(Arc<ContainerDescription>, BackendHealth)> {
+    let (previous_description, previous_health) = match previous {
+        Some((description, health)) => (Some(description), *health),
+        None => (None, BackendHealth::Starting),
+    };
+    let health = state.effective_health(previous_health, is_in_netns)?;
+    let description = state.description.as_ref().or(previous_description)?;
+    Some((Arc::clone(description), health))
 }

@@ -15,6 +15,7 @@ pub(super) struct ContainerHealthState {
     reported: Option<BackendHealth>,
     stop_signals: Option<Vec<i32>>,
     signals: SentSignals,
+    /// The cookie of the container's network namespace, as of the engine's latest response.
     cookie: Option<u64>,
     pub description: Option<Arc<ContainerDescription>>,
     /// The number of events seen, used to detect a query response that is older than the latest
@@ -74,7 +75,8 @@ impl ContainerHealthState {
         }
 
         self.description = Some(status.description);
-        (self.reported, self.cookie) = (Some(status.health), status.cookie);
+        self.reported = Some(status.health);
+        self.cookie = status.cookie;
         if status.signals.is_complete {
             self.signals = status.signals;
         } else {

@@ -131,9 +131,12 @@ impl ContainerDiscoveryIndex {
         listed: Option<&AttachmentRecord>,
         exists: bool,
     ) {
-        for view in self.views.values_mut() {
-            if (listed.is_some() || !exists) && view.awaited.remove(key).is_some() {
-                view.last_progress = Some(Instant::now());
+        // A listing is no longer awaited once it has arrived, or its record is deleted.
+        if listed.is_some() || !exists {
+            for view in self.views.values_mut() {
+                if view.awaited.remove(key).is_some() {
+                    view.last_progress = Some(Instant::now());
+                }
             }
         }
 
@@ -168,6 +171,8 @@ impl ContainerDiscoveryIndex {
         }
 
         self.rebuild_client_views();
+
+        // Find the listings that each incomplete view has to wait for.
         for (id, view) in self.views.iter_mut().filter(|(_, view)| !view.is_settled) {
             let networks = view
                 .networks
@@ -193,7 +198,8 @@ impl ContainerDiscoveryIndex {
     }
 
     pub fn set_excluded_hosts(&mut self, hosts: BTreeSet<String>) {
-        if std::mem::replace(&mut self.excluded_hosts, hosts) != self.excluded_hosts {
+        if self.excluded_hosts != hosts {
+            self.excluded_hosts = hosts;
             self.refresh_all_views();
         }
     }
@@ -215,13 +221,12 @@ impl ContainerDiscoveryIndex {
             .awaited
             .values()
             .find(|host| !self.excluded_hosts.contains(*host));
-        let has_others = || view.has_other_containers(short_id);
         let is_stalled = view
             .last_progress
             .is_none_or(|last| last + MISSING_LISTING_TIMEOUT <= now);
-        if let Some(host) =
-            awaited_host.filter(|_| !(view.is_settled || is_stalled && has_others()))
-        {
+        // Give up waiting only if the client would see more than itself.
+        let must_wait = !(view.is_settled || (is_stalled && view.has_other_containers(short_id)));
+        if must_wait && let Some(host) = awaited_host {
             return Err(format!(
                 "host `{}` has not described its containers; it needs a running agent of this \
                  release, the store, and for Podman also podman.socket",
@@ -245,6 +250,8 @@ impl ContainerDiscoveryIndex {
         Some((id, entry.listing.uses_discovery))
     }
 
+    /// Adds the entry for `record`, if it has a listing. Returns its container, and whether that
+    /// container is a discovery client.
     fn insert(
         &mut self,
         key: &[u8],
@@ -252,10 +259,11 @@ impl ContainerDiscoveryIndex {
     ) -> Option<(HostContainerKey, bool)> {
         let listing = record.listing.clone()?;
         let network = attachment_tenant_network_key(record)?;
+        let network_name = record.network.as_ref()?.as_str();
         let engine_network = record.engine_network.as_ref();
         let name = engine_network.and_then(|membership| membership.engine_and_name());
         let link = DiscoveredLink {
-            name: name.map_or(network.1.as_str(), |(_, name)| name).to_owned(),
+            name: name.map_or(network_name, |(_, name)| name).to_owned(),
             network,
             is_internal: engine_network.is_some_and(|membership| membership.internal),
             addresses: record.static_and_leased_addresses(),
@@ -308,35 +316,53 @@ impl ContainerDiscoveryIndex {
             let view = self.views.entry(id.clone()).or_default();
             let links = entries.iter().map(|entry| Arc::clone(&entry.link));
             let networks = BTreeMap::from_iter(links.map(|link| (link.network.clone(), link)));
-            self.needs_load |= !view.is_settled && networks != view.networks;
+            if !view.is_settled && networks != view.networks {
+                self.needs_load = true;
+            }
             view.networks = networks;
             view.client = build_visible_container(view, &id, entries.into_iter()).map(Arc::new);
         }
 
-        let now = Instant::now();
-        self.client_networks.retain(|network, left_at| {
-            if left_at.is_none() && !client_networks.contains(network) {
-                *left_at = Some(now);
-                self.needs_review = true;
-            }
-            left_at.is_none_or(|left_at| now < left_at + REMOVED_CONTAINER_GRACE)
-        });
-        for network in client_networks {
-            self.needs_review |= self.client_networks.insert(network, None).is_none();
-        }
-
+        self.update_client_networks(client_networks);
         self.refresh_all_views();
     }
 
+    /// Records that exactly the `current` networks have a client. A network that has just lost its
+    /// last client starts its grace period.
+    fn update_client_networks(&mut self, current: BTreeSet<TenantNetworkKey>) {
+        let now = Instant::now();
+        for (network, left_at) in &mut self.client_networks {
+            if left_at.is_none() && !current.contains(network) {
+                *left_at = Some(now);
+                self.needs_review = true;
+            }
+        }
+        self.client_networks.retain(|_, left_at| {
+            left_at.is_none_or(|left_at| now < left_at + REMOVED_CONTAINER_GRACE)
+        });
+
+        for network in current {
+            let is_new = self.client_networks.insert(network, None).is_none();
+            if is_new {
+                self.needs_review = true;
+            }
+        }
+    }
+
     fn refresh_all_views(&mut self) {
-        let mains = self
+        // Include the containers that the views still show, so that removed ones disappear.
+        let shown = self
             .views
             .values()
             .flat_map(|view| view.listed.iter().chain(&view.unready))
             .filter(|(_, container)| container.main.is_none())
             .map(|(key, _)| key);
-        let known = self.containers.keys().filter(|_| !self.views.is_empty());
-        for id in BTreeSet::from_iter(mains.chain(known).chain(self.sidecars.keys()).cloned()) {
+        let mut ids: BTreeSet<_> = shown.chain(self.sidecars.keys()).cloned().collect();
+        if !self.views.is_empty() {
+            ids.extend(self.containers.keys().cloned());
+        }
+
+        for id in ids {
             self.refresh_container_in_views(&id);
         }
     }
@@ -345,6 +371,7 @@ impl ContainerDiscoveryIndex {
     fn refresh_container_in_views(&mut self, id: &HostContainerKey) {
         let container_entries = self.containers.get(id);
         let entries = || container_entries.into_iter().flat_map(BTreeMap::values);
+        // Refresh the previous sidecars too, so that removed ones disappear.
         let sidecars = entries().flat_map(|entry| &entry.listing.sidecars);
         let current_sidecars =
             BTreeSet::from_iter(sidecars.map(|(description, _)| description.id.clone()));
@@ -353,12 +380,13 @@ impl ContainerDiscoveryIndex {
             self.sidecars.insert(id.clone(), current_sidecars);
         }
 
+        let (host, main_id) = id;
         for (client_id, view) in &mut self.views {
             // Always show a client to itself. A proxy on a drained host still serves requests, and
             // its own labels often define settings that the routes to other hosts need.
-            let is_itself = id.0 == self.host && id.1.starts_with(client_id);
-            let is_excluded = self.excluded_hosts.contains(&id.0) && !is_itself;
-            for container_id in sidecars.iter().chain([&id.1]) {
+            let is_itself = *host == self.host && main_id.starts_with(client_id);
+            let is_excluded = self.excluded_hosts.contains(host) && !is_itself;
+            for container_id in sidecars.iter().chain([main_id]) {
                 let visible_entries = |ready| {
                     entries().filter(move |entry| {
                         entry.is_container_visible(container_id, ready) && !is_excluded
@@ -368,7 +396,7 @@ impl ContainerDiscoveryIndex {
                     .or_else(|| {
                         build_visible_container(view, container_id, visible_entries(false))
                     });
-                view.update_container(&(id.0.clone(), container_id.clone()), visible);
+                view.update_container(&(host.clone(), container_id.clone()), visible);
             }
         }
     }

@@ -28,21 +28,25 @@ pub struct DiscoveryListeners(Mutex<BTreeMap<u64, Sender<OwnedFd>>>);
 impl DiscoveryListeners {
     /// Resumes serving the ports that the previous agent left in systemd's file descriptor store.
     pub fn serve_inherited_sockets(&self, discovery: &Arc<DiscoveryServer>) {
-        let resume = |name: &String| {
-            let handler =
-                DiscoveryClientHandler(Arc::clone(discovery), name.split('.').nth(1)?.into());
-            let (port, stored_fd) = fd_store::claim_inherited_fd(name)?;
-            Some((
-                netns::socket_netns_cookie(&port),
-                spawn_api_thread_for_container(port, stored_fd, handler).ok()?,
-            ))
-        };
+        let mut open_ports = lock_ignoring_poison(&self.0);
+        for name in fd_store::list_unclaimed_names("asker.") {
+            // The name has the form `asker.<CLIENT>.<COOKIE>`.
+            let Some(client_id) = name.split('.').nth(1) else {
+                continue;
+            };
+            let Some((port, stored_fd)) = fd_store::claim_inherited_fd(&name) else {
+                continue;
+            };
 
-        lock_ignoring_poison(&self.0).extend(
-            fd_store::list_unclaimed_names("asker.")
-                .iter()
-                .filter_map(resume),
-        );
+            let cookie = netns::socket_netns_cookie(&port);
+            let handler = DiscoveryClientHandler {
+                server: Arc::clone(discovery),
+                client_id: client_id.into(),
+            };
+            if let Ok(sender) = spawn_api_thread_for_container(port, stored_fd, handler) {
+                open_ports.insert(cookie, sender);
+            }
+        }
     }
 
     /// Opens the discovery API's port in the network namespace at `path`, unless the port is open
@@ -73,7 +77,7 @@ impl DiscoveryListeners {
             let listener = netns.run_inside(|| std::net::TcpListener::bind(DISCOVERY_API_ADDR))?;
             let listener = listener.or_fail_with(context)?;
             let stored_fd = fd_store::store_fd_for_next_process(
-                &format!("asker.{}.{actual_cookie:x}", handler.1),
+                &format!("asker.{}.{actual_cookie:x}", handler.client_id),
                 listener.as_fd(),
             );
             vacant.insert(spawn_api_thread_for_container(
@@ -120,20 +124,18 @@ fn spawn_api_thread_for_container(
 /// returns `None` if none arrives in time. The pidfd is stored under `name`, so that the next agent
 /// finds the process without an engine.
 async fn wait_for_container_exit(name: &str, pidfds: &mut Receiver<OwnedFd>) -> Option<()> {
-    let mut first = fd_store::claim_inherited_fd(name);
-    if first.is_none() {
-        let pidfd = tokio::time::timeout(CONTAINER_START_TIMEOUT, pidfds.recv())
-            .await
-            .ok()??;
-        let stored_fd = fd_store::store_fd_for_next_process(name, pidfd.as_fd());
-        first = Some((pidfd, stored_fd));
-    }
+    let (pidfd, _stored_fd) = match fd_store::claim_inherited_fd(name) {
+        Some(inherited) => inherited,
+        None => {
+            let pidfd = tokio::time::timeout(CONTAINER_START_TIMEOUT, pidfds.recv())
+                .await
+                .ok()??;
+            let stored_fd = fd_store::store_fd_for_next_process(name, pidfd.as_fd());
+            (pidfd, stored_fd)
+        }
+    };
 
-    let (pidfd, _stored_fd) = first?;
-    watch::register_async_fd(pidfd)
-        .ok()?
-        .readable()
-        .await
-        .ok()
-        .map(drop)
+    // A pidfd becomes readable when its process exits.
+    let pidfd = watch::register_async_fd(pidfd).ok()?;
+    pidfd.readable().await.ok().map(drop)
 }

@@ -30,7 +30,6 @@ use netpipe_context::Context;
 use netpipe_dns::HostLiveness;
 use netpipe_plugins::docker::DockerDriver;
 use netpipe_registry::cache::RecordCache;
-use netpipe_registry::discovery_listing::ContainerDiscoveryRecord;
 use netpipe_registry::keys;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::record_change::{LazyRecord, RecordCacheEvent, RecordChange};
@@ -80,6 +79,7 @@ impl DiscoveryState {
     }
 
     fn reload_from_store(&mut self, contents: &CacheContents) {
+        // Keep the indexed records of hosts for which the store is not authoritative.
         let hosts = self.index.hosts().into_iter().cloned();
         let mut kept_hosts =
             BTreeSet::from_iter(hosts.filter(|host| self.store_may_lack_host(host, contents)));
@@ -103,8 +103,9 @@ impl DiscoveryState {
                     .filter_map(|(key, _)| parse(key)),
             )
         };
-        self.drained = &(&self.drained & &kept_hosts)
-            | &hosts_under(keys::drained_hosts_prefix(), keys::parse_drained_host);
+        let mut drained = hosts_under(keys::drained_hosts_prefix(), keys::parse_drained_host);
+        drained.extend(self.drained.intersection(&kept_hosts).cloned());
+        self.drained = drained;
         let agents = hosts_under(keys::running_agents_prefix(), keys::parse_agent_key_host);
         self.liveness.set_present_agents(&agents, Instant::now());
         self.update_excluded_hosts();
@@ -130,12 +131,14 @@ impl DiscoveryState {
         record: &LazyRecord<'_, AttachmentRecord>,
         contents: &CacheContents,
     ) {
-        let deleted_id = (!record.exists()).then(|| keys::parse_attachment_id(key));
-        if deleted_id
-            .flatten()
-            .is_some_and(|id| self.store_may_lack_host(&id.host, contents))
-        {
-            self.is_ahead_of_store |= !self.index.is_empty();
+        // Ignore a deletion that may only mean that the store was wiped or restored.
+        let may_be_lost = !record.exists()
+            && keys::parse_attachment_id(key)
+                .is_some_and(|id| self.store_may_lack_host(&id.host, contents));
+        if may_be_lost {
+            if !self.index.is_empty() {
+                self.is_ahead_of_store = true;
+            }
         } else {
             self.index
                 .apply_record_change(key, record.get_if_has_listing(), record.exists());
@@ -233,12 +236,12 @@ impl DiscoveryServer {
                 state.apply_attachment_change(key, &record.now, contents);
             }
             RecordChange::Drain(host, drain) => {
-                match drain.now.exists() {
-                    true => _ = state.drained.insert(host.clone()),
-                    false if state.store_may_lack_host(host, contents) => {
-                        state.is_ahead_of_store = true;
-                    }
-                    false => _ = state.drained.remove(host),
+                if drain.now.exists() {
+                    state.drained.insert(host.clone());
+                } else if state.store_may_lack_host(host, contents) {
+                    state.is_ahead_of_store = true;
+                } else {
+                    state.drained.remove(host);
                 }
                 state.update_excluded_hosts();
             }
@@ -267,9 +270,9 @@ impl DiscoveryServer {
     ) -> Result<Option<Duration>> {
         let is_store_unavailable =
             self.cache.is_store_unavailable() || !self.cache.has_initial_list();
-        if is_store_unavailable && self.is_used()
-            || lock_ignoring_poison(&self.state).uses_local_copy
-        {
+        let needs_refresh = (is_store_unavailable && self.is_used())
+            || lock_ignoring_poison(&self.state).uses_local_copy;
+        if needs_refresh {
             // Opening a context also replays the outage's changes to a store that is reachable
             // again.
             let ctx = open_context()?;
@@ -290,26 +293,33 @@ impl DiscoveryServer {
 
         self.update_state_and_notify(DiscoveryState::update_excluded_hosts);
         let state = lock_ignoring_poison(&self.state);
-        let next_expiry = state.liveness.time_until_next_grace_expiry(Instant::now());
-        Ok(next_expiry.filter(|_| !state.index.in_fabric && !state.index.is_empty()))
+        if state.index.in_fabric || state.index.is_empty() {
+            return Ok(None);
+        }
+        Ok(state.liveness.time_until_next_grace_expiry(Instant::now()))
     }
 
     /// Loads this host's records into the index from `own_records`. If the index was never loaded,
     /// also loads the other hosts' records from disk.
     fn load_from_local_copy(&self, host: &str, own_records: &[KeyValue]) {
         let is_loaded = lock_ignoring_poison(&self.state).index.is_loaded;
-        let saved = (!is_loaded)
-            .then(|| mesh::read_saved_mesh(&self.state_dir))
-            .flatten();
-        let remote_records =
-            (saved.as_ref()).map(|_| mesh::read_cached_remote_attachments(&self.state_dir));
-        let remote_records = remote_records.iter().flatten();
-        let remote_records = remote_records.map(|(key, value)| (key.as_bytes(), value.as_bytes()));
-        let records = remote_records.chain(
-            own_records
-                .iter()
-                .map(|entry| (&entry.key[..], &entry.value[..])),
-        );
+        let saved = if is_loaded {
+            None
+        } else {
+            mesh::read_saved_mesh(&self.state_dir)
+        };
+        let remote_records = if saved.is_some() {
+            mesh::read_cached_remote_attachments(&self.state_dir)
+        } else {
+            Default::default()
+        };
+        let remote_pairs = remote_records
+            .iter()
+            .map(|(key, value)| (key.as_bytes(), value.as_bytes()));
+        let own_pairs = own_records
+            .iter()
+            .map(|entry| (&entry.key[..], &entry.value[..]));
+        let records = remote_pairs.chain(own_pairs);
 
         self.update_state_and_notify(|state| {
             let has_others = state.index.is_loaded;
@@ -318,8 +328,9 @@ impl DiscoveryServer {
                 |record_host| has_others && record_host != host,
             );
             state.uses_local_copy = true;
-            if let Some(saved) = saved.filter(|_| !has_others) {
-                (state.drained, state.index.is_loaded) = (saved.services.drained, true);
+            if !has_others && let Some(saved) = saved {
+                state.drained = saved.services.drained;
+                state.index.is_loaded = true;
             }
         });
     }
@@ -403,26 +414,28 @@ impl DiscoveryServer {
 
     /// Opens the API port in a client that a hook or plugin has announced, but that its engine has
     /// not described yet.
-    fn listen_for_starting_client(self: &Arc<Self>, record: &AttachmentRecord) -> Option<()> {
-        let is_announced = |listing: &&ContainerDiscoveryRecord| {
-            listing.uses_discovery && listing.container.name.is_empty()
+    fn listen_for_starting_client(self: &Arc<Self>, record: &AttachmentRecord) {
+        let Some(listing) = &record.listing else {
+            return;
         };
-        let id = &record.listing.as_ref().filter(is_announced)?.container.id;
+        let is_only_announced = listing.uses_discovery && listing.container.name.is_empty();
+        if !is_only_announced {
+            return;
+        }
 
         let discovery = Arc::clone(self);
-        let id = id.clone();
+        let id = listing.container.id.clone();
         let cookie = record.netns_cookie;
         let recorded_path = record.sandbox.as_ref().and_then(Target::netns_path);
-        // Ignore a failure: the health tracker opens the port again once the container runs, and
+        // Ignore any failure: the health tracker opens the port again once the container runs, and
         // reports errors.
-        let thread = std::thread::Builder::new().spawn(move || {
+        let _ = std::thread::Builder::new().spawn(move || {
             let path = recorded_path
-                .or_else(|| other_netns::find_path_by_cookie(cookie, std::time::Instant::now()))?;
-            discovery
-                .listen_in_client_netns(&id, &path, None, Some(cookie))
-                .ok()
+                .or_else(|| other_netns::find_path_by_cookie(cookie, std::time::Instant::now()));
+            if let Some(path) = path {
+                let _ = discovery.listen_in_client_netns(&id, &path, None, Some(cookie));
+            }
         });
-        thread.ok().map(drop)
     }
 
     /// Opens a client's API port in the network namespace at `path`, provided that the namespace
@@ -434,7 +447,10 @@ impl DiscoveryServer {
         process: Option<u32>,
         cookie: Option<u64>,
     ) -> Result<()> {
-        let handler = DiscoveryClientHandler(Arc::clone(self), short_container_id(id).into());
+        let handler = DiscoveryClientHandler {
+            server: Arc::clone(self),
+            client_id: short_container_id(id).into(),
+        };
         self.listeners
             .listen_in_netns(path, process, cookie, handler)
     }

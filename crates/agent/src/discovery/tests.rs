@@ -98,6 +98,7 @@ fn an_asker_sees_the_ready_containers_of_its_networks_and_no_other_link() {
     ]);
     assert_eq!(list_containers_now(&mut index), "a:shop c:shop e:shop");
 
+    // Containers come and go with their health, their host and the client's networks.
     index.set_excluded_hosts(BTreeSet::from(["h3".into()]));
     apply_record_change(&mut index, "h1 b shop healthy", true);
     apply_record_change(&mut index, "h2 c shop unhealthy", true);
@@ -106,6 +107,7 @@ fn an_asker_sees_the_ready_containers_of_its_networks_and_no_other_link() {
     apply_record_change(&mut index, "h1 a back healthy", true);
     assert_eq!(list_containers_now(&mut index), "a:back,shop b:shop c:back");
 
+    // Each of these changes is in the history.
     let view = index.client_view_mut(CLIENT_ID).unwrap();
     let changes = (0..).map_while(|number| view.get_change(number).unwrap());
     let steps = Vec::from_iter(
@@ -126,6 +128,7 @@ fn an_asker_sees_the_ready_containers_of_its_networks_and_no_other_link() {
         ]
     );
 
+    // The client still sees itself when its own host is excluded.
     index.set_excluded_hosts(BTreeSet::from(["h1".into()]));
     assert_eq!(list_containers_now(&mut index), "a:back,shop c:back e:shop");
 }
@@ -138,6 +141,8 @@ fn a_new_asker_gets_no_list_while_descriptions_are_missing() {
         "h3 c shop undescribed",
         "h4 d back undescribed",
     ];
+    // The view waits for missing listings. After a timeout, it makes do with at least one other
+    // container.
     let mut index = build_index(&lines);
     assert_view_incomplete(&mut index, 9 * MISSING_LISTING_TIMEOUT, "host `h2`");
     apply_record_change(&mut index, "h2 b shop healthy", true);
@@ -147,11 +152,13 @@ fn a_new_asker_gets_no_list_while_descriptions_are_missing() {
         "a:shop b:shop"
     );
 
+    // It does not wait for deleted records or excluded hosts.
     let mut index = build_index(&lines);
     apply_record_change(&mut index, "h2 b shop undescribed", false);
     index.set_excluded_hosts(BTreeSet::from(["h3".into()]));
     assert_eq!(list_containers_now(&mut index), "a:shop");
 
+    // It waits for the client's own links, and for the store.
     let mut index = build_index(&["h1 a shop healthy", "h1 a back undescribed"]);
     assert_view_incomplete(&mut index, Duration::ZERO, "host `h1`");
     index.is_loaded = false;
@@ -213,6 +220,7 @@ fn a_subscription_misses_nothing_since_the_list_and_a_slow_one_ends() {
         (0, 1)
     );
 
+    // Overflow the history.
     for exists in [false, true].repeat(1024) {
         apply_record_change(&mut index, "h2 b shop healthy", exists);
     }

@@ -59,6 +59,21 @@ pub enum ContainerChangeKind {
     Failed,
 }
 
+impl ContainerChangeKind {
+    /// Classifies a container's change by its health before and after; `None` means that the
+    /// container is not in the view. Returns `None` for a change that clients are not told about.
+    fn between(old: Option<BackendHealth>, new: Option<BackendHealth>) -> Option<Self> {
+        use BackendHealth::{Healthy, Unhealthy};
+        match (old, new) {
+            (Some(Healthy), Some(Healthy)) => Some(Self::Changed),
+            (_, Some(Healthy)) => Some(Self::Joined),
+            (_, Some(Unhealthy)) if old != new => Some(Self::Failed),
+            (Some(Healthy), _) | (_, None) => Some(Self::Left),
+            _ => None,
+        }
+    }
+}
+
 #[derive(Debug, Clone)]
 pub struct ContainerChange {
     /// The time of the change, since the Unix epoch.
@@ -101,41 +116,44 @@ impl DiscoveryClientView {
         id: &HostContainerKey,
         mut current: Option<DiscoveredContainer>,
     ) {
-        use BackendHealth::{Healthy, Unhealthy};
+        use BackendHealth::Healthy;
         // Hide an unready container's addresses. Some proxies list all containers and ignore their
         // health, but skip a container without an address.
-        let unready = current
-            .iter_mut()
-            .filter(|container| container.health != Healthy);
-        for link in unready.flat_map(|container| container.links.values_mut()) {
-            Arc::make_mut(link).addresses.clear();
+        if let Some(container) = &mut current
+            && container.health != Healthy
+        {
+            for link in container.links.values_mut() {
+                Arc::make_mut(link).addresses.clear();
+            }
         }
 
         let previous = self.listed.remove(id).or_else(|| self.unready.remove(id));
         let current = current.map(Arc::new);
-        let [old_health, new_health] = [&previous, &current]
-            .map(|container| container.as_ref().map(|container| container.health));
-        let entry = current.clone().map(|container| (id.clone(), container));
-        match new_health {
-            Some(Healthy) => self.listed.extend(entry),
-            _ => self.unready.extend(entry),
+        if let Some(container) = &current {
+            let containers = if container.health == Healthy {
+                &mut self.listed
+            } else {
+                &mut self.unready
+            };
+            containers.insert(id.clone(), Arc::clone(container));
         }
-
-        let kind = match (old_health, new_health) {
-            _ if previous == current => return,
-            (Some(Healthy), Some(Healthy)) => ContainerChangeKind::Changed,
-            (_, Some(Healthy)) => ContainerChangeKind::Joined,
-            (_, Some(Unhealthy)) if old_health != new_health => ContainerChangeKind::Failed,
-            (Some(Healthy), _) | (_, None) => ContainerChangeKind::Left,
-            _ => return,
-        };
 
         // Record no history until the view is complete: the containers of the client's first list
         // are not changes.
-        let Some(container) = current.or(previous).filter(|_| self.is_settled) else {
+        if !self.is_settled || previous == current {
             return;
-        };
+        }
+        let old_health = previous.as_ref().map(|container| container.health);
+        let new_health = current.as_ref().map(|container| container.health);
+        if let Some(kind) = ContainerChangeKind::between(old_health, new_health)
+            && let Some(container) = current.or(previous)
+        {
+            self.push_change(kind, container);
+        }
+    }
 
+    /// Appends a change to the history, and drops the oldest change if the history is full.
+    fn push_change(&mut self, kind: ContainerChangeKind, container: Arc<DiscoveredContainer>) {
         if self.history.len() == MAX_CHANGE_HISTORY {
             self.history.pop_front();
             self.history_start += 1;

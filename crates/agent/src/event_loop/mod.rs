@@ -40,6 +40,7 @@ pub async fn run_work_queue_until_stopped<K: RankedWorkKey>(
     let mut inbox = Vec::new();
 
     let result = 'run: loop {
+        // Queue the messages that have arrived.
         for message in inbox.drain(..) {
             match message {
                 WorkQueueMessage::Add(key, delay, priority) => {
@@ -49,6 +50,7 @@ pub async fn run_work_queue_until_stopped<K: RankedWorkKey>(
             }
         }
 
+        // Start every key that is ready.
         let wake_at = loop {
             match queue.start_next(Instant::now()) {
                 NextWork::Run(key) => {
@@ -58,6 +60,7 @@ pub async fn run_work_queue_until_stopped<K: RankedWorkKey>(
             }
         };
 
+        // Wait for a run to end, a message to arrive, or the next key to become due.
         tokio::select! {
             biased;
             Some(((subject, outcome), key)) = running.next() => {

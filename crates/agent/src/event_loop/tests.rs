@@ -93,9 +93,9 @@ impl QueueSimulation {
             let _ = simulation.sender.send(WorkQueueMessage::Stop(Ok(())));
         };
 
-        tokio::join!(run_work_queue_until_stopped(messages, &simulation), source)
-            .0
-            .unwrap();
+        let (result, ()) =
+            tokio::join!(run_work_queue_until_stopped(messages, &simulation), source);
+        result.unwrap();
         simulation
     }
 
@@ -160,7 +160,7 @@ async fn slow_keys_and_a_full_pass_delay_no_event() {
         simulation.start_times(DB_KEY)
     );
     assert!(simulation.start_times((1, 29))[0] < 1000);
-    // The number of concurrent runs, and so of threads, is bounded.
+    // Background keys may take only half of the 128 slots. The event's key runs in addition.
     assert_eq!(simulation.starts.borrow().len(), 64 + 1);
 }
 
@@ -178,20 +178,15 @@ async fn slow_keys_that_do_end_get_no_more_threads() {
 
 #[tokio::test(start_paused = true)]
 async fn a_failure_backs_off_despite_its_own_events_and_is_told_once() {
-    let work = |_, now| {
-        (
-            0,
-            if now < 150_000 {
-                failed_outcome()
-            } else {
-                WorkOutcome::Done
-            },
-        )
+    let work = |_, now| match now {
+        ..150_000 => (0, failed_outcome()),
+        _ => (0, WorkOutcome::Done),
     };
 
     let simulation =
         QueueSimulation::play_events(work, Some(10), &[event_at(0, WEB_KEY)], 600_000).await;
 
+    // The delay doubles from a second up to a minute.
     let seconds = [0, 1, 3, 7, 15, 31, 63, 123, 183];
     assert_eq!(
         simulation.start_times(WEB_KEY),
@@ -206,15 +201,9 @@ async fn a_failure_backs_off_despite_its_own_events_and_is_told_once() {
 
 #[tokio::test(start_paused = true)]
 async fn an_event_ends_a_long_backoff() {
-    let work = |_, now| {
-        (
-            0,
-            if now < 100_500 {
-                failed_outcome()
-            } else {
-                WorkOutcome::Done
-            },
-        )
+    let work = |_, now| match now {
+        ..100_500 => (0, failed_outcome()),
+        _ => (0, WorkOutcome::Done),
     };
     // The event at 100.5 s falls into the window for self-caused events after the failed run at
     // 100.45 s.
@@ -262,6 +251,7 @@ async fn repairs_that_are_rare_or_differ_are_no_fight() {
     let varied: Vec<_> = (0..30)
         .map(|index| event_at(index * 1000, DB_KEY))
         .collect();
+    // Only the run 50 ms after an event repairs something. The run that confirms it finds nothing.
     let work = |key, now| match (now % 1000 == 50, key) {
         (true, WEB_KEY) => (0, WorkOutcome::Repaired("the same".into())),
         (true, _) => (0, WorkOutcome::Repaired(format!("{}", now / 1000 % 3))),
@@ -341,6 +331,7 @@ async fn repairs_after_failures_are_no_fight() {
     let events: Vec<_> = (0..30)
         .map(|index| event_at(index * 5000, WEB_KEY))
         .collect();
+    // After each event, the key fails, is repaired a second later, and is then confirmed.
     let work = |_, now| match now % 5000 {
         50 => (0, failed_outcome()),
         1050 => (0, WorkOutcome::Repaired("the route is missing".into())),

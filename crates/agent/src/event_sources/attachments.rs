@@ -31,18 +31,14 @@ impl AttachEventTracker {
         let active = before.filter(|record| !record.is_unfinished());
         let connected = self.connected.remove(key).or(active.map(location));
 
-        let created_active = now.filter(|record| before.is_none() && !record.is_unfinished());
-        let previously_created = std::mem::replace(
-            &mut self.last_created,
-            created_active.map(|record| (key.to_vec(), record.mac)),
-        );
-        let renamed_mac =
-            previously_created.and_then(|(created_key, mac)| (created_key != key).then_some(mac));
+        let renamed_mac = self.track_creation(key, before, now);
 
         let (kind, record) = match (before?, now) {
             (_, Some(now)) if now.is_unfinished() => {
-                self.connected
-                    .extend(connected.map(|previous_location| (key.to_vec(), previous_location)));
+                // Remember where the link was, until the command has finished.
+                if let Some(location) = connected {
+                    self.connected.insert(key.to_vec(), location);
+                }
                 return None;
             }
             (_, Some(now)) if connected != Some(location(now)) && !now.is_docker_endpoint() => {
@@ -57,6 +53,27 @@ impl AttachEventTracker {
         let network = record.network.as_ref().map(ToString::to_string);
         let detail = network.unwrap_or_else(|| record.link.to_string());
         Some(AgentEvent::for_attachment(kind, &record.owner, &detail))
+    }
+
+    /// Remembers whether this change creates an active record. Returns the MAC of the record that
+    /// the previous change created under another key; deleting a record with that MAC completes a
+    /// rename.
+    fn track_creation(
+        &mut self,
+        key: &[u8],
+        before: Option<&AttachmentRecord>,
+        now: Option<&AttachmentRecord>,
+    ) -> Option<Mac> {
+        let previous = self.last_created.take();
+        if before.is_none()
+            && let Some(created) = now
+            && !created.is_unfinished()
+        {
+            self.last_created = Some((key.to_vec(), created.mac));
+        }
+
+        let (previous_key, mac) = previous?;
+        (previous_key != key).then_some(mac)
     }
 }
 

@@ -58,6 +58,29 @@ pub fn spawn_watcher(
     });
 }
 
+/// Queues the checks that depend on containers' labels: services, ineffective labels and Compose
+/// hooks.
+fn queue_service_label_and_hook_checks(socket: &Path, event: &EngineEvent, inbox: &WorkInbox) {
+    inbox.add(WorkKey::Services(socket.into()), SERVICE_LIST_DELAY);
+
+    let queue_label_check = |id| inbox.add(WorkKey::Labels(socket.into(), id), LABEL_CHECK_DELAY);
+    match event {
+        EngineEvent::Connected => queue_label_check(None),
+        EngineEvent::Started { id, .. } | EngineEvent::Joined { id } => {
+            queue_label_check(Some(id.clone()));
+        }
+        _ => {}
+    }
+
+    if let EngineEvent::Started { project, .. }
+    | EngineEvent::Stopped { project, .. }
+    | EngineEvent::Removed { project, .. } = event
+        && let Some(project) = project
+    {
+        inbox.add_urgent(WorkKey::Hooks(project.clone()));
+    }
+}
+
 /// Queues the work for an engine event. The keys for a container's links run immediately, because
 /// the container is waiting for them.
 fn queue_work_for_event(
@@ -75,32 +98,12 @@ fn queue_work_for_event(
         docker.api_responds.store(responds, Ordering::Relaxed);
         agent::replace_active_warnings(API_UNREACHABLE_WARNING, None);
     }
-    inbox.add(WorkKey::Services(socket.into()), SERVICE_LIST_DELAY);
+    queue_service_label_and_hook_checks(socket, &event, inbox);
 
     let queue_endpoint_sync = |id: String, hint| {
         inbox.set_container_hint(&id, hint);
         inbox.add(WorkKey::Endpoints(socket.into(), id), Duration::ZERO);
     };
-    let queue_label_check = |id: Option<&String>| {
-        inbox.add(
-            WorkKey::Labels(socket.into(), id.cloned()),
-            LABEL_CHECK_DELAY,
-        );
-    };
-
-    match &event {
-        EngineEvent::Connected => queue_label_check(None),
-        EngineEvent::Started { id, .. } | EngineEvent::Joined { id } => queue_label_check(Some(id)),
-        _ => {}
-    }
-    if let EngineEvent::Started { project, .. }
-    | EngineEvent::Stopped { project, .. }
-    | EngineEvent::Removed { project, .. } = &event
-        && let Some(project) = project
-    {
-        inbox.add_urgent(WorkKey::Hooks(project.clone()));
-    }
-
     match event {
         EngineEvent::Connected => {
             inbox.add(WorkKey::Connected(socket.into()), Duration::ZERO);

@@ -23,11 +23,16 @@ use netpipe_sys::netns::other_netns;
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::{link, watch};
 
+struct WatchedNamespace {
+    cookie: u64,
+    /// The tenant, if the namespace is a tenant's router.
+    router: Option<TenantName>,
+}
+
 /// The namespaces and directories that are watched.
 pub struct WatchedNamespacesAndFiles {
-    /// The watched namespaces, keyed by their ID on the host (nsid): each one's cookie, and its
-    /// tenant if it is a router.
-    namespaces: Mutex<HashMap<i32, (u64, Option<TenantName>)>>,
+    /// The watched namespaces, keyed by their ID on the host (nsid).
+    namespaces: Mutex<HashMap<i32, WatchedNamespace>>,
     inotify: Inotify,
     directories: Mutex<HashMap<WatchDescriptor, PathBuf>>,
 }
@@ -36,7 +41,7 @@ impl WatchedNamespacesAndFiles {
     pub fn has_namespace(&self, cookie: u64) -> bool {
         lock_ignoring_poison(&self.namespaces)
             .values()
-            .any(|(watched, _)| *watched == cookie)
+            .any(|watched| watched.cookie == cookie)
     }
 
     /// Starts watching a namespace's events. The agent keeps no descriptor open that would keep the
@@ -50,7 +55,10 @@ impl WatchedNamespacesAndFiles {
         let nsid = other_netns::ensure_nsid(netlink, netns.as_fd());
         let nsid = nsid.or_fail_with(|| "cannot watch a network namespace".into())?;
         let cookie = netns.cookie()?;
-        lock_ignoring_poison(&self.namespaces).extend(nsid.map(|nsid| (nsid, (cookie, router))));
+        if let Some(nsid) = nsid {
+            lock_ignoring_poison(&self.namespaces)
+                .insert(nsid, WatchedNamespace { cookie, router });
+        }
         Ok(())
     }
 
@@ -107,12 +115,11 @@ pub fn spawn_watcher(inbox: Arc<WorkInbox>) -> Result<Arc<WatchedNamespacesAndFi
     let warning =
         "cannot watch for changes inside containers, so their repair takes up to 5 minutes";
     let hint = "give the agent CAP_NET_BROADCAST, as `netpipe setup` does";
-    netpipe_context::agent::raise_or_clear_failure_warning(
-        warning,
-        routes.listen_to_all_namespaces().err(),
-        hint,
-    )
-    .inspect(|text| tracing::warn!("{text}"));
+    let error = routes.listen_to_all_namespaces().err();
+    if let Some(text) = netpipe_context::agent::raise_or_clear_failure_warning(warning, error, hint)
+    {
+        tracing::warn!("{text}");
+    }
 
     let mut netlink = NetlinkSocket::open().or_fail_with(context)?;
     let links = link::list(&mut netlink).or_fail_with(context)?.into_iter();
@@ -129,19 +136,7 @@ pub fn spawn_watcher(inbox: Arc<WorkInbox>) -> Result<Arc<WatchedNamespacesAndFi
     };
 
     thread::spawn(move || {
-        let error = loop {
-            if let Err(error) = source.wait_and_collect_events() {
-                break error;
-            }
-            if !source.changed.is_empty() {
-                inbox.enqueue_subscribers(&std::mem::take(&mut source.changed));
-            }
-            if std::mem::take(&mut source.overflowed) {
-                source.links.clear();
-                lock_ignoring_poison(&source.watches.namespaces).clear();
-                inbox.add(WorkKey::All, EVENT_COALESCE_DELAY);
-            }
-        };
+        let error = source.run_until_error();
         inbox
             .request_shutdown(Err(error).or_fail_with(|| "cannot read the kernel's events".into()));
     });
@@ -167,6 +162,27 @@ fn is_tunnel_link(link: &Link) -> bool {
 }
 
 impl KernelEventSource {
+    /// Turns kernel events into work keys, until reading them fails.
+    fn run_until_error(&mut self) -> io::Error {
+        loop {
+            if let Err(error) = self.wait_and_collect_events() {
+                return error;
+            }
+            if !self.changed.is_empty() {
+                self.inbox
+                    .enqueue_subscribers(&std::mem::take(&mut self.changed));
+            }
+
+            // After lost events, forget everything and let a full pass rebuild it.
+            if self.overflowed {
+                self.overflowed = false;
+                self.links.clear();
+                lock_ignoring_poison(&self.watches.namespaces).clear();
+                self.inbox.add(WorkKey::All, EVENT_COALESCE_DELAY);
+            }
+        }
+    }
+
     /// Waits for kernel events, and adds their topics to `changed`.
     fn wait_and_collect_events(&mut self) -> io::Result<()> {
         let mut fds = vec![self.routes.as_fd(), self.watches.inotify.as_fd()];
@@ -179,17 +195,18 @@ impl KernelEventSource {
 
         for nsid in self.firewall.take_changed_namespaces()? {
             if let Some(nsid) = nsid.filter(|nsid| !self.routes.is_host_nsid(*nsid)) {
-                let cookie = lock_ignoring_poison(&self.watches.namespaces)
-                    .get(&nsid)
-                    .map(|(cookie, _)| *cookie);
-                self.changed.extend(cookie.map(WatchKey::FirewallOf));
+                if let Some(watched) = lock_ignoring_poison(&self.watches.namespaces).get(&nsid) {
+                    self.changed.insert(WatchKey::FirewallOf(watched.cookie));
+                }
             } else {
                 self.changed.insert(WatchKey::Firewall);
             }
         }
 
         for event in self.watches.inotify.read_events().unwrap_or_default() {
-            self.overflowed |= event.mask.contains(AddWatchFlags::IN_Q_OVERFLOW);
+            if event.mask.contains(AddWatchFlags::IN_Q_OVERFLOW) {
+                self.overflowed = true;
+            }
             let directories = lock_ignoring_poison(&self.watches.directories);
             if let Some((directory, name)) = directories.get(&event.wd).zip(event.name) {
                 self.changed.insert(WatchKey::File(directory.join(name)));
@@ -200,60 +217,73 @@ impl KernelEventSource {
     }
 
     fn handle_netlink_event(&mut self, event: RtnetlinkEvent) {
-        let mut namespaces = lock_ignoring_poison(&self.watches.namespaces);
-        let links = match event {
-            RtnetlinkEvent::Link(link) => {
-                let link = without_volatile_bridge_fields(*link);
-                match self.links.insert(link.index, link.clone()) {
-                    Some(before) if before == link && !is_tunnel_link(&link) => return,
-                    before => [before, Some(link)],
+        let watches = Arc::clone(&self.watches);
+        let mut namespaces = lock_ignoring_poison(&watches.namespaces);
+        match event {
+            RtnetlinkEvent::Link(link) => self.handle_link_update(*link),
+            RtnetlinkEvent::LinkDeleted(link) => {
+                if let Some(before) = self.links.remove(&link.index) {
+                    self.mark_link_changed(before);
                 }
+                self.mark_link_changed(*link);
             }
-            RtnetlinkEvent::LinkDeleted(link) => [self.links.remove(&link.index), Some(*link)],
             RtnetlinkEvent::Port(link) => {
                 self.changed.insert(WatchKey::BridgePorts);
-                [
-                    None,
-                    Some(*link).filter(|link| link.master != Some(link.index)),
-                ]
+                let is_bridge_itself = link.master == Some(link.index);
+                if !is_bridge_itself {
+                    self.mark_link_changed(*link);
+                }
             }
-            RtnetlinkEvent::Forwarding => return self.changed.extend([WatchKey::Routing]),
-            RtnetlinkEvent::Routing => {
-                return self.changed.extend([WatchKey::Routing, WatchKey::Routes]);
+            RtnetlinkEvent::Forwarding => {
+                self.changed.insert(WatchKey::Routing);
             }
+            RtnetlinkEvent::Routing => self.changed.extend([WatchKey::Routing, WatchKey::Routes]),
             RtnetlinkEvent::AddressDeleted(index) => {
                 self.changed.extend([WatchKey::Routing, WatchKey::Routes]);
                 // Also report an uplink as changed: routers subscribe to their own uplinks, not to
                 // all routing changes.
-                let link = self.links.get(&index).cloned();
                 let prefix = names::UPLINK_IFNAME_PATTERN.trim_end_matches('*');
-                [None, link.filter(|link| link.name.starts_with(prefix))]
+                if let Some(link) = self.links.get(&index).cloned()
+                    && link.name.starts_with(prefix)
+                {
+                    self.mark_link_changed(link);
+                }
             }
             RtnetlinkEvent::OtherNamespace(nsid, link) => {
-                match (namespaces.get(&nsid).cloned(), link) {
-                    (Some((cookie, Some(tenant))), Some(link)) => {
-                        return self.inbox.add(
-                            WorkKey::RouterPort(tenant, cookie, link),
-                            EVENT_COALESCE_DELAY,
-                        );
-                    }
-                    (watched, _) => {
-                        return self
-                            .changed
-                            .extend(watched.map(|(cookie, _)| WatchKey::Namespace(cookie)));
-                    }
+                let Some(WatchedNamespace { cookie, router }) = namespaces.get(&nsid) else {
+                    return;
+                };
+                if let (Some(tenant), Some(link)) = (router, link) {
+                    let key = WorkKey::RouterPort(tenant.clone(), *cookie, link);
+                    self.inbox.add(key, EVENT_COALESCE_DELAY);
+                } else {
+                    self.changed.insert(WatchKey::Namespace(*cookie));
                 }
             }
             RtnetlinkEvent::NamespaceDeleted(nsid) => {
-                let cookie = namespaces.remove(&nsid).map(|(cookie, _)| cookie);
-                return self.changed.extend(cookie.map(WatchKey::Namespace));
+                if let Some(watched) = namespaces.remove(&nsid) {
+                    self.changed.insert(WatchKey::Namespace(watched.cookie));
+                }
             }
-            RtnetlinkEvent::Overflow => return self.overflowed = true,
-        };
-
-        for link in links.into_iter().flatten() {
-            let names = link.altnames.into_iter().chain([link.name]);
-            self.changed.extend(names.map(WatchKey::Link));
+            RtnetlinkEvent::Overflow => self.overflowed = true,
         }
+    }
+
+    /// Stores a link's new state. If it has changed, marks both its old and its new names as
+    /// changed.
+    fn handle_link_update(&mut self, link: Link) {
+        let link = without_volatile_bridge_fields(link);
+        if let Some(before) = self.links.insert(link.index, link.clone()) {
+            if before == link && !is_tunnel_link(&link) {
+                return;
+            }
+            self.mark_link_changed(before);
+        }
+        self.mark_link_changed(link);
+    }
+
+    fn mark_link_changed(&mut self, link: Link) {
+        let names = link.altnames.into_iter().chain([link.name]);
+        self.changed.extend(names.map(WatchKey::Link));
     }
 }

@@ -46,23 +46,28 @@ pub fn backend_change_to_events(
         .into_iter()
         .chain(now)
         .flat_map(AttachmentRecord::services);
-    let event = |name: &ServiceName| {
+    let names = BTreeSet::from_iter(services.map(|service| &service.name));
+
+    let mut events = Vec::new();
+    for name in names {
         let state = backend_state_in_service(now, name);
+        if state == backend_state_in_service(before, name) {
+            continue;
+        }
+
         let detail = match state {
             REMOVED_BACKEND_STATE => format!("has left service {name}"),
             _ => format!("is {state} in service {name}"),
         };
-        (state != backend_state_in_service(before, name)).then(|| AgentEvent {
+        events.push(AgentEvent {
             host: Some(record.owner.host.clone()).filter(|host| host != local_host),
             tenant: record.tenant.as_ref().map(ToString::to_string),
             service: Some(name.to_string()),
             state: Some(state.to_owned()),
             ..AgentEvent::for_attachment(AgentEventKind::Backend, &record.owner, &detail)
-        })
-    };
-
-    let names = BTreeSet::from_iter(services.map(|service| &service.name));
-    names.into_iter().filter_map(event).collect()
+        });
+    }
+    events
 }
 
 /// Returns a container's state as a backend of service `name`. Ignores whether the host is drained,

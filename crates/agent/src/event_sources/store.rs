@@ -77,9 +77,8 @@ impl StoreEventSource {
         match change {
             RecordChange::Agent(host, RecordBeforeAndAfter { now, .. }) => {
                 self.report_joined_and_left_hosts(contents);
-                if *host == self.host
-                    && (!now.exists() || now.get().is_some_and(|agent| agent.is_probed))
-                {
+                let needs_renewal = !now.exists() || now.get().is_some_and(|agent| agent.is_probed);
+                if *host == self.host && needs_renewal {
                     self.inbox.add(WorkKey::Presence, Duration::ZERO);
                     // Check the store too: this host's agent key also disappears when the store is
                     // wiped.
@@ -135,23 +134,29 @@ impl StoreEventSource {
             }
             RecordChange::Other(RecordBeforeAndAfter { now, .. }) => {
                 self.queue_work_for_key(key, !now.exists());
-                // Recheck the project, because a container may have started after the hook listed
-                // the project's containers.
-                if let Some(project) = keys::parse_compose_hooks(&self.host, key) {
-                    self.inbox
-                        .add(WorkKey::Hooks(project), COMMAND_SETTLE_DELAY);
-                }
-                if let Some(query) = now.bytes.and_then(|bytes| {
-                    host_query::decode_request_sent_to_this_host(&self.host, key, bytes)
-                }) {
-                    self.inbox.add(WorkKey::HostQuery(query), Duration::ZERO);
-                }
+                self.handle_hooks_or_query_change(key, now.bytes);
             }
         }
 
         // Refresh the local copy, which includes all services.
         if key.starts_with(&keys::services_ports_and_drains_prefix()) {
             self.inbox.add(WorkKey::Store, BATCH_DELAY);
+        }
+    }
+
+    /// Queues the work for `key`, if it holds a Compose project's hooks or another host's query.
+    fn handle_hooks_or_query_change(&self, key: &[u8], value: Option<&[u8]>) {
+        // Recheck the project, because a container may have started after the hook listed the
+        // project's containers.
+        if let Some(project) = keys::parse_compose_hooks(&self.host, key) {
+            self.inbox
+                .add(WorkKey::Hooks(project), COMMAND_SETTLE_DELAY);
+        }
+        if let Some(value) = value
+            && let Some(query) =
+                host_query::decode_request_sent_to_this_host(&self.host, key, value)
+        {
+            self.inbox.add(WorkKey::HostQuery(query), Duration::ZERO);
         }
     }
 
@@ -195,11 +200,9 @@ impl StoreEventSource {
             for id in ObjectId::for_nat_and_router(spec.tenant.clone()) {
                 self.inbox.add(WorkKey::Object(id), COMMAND_SETTLE_DELAY);
             }
-            if contents
-                .iter_prefix(&self.host_attachment_key_prefix())
-                .next()
-                .is_some()
-            {
+            let host_prefix = self.host_attachment_key_prefix();
+            let is_host_attached = contents.iter_prefix(&host_prefix).next().is_some();
+            if is_host_attached {
                 self.inbox.add(
                     WorkKey::Object(ObjectId::for_host_member()),
                     COMMAND_SETTLE_DELAY,
@@ -214,6 +217,8 @@ impl StoreEventSource {
             .add(WorkKey::MirroredNetwork(name.clone()), COMMAND_SETTLE_DELAY);
     }
 
+    /// Queues the check of the object that is stored at `key`, and of whatever depended on a
+    /// deleted record.
     fn queue_work_for_key(&self, key: &[u8], is_deleted: bool) {
         let matches_key = |kind: &ObjectKind| {
             kind.store_key_prefix(&self.host)
@@ -242,30 +247,30 @@ impl StoreEventSource {
             None => {}
         }
 
-        // Recheck the Compose projects: a project that is down keeps its record only while one of
-        // its tunnels, bridges, ports or routes exists.
-        if is_deleted
-            && matches!(
-                kind,
-                Some(
-                    ObjectKind::Tunnel | ObjectKind::Bridge | ObjectKind::Port | ObjectKind::Route
-                )
-            )
+        if is_deleted {
+            self.queue_cleanup_after_deletion(key, kind);
+        }
+    }
+
+    /// Queues the checks of objects that may have existed only for the sake of the record at `key`.
+    fn queue_cleanup_after_deletion(&self, key: &[u8], kind: Option<ObjectKind>) {
+        // A Compose project that is down keeps its record only while one of its tunnels, bridges,
+        // ports or routes exists.
+        if let Some(
+            ObjectKind::Tunnel | ObjectKind::Bridge | ObjectKind::Port | ObjectKind::Route,
+        ) = kind
         {
             self.inbox.add(WorkKey::HookedProjects, BATCH_DELAY);
         }
 
-        let has_prefix = |prefix: Vec<u8>| key.starts_with(&prefix);
-        if is_deleted
-            && (has_prefix(keys::all_docker_networks_prefix())
-                || has_prefix(keys::all_addresses_prefix()))
-        {
+        let is_address = key.starts_with(&keys::all_addresses_prefix());
+        if is_address || key.starts_with(&keys::all_docker_networks_prefix()) {
             self.inbox.add(WorkKey::UnusedNetworks, BATCH_DELAY);
         }
 
-        // The deleted record may have been the last user of a bridge or network of a Compose
-        // project that is down.
-        if is_deleted && (kind.is_some() || key.starts_with(&keys::all_addresses_prefix())) {
+        // The record may have been the last user of a bridge or network of a Compose project that
+        // is down.
+        if is_address || kind.is_some() {
             self.inbox
                 .add(WorkKey::Kind(ObjectKind::Claim), COMMAND_SETTLE_DELAY);
         }
@@ -290,7 +295,8 @@ impl StoreEventSource {
         let is_reserved_here = |address: Option<&AddressRecord>| {
             address.is_some_and(|address| host_records::is_reserved_by_host(&self.host, address))
         };
-        if record.before_and_after().map(is_reserved_here) == [true, false] {
+        let [was_reserved, is_reserved] = record.before_and_after().map(is_reserved_here);
+        if was_reserved && !is_reserved {
             self.inbox.add(WorkKey::Store, COMMAND_SETTLE_DELAY);
         }
     }
@@ -334,24 +340,7 @@ impl StoreEventSource {
         if !record.now.exists()
             && let Some(before) = before
         {
-            if before.topology.is_some()
-                && let Some(identity) = &before.compose
-            {
-                self.inbox.add(
-                    WorkKey::Hooks(identity.project.clone()),
-                    COMMAND_SETTLE_DELAY,
-                );
-            }
-            // Search all namespaces for the record's link only if something other than a detach or
-            // a rename deleted the record.
-            if !before.is_unfinished() && event.is_some() {
-                self.inbox
-                    .add(WorkKey::Kind(ObjectKind::Records), BATCH_DELAY);
-            }
-            if let Some(tenant) = &before.tenant {
-                self.inbox
-                    .add(WorkKey::Idle(tenant.clone()), IDLE_ROUTER_TIMEOUT);
-            }
+            self.handle_attachment_deletion(before, event.is_some());
         }
 
         // Recheck the router: a command records access lists, names or health first, and may be
@@ -369,6 +358,29 @@ impl StoreEventSource {
                 self.inbox
                     .add(WorkKey::Lists(now.owner.clone()), BATCH_DELAY);
             }
+        }
+    }
+
+    /// Queues the cleanup after one of this host's attachment records was deleted. `was_connected`
+    /// is false after a rename, and for a link that was never connected.
+    fn handle_attachment_deletion(&self, record: &AttachmentRecord, was_connected: bool) {
+        if record.topology.is_some()
+            && let Some(identity) = &record.compose
+        {
+            self.inbox.add(
+                WorkKey::Hooks(identity.project.clone()),
+                COMMAND_SETTLE_DELAY,
+            );
+        }
+        // Search all namespaces for the record's link only if something other than a detach or a
+        // rename deleted the record.
+        if !record.is_unfinished() && was_connected {
+            self.inbox
+                .add(WorkKey::Kind(ObjectKind::Records), BATCH_DELAY);
+        }
+        if let Some(tenant) = &record.tenant {
+            self.inbox
+                .add(WorkKey::Idle(tenant.clone()), IDLE_ROUTER_TIMEOUT);
         }
     }
 

@@ -60,6 +60,8 @@ mod tests {
 
     #[test]
     fn a_host_goes_after_five_lost_rounds_or_a_reboot_and_returns_after_three_good_ones() {
+        // Each character is a round. Replies: `r` ready, `b` booted, `.` none. States: `i` in
+        // rotation, `o` out.
         for (replies, expected) in [
             ("....r....r", "iiiiiiiiii"),
             (".....rr.rrr", "iiiiooooooi"),

@@ -170,9 +170,13 @@ impl HostProber {
 
             let saved = self.publish_unreachable_hosts(routers);
             let warning = "cannot disable the backends of unreachable hosts";
-            raise_or_clear_failure_warning(warning, saved.as_ref().err(), DISK_WRITE_HINT)
-                .inspect(|text| self.reporter.warn(text));
+            if let Some(text) =
+                raise_or_clear_failure_warning(warning, saved.as_ref().err(), DISK_WRITE_HINT)
+            {
+                self.reporter.warn(&text);
+            }
 
+            // With nothing to probe, sleep until another host gets a backend.
             if !self.probed.is_empty() || saved.is_err() {
                 std::thread::sleep(round_end.saturating_duration_since(Instant::now()));
             } else if wake_rx.recv().is_err() {
@@ -225,15 +229,14 @@ impl HostProber {
         }
 
         // Open the hub's namespace for each round, because a repair may replace it.
-        let hub = router::open_named_netns_if_exists(&self.hub).ok().flatten();
-        let reply_ttls = hub.map(|hub| {
-            hub.run_inside(|| {
-                reachability::ping_all_and_collect_reply_ttls(&addresses, PROBE_INTERVAL)
-            })
-        });
-        let Some(Ok(Ok(reply_ttls))) = reply_ttls else {
+        let Ok(Some(hub)) = router::open_named_netns_if_exists(&self.hub) else {
             return;
         };
+        let ping_all = || reachability::ping_all_and_collect_reply_ttls(&addresses, PROBE_INTERVAL);
+        let Ok(Ok(reply_ttls)) = hub.run_inside(ping_all) else {
+            return;
+        };
+        drop(hub);
 
         for (host, probed) in &mut self.probed {
             let reply = match reply_ttls.get(&hub_address(probed)) {
@@ -241,7 +244,8 @@ impl HostProber {
                 Some(_) => HostProbeReply::Ready,
                 None => HostProbeReply::None,
             };
-            if probed.liveness.record_probe_round(reply) {
+            let has_flipped = probed.liveness.record_probe_round(reply);
+            if has_flipped {
                 let is_drained = self.cache.read_contents(|contents| {
                     contents.get(&keys::drained_host_key(host)).is_some()
                 });

@@ -110,22 +110,7 @@ impl MeshChangePlanner {
             RecordCacheEvent::Lost | RecordCacheEvent::Resumed => {}
         }
 
-        let affects_progress = match event {
-            RecordCacheEvent::Changed(key, RecordChange::Other(_)) => {
-                key.starts_with(&keys::freed_addresses_prefix())
-                    || key.starts_with(&keys::networks_prefix())
-                    || keys::parse_applied_key_host(key).is_some()
-            }
-            RecordCacheEvent::Changed(_, change) => {
-                matches!(
-                    change,
-                    RecordChange::Network(..) | RecordChange::Agent(..) | RecordChange::Fabric
-                )
-            }
-            RecordCacheEvent::Listed | RecordCacheEvent::Resumed => true,
-            RecordCacheEvent::Lost => false,
-        };
-        if affects_progress {
+        if affects_progress(event) {
             actions.push(MeshSyncAction::Confirm);
         }
         actions
@@ -146,13 +131,8 @@ impl MeshChangePlanner {
             // Leave an address change to the reconciler while its host is republishing after a
             // restore. That host writes addresses whose routes already exist. It also deletes
             // addresses that have moved to a host which has not republished yet.
-            RecordChange::Address(_, _, RecordBeforeAndAfter { before, now })
-                if awaits_hosts
-                    && let Some(host) = now
-                        .get()
-                        .or(before.get())
-                        .and_then(AddressRecord::owner_host)
-                    && contents.get(&keys::running_agent_key(host)).is_none() =>
+            RecordChange::Address(_, _, record)
+                if awaits_hosts && is_owner_agent_absent(record, contents) =>
             {
                 vec![MeshSyncAction::Reconcile, MeshSyncAction::Save]
             }
@@ -246,14 +226,40 @@ impl MeshChangePlanner {
             actions.push(MeshSyncAction::ReconcileLater);
         }
         if is_complete || record.now.exists() {
-            actions.extend(
-                plan_backend_changes(record.backend_before_and_after())
-                    .map(MeshSyncAction::Backend),
-            );
+            let tasks = plan_backend_changes(record.backend_before_and_after());
+            actions.extend(tasks.into_iter().map(MeshSyncAction::Backend));
         }
         actions.push(MeshSyncAction::Save);
         actions
     }
+}
+
+/// Returns whether an event may change which store revisions this host, or another, has applied.
+fn affects_progress(event: &RecordCacheEvent<'_>) -> bool {
+    match event {
+        RecordCacheEvent::Changed(key, RecordChange::Other(_)) => {
+            key.starts_with(&keys::freed_addresses_prefix())
+                || key.starts_with(&keys::networks_prefix())
+                || keys::parse_applied_key_host(key).is_some()
+        }
+        RecordCacheEvent::Changed(_, change) => matches!(
+            change,
+            RecordChange::Network(..) | RecordChange::Agent(..) | RecordChange::Fabric
+        ),
+        RecordCacheEvent::Listed | RecordCacheEvent::Resumed => true,
+        RecordCacheEvent::Lost => false,
+    }
+}
+
+/// Returns whether the agent on the host that owns, or owned, the address is not running.
+fn is_owner_agent_absent(
+    record: &RecordBeforeAndAfter<'_, AddressRecord>,
+    contents: &CacheContents,
+) -> bool {
+    let address = record.now.get().or(record.before.get());
+    address
+        .and_then(AddressRecord::owner_host)
+        .is_some_and(|host| contents.get(&keys::running_agent_key(host)).is_none())
 }
 
 /// Returns the changes to access list names, given another host's attachment before and after a
@@ -295,18 +301,26 @@ fn plan_access_list_name_changes(
 
 /// Returns the changes to service backends, given another host's attachment before and after a
 /// change.
-fn plan_backend_changes(
-    records: [Option<&AttachmentRecord>; 2],
-) -> impl Iterator<Item = RouterWorkerMessage> {
+fn plan_backend_changes(records: [Option<&AttachmentRecord>; 2]) -> Vec<RouterWorkerMessage> {
     let [before, now] = records.map(|record| MeshBackend::from_record_if_healthy(record?));
-    let differs = before != now;
-    let left = before.map(|backend| {
-        RouterWorkerMessage::Apply(backend.tenant.clone(), MeshChange::BackendLeft(backend))
-    });
-    let joined = now.map(|backend| {
-        RouterWorkerMessage::Apply(backend.tenant.clone(), MeshChange::BackendJoined(backend))
-    });
-    left.into_iter().chain(joined).filter(move |_| differs)
+    let mut tasks = Vec::new();
+    if before == now {
+        return tasks;
+    }
+
+    if let Some(backend) = before {
+        tasks.push(RouterWorkerMessage::Apply(
+            backend.tenant.clone(),
+            MeshChange::BackendLeft(backend),
+        ));
+    }
+    if let Some(backend) = now {
+        tasks.push(RouterWorkerMessage::Apply(
+            backend.tenant.clone(),
+            MeshChange::BackendJoined(backend),
+        ));
+    }
+    tasks
 }
 
 #[cfg(test)]
@@ -326,6 +340,7 @@ mod tests {
             keys::last_restore_key(),
             keys::running_agent_key("h2"),
         ];
+        // Add the keys one by one: wiped, half enrolled, complete, restored, and republished.
         let trusted = [0, 1, 2, 3, 4].map(|count| is_trusted(&stored_keys[..count]));
         assert_eq!(trusted, [false, false, true, false, true]);
     }

@@ -67,19 +67,12 @@ pub(crate) fn start_router_sync_threads(
         let inbox = Arc::clone(inbox);
         let (sender, tasks) = mpsc::channel();
         std::thread::spawn(move || {
-            while let Ok(first) = tasks.recv() {
-                let batch = std::iter::once(first).chain(tasks.try_iter());
-                let (_flush_markers, batch): (Vec<_>, Vec<_>) =
-                    batch.partition(|task| matches!(task, RouterWorkerMessage::Finish(_)));
-                if let Err(error) = open_context_without_store_wait(&settings, &cache)
-                    .and_then(|ctx| apply_queued_router_changes(&ctx, batch))
-                {
-                    shared
-                        .needs_verification
-                        .fetch_or(affects_confirmation, SeqCst);
-                    on_failure(&error, &inbox);
+            run_router_worker(&tasks, &settings, &cache, |error| {
+                if affects_confirmation {
+                    shared.needs_verification.store(true, SeqCst);
                 }
-            }
+                on_failure(error, &inbox);
+            });
         });
         sender
     };
@@ -120,34 +113,42 @@ pub(crate) fn start_router_sync_threads(
     let inbox = Arc::clone(inbox);
     cache.subscribe(move |event, contents| {
         for action in planner.handle_cache_event(event, contents) {
-            match (action, &fabric_channels) {
-                (MeshSyncAction::Route(task), Some(channels)) => drop(channels.routes.send(task)),
-                (MeshSyncAction::Name(task), Some(channels)) => drop(channels.names.send(task)),
-                (MeshSyncAction::Backend(task), _) => drop(backends.send(task)),
-                (MeshSyncAction::Save, Some(channels)) => {
-                    // Wake the revision publisher only once: while the mesh is unsaved, it rechecks
-                    // by itself.
-                    if !planner.shared.is_unsaved.swap(true, SeqCst) {
-                        let _ = channels.publisher_wake.try_send(());
-                    }
-                }
-                (MeshSyncAction::Confirm, Some(channels)) => {
-                    let _ = channels.publisher_wake.try_send(());
-                }
-                (MeshSyncAction::Reconcile, Some(_)) => {
-                    for kind in [ObjectKind::Hub, ObjectKind::Router] {
-                        inbox.add(WorkKey::Kind(kind), Duration::ZERO);
-                    }
-                }
-                (MeshSyncAction::ReconcileLater, _) => {
+            match action {
+                MeshSyncAction::Backend(task) => drop(backends.send(task)),
+                MeshSyncAction::ReconcileLater => {
                     planner.shared.needs_verification.store(true, SeqCst);
                     inbox.add(ROUTERS_WORK_KEY, RECONCILE_DELAY);
                 }
-                (_, None) => {}
+                action => {
+                    if let Some(channels) = &fabric_channels {
+                        channels.dispatch(action, &planner, &inbox);
+                    }
+                }
             }
         }
     });
     probes.zip(Some(saver))
+}
+
+/// Applies `tasks` in batches, until all their senders are dropped.
+fn run_router_worker(
+    tasks: &mpsc::Receiver<RouterWorkerMessage>,
+    settings: &ResolvedHostOptions,
+    cache: &RecordCache,
+    on_failure: impl Fn(&Error),
+) {
+    while let Ok(first) = tasks.recv() {
+        // Hold the flush markers until the batch is done: dropping a marker signals that.
+        let batch = std::iter::once(first).chain(tasks.try_iter());
+        let (_flush_markers, batch): (Vec<_>, Vec<_>) =
+            batch.partition(|task| matches!(task, RouterWorkerMessage::Finish(_)));
+
+        let result = open_context_without_store_wait(settings, cache)
+            .and_then(|ctx| apply_queued_router_changes(&ctx, batch));
+        if let Err(error) = result {
+            on_failure(&error);
+        }
+    }
 }
 
 /// The channels to the threads that only a fabric host runs.
@@ -155,6 +156,34 @@ struct FabricWorkerChannels {
     routes: Sender<RouterWorkerMessage>,
     names: Sender<RouterWorkerMessage>,
     publisher_wake: SyncSender<()>,
+}
+
+impl FabricWorkerChannels {
+    /// Carries out an action that only concerns a fabric host.
+    fn dispatch(&self, action: MeshSyncAction, planner: &MeshChangePlanner, inbox: &WorkInbox) {
+        match action {
+            MeshSyncAction::Route(task) => drop(self.routes.send(task)),
+            MeshSyncAction::Name(task) => drop(self.names.send(task)),
+            MeshSyncAction::Save => {
+                // Wake the revision publisher only once: while the mesh is unsaved, it rechecks by
+                // itself.
+                let was_unsaved = planner.shared.is_unsaved.swap(true, SeqCst);
+                if !was_unsaved {
+                    let _ = self.publisher_wake.try_send(());
+                }
+            }
+            MeshSyncAction::Confirm => {
+                let _ = self.publisher_wake.try_send(());
+            }
+            MeshSyncAction::Reconcile => {
+                for kind in [ObjectKind::Hub, ObjectKind::Router] {
+                    inbox.add(WorkKey::Kind(kind), Duration::ZERO);
+                }
+            }
+            // The caller handles these on every host.
+            MeshSyncAction::Backend(_) | MeshSyncAction::ReconcileLater => {}
+        }
+    }
 }
 
 /// Opens a context that never waits for the store. During an outage, the context uses the local
@@ -173,7 +202,7 @@ fn open_context_without_store_wait(
 
 /// Applies each tenant's changes in order. A failure in one router does not hold up the other
 /// routers.
-fn apply_queued_router_changes(ctx: &Context, tasks: Vec<RouterWorkerMessage>) -> Result<bool> {
+fn apply_queued_router_changes(ctx: &Context, tasks: Vec<RouterWorkerMessage>) -> Result<()> {
     let mut by_tenant = BTreeMap::<_, Vec<_>>::new();
     let mut compare_services = false;
     for task in tasks {
@@ -186,12 +215,14 @@ fn apply_queued_router_changes(ctx: &Context, tasks: Vec<RouterWorkerMessage>) -
         }
     }
 
-    let scopes = by_tenant
-        .iter()
-        .map(|(tenant, changes)| ConvergeScope::Mesh(tenant, changes));
-    let mut outcome = Ok(false);
-    for scope in scopes.chain(compare_services.then_some(ConvergeScope::Services)) {
-        outcome = outcome.and(converge(ctx, scope));
+    let mut outcome = Ok(());
+    for (tenant, changes) in &by_tenant {
+        let result = converge(ctx, ConvergeScope::Mesh(tenant, changes));
+        outcome = outcome.and(result.map(drop));
+    }
+    if compare_services {
+        let result = converge(ctx, ConvergeScope::Services);
+        outcome = outcome.and(result.map(drop));
     }
     outcome
 }

@@ -24,10 +24,9 @@ use netpipe_store::{Compare, KeyValue, Kv, Op, Revision, Txn};
 use netpipe_sys::signal::Interrupt;
 use netpipe_tenants::{address_reuse, lagging_hosts};
 
-/// The minimum and maximum delay before rechecking routers that still lack a change. The delay
-/// doubles each time.
-const RETRY_BACKOFF_RANGE: (Duration, Duration) =
-    (Duration::from_millis(100), Duration::from_secs(5));
+/// The first delay before rechecking routers that still lack a change. The delay doubles each time.
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(100);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 pub(super) struct AppliedRevisionPublisher {
     pub settings: ResolvedHostOptions,
@@ -40,37 +39,45 @@ pub(super) struct AppliedRevisionPublisher {
 
 impl AppliedRevisionPublisher {
     pub(super) fn run(self, wake_rx: &Receiver<()>) {
-        let mut retry = RETRY_BACKOFF_RANGE.0;
+        let mut retry = MIN_RETRY_DELAY;
         let mut wait = Duration::MAX;
         while wake_rx.recv_timeout(wait) != Err(RecvTimeoutError::Disconnected) {
             let started = Instant::now();
-            let is_done =
-                open_context_without_store_wait(&self.settings, &self.cache).and_then(|ctx| {
-                    let is_due = self.saver.is_due();
-                    let published = self.publish_applied_revision(&ctx);
-                    self.unblock_reused_addresses()?;
-                    if is_due {
-                        self.saver.save_if_changed()?;
-                    }
-                    published
-                });
-            let is_done = is_done.unwrap_or_else(|error| {
-                tracing::debug!(target: "netpipe::agent::mesh", %error, "cannot report this host's progress to the other hosts");
-                false
+            let is_done = self.publish_and_save().unwrap_or_else(|error| {
+            tracing::debug!(target: "netpipe::agent::mesh", %error, "cannot report this host's progress to the other hosts");
+            false
             });
 
-            (wait, retry) = match is_done {
-                true if self.shared.is_unsaved.load(SeqCst) => {
-                    (MIN_SAVE_INTERVAL, RETRY_BACKOFF_RANGE.0)
-                }
-                true => (Duration::MAX, RETRY_BACKOFF_RANGE.0),
-                false => (retry, RETRY_BACKOFF_RANGE.1.min(2 * retry)),
-            };
+            if is_done {
+                let is_unsaved = self.shared.is_unsaved.load(SeqCst);
+                wait = if is_unsaved {
+                    MIN_SAVE_INTERVAL
+                } else {
+                    Duration::MAX
+                };
+                retry = MIN_RETRY_DELAY;
+            } else {
+                wait = retry;
+                retry = MAX_RETRY_DELAY.min(2 * retry);
+            }
 
             // Throttle, so that a large, constantly changing fabric keeps this thread busy at most
             // a fifth of the time.
             std::thread::sleep(MIN_SAVE_INTERVAL.min(4 * started.elapsed()));
         }
+    }
+
+    /// Publishes this host's progress, and saves the mesh if that is due. Returns whether this host
+    /// has applied all changes.
+    fn publish_and_save(&self) -> Result<bool> {
+        let ctx = open_context_without_store_wait(&self.settings, &self.cache)?;
+        let is_save_due = self.saver.is_due();
+        let published = self.publish_applied_revision(&ctx);
+        self.unblock_reused_addresses()?;
+        if is_save_due {
+            self.saver.save_if_changed()?;
+        }
+        published
     }
 
     fn unblock_reused_addresses(&self) -> Result<()> {
@@ -94,6 +101,7 @@ impl AppliedRevisionPublisher {
             return Ok(cache.is_current());
         }
 
+        // Find the freed addresses and changed networks since the revisions last published.
         let revision = cache.read_contents(netpipe_store::CacheContents::revision);
         let freed = cache.get_prefix(&keys::freed_addresses_prefix())?;
         let networks = cache.get_prefix(&keys::networks_prefix())?;
@@ -107,6 +115,7 @@ impl AppliedRevisionPublisher {
         let has_freed =
             published.members == 0 || freed.iter().any(|pair| is_new(pair, published.members));
 
+        // Advance each revision whose changes the routers now have.
         let mut applied_now = published;
         if has_freed && self.flush_and_verify_routers(ctx)? {
             self.saver.save_if_changed()?;
@@ -114,10 +123,8 @@ impl AppliedRevisionPublisher {
         }
 
         let changed_tenants = networks.iter().filter_map(|pair| {
-            NetworkRecord::from_key_value(&pair.key, &pair.value)?
-                .1
-                .spec
-                .tenant
+            let (_, record) = NetworkRecord::from_key_value(&pair.key, &pair.value)?;
+            record.spec.tenant
         });
         if !networks.is_empty()
             && lagging_hosts::has_this_host_applied_networks(
@@ -143,8 +150,9 @@ impl AppliedRevisionPublisher {
         }
 
         self.delete_freed_address_records(ctx, freed)?;
-        Ok((!has_freed || applied_now.members == revision)
-            && (networks.is_empty() || applied_now.networks == revision))
+        let has_applied_members = !has_freed || applied_now.members == revision;
+        let has_applied_networks = networks.is_empty() || applied_now.networks == revision;
+        Ok(has_applied_members && has_applied_networks)
     }
 
     /// Waits for the router threads to finish their queued tasks. Returns whether the routers then
@@ -162,9 +170,9 @@ impl AppliedRevisionPublisher {
             return Ok(true);
         }
         let is_complete = lagging_hosts::routers_have_names_and_backends(ctx);
-        self.shared
-            .needs_verification
-            .fetch_or(!matches!(is_complete, Ok(true)), SeqCst);
+        if !matches!(is_complete, Ok(true)) {
+            self.shared.needs_verification.store(true, SeqCst);
+        }
         is_complete
     }
 
@@ -173,11 +181,10 @@ impl AppliedRevisionPublisher {
     fn delete_freed_address_records(&self, ctx: &Context, mut freed: Vec<KeyValue>) -> Result<()> {
         let progress = AppliedRevisionsByHost::read(&*self.cache)?;
         let hosts = Vec::from_iter(FabricHosts::read(&*self.cache)?.0.into_keys());
-        if hosts
+        let first_reporter = hosts
             .iter()
-            .find(|host| progress.revisions_reported_by(host).members > 0)
-            != Some(&ctx.host)
-        {
+            .find(|host| progress.revisions_reported_by(host).members > 0);
+        if first_reporter != Some(&ctx.host) {
             return Ok(());
         }
 

@@ -75,24 +75,36 @@ impl MeshSaver {
         let (saved, awaited) = copied.decode(&self.cache, state_dir, host);
         last.at = Some(Instant::now());
 
-        if saved.mesh.hosts.0.contains_key(host) {
-            let changed_awaited = awaited.as_ref().filter(|_| awaited != last.awaited);
-            let result = mesh::write_mesh_and_attachment_caches(
-                state_dir,
-                &saved,
-                &attachments,
-                changed_awaited,
-            );
-            let warning = "cannot save the list of hosts for a boot without the store";
-            netpipe_context::agent::raise_or_clear_failure_warning(
-                warning,
-                result.as_ref().err(),
-                crate::status::DISK_WRITE_HINT,
-            )
-            .inspect(|text| tracing::warn!(target: "netpipe::agent::mesh", "{text}"));
-            result.inspect_err(|_| self.shared.is_unsaved.store(true, SeqCst))?;
-            last.awaited = awaited;
+        // Do not overwrite the saved copy from a store that lacks this host.
+        if !saved.mesh.hosts.0.contains_key(host) {
+            return Ok(());
         }
+
+        let changed_awaited = if awaited == last.awaited {
+            None
+        } else {
+            awaited.as_ref()
+        };
+        let result = mesh::write_mesh_and_attachment_caches(
+            state_dir,
+            &saved,
+            &attachments,
+            changed_awaited,
+        );
+        let warning = "cannot save the list of hosts for a boot without the store";
+        if let Some(text) = netpipe_context::agent::raise_or_clear_failure_warning(
+            warning,
+            result.as_ref().err(),
+            crate::status::DISK_WRITE_HINT,
+        ) {
+            tracing::warn!(target: "netpipe::agent::mesh", "{text}");
+        }
+        if let Err(error) = result {
+            self.shared.is_unsaved.store(true, SeqCst);
+            return Err(error);
+        }
+
+        last.awaited = awaited;
         Ok(())
     }
 }

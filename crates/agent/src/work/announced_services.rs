@@ -41,6 +41,8 @@ impl AnnouncedEndpointsByEngine {
         }
     }
 
+    /// Returns the services that the engine's running containers announce, and renews the
+    /// candidates.
     fn rescan_engine(&self, ctx: &Context, socket: &Path) -> Result<AnnouncedServiceAddresses> {
         let mut engine = ctx.connect_engine()?;
         let mut services = AnnouncedServiceAddresses::new();
@@ -53,6 +55,7 @@ impl AnnouncedEndpointsByEngine {
             Some(_) => engine.list_containers(&[("id", &ids)], &ctx.interrupt),
         };
 
+        // Keep the containers whose label has a port. After a failure, scan all engines in full.
         let mut containers =
             listed.inspect_err(|_| lock_ignoring_poison(&self.candidates).clear())?;
         let has_port = |label: &String| label.contains(':');
@@ -104,12 +107,15 @@ pub(super) fn rescan_engine_and_queue_publish(
         .get(socket)
         .cloned();
     let before = before.unwrap_or_default();
-    let (now, outcome) = match shared
-        .probe_engine_or_queue_recheck(socket)
-        .then(|| memory.rescan_engine(&ctx, socket))
-    {
+    let scan = if shared.probe_engine_or_queue_recheck(socket) {
+        Some(memory.rescan_engine(&ctx, socket))
+    } else {
+        None
+    };
+    let (now, outcome) = match scan {
         Some(Ok(services)) => (services, WorkOutcome::Done),
         Some(Err(error)) if error.kind() != ErrorKind::Unreachable => return Err(error),
+        // In the remaining cases, the engine is down.
         _ if before.is_empty() => return Ok(WorkOutcome::Done),
         _ => (
             services_with_live_netns(&ctx, &before)?,

@@ -51,11 +51,11 @@ impl RenewerThread {
         let is_newly_due =
             |lease: &AddressLease| lease.rebind == 0 && !old.leasing.leases.contains(lease);
 
-        matches!(self.alive.try_recv(), Err(mpsc::TryRecvError::Empty))
-            && (old.netns_cookie, old.mac) == (new.netns_cookie, new.mac)
-            && (&old.leasing.requested_kinds, &old.leasing.options)
-                == (&new.leasing.requested_kinds, &new.leasing.options)
-            && !new.leasing.leases.iter().any(is_newly_due)
+        let is_alive = matches!(self.alive.try_recv(), Err(mpsc::TryRecvError::Empty));
+        let is_same_link = old.netns_cookie == new.netns_cookie && old.mac == new.mac;
+        let is_same_request = old.leasing.requested_kinds == new.leasing.requested_kinds
+            && old.leasing.options == new.leasing.options;
+        is_alive && is_same_link && is_same_request && !new.leasing.leases.iter().any(is_newly_due)
     }
 }
 
@@ -95,6 +95,7 @@ pub(super) fn start_or_stop_renewer(
     subject.label = format!("leases of {} {}", record.owner.target, record.owner.ifname);
     subject.owner = Some(record.owner.clone());
 
+    // Keep the previous thread if it still fits the record; dropping it stops it.
     let has_renewer_process = renewer_process::find_renewer_pid(&ctx, &record.owner).is_some();
     let kept = previous.filter(|thread| !has_renewer_process && thread.is_current_for(record));
     let is_renewed = has_renewer_process || kept.is_some();
@@ -124,11 +125,15 @@ fn resolve_target_if_link_exists(
     };
     let may_query =
         !needs_engine_lookup(record) || record.engine.as_ref().is_some_and(engine_responds);
-    let resolved_target = match may_query.then(|| target_state::query_for_record(ctx, record)) {
-        Some(Ok(TargetState::Here(resolved_target))) => Some(*resolved_target),
-        Some(Ok(_)) => None,
-        Some(Err(_)) | None => find_target_by_netns_cookie(ctx, record)?,
-    };
+    let resolved_target =
+        if may_query && let Ok(state) = target_state::query_for_record(ctx, record) {
+            match state {
+                TargetState::Here(resolved_target) => Some(*resolved_target),
+                _ => None,
+            }
+        } else {
+            find_target_by_netns_cookie(ctx, record)?
+        };
     let Some(resolved_target) = resolved_target else {
         return Ok(None);
     };
@@ -160,6 +165,7 @@ fn spawn_renewer_thread(
     let key = WorkKey::Leases(id.clone());
     let thread_record = record.clone();
     let renew = move || {
+        // Open the sockets, and report the result to the spawning thread.
         let owner = thread_record.owner.clone();
         let opened = settings
             .build_context(StoreAccessMode::RESTORE, interrupt)
@@ -178,6 +184,7 @@ fn spawn_renewer_thread(
         };
         drop(started.send(Ok(())));
 
+        // Renew until the loop ends, then have the queue check the attachment again.
         let log = |text: &str| tracing::info!(target = %owner.target, "{text}");
         let delay = match renewer.run_renewal_loop(&ctx, &log) {
             Err(error) if !matches!(error.kind(), ErrorKind::Interrupted(_)) => {

@@ -46,8 +46,9 @@ pub(super) fn register_labelled_discovery_clients(
         }
     }
 
-    replace_active_warnings(&socket.to_string_lossy(), ignored)
-        .inspect(|text| shared.reporter.warn(text));
+    if let Some(text) = replace_active_warnings(&socket.to_string_lossy(), ignored) {
+        shared.reporter.warn(&text);
+    }
     Ok(WorkOutcome::Done)
 }
 

@@ -23,13 +23,17 @@ use netpipe_tenants::ipam::docker_declared;
 
 #[derive(Default)]
 pub(super) struct WorkAwaitingEngineReturn {
-    /// The keys postponed because their engine had stopped. A full pass would miss them: no record
-    /// leads to a container that has left its last network.
+    /// The container syncs that were postponed because their engine had stopped. They must be
+    /// remembered: a full pass finds containers through their records, and a container that has
+    /// left its last network has none.
     postponed: Mutex<BTreeSet<WorkKey>>,
 }
 
 /// The delay before retrying after an engine or the store did not respond.
 const UNREACHABLE_RETRY_DELAY: Duration = Duration::from_secs(10);
+
+/// The number of hexadecimal digits in a container ID.
+const CONTAINER_ID_LEN: usize = 64;
 
 /// Retries a cleanup that failed when Docker requested it. While the store is unavailable, only
 /// postpones the retry: `WorkKey::Store` reports that outage.
@@ -71,9 +75,10 @@ pub(super) fn probe_and_mark_hung_engine(
     socket: &Path,
 ) -> Result<()> {
     let ctx = shared.open_write_context(Some(socket))?;
+    let unused_id = "0".repeat(CONTAINER_ID_LEN);
     match ctx
         .connect_engine()?
-        .is_container_running(&"0".repeat(64), &ctx.interrupt)
+        .is_container_running(&unused_id, &ctx.interrupt)
     {
         Err(error) if error.kind() == ErrorKind::Unreachable => {
             lock_ignoring_poison(&shared.memory.silent_engines).insert(socket.into());
@@ -93,7 +98,8 @@ pub(super) fn probe_and_resync_engine(
     if is_running {
         probe_and_mark_hung_engine(shared, socket)?;
     }
-    if lock_ignoring_poison(&shared.memory.silent_engines).remove(socket) {
+    let was_silent = lock_ignoring_poison(&shared.memory.silent_engines).remove(socket);
+    if was_silent {
         shared.inbox.add(WorkKey::All, Duration::ZERO);
     }
 
@@ -168,22 +174,20 @@ pub(super) fn sync_or_postpone_endpoints(
     let hint = shared.inbox.take_container_hint(container);
     let ctx = shared.open_write_context(Some(socket))?;
 
-    let is_awake = !engine_status::is_only_systemd_listening(socket);
-    match is_awake.then(|| {
-        shared.flush_context(
-            &ctx,
-            sync_container_endpoints(shared, &ctx, container, hint),
-        )
-    }) {
-        Some(Ok(())) => {}
-        // The container has been removed.
-        Some(Err(error)) if error.kind() == ErrorKind::NotFound => {}
-        Some(Err(error)) if engine_status::is_engine_running(socket) => return Err(error),
-        _ => {
-            let key = WorkKey::Endpoints(socket.into(), container.into());
-            lock_ignoring_poison(&shared.memory.docker.postponed).insert(key);
+    if !engine_status::is_only_systemd_listening(socket) {
+        let synced = sync_container_endpoints(shared, &ctx, container, hint);
+        match shared.flush_context(&ctx, synced) {
+            Ok(()) => return Ok(WorkOutcome::Done),
+            // The container has been removed.
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(WorkOutcome::Done),
+            Err(error) if engine_status::is_engine_running(socket) => return Err(error),
+            // The engine has just stopped.
+            Err(_) => {}
         }
     }
+
+    let key = WorkKey::Endpoints(socket.into(), container.into());
+    lock_ignoring_poison(&shared.memory.docker.postponed).insert(key);
     Ok(WorkOutcome::Done)
 }
 
@@ -232,17 +236,13 @@ pub(super) fn warn_of_ineffective_labels(
     socket: &Path,
     container: Option<&str>,
 ) -> WorkOutcome {
-    let find_warnings = || {
-        find_ineffective_label_warnings(&shared.open_read_context(Some(socket)).ok()?, container)
-            .ok()
-    };
-    let warnings = shared
-        .probe_engine_or_queue_recheck(socket)
-        .then(find_warnings)
-        .flatten();
-
-    for warning in warnings.into_iter().flatten() {
-        shared.reporter.warn(&warning.text);
+    if shared.probe_engine_or_queue_recheck(socket)
+        && let Ok(ctx) = shared.open_read_context(Some(socket))
+    {
+        let warnings = find_ineffective_label_warnings(&ctx, container);
+        for warning in warnings.into_iter().flatten() {
+            shared.reporter.warn(&warning.text);
+        }
     }
     WorkOutcome::Done
 }
@@ -381,7 +381,8 @@ pub(super) fn sync_mirrored_network(
         }
     }
 
-    agent::replace_active_warnings(&format!("network {name}"), name_conflict)
-        .inspect(|text| shared.reporter.warn(text));
+    if let Some(text) = agent::replace_active_warnings(&format!("network {name}"), name_conflict) {
+        shared.reporter.warn(&text);
+    }
     Ok(WorkOutcome::Done)
 }

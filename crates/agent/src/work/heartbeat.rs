@@ -70,6 +70,7 @@ impl AgentLivenessLease {
             return Some(WorkOutcome::Done);
         };
 
+        // Renew on another thread, so that this call can give up while the store hangs.
         let session = Arc::clone(&self.0);
         let host = ctx.host.clone();
         let cache = ctx.records.config().cache.clone();
@@ -109,12 +110,12 @@ impl AgentLivenessLease {
         };
 
         let warning = "cannot announce this host and its services to the other hosts";
-        netpipe_context::agent::raise_or_clear_failure_warning(
-            warning,
-            error,
-            "make sure that the store accepts writes",
-        )
-        .inspect(|text| tracing::warn!("{text}"));
+        let hint = "make sure that the store accepts writes";
+        if let Some(text) =
+            netpipe_context::agent::raise_or_clear_failure_warning(warning, error, hint)
+        {
+            tracing::warn!("{text}");
+        }
         Some(WorkOutcome::Again(RENEW_INTERVAL))
     }
 
@@ -136,6 +137,7 @@ impl AgentLivenessLease {
 }
 
 impl LeaseSession {
+    /// Renews the lease, and writes the agent's key and the announced `services` under it.
     fn renew_and_publish(
         &mut self,
         host: &str,
@@ -160,11 +162,13 @@ impl LeaseSession {
             slot => slot.insert(host::build_running_agent_key_value(host, boot_id)?),
         };
 
-        if self.lease == 0 || kv.lease_keepalive(self.lease)? == 0 {
-            (self.lease, self.published) = (kv.lease_grant(LEASE_TTL_SECS, 0)?.id, None);
+        // A new lease is needed at first, and after the old one has expired with all its keys.
+        let has_expired = self.lease == 0 || kv.lease_keepalive(self.lease)? == 0;
+        if has_expired {
+            self.lease = kv.lease_grant(LEASE_TTL_SECS, 0)?.id;
+            self.published = None;
         }
         let lease = self.lease;
-        let write = |op| kv.txn(&Txn::unconditional([op]));
 
         // Rewrite the agent's key if it was deleted, or if another boot of this host has asked
         // whether this agent still runs.
@@ -207,22 +211,29 @@ impl LeaseSession {
         }
 
         let published = self.published.get_or_insert_default();
-        for service in published.clone().symmetric_difference(services) {
-            let name = &service.0;
-            let address = service.1.to_string();
-            let key = service_announcement::etcd_naming_endpoint_key(name, &address, lease);
-            if services.contains(service) {
-                write(Op::put_leased(
-                    key,
-                    service_announcement::etcd_naming_endpoint_json(&address),
-                    lease,
-                ))?;
-                published.insert(service.clone());
-            } else {
-                write(Op::delete(key))?;
-                published.remove(service);
-            }
-        }
-        Ok(())
+        publish_service_changes(&**kv, lease, published, services)
     }
+}
+
+/// Adds and deletes announcements under `lease`, until `published` equals `services`.
+fn publish_service_changes(
+    kv: &dyn Kv,
+    lease: LeaseId,
+    published: &mut AnnouncedServiceAddresses,
+    services: &AnnouncedServiceAddresses,
+) -> Result<()> {
+    for service in published.clone().symmetric_difference(services) {
+        let (name, address) = service;
+        let address = address.to_string();
+        let key = service_announcement::etcd_naming_endpoint_key(name, &address, lease);
+        if services.contains(service) {
+            let value = service_announcement::etcd_naming_endpoint_json(&address);
+            kv.txn(&Txn::unconditional([Op::put_leased(key, value, lease)]))?;
+            published.insert(service.clone());
+        } else {
+            kv.txn(&Txn::unconditional([Op::delete(key)]))?;
+            published.remove(service);
+        }
+    }
+    Ok(())
 }

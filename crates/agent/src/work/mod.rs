@@ -49,6 +49,10 @@ use netpipe_tenants::{connections, flow_cleanup_journal};
 /// which the kernel sends no event.
 const FULL_PASS_INTERVAL: Duration = Duration::from_mins(5);
 
+/// For this long after the agent's start, a fabric's unreachable store is not reported as a
+/// failure.
+const STORE_STARTUP_GRACE: Duration = Duration::from_secs(15);
+
 pub struct AgentSharedResources {
     pub settings: ResolvedHostOptions,
     pub initial_fingerprint: SettingsFingerprint,
@@ -204,13 +208,15 @@ impl AgentSharedResources {
             WorkKey::HostQuery(query) => Ok(self.respond_to_host_query(*query)),
         };
 
-        let outcome = outcome.inspect_err(|error| subject.hint = error.hints().join("; "));
-        let outcome = outcome.unwrap_or_else(|error| match error.kind() {
-            netpipe_base::ErrorKind::Interrupted(_) => WorkOutcome::Done,
-            netpipe_base::ErrorKind::Unreachable if self.is_dependency_starting(key) => {
-                WorkOutcome::Again(RETRY_DELAY)
+        let outcome = outcome.unwrap_or_else(|error| {
+            subject.hint = error.hints().join("; ");
+            match error.kind() {
+                netpipe_base::ErrorKind::Interrupted(_) => WorkOutcome::Done,
+                netpipe_base::ErrorKind::Unreachable if self.is_dependency_starting(key) => {
+                    WorkOutcome::Again(RETRY_DELAY)
+                }
+                _ => WorkOutcome::Failed(error.to_string()),
             }
-            _ => WorkOutcome::Failed(error.to_string()),
         });
         (subject, outcome)
     }
@@ -219,12 +225,17 @@ impl AgentSharedResources {
     /// responds only after it has started its containers, and a fabric's store starts with its
     /// managers' agents.
     fn is_dependency_starting(&self, key: &WorkKey) -> bool {
-        let is_early = self.started.elapsed() < Duration::from_secs(15);
-        *key == WorkKey::Store && is_early && self.settings.membership.is_some()
-            || matches!(key, WorkKey::Engine(_))
-                && docker::remaining_boot_address_grace(self).is_some()
+        match key {
+            WorkKey::Store => {
+                self.settings.membership.is_some() && self.started.elapsed() < STORE_STARTUP_GRACE
+            }
+            WorkKey::Engine(_) => docker::remaining_boot_address_grace(self).is_some(),
+            _ => false,
+        }
     }
 
+    /// Subscribes to the files that need a full pass when they change, and queues every kind of
+    /// check.
     fn queue_full_pass(&self) -> WorkOutcome {
         let state_dir = &self.settings.state_dir;
         // Also watch the files of the local store member: when a member takes over the store, the
@@ -238,15 +249,6 @@ impl AgentSharedResources {
         self.subscribe_key_to_topics(WorkKey::Kind(ObjectKind::Rules), vec![WatchKey::Firewall]);
 
         lock_ignoring_poison(&self.memory.services.candidates).clear();
-        let kinds = ObjectKind::ALL.map(WorkKey::Kind);
-        let engines = self.engines.iter();
-        let engine_key_builders = [
-            |socket: PathBuf| WorkKey::Engine(canonical_socket_path(&socket)),
-            WorkKey::Services,
-            WorkKey::DiscoveryClients,
-        ];
-        let engines = engines.flat_map(|socket| engine_key_builders.map(|key| key(socket.clone())));
-
         let keys = [
             WorkKey::Settings,
             WorkKey::Store,
@@ -258,19 +260,25 @@ impl AgentSharedResources {
             WorkKey::Discovery,
             WorkKey::HookedProjects,
             WorkKey::StaleFlows,
-        ]
-        .into_iter()
-        .chain(kinds);
-        for key in keys.chain(engines) {
+        ];
+        for key in keys.into_iter().chain(ObjectKind::ALL.map(WorkKey::Kind)) {
             self.inbox.add(key, Duration::ZERO);
         }
+        for socket in &self.engines {
+            let engine_keys = [
+                WorkKey::Engine(canonical_socket_path(socket)),
+                WorkKey::Services(socket.clone()),
+                WorkKey::DiscoveryClients(socket.clone()),
+            ];
+            for key in engine_keys {
+                self.inbox.add(key, Duration::ZERO);
+            }
+        }
 
-        for socket in self
-            .engines
-            .iter()
-            .filter(|socket| !engine_status::is_only_systemd_listening(socket))
-        {
-            crate::dns_name_claims::claim_stopped_compose_services(state_dir, socket);
+        for socket in &self.engines {
+            if !engine_status::is_only_systemd_listening(socket) {
+                crate::dns_name_claims::claim_stopped_compose_services(state_dir, socket);
+            }
         }
 
         self.inbox.add(WorkKey::Ports, Duration::ZERO);
@@ -340,6 +348,8 @@ impl AgentSharedResources {
         Ok(WorkOutcome::Done)
     }
 
+    /// Starts watching the files and databases among `topics`, and subscribes `key` to the topics.
+    /// Returns whether its subscriptions changed.
     fn subscribe_key_to_topics(&self, key: WorkKey, topics: Vec<WatchKey>) -> bool {
         let watched = topics.into_iter().filter_map(|topic| match topic {
             WatchKey::File(path) => self.watches.add_file(&path),

@@ -54,12 +54,13 @@ fn choose_reconcile_action_for_diff(
             _,
         ) => ReconcileAction::Report,
         (DriftRemedy::Start(_), record) => {
-            let needs_cleanup = |record: &&AttachmentRecord| {
-                record.is_unfinished() || matches!(record.kind, LinkKind::Phys | LinkKind::Ovs)
-            };
-            record
-                .filter(needs_cleanup)
-                .map(|_| ReconcileAction::Prune)?
+            let record = record?;
+            let needs_cleanup =
+                record.is_unfinished() || matches!(record.kind, LinkKind::Phys | LinkKind::Ovs);
+            if !needs_cleanup {
+                return None;
+            }
+            ReconcileAction::Prune
         }
         (DriftRemedy::Prune, None) => ReconcileAction::Prune,
         // Keep the record: an engine that connects its containers itself requests the same
@@ -132,15 +133,16 @@ fn mark_dead_backend_stopped(
     reader: &Context,
     record: &AttachmentRecord,
 ) -> Result<()> {
-    if record
+    let is_running = record
         .tracked_health()
-        .is_none_or(|health| health == BackendHealth::Stopped)
-        || record.awaits_engine_move()
-        || record.is_unfinished()
-        || shared.watches.has_namespace(record.netns_cookie)
-        || record.boot_id == reader.boot_id()?
-            && reader.find_netns_path(record.netns_cookie).is_some()
-    {
+        .is_some_and(|health| health != BackendHealth::Stopped);
+    if !is_running || record.awaits_engine_move() || record.is_unfinished() {
+        return Ok(());
+    }
+    let has_netns = shared.watches.has_namespace(record.netns_cookie)
+        || (record.boot_id == reader.boot_id()?
+            && reader.find_netns_path(record.netns_cookie).is_some());
+    if has_netns {
         return Ok(());
     }
 
@@ -168,6 +170,19 @@ fn diff_and_choose_action(
     let action =
         choose_reconcile_action_for_diff(&diff, object.attachment_record(), ctx.boot_id()?);
     Ok(action.map(|action| (action, diff)))
+}
+
+/// Reloads the object, and compares it again. Returns `None` if it no longer exists or needs no
+/// action.
+fn reload_and_choose_action(
+    ctx: &Context,
+    id: &ObjectId,
+    depth: ComparisonDepth,
+) -> Result<Option<(ReconcileAction, ObjectDiff)>> {
+    match id.load_object(ctx)? {
+        Some(object) => diff_and_choose_action(ctx, &*object, depth),
+        None => Ok(None),
+    }
 }
 
 /// Reconciles one object with its record. The first comparison reads only the cache, and usually
@@ -205,19 +220,10 @@ fn compare_to_depth_and_repair_one(
         return Ok(WorkOutcome::Done);
     };
 
+    // Subscribe to the object's events before comparing, so that no change is missed.
     subject.label = object.label();
     let is_new = shared.subscribe_key_to_topics(key, object.watch_keys(&reader));
-    let name = object.name().and_then(|name| name.parse().ok());
-    let tenant = name.filter(|_| id.kind == netpipe_reconcile::ObjectKind::Router);
-    if let Some(netns) = object.open_netns(&reader) {
-        shared
-            .watches
-            .add_namespace(&mut reader.open_host_netlink()?, &netns, tenant.clone())?;
-    }
-    dhcp_renewal::queue_if_using_dhcp(shared, id, object.attachment_record());
-    if let Some(tenant) = tenant.filter(|_| reader.fabric_overlay().is_some()) {
-        shared.inbox.add(WorkKey::Idle(tenant), IDLE_ROUTER_TIMEOUT);
-    }
+    watch_netns_and_queue_related_checks(shared, &reader, id, &*object)?;
 
     let mut engines = Vec::new();
     if let Some(record) = object.attachment_record() {
@@ -239,39 +245,25 @@ fn compare_to_depth_and_repair_one(
         watch_attachment_namespaces(shared, &reader, record)?;
     }
 
+    // Compare. Only a difference leads any further.
     let Some((action, diff)) =
         shared.flush_context(&reader, diff_and_choose_action(&reader, &*object, depth))?
     else {
         return Ok(WorkOutcome::Done);
     };
 
-    let is_unknown = diff.remedy == Some(DriftRemedy::Unknown);
-    for socket in engines.iter().filter(|_| is_unknown) {
-        // Report a hung engine as one problem, instead of one per container.
-        if docker::probe_and_mark_hung_engine(shared, &canonical_socket_path(socket)).is_err() {
-            shared.inbox.add(
-                WorkKey::Engine(canonical_socket_path(socket)),
-                Duration::ZERO,
-            );
-            return Ok(WorkOutcome::Done);
-        }
+    if diff.remedy == Some(DriftRemedy::Unknown) && report_hung_engine(shared, &engines) {
+        return Ok(WorkOutcome::Done);
     }
-
     if action == ReconcileAction::PruneAfterGrace {
         let since = gone_since.unwrap_or_else(Instant::now);
         lock_ignoring_poison(&shared.memory.gone_since).insert(id.clone(), since);
-        let boot_id = reader.boot_id()?;
-        let is_from_earlier_boot = object
-            .attachment_record()
-            .is_some_and(|record| record.boot_id != boot_id);
-        let remaining = REMOVED_CONTAINER_GRACE.checked_sub(since.elapsed());
-        if let Some(remaining) =
-            remaining.or_else(|| shared.memory.boot.remaining_grace(is_from_earlier_boot))
-        {
+        if let Some(remaining) = remaining_prune_grace(shared, &reader, &*object, since)? {
             return Ok(WorkOutcome::Again(remaining));
         }
     }
 
+    // Let running commands finish, and respect a pause.
     let ctx = shared.open_write_context(None)?;
     match object.wait_for_running_commands(&ctx) {
         Err(error) if error.kind() == ErrorKind::Unreachable => {
@@ -312,6 +304,61 @@ fn compare_to_depth_and_repair_one(
     )
 }
 
+/// Watches the object's own namespace, if it has one. Also queues the checks of its DHCP leases,
+/// and of whether a fabric host still needs this router.
+fn watch_netns_and_queue_related_checks(
+    shared: &AgentSharedResources,
+    reader: &Context,
+    id: &ObjectId,
+    object: &dyn ReconciledObject,
+) -> Result<()> {
+    let tenant: Option<TenantName> = match id.kind {
+        netpipe_reconcile::ObjectKind::Router => object.name().and_then(|name| name.parse().ok()),
+        _ => None,
+    };
+    if let Some(netns) = object.open_netns(reader) {
+        shared
+            .watches
+            .add_namespace(&mut reader.open_host_netlink()?, &netns, tenant.clone())?;
+    }
+
+    dhcp_renewal::queue_if_using_dhcp(shared, id, object.attachment_record());
+    if let Some(tenant) = tenant
+        && reader.fabric_overlay().is_some()
+    {
+        shared.inbox.add(WorkKey::Idle(tenant), IDLE_ROUTER_TIMEOUT);
+    }
+    Ok(())
+}
+
+/// Probes `engines`, and returns whether one of them hangs. That engine's check is queued, so that
+/// it is reported as one problem, instead of one per container.
+fn report_hung_engine(shared: &AgentSharedResources, engines: &[PathBuf]) -> bool {
+    for socket in engines {
+        let socket = canonical_socket_path(socket);
+        if docker::probe_and_mark_hung_engine(shared, &socket).is_err() {
+            shared.inbox.add(WorkKey::Engine(socket), Duration::ZERO);
+            return true;
+        }
+    }
+    false
+}
+
+/// Returns how much longer to keep an attachment whose container has been gone `since` that time.
+fn remaining_prune_grace(
+    shared: &AgentSharedResources,
+    reader: &Context,
+    object: &dyn ReconciledObject,
+    since: Instant,
+) -> Result<Option<Duration>> {
+    let boot_id = reader.boot_id()?;
+    let is_from_earlier_boot = object
+        .attachment_record()
+        .is_some_and(|record| record.boot_id != boot_id);
+    let remaining = REMOVED_CONTAINER_GRACE.checked_sub(since.elapsed());
+    Ok(remaining.or_else(|| shared.memory.boot.remaining_grace(is_from_earlier_boot)))
+}
+
 /// Waits for running commands, then returns whether the object still has the same difference. The
 /// comparison cannot hold the commands' locks, because an engine that it queries may be waiting for
 /// those locks.
@@ -327,10 +374,7 @@ fn wait_and_confirm_diff(
         waited => waited?,
     }
 
-    let current = id
-        .load_object(ctx)?
-        .map(|object| diff_and_choose_action(ctx, &*object, depth));
-    let current = current.transpose()?.flatten();
+    let current = reload_and_choose_action(ctx, id, depth)?;
     Ok(current.is_some_and(|(_, current)| current.lines == diff.lines))
 }
 
@@ -420,10 +464,7 @@ fn recheck_then_repair_or_prune(
             Err(error) => {
                 // Compare again before failing: the object may have been removed, or its target may
                 // have exited.
-                let current = id
-                    .load_object(ctx)?
-                    .map(|object| diff_and_choose_action(ctx, &*object, depth));
-                match current.transpose()?.flatten() {
+                match reload_and_choose_action(ctx, id, depth)? {
                     Some((ReconcileAction::Repair, _)) => Err(error),
                     _ => Ok(WorkOutcome::Again(EVENT_COALESCE_DELAY)),
                 }
@@ -439,23 +480,23 @@ pub(super) fn queue_routers_if_rules_outdated(
     shared: &AgentSharedResources,
     owner: &AttachmentId,
 ) -> WorkOutcome {
-    let differs = || -> Result<bool> {
-        let ctx = shared.open_read_context(None)?;
-        let record = ctx.registry()?.attachment(owner)?;
-        let record = record.filter(|record| !record.is_unfinished());
-        record.map_or(Ok(false), |record| {
-            Ok(access::attachment_has_access_list_drift(&ctx, &record)?
-                || services::has_attachment_drift(&ctx, &record)?)
-        })
-    };
-
-    if differs().unwrap_or(true) {
+    if has_rule_drift(shared, owner).unwrap_or(true) {
         shared.inbox.add(
             WorkKey::Kind(netpipe_reconcile::ObjectKind::Router),
             Duration::ZERO,
         );
     }
     WorkOutcome::Done
+}
+
+fn has_rule_drift(shared: &AgentSharedResources, owner: &AttachmentId) -> Result<bool> {
+    let ctx = shared.open_read_context(None)?;
+    let record = ctx.registry()?.attachment(owner)?;
+    let Some(record) = record.filter(|record| !record.is_unfinished()) else {
+        return Ok(false);
+    };
+    Ok(access::attachment_has_access_list_drift(&ctx, &record)?
+        || services::has_attachment_drift(&ctx, &record)?)
 }
 
 /// Queues a comparison of the whole router, unless the link that changed matches its record.

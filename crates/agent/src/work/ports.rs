@@ -27,10 +27,12 @@ pub(super) fn save_and_bind_published_ports(shared: &AgentSharedResources) -> Re
     let host_is_connected = !host_member::compare::list_host_attachments(&ctx)?.is_empty();
     let needs_firewall_watch =
         host_is_connected || !local_ports.forwards.is_empty() || !local_ports.conflicts.is_empty();
-    shared.subscribe_key_to_topics(
-        WorkKey::Ports,
-        Vec::from_iter(needs_firewall_watch.then_some(WatchKey::Firewall)),
-    );
+    let topics = if needs_firewall_watch {
+        vec![WatchKey::Firewall]
+    } else {
+        Vec::new()
+    };
+    shared.subscribe_key_to_topics(WorkKey::Ports, topics);
     if local_ports.needs_nat_update {
         shared
             .inbox

@@ -58,21 +58,19 @@ fn hash_settings_and_tls_files(settings: &ResolvedHostOptions) -> Vec<u8> {
     digest.finalize().to_vec()
 }
 
-/// Restarts the agent if its settings have changed. Unusable new settings are reported as a
-/// problem, and the agent keeps running with the old ones.
-pub(super) fn restart_agent_if_changed(shared: &AgentSharedResources) -> Result<WorkOutcome> {
-    let options = &shared.initial_fingerprint.options;
-    let root = settings_file::resolve_setup_root(options.custom_state_dir());
-
+/// Subscribes to changes of the settings file at `path`, the fabric's files and the store's
+/// credentials.
+fn watch_settings_files(shared: &AgentSharedResources, path: PathBuf) {
     // Subscribe to the fabric directory first, so that it cannot appear unnoticed while its files
     // are being looked up. `fabric leave` deletes the directory, which ends the watches in it, and
     // `fabric join` creates a new one.
     let directory = membership::fabric_dir_path(&shared.settings.state_dir);
     shared.subscribe_key_to_topics(WorkKey::Settings, vec![WatchKey::File(directory.clone())]);
 
-    let mut files = vec![root.join(settings_file::SETTINGS_FILE), directory];
+    let mut files = vec![path, directory];
     let fabric_files = [FabricFileName::Membership, FabricFileName::Certificate];
     files.extend(fabric_files.map(|file| file.path(&shared.settings.state_dir)));
+    let options = &shared.initial_fingerprint.options;
     if let Ok(HostGlobalOptions { remote, .. }) = options.with_settings_file_defaults() {
         let credential_files = [
             remote.kv_cacert,
@@ -83,18 +81,28 @@ pub(super) fn restart_agent_if_changed(shared: &AgentSharedResources) -> Result<
         files.extend(credential_files.into_iter().flatten());
     }
 
+    // Also watch the targets of symbolic links.
     let targets: Vec<_> = files
         .iter()
         .filter_map(|file| file.canonicalize().ok())
         .collect();
     let topics = files.into_iter().chain(targets).map(WatchKey::File);
     shared.subscribe_key_to_topics(WorkKey::Settings, topics.collect());
+}
+
+/// Restarts the agent if its settings have changed. Unusable new settings are reported as a
+/// problem, and the agent keeps running with the old ones.
+pub(super) fn restart_agent_if_changed(shared: &AgentSharedResources) -> Result<WorkOutcome> {
+    let options = &shared.initial_fingerprint.options;
+    let root = settings_file::resolve_setup_root(options.custom_state_dir());
+
+    watch_settings_files(shared, root.join(settings_file::SETTINGS_FILE));
 
     let settings = options.load_settings()?;
     let ctx = settings.build_context(StoreAccessMode::Read, Interrupt::default())?;
     if hash_settings_and_tls_files(&settings) == shared.initial_fingerprint.digest {
-        return setup::ensure_settings_file_and_cdi_symlink(&ctx, options)
-            .map(|()| WorkOutcome::Done);
+        setup::ensure_settings_file_and_cdi_symlink(&ctx, options)?;
+        return Ok(WorkOutcome::Done);
     }
 
     ctx.records.check_embedded_store_allowed()?;

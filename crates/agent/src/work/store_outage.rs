@@ -28,9 +28,13 @@ impl AgentSharedResources {
         let ctx = self.open_context(StoreAccessMode::restore_with_timeout(timeout), None)?;
         let warning = "cannot back up the CDI file";
         let backup = cdi_devices::ensure_spec_backup_in_state_dir(&ctx);
-        agent::raise_or_clear_failure_warning(warning, backup.err(), DISK_WRITE_HINT)
-            .inspect(|text| tracing::warn!("{text}"));
+        if let Some(text) =
+            agent::raise_or_clear_failure_warning(warning, backup.err(), DISK_WRITE_HINT)
+        {
+            tracing::warn!("{text}");
+        }
 
+        // Test the store with a read.
         let read = migration::backfill_host_addresses(&ctx)
             .and_then(|()| ObjectKind::Bridge.list_objects(&ctx));
         let is_unreachable = |error: &Error| error.kind() == netpipe_base::ErrorKind::Unreachable;
@@ -47,8 +51,10 @@ impl AgentSharedResources {
             return Err(outage);
         }
 
+        // The store responds. If an outage has just ended, check everything.
         *lock_ignoring_poison(&self.memory.store_outage_marker) = None;
-        if self.cache.set_store_unresponsive(false) {
+        let was_unresponsive = self.cache.set_store_unresponsive(false);
+        if was_unresponsive {
             self.inbox.add(WorkKey::All, Duration::ZERO);
         }
 
@@ -97,9 +103,9 @@ impl AgentSharedResources {
         let mut is_known = self.cache.is_store_unresponsive();
         if !ctx.records.purpose().skips_shared_store() {
             let mut outage_lock = lock_ignoring_poison(&self.memory.store_outage_marker);
-            *outage_lock = outage_lock
-                .take()
-                .or_else(|| ctx.records.try_take_outage_lock());
+            if outage_lock.is_none() {
+                *outage_lock = ctx.records.try_take_outage_lock();
+            }
             is_known = self.cache.set_store_unresponsive(true);
         }
 
@@ -115,7 +121,9 @@ impl AgentSharedResources {
         let services = self.memory.services.all_services();
         let outcome = self.memory.heartbeat.renew(&ctx, services);
 
-        if outcome.is_some() == self.cache.is_store_unresponsive() && ctx.records.is_shared() {
+        let has_responded = outcome.is_some();
+        let contradicts_known_state = has_responded == self.cache.is_store_unresponsive();
+        if contradicts_known_state && ctx.records.is_shared() {
             self.inbox.add(WorkKey::Store, Duration::ZERO);
         }
         Ok(outcome.unwrap_or(WorkOutcome::Again(RETRY_DELAY)))

@@ -74,23 +74,8 @@ impl DockerFilters {
             return Err(DiscoveryApiError::bad_request(text));
         }
 
-        for text in filters.values.get("name").into_iter().flatten() {
-            let pattern = RegexBuilder::new(text)
-                .size_limit(MAX_PATTERN_BYTES)
-                .build();
-            let invalid = |reason: &str| {
-                DiscoveryApiError::bad_request(format!("invalid filter 'name': {reason}"))
-            };
-            let pattern = pattern.map_err(|error| invalid(&error.to_string()))?;
-            if filters.names.len() == MAX_NAME_PATTERNS
-                || pattern.captures_len() > 1 + MAX_PATTERN_GROUPS
-            {
-                let limits = format!(
-                    "at most {MAX_NAME_PATTERNS} values with {MAX_PATTERN_GROUPS} groups each"
-                );
-                return Err(invalid(&limits));
-            }
-            filters.names.push(pattern);
+        if let Some(patterns) = filters.values.get("name") {
+            filters.names = compile_name_patterns(patterns)?;
         }
         Ok(filters)
     }
@@ -99,7 +84,11 @@ impl DockerFilters {
     /// includes them. So does `list_all` (Docker's `all`), unless there is a `status` filter:
     /// docker-gen always sends `all` with `status=running` to get the usual list.
     pub fn includes_unready(&self, list_all: bool) -> bool {
-        let has = |name| !self.is_unset_or_any_match(name, |_| false);
+        let has = |name: &str| {
+            self.values
+                .get(name)
+                .is_some_and(|values| !values.is_empty())
+        };
         has("health") || list_all && !has("status")
     }
 
@@ -135,11 +124,11 @@ impl DockerFilters {
             ports.any(|(port, protocol)| port_range_matches_filter(filter, *port..=*port, protocol))
         };
         let publishes = |filter: &str| {
-            let own_links = container
-                .links
-                .values()
-                .filter(|_| container.main.is_none());
-            let mut mappings = own_links.flat_map(|link| &link.publish);
+            // A sidecar shares its main container's links, but not its published ports.
+            if container.main.is_some() {
+                return false;
+            }
+            let mut mappings = container.links.values().flat_map(|link| &link.publish);
             mappings.any(|mapping| {
                 port_range_matches_filter(
                     filter,
@@ -188,6 +177,30 @@ impl DockerFilters {
     }
 }
 
+/// Compiles the regular expressions of the `name` filter, within the limits on their number and
+/// size.
+fn compile_name_patterns(texts: &[String]) -> Result<Vec<Regex>, DiscoveryApiError> {
+    let invalid =
+        |reason: &str| DiscoveryApiError::bad_request(format!("invalid filter 'name': {reason}"));
+
+    let mut patterns = Vec::new();
+    for text in texts {
+        let pattern = RegexBuilder::new(text)
+            .size_limit(MAX_PATTERN_BYTES)
+            .build()
+            .map_err(|error| invalid(&error.to_string()))?;
+        // The whole match counts as a capture too.
+        let groups = pattern.captures_len() - 1;
+        if patterns.len() == MAX_NAME_PATTERNS || groups > MAX_PATTERN_GROUPS {
+            let limits =
+                format!("at most {MAX_NAME_PATTERNS} values with {MAX_PATTERN_GROUPS} groups each");
+            return Err(invalid(&limits));
+        }
+        patterns.push(pattern);
+    }
+    Ok(patterns)
+}
+
 /// Returns whether the filter `PORT[-PORT][/PROTOCOL]` overlaps `port_range` with this protocol.
 fn port_range_matches_filter(
     filter: &str,
@@ -196,6 +209,7 @@ fn port_range_matches_filter(
 ) -> bool {
     let (ports, filter_protocol) = filter.split_once('/').unwrap_or((filter, "tcp"));
     let (first, last) = ports.split_once('-').unwrap_or((ports, ports));
+    // An invalid number makes the range empty.
     let first = first.parse().unwrap_or(u16::MAX);
     let last = last.parse().unwrap_or(0);
     filter_protocol == protocol && first.max(*port_range.start()) <= last.min(*port_range.end())

@@ -59,23 +59,28 @@ const JSON_CONTENT_TYPE: &str = "application/json";
 type HttpRequest = hyper::Request<Incoming>;
 type ResponseBody = UnsyncBoxBody<Bytes, Infallible>;
 
-/// Handles the requests of the client container with this short ID.
+/// Handles the requests of one client container.
 #[derive(Clone)]
-pub(super) struct DiscoveryClientHandler(pub Arc<DiscoveryServer>, pub String);
+pub(super) struct DiscoveryClientHandler {
+    pub server: Arc<DiscoveryServer>,
+    /// The client container's short ID.
+    pub client_id: String,
+}
 
 impl DiscoveryClientHandler {
     /// Accepts and serves connections. Dropping the future closes them all.
     pub(super) async fn serve(self, listener: TcpListener) {
         let mut connections = JoinSet::new();
         let mut rejections = JoinSet::new();
-        let mut inherited = ConnectionKeptAcrossRestart::claim_inherited(&self.1);
+        let mut inherited = ConnectionKeptAcrossRestart::claim_inherited(&self.client_id);
         let mut accept = async || {
             if let Some(stream) = inherited.next() {
                 return Ok(stream);
             }
-            let stream = listener.accept().await?.0.into_std()?;
+            let (stream, _) = listener.accept().await?;
+            let stream = stream.into_std()?;
             let _ = stream.set_nodelay(true);
-            ConnectionKeptAcrossRestart::register_in_fd_store(&self.1, stream)
+            ConnectionKeptAcrossRestart::register_in_fd_store(&self.client_id, stream)
         };
 
         loop {
@@ -85,6 +90,7 @@ impl DiscoveryClientHandler {
                 continue;
             };
 
+            // Reap the closed connections, so that only open ones count towards the limit.
             while connections.try_join_next().is_some() {}
             let handler = self.clone();
             let has_room = connections.len() < MAX_CONNECTIONS_PER_CLIENT;
@@ -113,35 +119,14 @@ impl DiscoveryClientHandler {
         http: HttpRequest,
         has_room: bool,
     ) -> hyper::http::Result<Response<ResponseBody>> {
-        let target = http.uri().path_and_query().map_or("", |path| path.as_str());
-        let is_relayed = PROXY_HEADERS
-            .iter()
-            .any(|header| http.headers().contains_key(*header));
-        let too_many_message = || {
-            format!(
-                "this container already has {MAX_CONNECTIONS_PER_CLIENT} connections to discovery"
-            )
+        let request = admit_and_parse_request(&http, has_room);
+        let content_type = match request {
+            Ok(DiscoveryRequest::Ping) => "text/plain",
+            _ => JSON_CONTENT_TYPE,
         };
-        let relayed_message = || "discovery refuses requests that a proxy has forwarded".into();
-
-        let (content_type, result) = match DiscoveryRequest::parse(http.method(), target) {
-            _ if !has_room => (
-                JSON_CONTENT_TYPE,
-                Err(DiscoveryApiError(
-                    StatusCode::TOO_MANY_REQUESTS,
-                    too_many_message(),
-                )),
-            ),
-            _ if is_relayed => (
-                JSON_CONTENT_TYPE,
-                Err(DiscoveryApiError(StatusCode::FORBIDDEN, relayed_message())),
-            ),
-            Ok(DiscoveryRequest::Ping) => (
-                "text/plain",
-                self.build_response_body(DiscoveryRequest::Ping).await,
-            ),
-            Ok(request) => (JSON_CONTENT_TYPE, self.build_response_body(request).await),
-            Err(error) => (JSON_CONTENT_TYPE, Err(error)),
+        let result = match request {
+            Ok(request) => self.build_response_body(request).await,
+            Err(error) => Err(error),
         };
 
         let (status, body) = match result {
@@ -174,16 +159,7 @@ impl DiscoveryClientHandler {
                     .await?;
                 containers.retain(|container| filters.matches_container(container));
 
-                let now = since_epoch().as_secs().cast_signed();
-                let summaries = (0..limit).zip(containers).map(move |(index, container)| {
-                    let separator = if index > 0 { "," } else { "" };
-                    format!(
-                        "{separator}{}",
-                        responses::container_summary_json(&container, now)
-                    )
-                });
-                let [start, end] = ["[", "]\n"].map(|text| std::iter::once(text.to_owned()));
-                streaming_body(stream::iter(start.chain(summaries).chain(end)))
+                container_list_body(containers, limit)
             }
             DiscoveryRequest::Container(name) => {
                 let container = self
@@ -212,37 +188,32 @@ impl DiscoveryClientHandler {
                         .collect(),
                 )
             }
-            DiscoveryRequest::Network(name) => {
-                let (networks, containers) = self
-                    .read_view_when_ready(|view| {
-                        (view.networks.clone(), view.list_and_save_cursor(false))
-                    })
-                    .await?;
-                let is_requested = |link: &&Arc<DiscoveredLink>| {
-                    link.name == name || hash_network_name_to_id(link).starts_with(&name)
-                };
-                let link = networks
-                    .values()
-                    .filter(is_requested)
-                    .max_by_key(|link| link.name == name);
-                let link = link.ok_or_else(|| DiscoveryApiError::not_found("network", &name))?;
-                json_body(&responses::network_json(link, &containers))
-            }
+            DiscoveryRequest::Network(name) => self.build_network_body(&name).await?,
             DiscoveryRequest::Events(filters, [since, until]) => {
                 let first = self
                     .read_view_when_ready(|view| view.subscription_start_index(since))
                     .await?;
                 let next = move |index| self.clone().wait_for_change(index, until);
-                streaming_body(stream::unfold(first, next).map(move |change| {
-                    let actions = responses::change_to_docker_event_actions(&change).iter();
-                    let actions =
-                        actions.filter(|action| filters.matches_event(&change.container, action));
-                    String::from_iter(actions.map(|action| {
-                        format!("{}\n", responses::container_event_json(&change, action))
-                    }))
-                }))
+                let changes = stream::unfold(first, next);
+                streaming_body(changes.map(move |change| format_event_lines(&change, &filters)))
             }
         })
+    }
+
+    /// Describes the network with this name or, failing that, with this ID prefix.
+    async fn build_network_body(&self, name: &str) -> Result<ResponseBody, DiscoveryApiError> {
+        let (networks, containers) = self
+            .read_view_when_ready(|view| (view.networks.clone(), view.list_and_save_cursor(false)))
+            .await?;
+        let is_requested = |link: &&Arc<DiscoveredLink>| {
+            link.name == name || hash_network_name_to_id(link).starts_with(name)
+        };
+        let link = networks
+            .values()
+            .filter(is_requested)
+            .max_by_key(|link| link.name == name)
+            .ok_or_else(|| DiscoveryApiError::not_found("network", name))?;
+        Ok(json_body(&responses::network_json(link, &containers)))
     }
 
     /// Waits for the client's view to be complete, and passes it to `read`. Fails on timeout
@@ -252,12 +223,12 @@ impl DiscoveryClientHandler {
         &self,
         read: impl FnOnce(&mut DiscoveryClientView) -> T,
     ) -> Result<T, DiscoveryApiError> {
-        let mut changed = self.0.changed.subscribe();
+        let mut changed = self.server.changed.subscribe();
         let started = Instant::now();
         loop {
-            let reason = match lock_ignoring_poison(&self.0.state)
+            let reason = match lock_ignoring_poison(&self.server.state)
                 .index
-                .try_mark_view_complete(&self.1, Instant::now())
+                .try_mark_view_complete(&self.client_id, Instant::now())
             {
                 Ok(view) => return Ok(read(view)),
                 Err(reason) => format!("netpipe has not loaded the container list yet: {reason}"),
@@ -278,12 +249,12 @@ impl DiscoveryClientHandler {
         number: usize,
         until: Option<Duration>,
     ) -> Option<(ContainerChange, usize)> {
-        let mut changed = self.0.changed.subscribe();
+        let mut changed = self.server.changed.subscribe();
         let until = until.unwrap_or(Duration::MAX);
         let find_change = || {
-            let index = &mut lock_ignoring_poison(&self.0.state).index;
+            let index = &mut lock_ignoring_poison(&self.server.state).index;
             let view = index
-                .client_view_mut(&self.1)
+                .client_view_mut(&self.client_id)
                 .filter(|view| view.is_settled)?;
             view.get_change(number)
                 .map(Option::<&ContainerChange>::cloned)
@@ -297,6 +268,55 @@ impl DiscoveryClientHandler {
             timeout(remaining, changed.changed()).await.ok()?.ok()?;
         }
     }
+}
+
+/// Parses a request, unless the client has too many connections or a proxy has relayed the request.
+fn admit_and_parse_request(
+    http: &HttpRequest,
+    has_room: bool,
+) -> Result<DiscoveryRequest, DiscoveryApiError> {
+    if !has_room {
+        let message = format!(
+            "this container already has {MAX_CONNECTIONS_PER_CLIENT} connections to discovery"
+        );
+        return Err(DiscoveryApiError(StatusCode::TOO_MANY_REQUESTS, message));
+    }
+    let is_relayed = PROXY_HEADERS
+        .iter()
+        .any(|header| http.headers().contains_key(*header));
+    if is_relayed {
+        let message = "discovery refuses requests that a proxy has forwarded";
+        return Err(DiscoveryApiError(StatusCode::FORBIDDEN, message.into()));
+    }
+
+    let target = http.uri().path_and_query().map_or("", |path| path.as_str());
+    DiscoveryRequest::parse(http.method(), target)
+}
+
+/// Streams a JSON array with the summaries of the first `limit` containers.
+fn container_list_body(containers: Vec<Arc<DiscoveredContainer>>, limit: usize) -> ResponseBody {
+    let now = since_epoch().as_secs().cast_signed();
+    let summaries =
+        containers
+            .into_iter()
+            .take(limit)
+            .enumerate()
+            .map(move |(index, container)| {
+                let separator = if index > 0 { "," } else { "" };
+                let summary = responses::container_summary_json(&container, now);
+                format!("{separator}{summary}")
+            });
+    let [start, end] = ["[", "]\n"].map(|text| std::iter::once(text.to_owned()));
+    streaming_body(stream::iter(start.chain(summaries).chain(end)))
+}
+
+/// Formats the Docker events for `change` that pass `filters`, one per line.
+fn format_event_lines(change: &ContainerChange, filters: &filters::DockerFilters) -> String {
+    responses::change_to_docker_event_actions(change)
+        .iter()
+        .filter(|action| filters.matches_event(&change.container, action))
+        .map(|action| format!("{}\n", responses::container_event_json(change, action)))
+        .collect()
 }
 
 fn json_body(value: &Value) -> ResponseBody {

@@ -63,8 +63,8 @@ impl DiscoveryRequest {
             ["info"] => Self::Info,
             ["containers", "json"] => {
                 let limit = value("limit").map_or(Ok(usize::MAX), parse_container_list_limit)?;
-                let list_all = value("all").unwrap_or("0").to_lowercase();
-                let list_all = !["0", "no", "false", "none"].contains(&list_all.trim());
+                let all_text = value("all").unwrap_or("0").to_lowercase();
+                let list_all = !["0", "no", "false", "none"].contains(&all_text.trim());
                 Self::Containers(filters(CONTAINER_FILTER_NAMES)?, limit, list_all)
             }
             ["containers", name, "json"] => Self::Container(name.into()),
@@ -92,21 +92,23 @@ fn parse_container_list_limit(text: &str) -> Result<usize, DiscoveryApiError> {
             escape_and_truncate(text)
         ))
     };
-    let limit = usize::try_from(text.parse::<i64>().map_err(not_a_number)?);
-    Ok(limit.ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX))
+    let limit: i64 = text.parse().map_err(not_a_number)?;
+    match usize::try_from(limit) {
+        Ok(0) | Err(_) => Ok(usize::MAX),
+        Ok(limit) => Ok(limit),
+    }
 }
 
 /// Parses a Unix time of the form `SECONDS[.FRACTION]`.
 fn parse_unix_timestamp(name: &str, text: &str) -> Result<Duration, DiscoveryApiError> {
     let (seconds, fraction) = text.split_once('.').unwrap_or((text, "0"));
-    let nanoseconds = format!("{fraction:0<9.9}").parse().ok();
-    let parts = seconds.parse::<u32>().ok().zip(nanoseconds);
-    let time = parts.map(|(seconds, nanoseconds)| Duration::new(seconds.into(), nanoseconds));
-
-    time.ok_or_else(|| {
-        DiscoveryApiError::bad_request(format!(
+    // Pad or cut the fraction to the nine digits of nanoseconds.
+    let nanoseconds = format!("{fraction:0<9.9}");
+    match (seconds.parse::<u32>(), nanoseconds.parse::<u32>()) {
+        (Ok(seconds), Ok(nanoseconds)) => Ok(Duration::new(seconds.into(), nanoseconds)),
+        _ => Err(DiscoveryApiError::bad_request(format!(
             "{name}: `{}` is not a Unix time",
             escape_and_truncate(text)
-        ))
-    })
+        ))),
+    }
 }

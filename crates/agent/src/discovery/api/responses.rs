@@ -65,9 +65,17 @@ pub fn image_json_if_matching(container: &DiscoveredContainer, name_or_id: &str)
     let id = image_id_or_name_hash(container);
     let name = &container.description.image;
     let is_match = [name.as_str(), &id, id.trim_start_matches("sha256:")].contains(&name_or_id);
-    let latest =
-        (container.description.image_repository() == name).then(|| format!("{name}:latest"));
-    is_match.then(|| json!({"Id": id, "RepoTags": [latest.as_ref().unwrap_or(name)], "RepoDigests": [], "Config": {}}))
+    if !is_match {
+        return None;
+    }
+
+    let has_tag = container.description.image_repository() != name;
+    let tag = if has_tag {
+        name.clone()
+    } else {
+        format!("{name}:latest")
+    };
+    Some(json!({"Id": id, "RepoTags": [tag], "RepoDigests": [], "Config": {}}))
 }
 
 fn container_network_mode(container: &DiscoveredContainer) -> Option<String> {
@@ -77,14 +85,14 @@ fn container_network_mode(container: &DiscoveredContainer) -> Option<String> {
 
 /// Returns Docker's health status, or `None` if the container has no health check.
 pub fn container_health_status(container: &DiscoveredContainer) -> Option<&'static str> {
-    container
-        .description
-        .has_check
-        .then_some(match container.health {
-            BackendHealth::Healthy => "healthy",
-            BackendHealth::Starting => "starting",
-            _ => "unhealthy",
-        })
+    if !container.description.has_check {
+        return None;
+    }
+    Some(match container.health {
+        BackendHealth::Healthy => "healthy",
+        BackendHealth::Starting => "starting",
+        _ => "unhealthy",
+    })
 }
 
 /// Builds a container's entry in a list. `now` is in seconds since the Unix epoch.
@@ -99,11 +107,19 @@ pub fn container_summary_json(container: &DiscoveredContainer, now: i64) -> Valu
     let age = format_age(now.saturating_sub(description.started));
 
     json!({
-        "Id": description.id, "Names": [format!("/{}", description.name)], "Image": description.image, "ImageID": image_id_or_name_hash(container),
-        "Command": "", "Created": description.created, "Ports": Vec::from_iter(ports), "Labels": description.labels,
-        "State": "running", "Status": format!("Up {age}{}", health_suffix.unwrap_or_default()),
+        "Id": description.id,
+        "Names": [format!("/{}", description.name)],
+        "Image": description.image,
+        "ImageID": image_id_or_name_hash(container),
+        "Command": "",
+        "Created": description.created,
+        "Ports": Vec::from_iter(ports),
+        "Labels": description.labels,
+        "State": "running",
+        "Status": format!("Up {age}{}", health_suffix.unwrap_or_default()),
         "HostConfig": {"NetworkMode": container_network_mode(container)},
-        "NetworkSettings": {"Networks": networks_of_container_json(container)}, "Mounts": [],
+        "NetworkSettings": {"Networks": networks_of_container_json(container)},
+        "Mounts": [],
     })
 }
 
@@ -119,41 +135,61 @@ pub fn container_inspect_json(container: &DiscoveredContainer) -> Value {
     };
 
     let mut state = json!({
-        "Status": "running", "Running": true, "Paused": false, "Restarting": false, "OOMKilled": false, "Dead": false,
-        "Pid": 0, "ExitCode": 0, "Error": "", "StartedAt": format_rfc3339(description.started), "FinishedAt": "0001-01-01T00:00:00Z",
+        "Status": "running", "Running": true, "Paused": false, "Restarting": false,
+        "OOMKilled": false, "Dead": false, "Pid": 0, "ExitCode": 0, "Error": "",
+        "StartedAt": format_rfc3339(description.started),
+        "FinishedAt": "0001-01-01T00:00:00Z",
     });
     if let Some(result) = container_health_status(container) {
         state["Health"] = json!({"Status": result, "FailingStreak": 0, "Log": []});
     }
 
     json!({
-        "Id": description.id, "Name": format!("/{}", description.name), "Created": format_rfc3339(description.created),
-        "Path": "", "Args": [], "Image": image_id_or_name_hash(container), "Platform": "linux", "State": state, "Mounts": [],
-        "Config": {"Image": description.image, "Labels": description.labels, "ExposedPorts": ports(json!({})), "Env": []},
+        "Id": description.id,
+        "Name": format!("/{}", description.name),
+        "Created": format_rfc3339(description.created),
+        "Path": "",
+        "Args": [],
+        "Image": image_id_or_name_hash(container),
+        "Platform": "linux",
+        "State": state,
+        "Mounts": [],
+        "Config": {
+            "Image": description.image,
+            "Labels": description.labels,
+            "ExposedPorts": ports(json!({})),
+            "Env": [],
+        },
         "HostConfig": {"NetworkMode": container_network_mode(container)},
-        "NetworkSettings": {"Ports": ports(Value::Null), "Networks": networks_of_container_json(container)},
+        "NetworkSettings": {
+            "Ports": ports(Value::Null),
+            "Networks": networks_of_container_json(container),
+        },
     })
 }
 
 fn networks_of_container_json(container: &DiscoveredContainer) -> Map<String, Value> {
-    let endpoint = |(name, link): (&String, &Arc<DiscoveredLink>)| {
-        let [v4, v6] = first_address_per_family(link);
-        let [ip4, ip6] =
-            [v4, v6].map(|address| to_string_or_empty(address.map(|address| address.ip())));
-        let [length4, length6] =
-            [v4, v6].map(|address| address.map_or(0, |address| address.prefix()));
-        let [gateway4, gateway6] = [v4, v6].map(|address| {
-            to_string_or_empty(address.and_then(|address| gateway_for_address(link, address)))
-        });
+    container
+        .links
+        .iter()
+        .map(|(name, link)| (name.clone(), endpoint_json(link)))
+        .collect()
+}
 
-        let endpoint = json!({
-            "NetworkID": hash_network_name_to_id(link), "EndpointID": "", "MacAddress": link.mac,
-            "IPAddress": ip4, "IPPrefixLen": length4, "Gateway": gateway4,
-            "GlobalIPv6Address": ip6, "GlobalIPv6PrefixLen": length6, "IPv6Gateway": gateway6,
-        });
-        (name.clone(), endpoint)
+fn endpoint_json(link: &DiscoveredLink) -> Value {
+    let [v4, v6] = first_address_per_family(link);
+    let ip = |address: Option<IpNetwork>| to_string_or_empty(address.map(|address| address.ip()));
+    let prefix_len = |address: Option<IpNetwork>| address.map_or(0, |address| address.prefix());
+    let gateway = |address: Option<IpNetwork>| {
+        to_string_or_empty(address.and_then(|address| gateway_for_address(link, address)))
     };
-    container.links.iter().map(endpoint).collect()
+
+    json!({
+        "NetworkID": hash_network_name_to_id(link), "EndpointID": "", "MacAddress": link.mac,
+        "IPAddress": ip(v4), "IPPrefixLen": prefix_len(v4), "Gateway": gateway(v4),
+        "GlobalIPv6Address": ip(v6), "GlobalIPv6PrefixLen": prefix_len(v6),
+        "IPv6Gateway": gateway(v6),
+    })
 }
 
 /// Builds Docker's network object for the network of `client_link`. It lists the `containers` that
@@ -162,9 +198,11 @@ pub fn network_json(
     client_link: &DiscoveredLink,
     containers: &[Arc<DiscoveredContainer>],
 ) -> Value {
-    let subnets = first_address_per_family(client_link).into_iter().flatten().map(|address| {
+    let addresses = first_address_per_family(client_link);
+    let subnets = addresses.into_iter().flatten().map(|address| {
         let subnet = format!("{}/{}", address.network(), address.prefix());
-        json!({"Subnet": subnet, "Gateway": to_string_or_empty(gateway_for_address(client_link, address))})
+        let gateway = to_string_or_empty(gateway_for_address(client_link, address));
+        json!({"Subnet": subnet, "Gateway": gateway})
     });
     let members = containers.iter().filter_map(|container| {
         let link = container.links.get(&client_link.name)?;
@@ -175,14 +213,21 @@ pub fn network_json(
         });
         Some((container.description.id.clone(), member))
     });
-    let [has_ipv4, has_ipv6] =
-        first_address_per_family(client_link).map(|address| address.is_some());
+    let [has_ipv4, has_ipv6] = addresses.map(|address| address.is_some());
 
     json!({
-        "Name": client_link.name, "Id": hash_network_name_to_id(client_link), "Created": format_rfc3339(0), "Scope": DOCKER_SCOPE, "Driver": NETWORK_DRIVER_NAME,
-        "EnableIPv4": has_ipv4, "EnableIPv6": has_ipv6, "IPAM": {"Driver": NETWORK_DRIVER_NAME, "Config": Vec::from_iter(subnets)},
-        "Internal": client_link.is_internal, "Attachable": false, "Ingress": false, "ConfigOnly": false,
-        "Containers": Map::from_iter(members), "Options": {}, "Labels": {},
+        "Name": client_link.name,
+        "Id": hash_network_name_to_id(client_link),
+        "Created": format_rfc3339(0),
+        "Scope": DOCKER_SCOPE,
+        "Driver": NETWORK_DRIVER_NAME,
+        "EnableIPv4": has_ipv4,
+        "EnableIPv6": has_ipv6,
+        "IPAM": {"Driver": NETWORK_DRIVER_NAME, "Config": Vec::from_iter(subnets)},
+        "Internal": client_link.is_internal,
+        "Attachable": false, "Ingress": false, "ConfigOnly": false,
+        "Containers": Map::from_iter(members),
+        "Options": {}, "Labels": {},
     })
 }
 
@@ -206,8 +251,12 @@ pub fn container_event_json(change: &ContainerChange, action: &str) -> Value {
     attributes.insert("image".into(), description.image.clone());
 
     json!({
-        "Type": "container", "Action": action, "Actor": {"ID": description.id, "Attributes": attributes}, "scope": DOCKER_SCOPE,
-        "time": change.time.as_secs(), "timeNano": u64::try_from(change.time.as_nanos()).ok(),
+        "Type": "container",
+        "Action": action,
+        "Actor": {"ID": description.id, "Attributes": attributes},
+        "scope": DOCKER_SCOPE,
+        "time": change.time.as_secs(),
+        "timeNano": u64::try_from(change.time.as_nanos()).ok(),
         "status": action, "id": description.id, "from": description.image,
     })
 }
@@ -238,11 +287,19 @@ fn format_rfc3339(seconds: i64) -> Option<String> {
     time.format(&Rfc3339).ok()
 }
 
+/// Formats an age in the largest unit of which it has at least two.
 fn format_age(seconds: i64) -> String {
-    match seconds {
-        ..120 => format!("{} seconds", seconds.max(0)),
-        120..7200 => format!("{} minutes", seconds / 60),
-        7200..172_800 => format!("{} hours", seconds / 3600),
-        _ => format!("{} days", seconds / 86_400),
+    const MINUTE: i64 = 60;
+    const HOUR: i64 = 60 * MINUTE;
+    const DAY: i64 = 24 * HOUR;
+
+    if seconds < 2 * MINUTE {
+        format!("{} seconds", seconds.max(0))
+    } else if seconds < 2 * HOUR {
+        format!("{} minutes", seconds / MINUTE)
+    } else if seconds < 2 * DAY {
+        format!("{} hours", seconds / HOUR)
+    } else {
+        format!("{} days", seconds / DAY)
     }
 }
