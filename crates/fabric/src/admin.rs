@@ -71,6 +71,24 @@ pub(super) fn store_client_config_as_manager(
     }
 }
 
+/// Builds a permission for a single key.
+fn key_permission(kind: Type, key: Vec<u8>) -> Permission {
+    Permission {
+        perm_type: kind.into(),
+        key,
+        range_end: Vec::new(),
+    }
+}
+
+/// Builds a permission for all keys that start with `prefix`.
+fn prefix_permission(kind: Type, prefix: Vec<u8>) -> Permission {
+    Permission {
+        perm_type: kind.into(),
+        range_end: prefix_range_end(&prefix),
+        key: prefix,
+    }
+}
+
 impl FabricAdminClient {
     pub(super) fn open(remote: &SharedStoreConfig, runs_own_store: bool) -> Result<Self> {
         let mut access = remote.access.clone();
@@ -114,12 +132,12 @@ impl FabricAdminClient {
 
         // Check for this host's removal explicitly, because a removed manager's credentials still
         // open the store.
-        let removal = removed_hosts::read_own_public_key_digest(&ctx.state_dir)
-            .map(|key| admin.kv.get(&keys::removed_host_key(key)));
-        match removal.transpose()?.flatten() {
-            Some(_) => Err(removed_hosts::host_removed_error().into_generic_failure()),
-            None => Ok(admin),
+        if let Some(key) = removed_hosts::read_own_public_key_digest(&ctx.state_dir)
+            && admin.kv.get(&keys::removed_host_key(key))?.is_some()
+        {
+            return Err(removed_hosts::host_removed_error().into_generic_failure());
         }
+        Ok(admin)
     }
 
     pub(super) fn read_fabric_record(&self) -> Result<FabricRecord> {
@@ -139,25 +157,15 @@ impl FabricAdminClient {
         update_record_with_cas(&self.kv, key, change)
     }
 
-    /// Adds a role. Each permission is its type, a key, and whether that key is a prefix.
-    fn add_role(&self, name: &str, permissions: Vec<(Type, Vec<u8>, bool)>) -> Result<()> {
+    fn add_role(&self, name: &str, permissions: Vec<Permission>) -> Result<()> {
         let role = pb::AuthRoleAddRequest { name: name.into() };
         ignore_exists_or_not_found(call_store_rpc!(self, auth.role_add(role)))?;
 
-        for (kind, key, is_prefix) in permissions {
-            let range_end = if is_prefix {
-                prefix_range_end(&key)
-            } else {
-                Vec::new()
+        for permission in permissions {
+            let grant = pb::AuthRoleGrantPermissionRequest {
+                name: name.into(),
+                perm: Some(permission),
             };
-            let permission = Permission {
-                perm_type: kind.into(),
-                key,
-                range_end,
-            };
-            let name = name.into();
-            let perm = Some(permission);
-            let grant = pb::AuthRoleGrantPermissionRequest { name, perm };
             call_store_rpc!(self, auth.role_grant_permission(grant))?;
         }
         Ok(())
@@ -187,8 +195,8 @@ impl FabricAdminClient {
             keys::networks_prefix(),
             service_announcement::SERVICES_KEY_PREFIX.into(),
         ];
-        let mut permissions = vec![(Type::Read, keys::root_prefix(), true)];
-        permissions.extend(shared.map(|prefix| (Type::Readwrite, prefix, true)));
+        let mut permissions = vec![prefix_permission(Type::Read, keys::root_prefix())];
+        permissions.extend(shared.map(|prefix| prefix_permission(Type::Readwrite, prefix)));
 
         self.add_role(HOSTS_ROLE, permissions)?;
         self.add_role(STORE_ROOT_USER, Vec::new())?;
@@ -204,8 +212,10 @@ impl FabricAdminClient {
 
         let user = pki::store_user_name(key);
         let (singles, prefixes) = keys::keys_writable_by_host(host);
-        let singles = singles.map(|key| (Type::Write, key, false));
-        let prefixes = prefixes.into_iter().map(|key| (Type::Write, key, true));
+        let singles = singles.map(|key| key_permission(Type::Write, key));
+        let prefixes = prefixes
+            .into_iter()
+            .map(|prefix| prefix_permission(Type::Write, prefix));
         self.add_role(&user, prefixes.chain(singles).collect())?;
         self.add_user(&user, &[HOSTS_ROLE, &user])?;
 
@@ -217,8 +227,8 @@ impl FabricAdminClient {
         if node.is_some_and(|node| node.key == key) {
             return Ok(());
         }
-        self.revoke_host_access(key)
-            .and(Err(removed_hosts::host_removed_error()))
+        self.revoke_host_access(key)?;
+        Err(removed_hosts::host_removed_error())
     }
 
     /// Deletes the store user of the host with public key digest `key`. The store members then

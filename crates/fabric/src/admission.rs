@@ -25,6 +25,14 @@ const STORE_LABEL_IN_ERRORS: &str = "the fabric";
 /// The allowed clock skew between two hosts, in seconds.
 pub const MAX_CLOCK_SKEW_SECS: u64 = 5 * 60;
 
+/// The maximum length of a host's name, which is that of a DNS name.
+const MAX_HOST_NAME_LEN: usize = 253;
+
+// After a restore, host numbers start in one of these blocks, chosen by the restore time.
+const FIRST_RESTORE_BLOCK_START: u16 = 2000;
+const RESTORE_BLOCK_SIZE: u16 = 100;
+const RESTORE_BLOCK_COUNT: u64 = 300;
+
 /// A host that is requesting to join the fabric.
 pub struct JoiningHost<'a> {
     pub name: &'a str,
@@ -40,6 +48,8 @@ pub struct AdmissionUndoLog {
     imported: ImportUndoLog,
 }
 
+/// Fails unless the stored `token` allows a join at the time `now`. For a token that is not stored,
+/// the expiry that the host claims decides which error is reported.
 fn check_join_token_usable(
     token: Option<&JoinTokenRecord>,
     claimed_expiry: u64,
@@ -76,7 +86,7 @@ fn find_rejoining_host_number(
     name: &str,
     key: HexBytes32,
 ) -> Result<Option<u16>> {
-    if !is_valid_name(name, 253, "._-", "._-") {
+    if !is_valid_name(name, MAX_HOST_NAME_LEN, "._-", "._-") {
         return Err(Error::usage(format!(
             "`{}` is not a valid host name",
             escape_and_truncate(name)
@@ -133,11 +143,28 @@ pub(super) fn pick_free_host_number(
 ) -> Option<u16> {
     let first = match restored_at {
         0 => 1,
-        at => 2000 + 100 * (at % 300) as u16,
+        at => FIRST_RESTORE_BLOCK_START + RESTORE_BLOCK_SIZE * (at % RESTORE_BLOCK_COUNT) as u16,
     };
     (first..=MAX_HOSTS)
         .chain(1..first)
         .find(|number| !used.contains(number))
+}
+
+/// Chooses a new host's number, given the store's `fabric_records`. Fails if the fabric is full.
+fn choose_new_host_number(
+    hosts: &FabricHosts,
+    fabric_records: &[netpipe_store::KeyValue],
+) -> Result<u16> {
+    let used = hosts.0.values().map(|(node, _)| node.number).collect();
+    let restore = fabric_records
+        .iter()
+        .find(|pair| pair.key == keys::last_restore_key());
+    let restored_at = restore_record::decode_restore_time(restore.map(|pair| &pair.value));
+    pick_free_host_number(&used, restored_at).ok_or_else(|| {
+        Error::conflict(format!(
+            "the fabric has {MAX_HOSTS} hosts, which is the maximum"
+        ))
+    })
 }
 
 impl FabricAdminClient {
@@ -164,9 +191,11 @@ impl FabricAdminClient {
         }
         check_clock_skew(hello.clock, now)?;
         let hosts = self.read_hosts()?;
-        find_rejoining_host_number(&hosts, &hello.name, key).map(|_| hosts)
+        find_rejoining_host_number(&hosts, &hello.name, key)?;
+        Ok(hosts)
     }
 
+    /// Registers a host, and imports its records. A failure rolls both back.
     pub(super) fn add_joining_host(
         &self,
         joining_host: &JoiningHost<'_>,
@@ -186,8 +215,8 @@ impl FabricAdminClient {
             &stored,
             STORE_LABEL_IN_ERRORS,
         )?;
-        if let Some(network) =
-            find_network_with_acl_or_exit(&stored).filter(|_| !request.vtep.supports_access_lists())
+        if !request.vtep.supports_access_lists()
+            && let Some(network) = find_network_with_acl_or_exit(&stored)
         {
             FabricHosts::require_access_list_support(&[joining_host.name.to_owned()], &network)?;
         }
@@ -251,9 +280,10 @@ impl FabricAdminClient {
             .map(|pair| &pair.key)
             .chain(host_records.keys());
         let old_hosts = [joining_host.name.to_owned()];
-        services::find_first_service_name(all_keys).map_or(Ok(()), |service| {
-            FabricHosts::require_service_support(&old_hosts, &service)
-        })
+        match services::find_first_service_name(all_keys) {
+            Some(service) => FabricHosts::require_service_support(&old_hosts, &service),
+            None => Ok(()),
+        }
     }
 
     /// Assigns the host a number and counts the use of its token, in one transaction.
@@ -278,21 +308,12 @@ impl FabricAdminClient {
                 find_rejoining_host_number(&hosts, joining_host.name, joining_host.key)?;
             reject_duplicate_address(&hosts, joining_host.name, vtep)?;
 
-            let used: std::collections::BTreeSet<_> =
-                hosts.0.values().map(|(node, _)| node.number).collect();
-            let restored = snapshot
-                .kvs
-                .iter()
-                .find(|pair| pair.key == keys::last_restore_key());
-            let restored_at = restore_record::decode_restore_time(restored.map(|pair| &pair.value));
-            let number = existing_number.or_else(|| pick_free_host_number(&used, restored_at));
-            let fabric_full_error = || {
-                Error::conflict(format!(
-                    "the fabric has {MAX_HOSTS} hosts, which is the maximum"
-                ))
+            let number = match existing_number {
+                Some(number) => number,
+                None => choose_new_host_number(&hosts, &snapshot.kvs)?,
             };
-            let number = number.ok_or_else(fabric_full_error)?;
 
+            // Write the records only if no other host has enrolled since the snapshot.
             let mut txn = Txn::when([prefix_unchanged_since_guard(
                 keys::node_enrolments_prefix(),
                 snapshot.revision,
@@ -359,12 +380,15 @@ impl FabricAdminClient {
         // Deregister the host without revoking its key, so that it can try again.
         self.deregister_host(joining_host.name, delete_records)?;
 
-        let token = joining_host.token.as_ref().filter(|_| undo_log.is_new);
-        token.map_or(Ok(()), |key| {
+        // Refund the token's use, which only a first registration has counted.
+        if undo_log.is_new
+            && let Some(key) = &joining_host.token
+        {
             self.update_record(key, |token: &mut JoinTokenRecord| {
                 token.uses = token.uses.map(|uses_left| uses_left + 1);
-            })
-        })
+            })?;
+        }
+        Ok(())
     }
 }
 

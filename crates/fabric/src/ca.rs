@@ -294,12 +294,15 @@ mod tests {
 
         assert!(is_manager_accepted(last, last, last));
         for (index, earlier) in predecessors.iter().enumerate() {
+            // A host follows the rotations, unless it has missed too many, as the first CA's host
+            // has.
             assert_eq!(
                 is_manager_accepted(earlier, last, last),
                 index > 0,
                 "{index}"
             );
             assert_eq!(last.is_successor_of(earlier.digest().unwrap()), index > 0);
+            // An earlier CA, or a rival successor of it, cannot vouch for a manager.
             assert!(
                 !is_manager_accepted(last, earlier, earlier)
                     && !is_manager_accepted(last, earlier, last)

@@ -18,10 +18,11 @@ use netpipe_registry::{host, keys};
 use netpipe_spec::{HexBytes32, join_with_commas};
 use netpipe_store::{Compare, CompareOp, CompareTarget, Kv as _, Op, Revision, Txn};
 
-/// How long a command waits for the running hosts to get the new CA, and how often it polls. The
-/// command cannot watch the store instead, because the rotation closes its connection.
-const ROLLOUT_TIMEOUT_AND_INTERVAL: (Duration, Duration) =
-    (Duration::from_mins(1), Duration::from_millis(150));
+/// How long a command waits for the running hosts to get the new CA.
+const ROLLOUT_TIMEOUT: Duration = Duration::from_mins(1);
+/// How often the command polls. It cannot watch the store, because the rotation closes its
+/// connection.
+const ROLLOUT_POLL_INTERVAL: Duration = Duration::from_millis(150);
 
 /// The outcome of a CA rotation.
 pub struct CaRotationOutcome {
@@ -150,11 +151,8 @@ impl FabricAdminClient {
                 holders: managers,
                 due: false,
             };
-            if self.compare_and_swap_ca_record(
-                revision,
-                &record,
-                Some(Op::delete_prefix(keys::join_tokens_prefix())),
-            )? {
+            let revoke_tokens = Op::delete_prefix(keys::join_tokens_prefix());
+            if self.compare_and_swap_ca_record(revision, &record, Some(revoke_tokens))? {
                 files.install(&next, None)?;
                 tracing::warn!("the fabric's CA has been replaced");
             }
@@ -166,8 +164,8 @@ impl FabricAdminClient {
             return Ok(false);
         }
         record.holders.extend(managers);
-        self.compare_and_swap_ca_record(revision, &record, None)
-            .map(|_| true)
+        self.compare_and_swap_ca_record(revision, &record, None)?;
+        Ok(true)
     }
 
     /// Requests a CA rotation, and waits until the running hosts have the new CA.
@@ -195,31 +193,7 @@ impl FabricAdminClient {
              fault until then";
         require_rotation_support(&hosts).map_err(|error| error.with_hint(retry_hint))?;
 
-        let retry_timer = ctx.interrupt.retry_timer(
-            ROLLOUT_TIMEOUT_AND_INTERVAL.0,
-            ROLLOUT_TIMEOUT_AND_INTERVAL.1,
-        );
-        let mut outcome = None;
-        while retry_timer.sleep_before_retry()? {
-            let Ok((rotated, agents)) = read_rotation_progress(ctx) else {
-                continue;
-            };
-            let has_reconnected =
-                |name| !running_hosts.contains(name) || agents.contains(name) || *name == ctx.host;
-            outcome = Some(rotated).filter(|rotated| rotated.ca != old_record.digest);
-            let running_hosts_updated = |outcome: &CaRotationOutcome| {
-                outcome
-                    .outdated_hosts
-                    .iter()
-                    .all(|name| !running_hosts.contains(name))
-            };
-            if outcome.as_ref().is_some_and(running_hosts_updated)
-                && hosts.0.keys().all(has_reconnected)
-            {
-                break;
-            }
-        }
-
+        let outcome = wait_for_rollout(ctx, &hosts, &running_hosts, old_record.digest)?;
         let finished = outcome.filter(|rotated| !rotated.outdated_hosts.contains(&ctx.host));
         finished.ok_or_else(|| {
             Error::failed("the CA is not replaced yet")
@@ -232,18 +206,50 @@ impl FabricAdminClient {
     }
 }
 
+/// Polls until the `running_hosts` have a CA other than `old_ca` and have reconnected, or until the
+/// timeout. Returns the latest progress, or `None` if the CA has not been replaced.
+fn wait_for_rollout(
+    ctx: &Context,
+    hosts: &FabricHosts,
+    running_hosts: &BTreeSet<String>,
+    old_ca: HexBytes32,
+) -> Result<Option<CaRotationOutcome>> {
+    let retry_timer = ctx
+        .interrupt
+        .retry_timer(ROLLOUT_TIMEOUT, ROLLOUT_POLL_INTERVAL);
+    let mut outcome = None;
+    while retry_timer.sleep_before_retry()? {
+        let Ok((progress, agents)) = read_rotation_progress(ctx) else {
+            continue;
+        };
+        if progress.ca == old_ca {
+            outcome = None;
+            continue;
+        }
+
+        let are_updated = progress
+            .outdated_hosts
+            .iter()
+            .all(|name| !running_hosts.contains(name));
+        let have_reconnected = hosts.0.keys().all(|name| {
+            !running_hosts.contains(name) || agents.contains(name) || *name == ctx.host
+        });
+        outcome = Some(progress);
+        if are_updated && have_reconnected {
+            break;
+        }
+    }
+    Ok(outcome)
+}
+
 /// Reads the rotation's progress and the running agents, connecting with this host's current
 /// certificates.
 fn read_rotation_progress(ctx: &Context) -> Result<(CaRotationOutcome, BTreeSet<String>)> {
     let membership =
         FabricMembership::read(&ctx.state_dir)?.ok_or_else(crate::not_in_fabric_error)?;
-    let remote = match ctx
-        .records
-        .shared_store_config()
-        .filter(|_| membership.etcd.is_some())
-    {
-        Some(etcd) => etcd.clone(),
-        None => membership.shared_store_config(&ctx.state_dir, FabricFileName::Certificate)?,
+    let remote = match ctx.records.shared_store_config() {
+        Some(etcd) if membership.etcd.is_some() => etcd.clone(),
+        _ => membership.shared_store_config(&ctx.state_dir, FabricFileName::Certificate)?,
     };
     let kv = remote.connect(&membership.name, Some(Duration::from_secs(1)))?;
 

@@ -95,9 +95,10 @@ fn wait_and_reap_with_timeout(pid: u32, pidfd: &OwnedFd, timeout: Duration) -> b
 
 /// Stops the controller, which also stops the local store member.
 pub fn stop(state_dir: &Path) -> Result<()> {
-    let Some((pid, pidfd)) =
-        running_pid(state_dir).and_then(|pid| Some((pid, watch::open_pidfd(pid).ok()?)))
-    else {
+    let Some(pid) = running_pid(state_dir) else {
+        return Ok(());
+    };
+    let Ok(pidfd) = watch::open_pidfd(pid) else {
         return Ok(());
     };
 
@@ -123,12 +124,13 @@ pub fn supervise(state_dir: PathBuf, interrupt: Interrupt) {
             && FabricFileName::Membership.path(&state_dir).exists()
         {
             let started = Instant::now();
-            match start(&state_dir).map(|pid| (pid, watch::open_pidfd(pid))) {
-                Ok((pid, Ok(pidfd))) => {
-                    watchdog::watch_process_and_kill_if_hung(pid, &pidfd);
-                    wait_and_reap_with_timeout(pid, &pidfd, Duration::ZERO);
+            match start(&state_dir) {
+                Ok(pid) => {
+                    if let Ok(pidfd) = watch::open_pidfd(pid) {
+                        watchdog::watch_process_and_kill_if_hung(pid, &pidfd);
+                        wait_and_reap_with_timeout(pid, &pidfd, Duration::ZERO);
+                    }
                 }
-                Ok(_) => {}
                 Err(error) => tracing::warn!("{error}"),
             }
 

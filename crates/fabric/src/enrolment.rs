@@ -177,13 +177,12 @@ impl<'o> LockedLocalHost<'o> {
         let configured = settings_file::SettingsFile::load_from_root(&root)?
             .options
             .state_dir_or_default();
-        if paths.is_host
-            && self
-                .options
-                .state_dir
-                .as_ref()
-                .is_some_and(|state_dir| *state_dir != configured)
-        {
+        let is_other_state_dir = self
+            .options
+            .state_dir
+            .as_ref()
+            .is_some_and(|state_dir| *state_dir != configured);
+        if paths.is_host && is_other_state_dir {
             return Ok(None);
         }
 
@@ -218,6 +217,7 @@ impl<'o> LockedLocalHost<'o> {
         }
         fault_injection::inject_if_due("the membership")?;
 
+        // Start the controller, unless a running agent under systemd will, and wait for the store.
         let ctx = self.open_context(StoreAccessMode::Claim)?;
         let has_units =
             setup.as_ref().is_some_and(|plan| plan.paths.is_host) && systemd::is_init_system();
@@ -227,6 +227,7 @@ impl<'o> LockedLocalHost<'o> {
         let ctx = wait_for_store(&ctx)?;
         netpipe_tenants::converge(&ctx, ConvergeScope::Component(&ConvergeComponentId::Hub))?;
 
+        // Install and start the agent.
         if let Some(plan) = setup {
             let was_running = agent::running_pid(state_dir).is_some();
             plan.run(has_units)?;
@@ -243,18 +244,7 @@ impl<'o> LockedLocalHost<'o> {
 
         converge_host_or_warn(&ctx);
         underlay::warn_if_old_hosts_ignore_custom_port(&ctx, membership);
-        firewall_check::warn_of_blocking_rules(&ctx, |survey| {
-            survey.check_fabric(mesh::read_fabric_hosts(&ctx)?)?;
-            let managed_networks = lookup::read_managed_networks(&ctx)?;
-            for name in managed_networks.networks.keys() {
-                netpipe_tenants::firewall_check::check_outbound_access(
-                    survey,
-                    &managed_networks,
-                    name,
-                )?;
-            }
-            Ok(())
-        });
+        warn_of_blocking_firewall_rules(&ctx);
 
         Ok(EnrolmentOutcome {
             ctx,
@@ -301,6 +291,22 @@ impl<'o> LockedLocalHost<'o> {
     }
 }
 
+/// Warns if the host's firewall would block the fabric's traffic, or its networks' outbound access.
+fn warn_of_blocking_firewall_rules(ctx: &Context) {
+    firewall_check::warn_of_blocking_rules(ctx, |survey| {
+        survey.check_fabric(mesh::read_fabric_hosts(ctx)?)?;
+        let managed_networks = lookup::read_managed_networks(ctx)?;
+        for name in managed_networks.networks.keys() {
+            netpipe_tenants::firewall_check::check_outbound_access(
+                survey,
+                &managed_networks,
+                name,
+            )?;
+        }
+        Ok(())
+    });
+}
+
 /// Checks that the fabric's ports are free and that the kernel supports its transport. Returns the
 /// host's VTEP record, and its private WireGuard key if the transport uses one.
 pub(super) fn probe_ports_and_kernel_and_build_vtep(
@@ -335,6 +341,7 @@ pub(super) fn probe_ports_and_kernel_and_build_vtep(
         reachable_hosts: BTreeSet::new(),
     };
 
+    // Try out the tunnels that this host would have to an imaginary second host.
     let dummy_peer = NodeRecord {
         version: RECORD_VERSION,
         number: membership.number + 1,
@@ -364,7 +371,11 @@ pub(super) fn wait_for_store(base_ctx: &Context) -> Result<Context> {
         .membership
         .as_ref()
         .is_some_and(|membership| membership.votes);
-    let timeout = STORE_START_TIMEOUT / if is_voter { 1 } else { 4 };
+    let timeout = if is_voter {
+        STORE_START_TIMEOUT
+    } else {
+        STORE_START_TIMEOUT / 4
+    };
     let retry_timer = base_ctx
         .interrupt
         .retry_timer(timeout, Duration::from_millis(20));
@@ -378,27 +389,25 @@ pub(super) fn wait_for_store(base_ctx: &Context) -> Result<Context> {
                 .map(drop),
             None => Ok(()),
         };
-        match connected.and_then(|()| FabricHosts::read(ctx.records.kv()?)) {
-            Ok(_) => return Ok(ctx),
-            Err(error)
-                if error.kind() == ErrorKind::Unreachable
-                    && retry_timer.sleep_before_retry()? => {}
-            Err(error) => return Err(add_open_store_ports_hint(&ctx, error)),
+        let Err(error) = connected.and_then(|()| FabricHosts::read(ctx.records.kv()?)) else {
+            return Ok(ctx);
+        };
+        if error.kind() != ErrorKind::Unreachable || !retry_timer.sleep_before_retry()? {
+            return Err(add_open_store_ports_hint(&ctx, error));
         }
     }
 }
 
 fn add_open_store_ports_hint(ctx: &Context, error: Error) -> Error {
-    let membership = ctx
-        .membership
-        .as_ref()
-        .filter(|membership| membership.etcd.is_none());
-    match membership.filter(|_| error.kind() == ErrorKind::Unreachable) {
-        Some(membership) if !membership.votes => error.replace_hints(format!(
-            "open TCP ports {} and {} on the managers",
-            membership.fabric.client_port(),
-            membership.fabric.peer_port()
-        )),
+    let is_unreachable = error.kind() == ErrorKind::Unreachable;
+    match &ctx.membership {
+        Some(membership) if is_unreachable && membership.etcd.is_none() && !membership.votes => {
+            error.replace_hints(format!(
+                "open TCP ports {} and {} on the managers",
+                membership.fabric.client_port(),
+                membership.fabric.peer_port()
+            ))
+        }
         _ => error,
     }
 }
@@ -476,10 +485,10 @@ impl UnderlayOptions {
         state_dir: &Path,
         membership: &FabricMembership,
     ) -> Result<()> {
-        let new_addresses = self
-            .advertise
-            .map(|_| self.local_and_advertised_addresses(|| Ok(membership.local)))
-            .transpose()?;
+        let new_addresses = match self.advertise {
+            Some(_) => Some(self.local_and_advertised_addresses(|| Ok(membership.local))?),
+            None => None,
+        };
         if new_addresses.is_some_and(|(local, _)| local.is_ipv6() != membership.local.is_ipv6()) {
             return Err(Error::usage(format!(
                 "the fabric uses addresses of the same IP version as {}",
@@ -488,13 +497,18 @@ impl UnderlayOptions {
         }
 
         let result = FabricMembership::update_file(state_dir, |stored| {
+            let (chosen_local, chosen_mtu) = &mut stored.chosen;
             if let Some((local, address)) = new_addresses {
-                (stored.local, stored.chosen.0, stored.address) = (local, local, address);
+                *chosen_local = local;
+                stored.local = local;
+                stored.address = address;
                 stored.behind_nat = false;
-                (stored.fixed.is_given, stored.fixed.link) = (local == address, None);
+                stored.fixed.is_given = local == address;
+                stored.fixed.link = None;
             }
             if let Some(mtu) = self.mtu {
-                (stored.mtu, stored.chosen.1) = (mtu, mtu);
+                *chosen_mtu = mtu;
+                stored.mtu = mtu;
             }
         });
         result.map(drop)

@@ -97,6 +97,7 @@ fn find_original_tls_path(
     select: fn(OriginalTlsFilePaths) -> Option<PathBuf>,
 ) -> Option<PathBuf> {
     let path = std::path::absolute(path?).ok()?;
+    // The fabric's copy lies two levels below the state directory.
     let state_dir = path.ancestors().nth(2).filter(|dir| copy.path(dir) == path);
     match state_dir.and_then(|dir| FabricMembership::read(dir).ok()?) {
         Some(membership) => select(membership.etcd?.sources),

@@ -18,9 +18,12 @@ use netpipe_registry::{Registry, host, keys};
 use netpipe_spec::escape_and_truncate;
 use netpipe_store::{Kv as _, KvError, Op, Txn};
 
-/// How long a command retries while the store changes its voters, and the delay between attempts.
-const RETRY_TIMEOUT_AND_INTERVAL: (Duration, Duration) =
-    (Duration::from_secs(30), Duration::from_millis(100));
+/// How long a command retries while the store changes its voters.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How long a forced removal waits for the other voters to have a quorum.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The maximum number of old removal records that one removal prunes.
 const MAX_PRUNED_REMOVAL_RECORDS: usize = 16;
@@ -140,14 +143,13 @@ impl FabricAdminClient {
             admin.revoke_removed_managers(&RemovedHosts::read(&admin.kv)?)?;
 
             // Revoke the agent's lease, which also deletes the host's announced services.
-            let lease = admin
-                .kv
-                .get(&keys::running_agent_key(host))?
-                .map(|pair| pair.lease);
-            match lease.map(|lease| admin.kv.lease_revoke(lease)) {
-                Some(Err(error)) if !matches!(error, KvError::LeaseNotFound) => Err(error.into()),
-                _ => admin.delete_host_records(&Registry::new(&admin.kv, ""), host),
+            if let Some(agent) = admin.kv.get(&keys::running_agent_key(host))? {
+                match admin.kv.lease_revoke(agent.lease) {
+                    Ok(_) | Err(KvError::LeaseNotFound) => {}
+                    Err(error) => return Err(error.into()),
+                }
             }
+            admin.delete_host_records(&Registry::new(&admin.kv, ""), host)
         })?;
         Ok(remaining_hosts_without_agent(hosts, &agents, host))
     }
@@ -155,13 +157,13 @@ impl FabricAdminClient {
     /// If `host` is a voter, fails unless the other voters have a quorum to remove it without its
     /// help. Retries briefly, because an earlier removal may still be changing the voters.
     fn wait_for_quorum_without(&self, ctx: &Context, host: &str) -> Result<()> {
-        let Some(membership) = ctx.membership.as_ref().filter(|_| self.runs_own_store) else {
+        if !self.runs_own_store {
+            return Ok(());
+        }
+        let Some(membership) = &ctx.membership else {
             return Ok(());
         };
-        let retry_timer = ctx.interrupt.retry_timer(
-            RETRY_TIMEOUT_AND_INTERVAL.0 / 3,
-            RETRY_TIMEOUT_AND_INTERVAL.1,
-        );
+        let retry_timer = ctx.interrupt.retry_timer(QUORUM_TIMEOUT, RETRY_INTERVAL);
 
         loop {
             let (hosts, members) = self.retry_while_unreachable(ctx, |admin| {
@@ -179,33 +181,24 @@ impl FabricAdminClient {
                 return Ok(());
             }
 
-            let other_voter_count = voters.len();
-            // Keep only the voters that do not respond.
-            voters.retain(|name, (_, vtep)| {
-                *name != membership.name
-                    && !membership.probe_store_member(
-                        &ctx.state_dir,
-                        FabricFileName::Certificate,
-                        vtep.address,
-                    )
-            });
-            if other_voter_count - voters.len() >= majority {
+            let unresponsive: Vec<_> = voters
+                .iter()
+                .filter(|(name, (_, vtep))| {
+                    let responds = **name == membership.name
+                        || membership.probe_store_member(
+                            &ctx.state_dir,
+                            FabricFileName::Certificate,
+                            vtep.address,
+                        );
+                    !responds
+                })
+                .map(|(name, _)| name)
+                .collect();
+            if voters.len() - unresponsive.len() >= majority {
                 return Ok(());
             }
-
             if !retry_timer.sleep_before_retry()? {
-                let mut error = Error::conflict(format!(
-                    "the store has no majority without `{}`, so nothing has changed",
-                    escape_and_truncate(host)
-                ));
-                for name in voters.keys() {
-                    error = error.with_hint(format!(
-                        "start the manager `{name}`, or remove it first: netpipe host del {name}"
-                    ));
-                }
-                return Err(error.with_hint(
-                    "or cut that host off, and first run this here: netpipe fabric init --recover",
-                ));
+                return Err(no_majority_error(host, &unresponsive));
             }
         }
     }
@@ -246,24 +239,35 @@ impl FabricAdminClient {
         ctx: &Context,
         work: impl Fn(&Self) -> Result<T>,
     ) -> Result<T> {
-        let retry_timer = ctx
-            .interrupt
-            .retry_timer(RETRY_TIMEOUT_AND_INTERVAL.0, RETRY_TIMEOUT_AND_INTERVAL.1);
+        let retry_timer = ctx.interrupt.retry_timer(RETRY_TIMEOUT, RETRY_INTERVAL);
         let mut reconnected = None;
         loop {
-            match work(reconnected.as_ref().unwrap_or(self)) {
-                Err(error)
-                    if error.kind() == ErrorKind::Unreachable
-                        && retry_timer.sleep_before_retry()? =>
-                {
-                    reconnected = Self::open_for_command(ctx, "change the fabric")
-                        .ok()
-                        .or(reconnected);
-                }
-                result => return result,
+            let result = work(reconnected.as_ref().unwrap_or(self));
+            let is_unreachable = result
+                .as_ref()
+                .is_err_and(|error| error.kind() == ErrorKind::Unreachable);
+            if !is_unreachable || !retry_timer.sleep_before_retry()? {
+                return result;
+            }
+            if let Ok(admin) = Self::open_for_command(ctx, "change the fabric") {
+                reconnected = Some(admin);
             }
         }
     }
+}
+
+/// Builds the error for a voter that cannot be removed while the `unresponsive` voters are down.
+fn no_majority_error(host: &str, unresponsive: &[&String]) -> Error {
+    let mut error = Error::conflict(format!(
+        "the store has no majority without `{}`, so nothing has changed",
+        escape_and_truncate(host)
+    ));
+    for name in unresponsive {
+        error = error.with_hint(format!(
+            "start the manager `{name}`, or remove it first: netpipe host del {name}"
+        ));
+    }
+    error.with_hint("or cut that host off, and first run this here: netpipe fabric init --recover")
 }
 
 /// Returns the hosts that have no running agent, except the `removed` host.

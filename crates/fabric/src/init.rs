@@ -27,6 +27,8 @@ const DEFAULT_CONTROL_PORT: u16 = 7471;
 
 /// How long to wait for a newly started store member to respond.
 const MEMBER_START_TIMEOUT: Duration = Duration::from_secs(30);
+/// The timeout of one attempt to connect to that member.
+const MEMBER_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The options that are fixed when a fabric is created.
 #[derive(Debug, Clone, Copy, Default)]
@@ -89,6 +91,24 @@ impl FabricInitOptions {
     }
 }
 
+/// What a failed `init` must remove from the store, once it has written the fabric's record.
+struct CreatedFabric {
+    admin: FabricAdminClient,
+    /// `None` until the first host has been admitted.
+    admission: Option<AdmissionUndoLog>,
+}
+
+impl CreatedFabric {
+    fn delete_from_store(self, first_host: &JoiningHost<'_>) -> Result<()> {
+        if let Some(undo_log) = &self.admission {
+            self.admin.roll_back_admission(first_host, undo_log)?;
+        }
+        self.admin.kv.delete(&keys::fabric_settings_key())?;
+        Ok(())
+    }
+}
+
+/// Creates a fabric. On a host that is already in one, applies the options to it instead.
 pub fn init(
     options: &HostGlobalOptions,
     init_options: FabricInitOptions,
@@ -111,6 +131,7 @@ pub fn init(
         return Err(crate::not_in_fabric_error());
     }
 
+    // Plan the fabric and check the host, without changing anything.
     let authority = CaSigner::generate()?;
     let records = host.read_local_records()?;
     let (local, address) =
@@ -144,7 +165,8 @@ pub fn init(
         token: None,
     };
 
-    let mut created = None;
+    // Write the host's files and the store's first records, then switch to that store.
+    let mut created: Option<CreatedFabric> = None;
     let create_fabric = || {
         let state_dir = host.state_dir();
         // Move aside any member data that an earlier, killed attempt has left.
@@ -178,16 +200,10 @@ pub fn init(
     create_fabric().map_err(|error| {
         // Only an external etcd needs a rollback; the fabric's own store is deleted with the
         // member's files.
-        let created_in_etcd = created.filter(|_| membership.etcd.is_some());
-        let undone = created_in_etcd.map_or(
-            Ok(()),
-            |(admin, undo_log): (FabricAdminClient, Option<AdmissionUndoLog>)| {
-                if let Some(undo_log) = &undo_log {
-                    admin.roll_back_admission(&joining_host, undo_log)?;
-                }
-                Ok(admin.kv.delete(&keys::fabric_settings_key()).map(drop)?)
-            },
-        );
+        let undone = match created.filter(|_| membership.etcd.is_some()) {
+            Some(created) => created.delete_from_store(&joining_host),
+            None => Ok(()),
+        };
         roll_back_init(&host, &membership, error, undone)
     })
 }
@@ -217,46 +233,44 @@ pub(super) fn start_or_open_store(
         membership,
         host.standalone_ctx.records.shared_store_config(),
     )?;
-    let start_member = || {
-        MemberProcess::start(
-            state_dir,
-            membership,
-            &[],
-            controller_process::open_log(state_dir)?,
-        )
-    };
-    let mut member = membership.etcd.is_none().then(start_member).transpose()?;
+    let mut member = None;
+    if membership.etcd.is_none() {
+        let log = controller_process::open_log(state_dir)?;
+        member = Some(MemberProcess::start(state_dir, membership, &[], log)?);
+    }
 
     let retry_timer = (host.standalone_ctx.interrupt)
         .retry_timer(MEMBER_START_TIMEOUT, Duration::from_millis(10));
-    let admin = loop {
-        let connection = remote.connect(
-            &membership.name,
-            member.as_ref().map(|_| MEMBER_START_TIMEOUT / 30),
-        );
-        let is_starting = member
+    let timeout = member.is_some().then_some(MEMBER_CONNECT_TIMEOUT);
+    loop {
+        let connection = remote.connect(&membership.name, timeout);
+        let is_running = member
             .as_mut()
-            .is_some_and(|member| member.0.try_wait().is_ok_and(|status| status.is_none()));
-        match connection {
-            Ok(_) => break FabricAdminClient::open(&remote, member.is_some())?,
-            Err(error)
-                if error.kind() == ErrorKind::Unreachable
-                    && is_starting
-                    && retry_timer.sleep_before_retry()? => {}
-            Err(error) if member.is_none() => return Err(error),
-            Err(error) => {
-                let log = FabricFileName::Log
-                    .read_if_exists(state_dir)?
-                    .unwrap_or_default();
-                let logged_error = log.lines().find_map(|line| line.strip_prefix("error: "));
-                return Err(Error::failed(format!(
-                    "the member of the store does not start: {}",
-                    logged_error.unwrap_or(&error.to_string())
-                )));
+            .is_some_and(|MemberProcess(child)| matches!(child.try_wait(), Ok(None)));
+        let error = match connection {
+            Ok(_connection) => {
+                return Ok((FabricAdminClient::open(&remote, member.is_some())?, member));
             }
+            Err(error) if member.is_none() => return Err(error),
+            Err(error) => error,
+        };
+
+        let is_starting = is_running && error.kind() == ErrorKind::Unreachable;
+        if !is_starting || !retry_timer.sleep_before_retry()? {
+            let log = FabricFileName::Log.read_if_exists(state_dir)?;
+            return Err(member_start_error(&log.unwrap_or_default(), &error));
         }
-    };
-    Ok((admin, member))
+    }
+}
+
+/// Builds the error for a member that does not start. The first error in its `log` is preferred to
+/// the `connect_error`.
+fn member_start_error(log: &str, connect_error: &Error) -> Error {
+    let logged_error = log.lines().find_map(|line| line.strip_prefix("error: "));
+    Error::failed(format!(
+        "the member of the store does not start: {}",
+        logged_error.unwrap_or(&connect_error.to_string())
+    ))
 }
 
 /// Writes the fabric's first records. The store member runs only during this call; the controller
@@ -266,7 +280,7 @@ fn bootstrap_store_with_first_host(
     membership: &FabricMembership,
     joining_host: &JoiningHost<'_>,
     join_request: &JoinRequest,
-    created: &mut Option<(FabricAdminClient, Option<AdmissionUndoLog>)>,
+    created: &mut Option<CreatedFabric>,
 ) -> Result<()> {
     let (admin, _member) = start_or_open_store(host, host.state_dir(), membership)?;
     let if_no_fabric = Txn::when([Compare::key_missing(keys::fabric_settings_key())]);
@@ -277,11 +291,14 @@ fn bootstrap_store_with_first_host(
             .with_hint("if all its hosts are lost: netpipe kv del --prefix /netpipe/v1/fabric/"));
     }
 
-    let (admin, undo_log) = created.insert((admin, None));
+    let CreatedFabric { admin, admission } = created.insert(CreatedFabric {
+        admin,
+        admission: None,
+    });
     if admin.runs_own_store {
         admin.enable_auth()?;
     }
-    *undo_log = Some(admin.add_joining_host(joining_host, join_request)?);
+    *admission = Some(admin.add_joining_host(joining_host, join_request)?);
 
     if admin.runs_own_store {
         let id = admin.list_members()?.first().map(|member| member.id);

@@ -38,6 +38,8 @@ fn check_older_manager_can_import(records: &KeyValueMap) -> Result<()> {
     Err(Error::conflict(message).with_hint("upgrade netpipe on all hosts of the fabric first"))
 }
 
+/// Adds this host to the token's fabric. On a host that is already in it, applies the options
+/// instead.
 pub fn join(
     options: &HostGlobalOptions,
     token: &JoinToken,
@@ -58,6 +60,7 @@ pub fn join(
         key,
     };
 
+    // Present the token to a manager, and get its offer.
     let hello = ControlRequest::Join(JoinHello {
         secret: token.secret,
         expires: token.expires,
@@ -79,6 +82,7 @@ pub fn join(
         check_older_manager_can_import(&pairs.collect())?;
     }
 
+    // Check that this host can run the offered configuration.
     let mut membership =
         build_membership_from_offer(&host, &offer, channel.local, underlay_options)?;
     let (vtep, wireguard) =
@@ -86,6 +90,7 @@ pub fn join(
     let setup = host.plan_setup()?;
     let imported_count = enrolment::count_attachments_and_networks(&records);
 
+    // Request admission, save what the manager returns, and switch to the fabric's store.
     let mut is_admitted = false;
     let enrol = || {
         interrupt.fail_if_interrupted()?;
@@ -120,8 +125,10 @@ pub fn join(
         Err(error) if !is_admitted && error.kind() == netpipe_base::ErrorKind::Unreachable => {
             Err(error.with_hint("run the same command again"))
         }
-        Err(error) if is_admitted => Err(host
-            .roll_back_after_error(error, channel.send_and_receive(&JoinCommitOrRollback::Undo))),
+        Err(error) if is_admitted => {
+            let remote_rollback = channel.send_and_receive(&JoinCommitOrRollback::Undo);
+            Err(host.roll_back_after_error(error, remote_rollback))
+        }
         Err(error) => Err(host.roll_back_after_error(error, Ok(()))),
     }
 }
@@ -155,6 +162,7 @@ fn update_managers_from_token(
             &ControlRequest::Renew,
         )
     };
+    // The managers may not know this host, if their store was restored from an older backup.
     let renewal = match renew() {
         Err(error) if error.kind() == netpipe_base::ErrorKind::NotFound => {
             crate::locate_store::request_readmission_after_restore(

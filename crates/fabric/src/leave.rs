@@ -68,10 +68,13 @@ pub fn leave(
     let is_removed = match &host.membership {
         Some(membership) => {
             let ctx = options.build_context(StoreAccessMode::Claim, interrupt.clone())?;
-            let leave_with_consent = || drain_and_leave(&host, membership, &ctx, wait);
-            if force
-                || !leave_with_consent().map_err(|error| add_force_hint(error, membership.votes))?
-            {
+            let has_left = if force {
+                false
+            } else {
+                drain_and_leave(&host, membership, &ctx, wait)
+                    .map_err(|error| add_force_hint(error, membership.votes))?
+            };
+            if !has_left {
                 switch_to_embedded_store(&host, || save_local_copy_to_embedded_store(&host, &ctx))?;
             }
             !force
@@ -160,7 +163,11 @@ fn switch_to_embedded_store(
     let has_switched = || {
         agent::query_status(state_dir).is_ok_and(|status| status.store == EMBEDDED_STORE_KEYWORD)
     };
-    while has_agent && !has_switched() && retry_timer.sleep_before_retry()? {}
+    while has_agent && !has_switched() {
+        if !retry_timer.sleep_before_retry()? {
+            break;
+        }
+    }
     Ok(())
 }
 
@@ -189,45 +196,69 @@ fn drain_and_leave(
         Ok((hosts, _)) if !hosts.0.contains_key(&membership.name) => return Ok(false),
         Ok(hosts_and_ctx) => hosts_and_ctx,
         Err(error) => {
-            return crate::query_removal_via_cert_renewal(state_dir, membership)
-                .map_or(Err(error), |_| Ok(false));
+            let removal = crate::query_removal_via_cert_renewal(state_dir, membership);
+            return if removal.is_some() {
+                Ok(false)
+            } else {
+                Err(error)
+            };
         }
     };
 
     if hosts.0.len() == 1 {
-        return switch_store_and_deregister(host, &ctx, membership, true).map(|()| true);
+        switch_store_and_deregister(host, &ctx, membership, true)?;
+        return Ok(true);
     }
 
     let impact = HostDrainImpactOnServices::read(&ctx, &membership.name)?;
     let has_drained =
         !impact.awaited.is_empty() && drain::begin_host_drain(&ctx, &membership.name, None)?;
-    let ready = wait_for_connection_drain(host, &ctx, &impact, wait)
-        .and_then(|()| hand_over_manager_role(host, &ctx));
-    let result = ready.and_then(|(ctx, current)| {
-        // Check that a manager is reachable first, because ending the membership removes the
-        // tunnels.
-        protocol::call_known_managers::<protocol::CertRenewalResponse>(
-            state_dir,
-            &current,
-            &ControlRequest::Renew,
-        )?;
-        switch_store_and_deregister(host, &ctx, &current, false)
-    });
-    let Err(error) = result else {
-        return Ok(true);
-    };
+    match hand_over_and_leave(host, &ctx, &impact, wait) {
+        Ok(()) => Ok(true),
+        Err(error) => Err(cancel_leave(host, membership, has_drained, error)),
+    }
+}
 
-    // Leaving has failed, so clear the leaving flag and undo the drain.
+/// Waits until the other hosts no longer need this host, and then leaves.
+fn hand_over_and_leave(
+    host: &LockedLocalHost<'_>,
+    ctx: &Context,
+    impact: &HostDrainImpactOnServices,
+    wait: DrainWaitOptions<'_>,
+) -> Result<()> {
+    wait_for_connection_drain(host, ctx, impact, wait)?;
+    let (ctx, membership) = hand_over_manager_role(host, ctx)?;
+
+    // Check that a manager is reachable first, because ending the membership removes the tunnels.
+    protocol::call_known_managers::<protocol::CertRenewalResponse>(
+        host.state_dir(),
+        &membership,
+        &ControlRequest::Renew,
+    )?;
+    switch_store_and_deregister(host, &ctx, &membership, false)
+}
+
+/// Clears the leaving flag after `error`, and ends the drain if this command began it. Returns
+/// `error`, with a hint if the host is still drained.
+fn cancel_leave(
+    host: &LockedLocalHost<'_>,
+    membership: &FabricMembership,
+    has_drained: bool,
+    error: Error,
+) -> Error {
     let reopen = || {
         host.options
             .build_context(StoreAccessMode::Claim, Interrupt::default())
     };
     let _ = reopen().and_then(|ctx| write_leaving_flag(&ctx, false));
-    let undo = |ctx: Context| drain::end_host_drain_if(&ctx, &membership.name, |_| true);
-    if has_drained && reopen().and_then(undo).is_err() {
-        return Err(error.with_hint("this host is still drained: netpipe host drain --undo"));
+    if !has_drained {
+        return error;
     }
-    Err(error)
+
+    match reopen().and_then(|ctx| drain::end_host_drain_if(&ctx, &membership.name, |_| true)) {
+        Ok(_) => error,
+        Err(_) => error.with_hint("this host is still drained: netpipe host drain --undo"),
+    }
 }
 
 /// Waits for this host's backend connections to drain. A timeout is only a warning, because an idle
@@ -284,7 +315,11 @@ fn switch_store_and_deregister(
 
     let removed = fault_injection::inject_if_due("the membership")
         .and_then(|()| deregister_and_delete_key(host, &leaving));
-    removed.inspect_err(|_| drop(membership.write(state_dir)))
+    if removed.is_err() {
+        // Restore the membership, because the fabric may still list this host.
+        let _ = membership.write(state_dir);
+    }
+    removed
 }
 
 /// Finishes a `leave` that was killed, by removing this host from the fabric. Returns whether there
@@ -374,16 +409,7 @@ fn hand_over_manager_role(
             .build_context(StoreAccessMode::Claim, ctx.interrupt.clone())?;
         let membership =
             FabricMembership::read(host.state_dir())?.ok_or_else(crate::not_in_fabric_error)?;
-        let has_no_role = |(node, _): &(netpipe_registry::fabric::NodeRecord, _)| {
-            !node.manager && node.member.is_none()
-        };
-        if !FabricFileName::CaKey.path(host.state_dir()).exists()
-            && !membership.fabric.managers.contains(&membership.address)
-            && FabricHosts::read(ctx.records.kv()?)?
-                .0
-                .get(&membership.name)
-                .is_none_or(has_no_role)
-        {
+        if has_given_up_manager_role(host.state_dir(), &ctx, &membership)? {
             return Ok((ctx, membership));
         }
 
@@ -396,6 +422,24 @@ fn hand_over_manager_role(
             );
         }
     }
+}
+
+/// Returns whether this host is neither a manager nor a store member, by its own files and by the
+/// store.
+fn has_given_up_manager_role(
+    state_dir: &std::path::Path,
+    ctx: &Context,
+    membership: &FabricMembership,
+) -> Result<bool> {
+    let has_ca_key = FabricFileName::CaKey.path(state_dir).exists();
+    if has_ca_key || membership.fabric.managers.contains(&membership.address) {
+        return Ok(false);
+    }
+
+    let FabricHosts(hosts) = FabricHosts::read(ctx.records.kv()?)?;
+    Ok(hosts
+        .get(&membership.name)
+        .is_none_or(|(node, _)| !node.manager && node.member.is_none()))
 }
 
 /// Replaces the local store's contents with this host's part of `pairs`: its own records, the
@@ -423,5 +467,6 @@ fn replace_embedded_store_records(
         kv.txn(&Txn::unconditional(batch.to_vec()))?;
     }
 
-    netpipe_sys::saved_hostname::write_if_absent(host.state_dir(), name).or_else(|_| Ok(()))
+    let _ = netpipe_sys::saved_hostname::write_if_absent(host.state_dir(), name);
+    Ok(())
 }

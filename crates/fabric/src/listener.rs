@@ -78,16 +78,13 @@ impl ConnectionLimiter {
 
 /// Listens on the wildcard address of `local`'s family, because the host's address may change.
 pub fn bind_control_port(local: IpAddr, port: u16) -> Result<TcpListener> {
-    let listener = TcpListener::bind(SocketAddr::new(default_route_prefix(local).ip(), port));
-    let listener = listener.inspect(|tcp| _ = setsockopt(tcp, sockopt::TcpMaxSeg, &TCP_MSS_BYTES));
-    listener
+    let hint = "stop the program that uses it (`ss -ltnp`), or pass another --control-port to \
+                `fabric init`";
+    let listener = TcpListener::bind(SocketAddr::new(default_route_prefix(local).ip(), port))
         .or_fail_with(|| format!("cannot listen on TCP port {port}"))
-        .map_err(|error| {
-            error.with_hint(
-                "stop the program that uses it (`ss -ltnp`), or pass another --control-port to \
-             `fabric init`",
-            )
-        })
+        .map_err(|error| error.with_hint(hint))?;
+    let _ = setsockopt(&listener, sockopt::TcpMaxSeg, &TCP_MSS_BYTES);
+    Ok(listener)
 }
 
 /// Accepts connections within the limits, one thread each, until the process exits.
@@ -105,21 +102,19 @@ pub fn spawn_rate_limited_accept_loop(
         };
 
         let client = rate_limit_key(client.ip());
-        let thread_limiter = limiter.clone();
-        let handle_connection = handle_connection.clone();
-        let release = move || lock_ignoring_poison(&thread_limiter).release(client);
-        if !lock_ignoring_poison(&limiter).try_acquire(client, Instant::now()) {
+        let is_allowed = lock_ignoring_poison(&limiter).try_acquire(client, Instant::now());
+        if !is_allowed {
             continue;
         }
 
-        let release_at_end = release.clone();
-        let builder = std::thread::Builder::new();
-        let work = move || {
+        let thread_limiter = limiter.clone();
+        let handle_connection = handle_connection.clone();
+        let thread = std::thread::Builder::new().spawn(move || {
             handle_connection(stream);
-            release_at_end();
-        };
-        if builder.spawn(work).is_err() {
-            release();
+            lock_ignoring_poison(&thread_limiter).release(client);
+        });
+        if thread.is_err() {
+            lock_ignoring_poison(&limiter).release(client);
         }
     };
     std::thread::spawn(accept);
@@ -139,11 +134,13 @@ mod tests {
             ["2001:db8::1", "192.0.2.1"].map(|ip| rate_limit_key(ip.parse().unwrap()));
         assert_eq!(rate_limit_key("2001:db8::2:3".parse().unwrap()), flood);
 
+        // A flood fills only its own quota of open connections.
         assert_eq!(
             (0..999).filter(|_| limiter.try_acquire(flood, now)).count(),
             PER_CLIENT_LIMIT.open
         );
         assert!(limiter.try_acquire(other, now));
+        // Short connections are limited by the rate, which starts afresh in the next window.
         for _ in 0..PER_CLIENT_LIMIT.open {
             limiter.release(flood);
         }

@@ -78,8 +78,10 @@ impl MovedStoreAddressPoller {
             });
         }
 
-        (self.last_round, self.next_index) =
-            (Some(Instant::now()), self.next_index + MAX_HOSTS_PER_ROUND);
+        self.last_round = Some(Instant::now());
+        self.next_index += MAX_HOSTS_PER_ROUND;
+
+        // The channel disconnects once all query threads have dropped their senders.
         drop(running_tx);
         let _ = finished_rx.recv_timeout(wait);
     }
@@ -149,11 +151,11 @@ fn sync_ca_and_ask_peer_for_fabric_record(
     // If the manager has a different CA, fetch that CA. A voter that missed a CA rotation and then
     // recovers the store is trusted only once it has the new CA.
     let trusted = ca::read_trusted_digest(state_dir)?;
-    if is_manager
-        && chain
-            .get(1)
-            .is_some_and(|peer_ca| HexBytes32::sha256(peer_ca) != trusted)
-    {
+    // The manager's own certificate comes first in the chain, and its CA second.
+    let has_other_ca = chain
+        .get(1)
+        .is_some_and(|peer_ca| HexBytes32::sha256(peer_ca) != trusted);
+    if is_manager && has_other_ca {
         membership_check::sync_ca_and_removal_from_managers(state_dir, &[peer]);
     }
 

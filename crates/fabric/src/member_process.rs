@@ -75,6 +75,64 @@ pub fn install_restored_data(state_dir: &Path) -> Result<()> {
     std::fs::rename(&from, to).or_file_error("move", &from)
 }
 
+/// Builds the command-line flags of `netpipe kv serve` for this host's member.
+fn build_member_flags(
+    state_dir: &Path,
+    membership: &FabricMembership,
+    peer_urls: &[String],
+) -> Vec<String> {
+    let path = |file: FabricFileName| file.path(state_dir).display().to_string();
+    let fabric = &membership.fabric;
+    let wildcard = default_route_prefix(membership.local).ip();
+    let own_url = raft_peer_url(fabric, membership.address);
+    let peers = peer_urls
+        .iter()
+        .enumerate()
+        .map(|(index, url)| format!("@{index}={url}"));
+    let cluster: Vec<_> = peers
+        .chain([format!("{}={own_url}", membership.name)])
+        .collect();
+    let state = if peer_urls.is_empty() {
+        "new"
+    } else {
+        "existing"
+    };
+    let client_url = https_url(membership.address, fabric.client_port());
+    let is_recovering = FabricFileName::Recover.path(state_dir).exists();
+
+    let flags = [
+        ("state-dir", state_dir.display().to_string()),
+        ("initial-cluster-state", state.into()),
+        ("name", membership.name.clone()),
+        ("data-dir", path(FabricFileName::Member)),
+        ("listen-client", https_url(wildcard, fabric.client_port())),
+        ("advertise-client", client_url),
+        ("listen-peer", https_url(wildcard, fabric.peer_port())),
+        ("advertise-peer", own_url),
+        ("initial-cluster", cluster.join(",")),
+        ("initial-cluster-token", fabric.id.to_string()),
+        ("peer-cert-allowed-cn", STORE_ROOT_USER.into()),
+        ("known-users-only", "true".into()),
+        ("max-learners", "2".into()),
+        ("max-segment-size", TCP_MSS_BYTES.to_string()),
+        ("force-new-cluster", is_recovering.to_string()),
+        ("auto-compaction-retention", "1h".into()),
+    ];
+    let mut flags = Vec::from(flags.map(|(name, value)| format!("--{name}={value}")));
+
+    // Clients and peers use the same TLS files.
+    let certificate = path(FabricFileName::ManagerCertificate);
+    for side in ["", "peer-"] {
+        flags.extend([
+            format!("--{side}cert-file={certificate}"),
+            format!("--{side}key-file={}", path(FabricFileName::Key)),
+            format!("--{side}trusted-ca-file={}", path(FabricFileName::Ca)),
+            format!("--{side}client-cert-auth=true"),
+        ]);
+    }
+    flags
+}
+
 /// The store member's child process. Dropping this value stops the process.
 pub struct MemberProcess(pub Child);
 
@@ -87,57 +145,7 @@ impl MemberProcess {
         peer_urls: &[String],
         log: Stdio,
     ) -> Result<Self> {
-        let path = |file: FabricFileName| file.path(state_dir).display().to_string();
-        let fabric = &membership.fabric;
-        let wildcard = default_route_prefix(membership.local).ip();
-        let own_url = raft_peer_url(fabric, membership.address);
-        let peers = peer_urls
-            .iter()
-            .enumerate()
-            .map(|(index, url)| format!("@{index}={url}"));
-        let cluster: Vec<_> = peers
-            .chain([format!("{}={own_url}", membership.name)])
-            .collect();
-        let state = if cluster.len() > 1 { "existing" } else { "new" };
-
-        let flags = [
-            ("state-dir", state_dir.display().to_string()),
-            ("initial-cluster-state", state.into()),
-            ("name", membership.name.clone()),
-            ("data-dir", path(FabricFileName::Member)),
-            ("listen-client", https_url(wildcard, fabric.client_port())),
-            (
-                "advertise-client",
-                https_url(membership.address, fabric.client_port()),
-            ),
-            ("listen-peer", https_url(wildcard, fabric.peer_port())),
-            ("advertise-peer", own_url),
-            ("initial-cluster", cluster.join(",")),
-            ("initial-cluster-token", fabric.id.to_string()),
-            ("peer-cert-allowed-cn", STORE_ROOT_USER.into()),
-            ("known-users-only", "true".into()),
-            ("max-learners", "2".into()),
-            ("max-segment-size", TCP_MSS_BYTES.to_string()),
-            (
-                "force-new-cluster",
-                FabricFileName::Recover.path(state_dir).exists().to_string(),
-            ),
-            ("auto-compaction-retention", "1h".into()),
-        ];
-
-        let mut flags = Vec::from(flags.map(|(name, value)| format!("--{name}={value}")));
-        for side in ["", "peer-"] {
-            flags.extend([
-                format!(
-                    "--{side}cert-file={}",
-                    path(FabricFileName::ManagerCertificate)
-                ),
-                format!("--{side}key-file={}", path(FabricFileName::Key)),
-                format!("--{side}trusted-ca-file={}", path(FabricFileName::Ca)),
-                format!("--{side}client-cert-auth=true"),
-            ]);
-        }
-
+        let flags = build_member_flags(state_dir, membership, peer_urls);
         let context = || "cannot start the member of the store".to_owned();
         let mut command =
             process::set_cloexec_and_build_self_command(process::ParentDeathPolicy::KillWithParent)

@@ -16,9 +16,9 @@ use netpipe_context::records::membership::FabricMembership;
 use netpipe_context::records::removed_hosts;
 use netpipe_registry::trust::RemovedHosts;
 
-/// The minimum and maximum delay between two queries. The delay doubles each time.
-const QUERY_BACKOFF_RANGE: (Duration, Duration) =
-    (Duration::from_millis(100), Duration::from_secs(8));
+/// The first delay between two queries. The delay doubles each time.
+const MIN_QUERY_DELAY: Duration = Duration::from_millis(100);
+const MAX_QUERY_DELAY: Duration = Duration::from_secs(8);
 
 /// Returns the control addresses of the other managers: those in the host's membership, plus
 /// `extra`.
@@ -83,7 +83,9 @@ fn sync_ca_and_removal_from_one_manager(state_dir: &Path, manager: SocketAddr) -
     let trusted = ca::read_trusted_digest(state_dir)?;
     let request = ControlRequest::Standing { ca: trusted };
 
-    match protocol::call_first_reachable_manager(&[manager], &identity, trusted, &request)?.1 {
+    let (_channel, reply) =
+        protocol::call_first_reachable_manager(&[manager], &identity, trusted, &request)?;
+    match reply {
         RemovalOrCaChangeReply::Unchanged => Ok(()),
         RemovalOrCaChangeReply::Removed(record) => {
             let key_digest = pki::PublicKey::from_pair(&identity.key).digest();
@@ -136,28 +138,30 @@ impl RemovalAndCaPoller {
 
 fn run_ca_and_removal_sync_loop(state_dir: &Path, managers_rx: &Receiver<Option<Vec<SocketAddr>>>) {
     let mut managers = None;
-    let mut delay = QUERY_BACKOFF_RANGE.0;
+    let mut delay = MIN_QUERY_DELAY;
     let mut next_poll = Instant::now();
 
     loop {
-        let timeout = managers
-            .as_ref()
-            .map(|_| next_poll.saturating_duration_since(Instant::now()));
-        match managers_rx.recv_timeout(timeout.unwrap_or(Duration::MAX)) {
+        let is_paused = managers.is_none();
+        let timeout = if is_paused {
+            Duration::MAX
+        } else {
+            next_poll.saturating_duration_since(Instant::now())
+        };
+        match managers_rx.recv_timeout(timeout) {
             Ok(new_managers) if new_managers == managers => {}
             Ok(new_managers) => {
-                (managers, delay, next_poll) =
-                    (new_managers, QUERY_BACKOFF_RANGE.0, Instant::now());
+                managers = new_managers;
+                delay = MIN_QUERY_DELAY;
+                next_poll = Instant::now();
             }
             Err(RecvTimeoutError::Timeout) => {
                 sync_ca_and_removal_from_managers(
                     state_dir,
                     managers.as_deref().unwrap_or_default(),
                 );
-                (next_poll, delay) = (
-                    Instant::now() + delay,
-                    (2 * delay).min(QUERY_BACKOFF_RANGE.1),
-                );
+                next_poll = Instant::now() + delay;
+                delay = (2 * delay).min(MAX_QUERY_DELAY);
             }
             Err(RecvTimeoutError::Disconnected) => return,
         }

@@ -104,10 +104,8 @@ fn certificate_params(name: &str, lifetime_secs: u64) -> CertificateParams {
     params.distinguished_name.push(DnType::CommonName, name);
 
     let time_at = |seconds| rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(seconds);
-    (params.not_before, params.not_after) = (
-        time_at(unix_now_secs().saturating_sub(CERT_BACKDATE_SECS)),
-        time_at(unix_now_secs() + lifetime_secs),
-    );
+    params.not_before = time_at(unix_now_secs().saturating_sub(CERT_BACKDATE_SECS));
+    params.not_after = time_at(unix_now_secs() + lifetime_secs);
     params
 }
 
@@ -251,14 +249,11 @@ pub fn was_issued_since(
     ca: &CertificateDer<'_>,
     since: u64,
 ) -> bool {
-    let earlier = verify_certificate(
-        certificate,
-        &[],
-        ca,
-        since.saturating_sub(CERT_BACKDATE_SECS + 1),
-        None,
-    );
-    verify_certificate(certificate, &[], ca, unix_now_secs(), None).is_ok() && earlier.is_err()
+    // A certificate records no issue time, so test whether it was already valid just before
+    // `since`.
+    let is_valid_at = |at| verify_certificate(certificate, &[], ca, at, None).is_ok();
+    let just_before = since.saturating_sub(CERT_BACKDATE_SECS + 1);
+    is_valid_at(unix_now_secs()) && !is_valid_at(just_before)
 }
 
 /// Returns whether a certificate is valid now and for `name`, with at least half of its lifetime
@@ -292,9 +287,10 @@ pub fn certificate_needs_renewal(
     name: Option<&str>,
 ) -> bool {
     let read = |file: FabricFileName| pem_to_der(&file.read(state_dir).ok()?).ok();
-    !read(file)
-        .zip(read(FabricFileName::Ca))
-        .is_some_and(|(certificate, ca)| has_half_lifetime_left(&certificate, &ca, name))
+    match (read(file), read(FabricFileName::Ca)) {
+        (Some(certificate), Some(ca)) => !has_half_lifetime_left(&certificate, &ca, name),
+        _ => true,
+    }
 }
 
 #[cfg(test)]
@@ -314,41 +310,22 @@ mod tests {
         let host = pem_to_der(&ca.issue_host_certificate(&key).unwrap()).unwrap();
         let [ca, other] = [ca, other].map(|authority| pem_to_der(&authority.certificate).unwrap());
 
-        assert_eq!(
-            verify_certificate(&manager, &[], &ca, unix_now_secs(), Some(MANAGER_TLS_NAME)),
-            Ok(())
-        );
-        assert_eq!(
-            verify_certificate(&manager, &[], &ca, unix_now_secs(), Some("192.0.2.1")),
-            Ok(())
-        );
-        assert_eq!(
-            verify_certificate(&host, &[], &ca, unix_now_secs(), None),
-            Ok(())
-        );
-        assert!(
-            verify_certificate(&host, &[], &ca, unix_now_secs(), Some(MANAGER_TLS_NAME)).is_err()
-        );
-        assert!(
-            verify_certificate(
-                &manager,
-                &[],
-                &other,
-                unix_now_secs(),
-                Some(MANAGER_TLS_NAME)
-            )
-            .is_err()
-        );
-        assert!(
-            verify_certificate(
-                &host,
-                &[],
-                &ca,
-                unix_now_secs() + CERT_LIFETIME_SECS + SECONDS_PER_DAY,
-                None
-            )
-            .is_err()
-        );
+        let now = unix_now_secs();
+        let verify = |certificate, ca, at, name| verify_certificate(certificate, &[], ca, at, name);
+
+        // A manager's certificate is valid for the managers' name and for its address.
+        assert_eq!(verify(&manager, &ca, now, Some(MANAGER_TLS_NAME)), Ok(()));
+        assert_eq!(verify(&manager, &ca, now, Some("192.0.2.1")), Ok(()));
+
+        // A host's certificate has no name.
+        assert_eq!(verify(&host, &ca, now, None), Ok(()));
+        assert!(verify(&host, &ca, now, Some(MANAGER_TLS_NAME)).is_err());
+
+        // Neither is valid under another CA, or after its lifetime.
+        let after_expiry = now + CERT_LIFETIME_SECS + SECONDS_PER_DAY;
+        assert!(verify(&manager, &other, now, Some(MANAGER_TLS_NAME)).is_err());
+        assert!(verify(&host, &ca, after_expiry, None).is_err());
+
         assert_eq!(PublicKey::from_certificate(&host), Some(key));
     }
 

@@ -166,22 +166,34 @@ impl From<&Error> for ErrorResponse {
     }
 }
 
+// The exit codes of `netpipe`, by which an error response names its kind.
+const STATUS_USAGE: i32 = 2;
+const STATUS_CONFLICT: i32 = 3;
+const STATUS_NOT_FOUND: i32 = 4;
+
+// The limits on how much of a peer's error is shown.
+const MAX_ERROR_TEXT_CHARS: usize = 8192;
+const MAX_ERROR_HINTS: usize = 8;
+
 impl From<ErrorResponse> for Error {
     fn from(response: ErrorResponse) -> Self {
         let sanitize = |text: &str| {
             let printable = text.chars().filter(|c| !c.is_control() || *c == '\n');
-            String::from_iter(printable.take(8192))
+            String::from_iter(printable.take(MAX_ERROR_TEXT_CHARS))
         };
 
-        let error = match response.status {
-            _ if response.is_temporary => Self::unreachable,
-            2 => Self::usage,
-            3 => Self::conflict,
-            4 => Self::not_found,
-            _ => Self::failed,
-        }(sanitize(&response.text));
-        let hints = response.hints.iter().take(8);
-        hints.fold(error, |error, hint| error.with_hint(sanitize(hint)))
+        let text = sanitize(&response.text);
+        let mut error = match response.status {
+            _ if response.is_temporary => Self::unreachable(text),
+            STATUS_USAGE => Self::usage(text),
+            STATUS_CONFLICT => Self::conflict(text),
+            STATUS_NOT_FOUND => Self::not_found(text),
+            _ => Self::failed(text),
+        };
+        for hint in response.hints.iter().take(MAX_ERROR_HINTS) {
+            error = error.with_hint(sanitize(hint));
+        }
+        error
     }
 }
 
@@ -269,6 +281,8 @@ impl ControlChannel {
 
     /// Connects to a controller without authenticating it.
     pub fn connect_unverified(address: SocketAddr, identity: &HostTlsIdentity) -> Result<Self> {
+        // Retry at a random interval of up to about a second, so that concurrent callers spread
+        // out.
         let [jitter] = pki::random_bytes()?;
         let interval = Duration::from_millis(200 + 3 * u64::from(jitter));
         let retry_timer = Interrupt::default().retry_timer(BUSY_RETRY_TIMEOUT, interval);
@@ -277,18 +291,17 @@ impl ControlChannel {
             let tls = identity.new_client_connection()?;
             let opened = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT)
                 .and_then(|tcp| Self::handshake(tcp, tls));
-            match opened {
-                // Retry: the listener closes connections that exceed its limits.
-                Err(error)
-                    if matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe)
-                        && retry_timer.sleep_before_retry()? => {}
-                opened => {
-                    return opened.map_err(|error| {
-                        Error::unreachable(format!(
-                            "the fabric's controller does not respond: {error}"
-                        ))
-                    });
-                }
+            let error = match opened {
+                Ok(channel) => return Ok(channel),
+                Err(error) => error,
+            };
+
+            // The listener closes connections that exceed its limits, so retry those.
+            let is_busy = matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe);
+            if !is_busy || !retry_timer.sleep_before_retry()? {
+                return Err(Error::unreachable(format!(
+                    "the fabric's controller does not respond: {error}"
+                )));
             }
         }
     }

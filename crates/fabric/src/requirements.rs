@@ -96,7 +96,7 @@ impl FabricPreflightConfig {
         let default_address = underlay::choose_default_address().ok();
         let planned = self.fabric.managers.first().copied();
         let underlay_options = UnderlayOptions {
-            advertise: planned.filter(|_| planned != default_address),
+            advertise: planned.filter(|&address| Some(address) != default_address),
             ..UnderlayOptions::default()
         };
 
@@ -116,7 +116,8 @@ impl FabricPreflightConfig {
     /// fabric.
     pub fn check_kernel_and_ports(&self, ctx: &Context) -> Result<IpAddr> {
         let local = self.source_address_to_managers()?;
-        self.check_host_with_address(ctx, local).map(|()| local)
+        self.check_host_with_address(ctx, local)?;
+        Ok(local)
     }
 
     fn source_address_to_managers(&self) -> Result<IpAddr> {
@@ -145,34 +146,35 @@ impl FabricPreflightConfig {
     /// cannot be read counts as open. A peer whose address is unknown is passed as
     /// [`sample_external_address`], and appears as `ADDRESS` in the rules.
     pub fn check_firewall(&self, ctx: &Context, peers: &[IpAddr]) -> MissingFirewallRules {
-        let check = || {
-            let mut fabric_ctx = ctx.clone();
-            if fabric_ctx.membership.is_none() {
-                let local =
-                    underlay::source_address_towards(peers, peers.iter().any(IpAddr::is_ipv6))?;
-                let local = local.ok_or_else(|| self.manager_unreachable_error())?;
-                fabric_ctx.membership = Some(Arc::new(self.build_trial_membership(ctx, local)?));
-            }
+        self.find_missing_rules(ctx, peers).unwrap_or_default()
+    }
 
-            let mut collector = FirewallBlockerCollector::new(&fabric_ctx)?;
-            let mut blocked = Vec::new();
-            for &peer in peers {
-                let is_vxlan = self.transport() == FabricTransport::Vxlan;
-                if collector.check_fabric_peer(peer, true)? && is_vxlan {
-                    blocked.push(peer);
-                }
-            }
+    fn find_missing_rules(&self, ctx: &Context, peers: &[IpAddr]) -> Result<MissingFirewallRules> {
+        // The check needs a membership, so use a trial one on a host that is in no fabric yet.
+        let is_ipv6 = peers.iter().any(IpAddr::is_ipv6);
+        let mut fabric_ctx = ctx.clone();
+        if fabric_ctx.membership.is_none() {
+            let local = underlay::source_address_towards(peers, is_ipv6)?
+                .ok_or_else(|| self.manager_unreachable_error())?;
+            fabric_ctx.membership = Some(Arc::new(self.build_trial_membership(ctx, local)?));
+        }
 
-            let placeholder =
-                sample_external_address(peers.iter().any(IpAddr::is_ipv6)).to_string();
-            let rules = collector
-                .blockers
-                .iter()
-                .map(|blocker| blocker.fix.replace(&placeholder, "ADDRESS"))
-                .collect();
-            Ok::<_, Error>(MissingFirewallRules { rules, blocked })
-        };
-        check().unwrap_or_default()
+        let mut collector = FirewallBlockerCollector::new(&fabric_ctx)?;
+        let mut blocked = Vec::new();
+        for &peer in peers {
+            let is_blocked = collector.check_fabric_peer(peer, true)?;
+            if is_blocked && self.transport() == FabricTransport::Vxlan {
+                blocked.push(peer);
+            }
+        }
+
+        let placeholder = sample_external_address(is_ipv6).to_string();
+        let rules = collector
+            .blockers
+            .iter()
+            .map(|blocker| blocker.fix.replace(&placeholder, "ADDRESS"))
+            .collect();
+        Ok(MissingFirewallRules { rules, blocked })
     }
 
     /// Checks that this host can connect to a manager's control port.

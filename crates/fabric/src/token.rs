@@ -60,11 +60,11 @@ impl FromStr for TokenId {
         }
 
         let is_id = text.len() == ID_DIGITS && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-        let id = u64::from_str_radix(text, 16).ok().filter(|_| is_id);
-        id.map(Self).ok_or_else(|| {
-            Error::usage("this is neither a token nor a token ID")
-                .with_hint("see `netpipe fabric token list`")
-        })
+        match u64::from_str_radix(text, 16) {
+            Ok(id) if is_id => Ok(Self(id)),
+            _ => Err(Error::usage("this is neither a token nor a token ID")
+                .with_hint("see `netpipe fabric token list`")),
+        }
     }
 }
 
@@ -91,6 +91,7 @@ impl JoinToken {
         let (expires, rest) = rest.split_first_chunk()?;
         let (port, mut rest) = rest.split_first_chunk()?;
 
+        // Each manager's address follows its length in bytes.
         let mut managers = Vec::new();
         while let Some((length, after)) = rest.split_first() {
             let (address, after) = after.split_at_checked(usize::from(*length))?;
@@ -138,6 +139,7 @@ impl FromStr for JoinToken {
 
     /// Parses a join token. Errors never quote the text, which may be a secret.
     fn from_str(text: &str) -> Result<Self> {
+        // A token read from a file may start with a byte order mark.
         let text = text.trim_start_matches('\u{feff}').trim();
         let hint = "`netpipe fabric token` on a manager prints one, in a single line";
         let Some(rest) = text
@@ -256,6 +258,7 @@ mod properties {
     /// all at the checksum.
     #[test]
     fn any_bytes_are_a_token_that_prints_as_them_or_are_refused() {
+        // The fixed fields take 58 bytes. One IPv4 manager follows.
         let sample = [&[0; 58][..], &[4, 192, 0, 2, 1]].concat();
         netpipe_fuzz::fuzz_bytes(300, &[sample], &|body| {
             let bytes = [body, &HexBytes32::sha256(body).0[..CHECKSUM_BYTES]].concat();

@@ -37,6 +37,12 @@ const MIN_MTU: u32 = 1000;
 /// The highest MTU that is used. Larger packets gain nothing, and tunnels are limited to 64 KiB.
 const MAX_MTU: u32 = 9000;
 
+/// The MTU that is assumed if the interface's MTU is unknown.
+const DEFAULT_MTU: u32 = 1500;
+
+/// The maximum number of other hosts towards which a new address and its path MTU are determined.
+const MAX_SAMPLED_PEERS: usize = 8;
+
 /// The number of ports to try when the fabric's WireGuard port is taken.
 const MAX_WIREGUARD_PORT_ATTEMPTS: usize = 64;
 
@@ -97,19 +103,28 @@ pub fn is_routable_unicast(ip: IpAddr) -> bool {
     !(is_link_local || ip.is_loopback() || ip.is_unspecified() || ip.is_multicast())
 }
 
+/// Returns whether a link's name is that of a container engine's bridge.
+fn is_engine_bridge(link: &Link) -> bool {
+    const DOCKER_SHORT_ID_LEN: usize = 12;
+
+    // Docker names a network's bridge `br-` plus its ID; a name like `br-lan` belongs to the
+    // administrator.
+    let is_id = |id: &str| {
+        id.len() == DOCKER_SHORT_ID_LEN && id.bytes().all(|byte| byte.is_ascii_hexdigit())
+    };
+    let has_engine_prefix = ["docker", "podman", "cni"]
+        .iter()
+        .any(|prefix| link.name.starts_with(prefix));
+    has_engine_prefix || link.name.strip_prefix("br-").is_some_and(is_id)
+}
+
 /// Returns the host's routable addresses, except those on container engines' bridges and those
 /// inside tenants.
 fn list_interface_addresses() -> Result<Vec<IpNetwork>> {
     let mut netlink = open_netlink()?;
     let mut engine_bridges = links::list(&mut netlink)?;
-    engine_bridges.retain(|link| {
-        // Docker names a network's bridge `br-` plus its ID; a name like `br-lan` belongs to the
-        // administrator.
-        let is_id = |id: &str| id.len() == 12 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
-        let mut prefixes = ["docker", "podman", "cni"].iter();
-        prefixes.any(|prefix| link.name.starts_with(prefix))
-            || link.name.strip_prefix("br-").is_some_and(is_id)
-    });
+    engine_bridges.retain(is_engine_bridge);
+
     Ok(links::list_non_tenant_addresses(&mut netlink)?
         .into_iter()
         .filter(|address| {
@@ -226,19 +241,28 @@ pub fn choose_pinned_vpn_or_secondary_link(
             .ok()
             .map(|route| route.link)
     };
-    let is_private = link
+    let is_vpn = link
         .kind
         .as_deref()
-        .is_some_and(|kind| VPN_LINK_KINDS.contains(&kind))
-        || !shares_subnet
-            && egress_link(default_route_lookup_address(membership.local.is_ipv6()))
-                .is_some_and(|index| index != link.index);
+        .is_some_and(|kind| VPN_LINK_KINDS.contains(&kind));
+    if !is_vpn {
+        let default_destination = default_route_lookup_address(membership.local.is_ipv6());
+        let is_secondary = !shares_subnet
+            && egress_link(default_destination).is_some_and(|index| index != link.index);
+        if !is_secondary {
+            return Ok(None);
+        }
+    }
 
     let mut peers = membership.overlay_config().peer_hosts(hosts).peekable();
-    let leads_to_all = is_private
-        && peers.peek().is_some()
-        && peers.all(|(_, vtep)| egress_link(vtep.address) == Some(link.index));
-    Ok(link.name.parse().ok().filter(|_| leads_to_all))
+    let has_peers = peers.peek().is_some();
+    let leads_to_all =
+        has_peers && peers.all(|(_, vtep)| egress_link(vtep.address) == Some(link.index));
+    Ok(if leads_to_all {
+        link.name.parse().ok()
+    } else {
+        None
+    })
 }
 
 /// Chooses a new host's WireGuard port: the `requested` port, or else the first free port starting
@@ -250,13 +274,13 @@ pub fn choose_wireguard_port(
 ) -> Result<Option<u16>> {
     // Only WireGuard needs a free port. VXLAN can share its port with the kernel's other tunnels,
     // and a conflict is reported later.
-    let Some(fabric_port) = fabric
-        .port
-        .filter(|_| fabric.transport == FabricTransport::Wireguard)
-    else {
-        return requested.map_or(Ok(None), |_| {
-            Err(Error::usage("only WireGuard has a port for each host").with_hint("omit --port"))
-        });
+    let (FabricTransport::Wireguard, Some(fabric_port)) = (fabric.transport, fabric.port) else {
+        if requested.is_some() {
+            return Err(
+                Error::usage("only WireGuard has a port for each host").with_hint("omit --port")
+            );
+        }
+        return Ok(None);
     };
 
     // Test both address families, because WireGuard binds its port in both.
@@ -317,7 +341,7 @@ pub fn local_address_behind_nat(membership: &FabricMembership) -> Option<IpAddr>
 }
 
 pub fn link_mtu_or_default(local: IpAddr) -> Result<u32> {
-    Ok(mtu_of_link_with_address(local)?.map_or(1500, |mtu| mtu.min(MAX_MTU)))
+    Ok(mtu_of_link_with_address(local)?.map_or(DEFAULT_MTU, |mtu| mtu.min(MAX_MTU)))
 }
 
 /// Returns the path MTU: the interface's MTU, unless pings show that the path to a peer has a lower
@@ -373,7 +397,7 @@ pub fn desired_address_and_mtu(
         .filter(|(_, vtep)| !vtep.behind_nat);
     let peers: Vec<_> = peers.map(|(_, vtep)| (vtep.address, vtep.mtu)).collect();
     let is_free = |ip: &IpAddr| peers.iter().all(|(peer_ip, _)| peer_ip != ip);
-    let sample = &peers[..peers.len().min(8)];
+    let sample = &peers[..peers.len().min(MAX_SAMPLED_PEERS)];
     let others = sample
         .iter()
         .map(|(ip, _)| ip)
@@ -383,20 +407,20 @@ pub fn desired_address_and_mtu(
         .filter(|ip| *ip != membership.address)
         .collect();
 
-    let local = source_address_towards(&others, membership.local.is_ipv6())?.filter(is_free);
-    if let Some((local, pinned)) = local.zip(membership.fixed.link.as_ref())
+    // The new address must be free, and on the pinned link if there is one.
+    let source = source_address_towards(&others, membership.local.is_ipv6())?;
+    let Some(local) = source.filter(is_free) else {
+        return Ok(None);
+    };
+    if let Some(pinned) = &membership.fixed.link
         && find_link_by_address(local)?.is_none_or(|link| link.name != pinned.as_str())
     {
         return Ok(None);
     }
 
-    let with_mtu = |local| {
-        Ok((
-            local,
-            probe_path_mtu(local, sample)?.min(membership.chosen.1),
-        ))
-    };
-    local.map(with_mtu).transpose()
+    let (_, chosen_mtu) = membership.chosen;
+    let mtu = probe_path_mtu(local, sample)?.min(chosen_mtu);
+    Ok(Some((local, mtu)))
 }
 
 /// Publishes the host's tunnel endpoint (VTEP) record. Holds the address that was published last,
@@ -418,13 +442,13 @@ impl VtepPublisher {
         let addresses = addresses_to_publish()?;
         let change = |vtep: &mut VtepRecord| {
             vtep.addresses.clone_from(&addresses);
-            (vtep.address, vtep.mtu, vtep.subnets) =
-                (membership.address, membership.mtu, subnets.clone());
-            (vtep.behind_nat, vtep.member_fails) = (membership.behind_nat, member_fails);
-            (vtep.port, vtep.local) = (
-                wireguard_port(membership),
-                local_address_behind_nat(membership),
-            );
+            vtep.subnets.clone_from(&subnets);
+            vtep.address = membership.address;
+            vtep.mtu = membership.mtu;
+            vtep.behind_nat = membership.behind_nat;
+            vtep.member_fails = member_fails;
+            vtep.port = wireguard_port(membership);
+            vtep.local = local_address_behind_nat(membership);
             vtep.reachable_hosts.clone_from(reachable_hosts);
         };
 
@@ -436,10 +460,10 @@ impl VtepPublisher {
 
         let previous = self.0.filter(|(ip, _)| *ip == membership.address);
         let overwrites = previous.map_or(0, |(_, overwrites)| overwrites);
-        if overwrites >= MAX_ADDRESS_OVERWRITES
-            && stored.address != membership.address
-            && membership.local != membership.chosen.0
-        {
+        let is_overwrite = stored.address != membership.address;
+        let (chosen_address, _) = membership.chosen;
+        let has_changed_address = membership.local != chosen_address;
+        if overwrites >= MAX_ADDRESS_OVERWRITES && is_overwrite && has_changed_address {
             return Err(Error::conflict(format!(
                 "the machine at {} has this host's key: if this one is its clone, run `netpipe \
                  fabric leave --force` here",
@@ -448,7 +472,7 @@ impl VtepPublisher {
         }
 
         update_record_with_cas(cache, &keys::vtep_key(&membership.name), change)?;
-        let overwrites = overwrites + usize::from(stored.address != membership.address);
+        let overwrites = overwrites + usize::from(is_overwrite);
         self.0 = Some((membership.address, overwrites));
         Ok(())
     }

@@ -48,11 +48,10 @@ impl DailyBackupScheduler {
             fabric_id_infix(membership)
         ));
 
-        if path.exists()
-            || self
-                .last_attempt
-                .is_some_and(|attempted_at| attempted_at.elapsed() < MIN_ATTEMPT_INTERVAL)
-        {
+        let is_too_soon = self
+            .last_attempt
+            .is_some_and(|attempted_at| attempted_at.elapsed() < MIN_ATTEMPT_INTERVAL);
+        if path.exists() || is_too_soon {
             return Ok(());
         }
 
@@ -68,19 +67,19 @@ impl DailyBackupScheduler {
 pub fn remove_all(state_dir: &Path, membership: &FabricMembership) -> Result<()> {
     remove_files(&list_backups(state_dir, membership))?;
 
-    let entries = std::fs::read_dir(membership::backup_dir_path(state_dir));
-    let mut unfinished = Vec::from_iter(
-        entries
-            .into_iter()
+    // Also delete backups that were never written to the end.
+    let infix = fabric_id_infix(membership);
+    if let Ok(entries) = std::fs::read_dir(membership::backup_dir_path(state_dir)) {
+        let unfinished: Vec<_> = entries
             .flatten()
-            .flatten()
-            .map(|entry| entry.path()),
-    );
-    unfinished.retain(|path| {
-        file_name_str(path).contains(&fabric_id_infix(membership))
-            && file_name_str(path).ends_with(".new")
-    });
-    remove_files(&unfinished)?;
+            .map(|entry| entry.path())
+            .filter(|path| {
+                let name = file_name_str(path);
+                name.contains(&infix) && name.ends_with(".new")
+            })
+            .collect();
+        remove_files(&unfinished)?;
+    }
 
     // Remove the directory only if it is empty.
     let _ = std::fs::remove_dir(membership::backup_dir_path(state_dir));

@@ -41,21 +41,17 @@ pub struct BackupSummary {
 pub fn write_and_record_backup(ctx: &Context, path: &Path) -> Result<BackupSummary> {
     file::require_safe_to_overwrite(path)?;
 
-    let read_backup = |admin: FabricAdminClient| {
-        Ok((
-            read_store_into_backup(&admin, &ctx.state_dir, ctx.records.shared_store_config())?,
-            admin,
-        ))
-    };
-    let result = FabricAdminClient::open_for_command(ctx, "create a backup").and_then(read_backup);
-    let (backup, admin) = result.map_err(|error: Error| {
-        match membership::list_daily_backups(&ctx.state_dir).pop() {
+    let hint_at_daily_backup =
+        |error: Error| match membership::list_daily_backups(&ctx.state_dir).pop() {
             Some(latest) if error.kind() == ErrorKind::Unreachable => {
                 error.with_hint(format!("the latest daily backup is {}", latest.display()))
             }
             _ => error,
-        }
-    })?;
+        };
+    let admin = FabricAdminClient::open_for_command(ctx, "create a backup")
+        .map_err(hint_at_daily_backup)?;
+    let backup = read_store_into_backup(&admin, &ctx.state_dir, ctx.records.shared_store_config())
+        .map_err(hint_at_daily_backup)?;
 
     backup.write(path)?;
 
@@ -108,6 +104,7 @@ fn read_store_into_backup(
         ]
     };
 
+    // Read page by page. The first page fixes the revision for all later pages.
     let taken_at = unix_now_secs();
     let mut revision = 0;
     let mut pairs = Vec::new();
@@ -120,8 +117,10 @@ fn read_store_into_backup(
                 revision = page.revision;
             }
 
-            let next_key = page.kvs.last().filter(|_| page.more);
-            let next_key = next_key.map(|last| [&last.key[..], b"\0"].concat());
+            let next_key = match page.kvs.last() {
+                Some(last) if page.more => Some([&last.key[..], b"\0"].concat()),
+                _ => None,
+            };
             let kept = page
                 .kvs
                 .into_iter()
