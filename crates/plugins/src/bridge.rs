@@ -9,9 +9,12 @@ use netpipe_context::{Context, links};
 use netpipe_host::bridge::{self, DesiredBridgeConfig};
 use netpipe_spec::{AttachLinkOptions, IfName, VlanProtocol};
 
+/// The length of the short form of a network ID, as `docker network ls` prints it.
+const SHORT_ID_LEN: usize = 12;
+
 /// Derives a bridge name from the engine's network ID, for a network whose options name no link.
 pub fn name_for_network_id(id: &str) -> Option<IfName> {
-    format!("npb{}", id.get(..12)?).parse().ok()
+    format!("npb{}", id.get(..SHORT_ID_LEN)?).parse().ok()
 }
 
 /// Creates the bridge from a network's options, unless it exists.

@@ -43,11 +43,16 @@ pub(super) fn rewrite_as_netpipe_options(options: &mut DriverOptionMap) -> Resul
         options.entry("mtu".into()).or_insert(mtu);
     }
 
-    let name = take_text_option(options, BRIDGE_NAME_OPTION).map(|name| name.parse::<IfName>());
-    name.transpose()
-        .map_err(|error| error.with_prefix(&format!("option `{BRIDGE_NAME_OPTION}`")))
+    let Some(name) = take_text_option(options, BRIDGE_NAME_OPTION) else {
+        return Ok(None);
+    };
+    let name = name
+        .parse::<IfName>()
+        .map_err(|error| error.with_prefix(&format!("option `{BRIDGE_NAME_OPTION}`")))?;
+    Ok(Some(name))
 }
 
+/// Drops the options that are unset, and rewrites the macvlan and ipvlan options as `mode`.
 fn rewrite_mode_options(options: &mut DriverOptionMap) -> Result<()> {
     options.retain(|key, value| {
         !VALUES_MEANING_UNSET.contains(&(key.as_str(), json_to_string(value).as_str()))
@@ -73,8 +78,9 @@ fn rename_macvlan_or_ipvlan_mode_key(options: &mut DriverOptionMap, kind: LinkKi
         return Ok(());
     };
 
-    let mode = mode_text.parse::<NicSubinterfaceMode>();
-    let mode = mode.map_err(|error| error.with_prefix(&format!("option `{key}`")))?;
+    let mode = mode_text
+        .parse::<NicSubinterfaceMode>()
+        .map_err(|error| error.with_prefix(&format!("option `{key}`")))?;
     if mode.link_kind() != kind {
         let mode_kind = mode.link_kind();
         let message = format!("option `{key}`: `{mode}` is a mode of {mode_kind}");
@@ -132,14 +138,16 @@ pub(super) fn take_option_with_one_allowed_value(
     allowed: &str,
     hint: &str,
 ) -> Result<()> {
+    let Some(value) = take_text_option(options, key) else {
+        return Ok(());
+    };
+
     let is_bool = ["true", "false"].contains(&allowed);
-    match take_text_option(options, key) {
-        Some(value) if is_bool && parse_go_bool(&value) == parse_go_bool(allowed) => Ok(()),
-        Some(value) if value != allowed && !value.is_empty() => {
-            Err(unsupported_option_error(key, &value, hint))
-        }
-        _ => Ok(()),
+    let is_same_bool = is_bool && parse_go_bool(&value) == parse_go_bool(allowed);
+    if value.is_empty() || value == allowed || is_same_bool {
+        return Ok(());
     }
+    Err(unsupported_option_error(key, &value, hint))
 }
 
 pub(super) fn unsupported_option_error(key: &str, value: &str, hint: &str) -> Error {
@@ -277,10 +285,9 @@ fn find_subnet_outside_network(
     };
 
     let allows_other_family = network_subnets.is_empty() || subnets.iter().any(is_inside);
-    subnets
-        .iter()
-        .copied()
-        .find(|subnet| !(is_inside(subnet) || allows_other_family && is_other_family(subnet)))
+    let is_accepted =
+        |subnet: &IpNetwork| is_inside(subnet) || (allows_other_family && is_other_family(subnet));
+    subnets.iter().copied().find(|subnet| !is_accepted(subnet))
 }
 
 #[cfg(test)]

@@ -33,6 +33,8 @@ pub(crate) fn grant_api_access_or_warn(ctx: &Context, id: &str, record: &Attachm
     }
 }
 
+/// Marks the attachment as a user of the discovery API, and waits for the agent to open the port. A
+/// timeout is not an error.
 fn register_and_await_port(ctx: &Context, id: &str, record: &AttachmentRecord) -> Result<()> {
     let mut container = ContainerDescription::default();
     id.clone_into(&mut container.id);
@@ -57,6 +59,10 @@ fn register_and_await_port(ctx: &Context, id: &str, record: &AttachmentRecord) -
         .retry_timer(PORT_OPEN_TIMEOUT, PORT_POLL_INTERVAL);
     let is_open =
         || listeners::list_bound_ports(L4Protocol::Tcp).contains(&DISCOVERY_API_ADDR.port());
-    while !resolved_target.netns.run_inside(is_open)? && retry_timer.sleep_before_retry()? {}
+    while !resolved_target.netns.run_inside(is_open)? {
+        if !retry_timer.sleep_before_retry()? {
+            break;
+        }
+    }
     Ok(())
 }

@@ -55,7 +55,8 @@ impl PluginNetworkOptions {
             return Err(Error::usage(message).with_hint(hint));
         }
 
-        driver_options.reject_unknown().map(|()| options)
+        driver_options.reject_unknown()?;
+        Ok(options)
     }
 
     /// Builds the attach arguments for a container with `addresses`. If the network names no link,
@@ -65,10 +66,11 @@ impl PluginNetworkOptions {
         addresses: Vec<AddressSpec>,
         hint: &str,
     ) -> Result<AttachLinkArgs> {
-        let link = self.link.clone();
+        let Some(link) = self.link.clone() else {
+            return Err(Error::usage("the network specifies no link").with_hint(hint));
+        };
         Ok(AttachLinkArgs {
-            link: link
-                .ok_or_else(|| Error::usage("the network specifies no link").with_hint(hint))?,
+            link,
             addresses,
             options: self.attach.clone(),
         })
@@ -110,12 +112,11 @@ pub(super) fn take_link_option(options: &mut DriverOptions) -> Result<Option<Str
         }
     }
 
-    match link {
-        None => Ok(options
-            .take_text("network")?
-            .map(|name| format!("net:{name}"))),
-        link => Ok(link),
+    if link.is_some() {
+        return Ok(link);
     }
+    let network = options.take_text("network")?;
+    Ok(network.map(|name| format!("net:{name}")))
 }
 
 pub(super) fn take_attach_options(options: &mut DriverOptions) -> Result<AttachLinkOptions> {

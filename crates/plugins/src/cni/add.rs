@@ -62,6 +62,7 @@ struct AddOperation<'a> {
 }
 
 impl AddOperation<'_> {
+    /// Connects the container, and returns the CNI result.
     fn run(&mut self) -> Result<Value, CniError> {
         let ctx = self.ctx;
         let config = self.config;
@@ -90,19 +91,20 @@ impl AddOperation<'_> {
             self.configure_host_as_gateway(&record, bridge.as_ref(), &result, gateway)?;
         }
 
+        // The chain is lazy: netpipe's nameserver is looked up only if no other source has DNS
+        // settings.
         let agent_dns =
             std::iter::once_with(|| netpipe_dns::find_usable_netpipe_nameserver(ctx, &record))
                 .flatten()
                 .map(|server| json!({ "nameservers": [server] }));
-        let dns = config
+        let dns_candidates = config
             .dns
             .clone()
             .into_iter()
             .chain(ipam_result.dns)
             .chain(agent_dns);
-        Ok(result
-            .merged_with_prev_result(prev_result, dns)
-            .into_json(config.require_supported_version()?))
+        let result = result.merged_with_prev_result(prev_result, dns_candidates);
+        Ok(result.into_json(config.require_supported_version()?))
     }
 
     /// Attaches the container. Returns the attachment record, and the IPAM result with its
@@ -111,27 +113,29 @@ impl AddOperation<'_> {
         let ctx = self.ctx;
         let config = self.config;
         let target = self.cni_env.container_target()?;
-        let (labels, role) = labels::read_container_labels(self.cni_env, config, &|text| {
-            ctx.warn_once(text.into());
-        })?;
+        let (labels, compose_identity) =
+            labels::read_container_labels(self.cni_env, config, &|text| {
+                ctx.warn_once(text.into());
+            })?;
         let mut args = self.network.build_attach_args(ctx, labels.lists?)?;
 
+        // Choose the addresses, through the IPAM plugin if there is one.
         let mut netns_state = None;
         let CniAddressPlan {
             mut ipam_result,
             pool,
-        } = match self.delegate {
-            Some(_) => self.allocate_from_ipam_plugin(
-                netns_state.insert(engine_network::read_container_netns_snapshot(ctx, &target)?),
-                &mut args,
-            )?,
-            None => self.network.fill_address_args(ctx, &mut args)?,
+        } = if self.delegate.is_some() {
+            let snapshot = engine_network::read_container_netns_snapshot(ctx, &target)?;
+            self.allocate_from_ipam_plugin(netns_state.insert(snapshot), &mut args)?
+        } else {
+            self.network.fill_address_args(ctx, &mut args)?
         };
 
-        let gateway = self.network.keys.gateway;
-        let (name, network, lock) = self.resolve_network_and_ensure_nat(&args, &mut ipam_result)?;
+        // Set up the network's NAT, and choose the ports to publish.
+        let (name, network, nat_lock) =
+            self.resolve_network_and_ensure_nat(&args, &mut ipam_result)?;
         self.is_managed = network.is_managed();
-        let _ports = managed_network::lock_and_fill_port_and_alias_options(
+        let _ports_lock = managed_network::lock_and_fill_port_and_alias_options(
             ctx,
             self.cni_env,
             config,
@@ -145,27 +149,29 @@ impl AddOperation<'_> {
             && (self.network.keys.masquerades || cni_ipmasq::is_ipmasq_network(ctx, &name)?);
         // A link that was created before the IPAM call does not discover a router by itself.
         let needs_router = self.is_connected && args.options.default_route;
+        let gateway = self.network.keys.gateway;
         if needs_router || gateway.is_some_and(|gateway| gateway.is_default) {
             ipam_result.add_default_routes();
         }
 
+        // Rank the new routes below the default routes that the container already has.
+        let needs_netns_state = self.is_managed || !ipam_result.routes.is_empty();
         let netns_state = match netns_state {
-            None if self.is_managed || !ipam_result.routes.is_empty() => {
+            Some(netns_state) => netns_state,
+            None if needs_netns_state => {
                 engine_network::read_container_netns_snapshot(ctx, &target)?
             }
-            netns_state => netns_state.unwrap_or_default(),
+            None => NetnsSnapshot::default(),
         };
-
         let fallback_metric = multihomed::metric_after_default_routes(&netns_state);
-        if network.has_outbound_nat()
-            && !has_own_routes
-            && !args.options.default_route
-            && fallback_metric.is_some()
-        {
+        let lacks_default_route =
+            network.has_outbound_nat() && !has_own_routes && !args.options.default_route;
+        if lacks_default_route && fallback_metric.is_some() {
             args.options.metric = args.options.metric.or(fallback_metric);
             args.options.default_route = true;
         }
 
+        // Build the request, and attach the container.
         let default_routes =
             routes::merge_ipam_routes_into_options(&ipam_result, &netns_state, &mut args.options)?;
         let mut request = self.network.build_attach_request(ctx, args)?;
@@ -174,12 +180,8 @@ impl AddOperation<'_> {
         if fallback_metric.is_some() {
             multihomed::add_reply_routes_to_request(&mut request, &network);
         }
-
         if let Some(pool) = pool {
-            let gateways = pool.gateways.into_iter();
-            request.exclude = pool.exclude;
-            request.exclude.extend(gateways.map(AddressRange::from));
-            request.ranges = pool.ranges;
+            restrict_request_to_pool(&mut request, pool);
         }
 
         let mut record = service_labels::connect_or_retry_without_ports(
@@ -188,8 +190,8 @@ impl AddOperation<'_> {
             &labels.services_and_ports?,
             |offer| self.attach_with_services(request.clone(), &network, offer),
         )?;
-        drop(lock);
-        save_compose_identity(ctx, &mut record, role);
+        drop(nat_lock);
+        save_compose_identity(ctx, &mut record, compose_identity);
         Ok((record, ipam_result))
     }
 
@@ -253,12 +255,13 @@ impl AddOperation<'_> {
         let (link, name, mut network) = self.network.resolve_link_and_network(ctx, args)?;
 
         for ip in &mut ipam_result.ips {
-            let managed_gateway = network
-                .gateway_for(ip.address)
-                .filter(|_| network.is_managed());
-            let default_gateway = (keys.gateway.is_some() || masquerades)
-                .then(|| allocation::default_gateway_for_subnet(ip.address));
-            ip.gateway = managed_gateway.or(ip.gateway).or(default_gateway);
+            if network.is_managed() {
+                ip.gateway = network.gateway_for(ip.address).or(ip.gateway);
+            }
+            let host_is_gateway = keys.gateway.is_some() || masquerades;
+            if ip.gateway.is_none() && host_is_gateway {
+                ip.gateway = Some(allocation::default_gateway_for_subnet(ip.address));
+            }
         }
 
         if masquerades {
@@ -271,7 +274,7 @@ impl AddOperation<'_> {
                     &link.link.name,
                     ipam_result,
                 )?;
-                network = self.network.resolve_link_and_network(ctx, args)?.2;
+                (_, _, network) = self.network.resolve_link_and_network(ctx, args)?;
             }
         }
 
@@ -349,52 +352,45 @@ impl AddOperation<'_> {
         };
 
         let unsupported_hint = match bridge {
+            None => "netpipe gives the gateway's address to a Linux bridge only: omit the key",
             Some(_) if is_leased => "the DHCP server specifies another router: omit the key",
             Some(link) if !is_host_in_vlan(untagged_vlan.as_ref(), link) => {
                 "give the host the gateway's address in the VLAN first: netpipe vlan add"
             }
             Some(_) => {
-                let configured = gateway::configure_host_as_gateway(
+                let replaces_addresses = gateway_options.replaces_addresses;
+                return gateway::configure_host_as_gateway(
                     self.ctx,
                     &record.link,
                     &gateways,
-                    gateway_options.replaces_addresses,
-                );
-                return Ok(configured.map_err(|error| {
-                    let error = error.with_prefix("`isGateway`");
-                    if error.kind() == ErrorKind::Conflict && !gateway_options.replaces_addresses {
-                        error.with_hint(
-                            "specify another `gateway`, or replace a bridge's own address with \
-                             `forceAddress`",
-                        )
-                    } else {
-                        error
-                    }
-                })?);
+                    replaces_addresses,
+                )
+                .map_err(|error| explain_gateway_error(error, replaces_addresses));
             }
-            None => "netpipe gives the gateway's address to a Linux bridge only: omit the key",
         };
 
+        // netpipe cannot add the gateway addresses here, so the host must have them already.
         let host_addresses = links::list_addresses(&mut self.ctx.open_host_netlink()?)?;
-        if gateways.iter().all(|ip| {
+        let host_has_gateways = gateways.iter().all(|ip| {
             host_addresses
                 .iter()
                 .any(|address| address.ip.ip() == ip.ip())
-        }) {
-            Ok(gateway::enable_forwarding_then(
-                self.ctx,
-                &gateways,
-                || Ok(()),
-            )?)
-        } else {
-            Err(CniError::unsupported_field(
+        });
+        if !host_has_gateways {
+            return Err(CniError::unsupported_field(
                 "isGateway",
                 true,
                 unsupported_hint,
-            ))
+            ));
         }
+        Ok(gateway::enable_forwarding_then(
+            self.ctx,
+            &gateways,
+            || Ok(()),
+        )?)
     }
 
+    /// Undoes a failed ADD. Returns `error` with a hint for each step that could not be undone.
     fn roll_back(&self, mut error: CniError) -> CniError {
         // Call the IPAM plugin before detaching, because a DHCP lease is released over the link.
         if self.has_called_ipam
@@ -407,15 +403,8 @@ impl AddOperation<'_> {
             );
         }
 
-        let disconnect = || -> Result<(), CniError> {
-            Ok(engine_network::detach_for_plugin_call(
-                &self.ctx.to_uninterruptible(),
-                &self.cni_env.container_target()?,
-                &self.cni_env.parse_ifname()?,
-            )?)
-        };
         if self.is_connected
-            && let Err(undo_error) = disconnect()
+            && let Err(undo_error) = self.disconnect()
         {
             error = error.with_failed_undo_hint("the interface was not removed", &undo_error);
         }
@@ -427,4 +416,32 @@ impl AddOperation<'_> {
         }
         error
     }
+
+    /// Deletes the container's link, even if the process was interrupted.
+    fn disconnect(&self) -> Result<(), CniError> {
+        Ok(engine_network::detach_for_plugin_call(
+            &self.ctx.to_uninterruptible(),
+            &self.cni_env.container_target()?,
+            &self.cni_env.parse_ifname()?,
+        )?)
+    }
+}
+
+/// Limits automatic allocation to the ranges of `pool`, without its gateways and excluded
+/// addresses.
+fn restrict_request_to_pool(request: &mut AttachRequest, pool: NetworkSpec) {
+    let gateways = pool.gateways.into_iter().map(AddressRange::from);
+    request.exclude = pool.exclude;
+    request.exclude.extend(gateways);
+    request.ranges = pool.ranges;
+}
+
+/// Names `isGateway` in an error, and suggests `forceAddress` if that key could resolve a conflict.
+fn explain_gateway_error(error: Error, replaces_addresses: bool) -> CniError {
+    let error = error.with_prefix("`isGateway`");
+    if error.kind() != ErrorKind::Conflict || replaces_addresses {
+        return error.into();
+    }
+    let hint = "specify another `gateway`, or replace a bridge's own address with `forceAddress`";
+    error.with_hint(hint).into()
 }

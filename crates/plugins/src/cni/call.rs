@@ -20,8 +20,25 @@ pub struct CniError {
 }
 
 impl CniError {
+    // The codes below 100 are defined by the CNI specification.
+    const INCOMPATIBLE_VERSION: u32 = 1;
+    const UNSUPPORTED_FIELD: u32 = 2;
+    const INVALID_ENVIRONMENT: u32 = 4;
+    pub const DECODE_FAILURE: u32 = 6;
+    const INVALID_CONFIG: u32 = 7;
+    const TRY_AGAIN_LATER: u32 = 11;
+    /// For STATUS: the plugin cannot add containers.
+    const NOT_AVAILABLE: u32 = 50;
+    /// For STATUS: in addition, existing containers may have limited connectivity.
+    const LIMITED_CONNECTIVITY: u32 = 51;
+    /// netpipe's code for every other failure.
+    pub const OTHER_FAILURE: u32 = 100;
+
     pub fn incompatible_version(error: Error) -> Self {
-        Self { code: 1, error }
+        Self {
+            code: Self::INCOMPATIBLE_VERSION,
+            error,
+        }
     }
 
     /// Builds the error for an unsupported configuration key. The CNI specification requires the
@@ -29,21 +46,33 @@ impl CniError {
     pub fn unsupported_field(key: &str, value: impl std::fmt::Display, hint: &str) -> Self {
         let value = netpipe_spec::escape_and_truncate(&value.to_string());
         let error = Error::usage(format!("`{key}`: {value} is not supported")).with_hint(hint);
-        Self { code: 2, error }
+        Self {
+            code: Self::UNSUPPORTED_FIELD,
+            error,
+        }
     }
 
     pub fn decode_failure(error: Error) -> Self {
-        Self { code: 6, error }
+        Self {
+            code: Self::DECODE_FAILURE,
+            error,
+        }
     }
 
     pub fn invalid_environment(message: &str) -> Self {
         let error = Error::usage(message)
             .with_hint("this command is for container runtimes, which set the CNI_* variables");
-        Self { code: 4, error }
+        Self {
+            code: Self::INVALID_ENVIRONMENT,
+            error,
+        }
     }
 
     pub fn invalid_config(error: Error) -> Self {
-        Self { code: 7, error }
+        Self {
+            code: Self::INVALID_CONFIG,
+            error,
+        }
     }
 
     /// Adds a hint that names what the rollback failed to undo, and why.
@@ -60,14 +89,12 @@ impl CniError {
         Self { code, error }
     }
 
-    /// Converts the error for STATUS, whose codes 50 and 51 mean that the plugin cannot add
-    /// containers.
+    /// Converts the error to one of the two codes that STATUS may return.
     pub fn into_status_command_error(self) -> Self {
         let code = match self.code {
-            // Keep a delegated plugin's code 51, which adds that existing containers may have
-            // limited connectivity.
-            51 => 51,
-            _ => 50,
+            // Only a delegated plugin reports this code.
+            Self::LIMITED_CONNECTIVITY => Self::LIMITED_CONNECTIVITY,
+            _ => Self::NOT_AVAILABLE,
         };
         Self { code, ..self }
     }
@@ -87,10 +114,9 @@ impl CniError {
 impl From<Error> for CniError {
     fn from(error: Error) -> Self {
         let code = match error.kind() {
-            ErrorKind::Usage => 7,
-            // CNI code 11 means "try again later".
-            ErrorKind::Unreachable | ErrorKind::Interrupted(_) => 11,
-            _ => 100,
+            ErrorKind::Usage => Self::INVALID_CONFIG,
+            ErrorKind::Unreachable | ErrorKind::Interrupted(_) => Self::TRY_AGAIN_LATER,
+            _ => Self::OTHER_FAILURE,
         };
         Self { code, error }
     }
@@ -102,6 +128,7 @@ pub fn run_keeping_error_code<T>(
     warn: WarningPrinter<'_>,
     work: impl Fn(&Context) -> Result<T, CniError>,
 ) -> Result<T, CniError> {
+    // `run_final_operation` passes on only a plain `Error`, so keep the code outside of it.
     let mut code = 0;
     let work = |ctx: &Context| {
         work(ctx).map_err(|cni_error| {

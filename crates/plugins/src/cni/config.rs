@@ -94,22 +94,30 @@ struct GcValidAttachment {
 /// Rewrites keys to their spelling in [`CASE_INSENSITIVE_KEYS`], recursively, and drops keys
 /// without a value. An empty `master` is kept, because it shows that the link is on a NIC.
 fn normalize_like_go_json(value: Value) -> Value {
-    let normalize_entry = |(key, value): (String, Value)| {
-        let known_key = CASE_INSENSITIVE_KEYS
-            .split_whitespace()
-            .find(|known_key| known_key.eq_ignore_ascii_case(&key));
-        let is_empty = known_key.is_some_and(|key| key != "master") && value == "";
-        let key = known_key.map_or(key, str::to_owned);
-        (!value.is_null() && !is_empty).then(|| (key, normalize_like_go_json(value)))
-    };
-
     match value {
-        Value::Object(object) => {
-            Value::Object(object.into_iter().filter_map(normalize_entry).collect())
-        }
+        Value::Object(object) => Value::Object(
+            object
+                .into_iter()
+                .filter_map(normalize_json_entry)
+                .collect(),
+        ),
         Value::Array(items) => items.into_iter().map(normalize_like_go_json).collect(),
         value => value,
     }
+}
+
+/// Normalizes one entry of a JSON object. Returns `None` if the entry counts as unset.
+fn normalize_json_entry((key, value): (String, Value)) -> Option<(String, Value)> {
+    let known_key = CASE_INSENSITIVE_KEYS
+        .split_whitespace()
+        .find(|known_key| known_key.eq_ignore_ascii_case(&key));
+    let empty_means_unset = known_key.is_some_and(|key| key != "master");
+    if value.is_null() || (empty_means_unset && value == "") {
+        return None;
+    }
+
+    let key = known_key.map_or(key, str::to_owned);
+    Some((key, normalize_like_go_json(value)))
 }
 
 /// Deserializes the JSON `value` of the configuration key `key`. An error message names the key.
@@ -148,16 +156,31 @@ fn without_ignored_keys(section: &CniConfigMap) -> CniConfigMap {
     section
 }
 
+/// Splits comma-separated `lists` of addresses, and returns the addresses of one family.
+fn split_ips_of_family(lists: &[String], is_ipv6: bool) -> Vec<String> {
+    lists
+        .iter()
+        .flat_map(|text| text.split(','))
+        .map(str::trim)
+        .filter(|text| !text.is_empty() && text.contains(':') == is_ipv6)
+        .map(str::to_owned)
+        .collect()
+}
+
 impl CniConfig {
     pub fn read_from_stdin() -> Result<Self, CniError> {
-        let error = match file::read_stream_truncated(std::io::stdin(), MAX_CONFIG_BYTES + 1) {
-            Ok(text) if text.len() as u64 <= MAX_CONFIG_BYTES => {
-                return Self::from_json_bytes(text);
-            }
-            Ok(_) => Error::usage("the configuration is longer than 4 MiB"),
-            Err(error) => Error::failed("cannot read the configuration").with_cause(error),
-        };
-        Err(CniError::decode_failure(error))
+        let text = file::read_stream_truncated(std::io::stdin(), MAX_CONFIG_BYTES + 1).map_err(
+            |error| {
+                CniError::decode_failure(
+                    Error::failed("cannot read the configuration").with_cause(error),
+                )
+            },
+        )?;
+        if text.len() as u64 > MAX_CONFIG_BYTES {
+            let error = Error::usage("the configuration is longer than 4 MiB");
+            return Err(CniError::decode_failure(error));
+        }
+        Self::from_json_bytes(text)
     }
 
     pub fn from_json_bytes(text: Vec<u8>) -> Result<Self, CniError> {
@@ -236,22 +259,15 @@ impl CniConfig {
         let env_ips = Vec::from_iter(cni_env.get_cni_arg("IP").map(str::to_owned));
         let sources = [&self.runtime_config.ips, &self.args.cni.ips, &env_ips];
 
-        let ips_of_family = |is_ipv6: bool| {
-            sources
-                .into_iter()
-                .map(|source| {
-                    source
-                        .iter()
-                        .flat_map(|text| text.split(','))
-                        .map(str::trim)
-                        .filter(|text| !text.is_empty() && text.contains(':') == is_ipv6)
-                        .map(str::to_owned)
-                        .collect::<Vec<_>>()
-                })
-                .find(|ips| !ips.is_empty())
-                .unwrap_or_default()
-        };
-        [ips_of_family(false), ips_of_family(true)].concat()
+        let mut requested_ips = Vec::new();
+        for is_ipv6 in [false, true] {
+            let first_ips = sources
+                .iter()
+                .map(|source| split_ips_of_family(source, is_ipv6))
+                .find(|ips| !ips.is_empty());
+            requested_ips.extend(first_ips.unwrap_or_default());
+        }
+        requested_ips
     }
 
     pub fn requested_mac<'c>(&'c self, cni_env: &'c CniEnvParameters) -> Option<&'c str> {

@@ -61,11 +61,11 @@ impl<'a> IpamDelegate<'a> {
         match serde_json::from_slice::<CniResult>(&self.call("ADD")?) {
             Ok(result) if !result.ips.is_empty() => Ok(result),
             Ok(_) => Err(CniError::from_other_plugin(
-                100,
+                CniError::OTHER_FAILURE,
                 &format!("`{kind}` returned no address"),
             )),
             Err(_) => Err(CniError::from_other_plugin(
-                6,
+                CniError::DECODE_FAILURE,
                 &format!("`{kind}` returned no result"),
             )),
         }
@@ -81,7 +81,10 @@ impl<'a> IpamDelegate<'a> {
             .map(|directory| directory.join(name))
             .find(|path| path.is_file())
             .ok_or_else(|| {
-                CniError::from_other_plugin(100, &format!("plugin `{kind}` not found in CNI_PATH"))
+                CniError::from_other_plugin(
+                    CniError::OTHER_FAILURE,
+                    &format!("plugin `{kind}` not found in CNI_PATH"),
+                )
             })?;
 
         let output = self.execute_program(&program, command)?;
@@ -96,7 +99,9 @@ impl<'a> IpamDelegate<'a> {
             Ok(PluginErrorResponse { code, msg, details }) => {
                 CniError::from_other_plugin(code, &format!("{kind}: {msg}: {details}"))
             }
-            Err(_) => CniError::from_other_plugin(100, &format!("{kind}: it failed")),
+            Err(_) => {
+                CniError::from_other_plugin(CniError::OTHER_FAILURE, &format!("{kind}: it failed"))
+            }
         })
     }
 
@@ -109,10 +114,9 @@ impl<'a> IpamDelegate<'a> {
             .or_file_error("run", program)?;
 
         // Ignore write errors: the plugin may exit without reading its input.
-        let _ = child
-            .stdin
-            .take()
-            .map(|mut input| input.write_all(self.config));
+        if let Some(mut input) = child.stdin.take() {
+            let _ = input.write_all(self.config);
+        }
         child.wait_with_output().or_file_error("run", program)
     }
 }

@@ -76,6 +76,39 @@ fn add_subnet_to_pool(pool: &mut NetworkSpec, set: &[IpamRange], subnet: IpNetwo
     }
 }
 
+/// Chooses the subnet of the non-empty `set` from which a container gets its address. `empty_pool`
+/// holds only the addresses to exclude.
+fn choose_subnet(
+    ctx: &Context,
+    name: &NetworkName,
+    network: &NetworkSpec,
+    set: &[IpamRange],
+    requested_ips: &[IpAddr],
+    empty_pool: &NetworkSpec,
+) -> Result<IpNetwork> {
+    let mut subnets: Vec<_> = set.iter().map(|range| range.subnet).collect();
+    subnets.dedup();
+    for &subnet in &subnets {
+        if requested_ips.iter().any(|ip| subnet.contains(*ip)) {
+            return Ok(subnet);
+        }
+    }
+
+    // Skip full subnets, but take the last one even if it is full.
+    let last_index = subnets.len() - 1;
+    for &subnet in &subnets[..last_index] {
+        let mut pool = empty_pool.clone();
+        add_subnet_to_pool(&mut pool, set, subnet);
+        let candidate = network.clone().with_pool(&pool);
+        match engine_host::require_pool_not_full(ctx, name, &candidate) {
+            Ok(()) => return Ok(subnet),
+            Err(error) if error.kind() == ErrorKind::Conflict => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(subnets[last_index])
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct HostLocalConfig {
     /// The range sets. A container gets one address per set, from the set's first range that has a
@@ -144,11 +177,11 @@ impl HostLocalConfig {
     /// Returns the addresses that `host-local` allocated before netpipe replaced it. Their
     /// containers may still be running.
     fn read_existing_allocations(&self) -> Vec<AddressRange> {
-        let files = fs::read_dir(&self.allocations_dir)
-            .into_iter()
-            .flatten()
-            .flatten();
+        let Ok(files) = fs::read_dir(&self.allocations_dir) else {
+            return Vec::new();
+        };
         files
+            .flatten()
             .filter_map(|file| file.file_name().to_str()?.parse::<IpAddr>().ok())
             .map(AddressRange::from)
             .collect()
@@ -170,38 +203,15 @@ impl HostLocalConfig {
 
         let mut pool = empty_pool.clone();
         for set in &self.sets {
-            let is_requested =
-                |range: &&IpamRange| requested_ips.iter().any(|ip| range.subnet.contains(*ip));
-            let mut subnets: Vec<_> = match set.iter().find(is_requested) {
-                Some(range) => vec![range.subnet],
-                None => set.iter().map(|range| range.subnet).collect(),
-            };
-            subnets.dedup();
-
-            // Skip full subnets, but keep the last one even if it is full.
-            while let [subnet, _, ..] = subnets[..] {
-                let mut candidate = empty_pool.clone();
-                add_subnet_to_pool(&mut candidate, set, subnet);
-                match engine_host::require_pool_not_full(
-                    ctx,
-                    name,
-                    &network.clone().with_pool(&candidate),
-                ) {
-                    Err(error) if error.kind() == ErrorKind::Conflict => subnets.remove(0),
-                    result => {
-                        result?;
-                        break;
-                    }
-                };
-            }
-            add_subnet_to_pool(&mut pool, set, subnets[0]);
+            let subnet = choose_subnet(ctx, name, network, set, requested_ips, &empty_pool)?;
+            add_subnet_to_pool(&mut pool, set, subnet);
         }
 
-        let subnets = NetworkSpec {
+        let subnets_only = NetworkSpec {
             subnets: pool.subnets.clone(),
             ..NetworkSpec::default()
         };
-        subnets.validated()?;
+        subnets_only.validated()?;
         match requested_ips.iter().find(|ip| pool.gateways.contains(ip)) {
             Some(ip) => Err(Error::usage(format!("{ip} is the gateway's address"))),
             None => Ok(pool),

@@ -60,6 +60,30 @@ struct IpamCall<'a> {
 }
 
 impl IpamCall<'_> {
+    /// Runs the CNI command. Only ADD has a result to print.
+    fn dispatch_command(
+        &self,
+        ctx: &Context,
+        ranges: &HostLocalConfig,
+    ) -> Result<Option<Value>, CniError> {
+        match self.cni_env.command.as_str() {
+            "ADD" => return self.allocate_addresses(ctx, ranges).map(Some),
+            "DEL" => ipam::release_addresses_of_owner(ctx, &self.name, &self.owner)?,
+            "CHECK" => {
+                if !ipam::has_reserved_address(ctx, &self.name, &self.owner)? {
+                    return Err(Error::failed("its address is no longer reserved").into());
+                }
+            }
+            "GC" => self.free_stale_addresses(ctx)?,
+            // The remaining command is STATUS.
+            _ => {
+                let pool = self.build_address_pool(ctx, ranges, &[])?;
+                engine_host::require_pool_not_full(ctx, &self.name, &pool)?;
+            }
+        }
+        Ok(None)
+    }
+
     /// Returns the registered network, restricted to the configuration's ranges if there are any.
     fn build_address_pool(
         &self,
@@ -121,6 +145,7 @@ impl IpamCall<'_> {
     }
 }
 
+/// Handles a CNI command as the IPAM plugin. Returns the result to print, if there is one.
 pub fn run_ipam_command(
     cni_env: &CniEnvParameters,
     config: &CniConfig,
@@ -142,19 +167,13 @@ pub fn run_ipam_command(
 
     // Defer errors in the remaining keys: a bad configuration must not keep DEL and GC from
     // cleaning up.
-    let ranges =
-        ranges.and_then(|ranges| {
-            options.take_flag("json")?;
-            options.take_flag("verbose")?;
-            options.reject_unknown()?;
-            if ranges.has_no_ranges() && network_name.is_none() {
-                Err(Error::usage("`ipam` specifies neither a network nor a subnet").with_hint(
-                "add `subnet` or `ranges`, or `network` as `netpipe network add` registers it",
-            ))
-            } else {
-                Ok(ranges)
-            }
-        });
+    let ranges = ranges.and_then(|ranges| {
+        options.take_flag("json")?;
+        options.take_flag("verbose")?;
+        options.reject_unknown()?;
+        require_address_source(&ranges, network_name.as_ref())?;
+        Ok(ranges)
+    });
 
     // Without a `network` key, share the address pool that `netpipe attach` uses on the same link.
     let name = match (network_name, link_and_vlan_from_config(config)) {
@@ -175,19 +194,19 @@ pub fn run_ipam_command(
         _ => ranges?,
     };
 
-    call::run_keeping_error_code(ctx, warn, |ctx| {
-        match cni_env.command.as_str() {
-            "ADD" => return ipam_call.allocate_addresses(ctx, &ranges).map(Some),
-            "DEL" => ipam::release_addresses_of_owner(ctx, &ipam_call.name, &ipam_call.owner)?,
-            "CHECK" if ipam::has_reserved_address(ctx, &ipam_call.name, &ipam_call.owner)? => {}
-            "CHECK" => return Err(Error::failed("its address is no longer reserved").into()),
-            "GC" => ipam_call.free_stale_addresses(ctx)?,
-            _ => engine_host::require_pool_not_full(
-                ctx,
-                &ipam_call.name,
-                &ipam_call.build_address_pool(ctx, &ranges, &[])?,
-            )?,
-        }
-        Ok(None)
-    })
+    call::run_keeping_error_code(ctx, warn, |ctx| ipam_call.dispatch_command(ctx, &ranges))
+}
+
+/// Fails unless the `ipam` section says where the addresses come from.
+fn require_address_source(
+    ranges: &HostLocalConfig,
+    network_name: Option<&NetworkName>,
+) -> Result<()> {
+    if ranges.has_no_ranges() && network_name.is_none() {
+        let hint = "add `subnet` or `ranges`, or `network` as `netpipe network add` registers it";
+        return Err(
+            Error::usage("`ipam` specifies neither a network nor a subnet").with_hint(hint),
+        );
+    }
+    Ok(())
 }

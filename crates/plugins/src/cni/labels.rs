@@ -22,18 +22,23 @@ struct Label {
     value: String,
 }
 
+/// The index of the configuration's dotted keys in the result of
+/// `collect_label_maps_by_precedence`.
+const DOTTED_KEYS_INDEX: usize = 3;
+
 /// Returns the labels from each place where runtimes put them, highest precedence first.
 fn collect_label_maps_by_precedence(
     cni_env: &CniEnvParameters,
     config: &CniConfig,
 ) -> Result<[BTreeMap<String, String>; 4]> {
-    let annotations = config.runtime_config.annotations.clone();
-    let annotations =
-        annotations.map(|json| deserialize_json_value_of_key("pod-annotations", json));
-    let labels = config
-        .labels()
-        .map(|json| deserialize_json_value_of_key("args.cni.labels", json));
-    let labels: Vec<Label> = labels.transpose()?.unwrap_or_default();
+    let labels: Vec<Label> = match config.labels() {
+        Some(json) => deserialize_json_value_of_key("args.cni.labels", json)?,
+        None => Vec::new(),
+    };
+    let annotations = match config.runtime_config.annotations.clone() {
+        Some(json) => deserialize_json_value_of_key("pod-annotations", json)?,
+        None => BTreeMap::new(),
+    };
 
     let args = cni_env.args.iter().map(|(key, value)| {
         let key = match key.as_str() {
@@ -47,7 +52,7 @@ fn collect_label_maps_by_precedence(
     });
 
     Ok([
-        annotations.transpose()?.unwrap_or_default(),
+        annotations,
         labels
             .into_iter()
             .map(|label| (label.key, label.value))
@@ -69,7 +74,7 @@ pub(super) fn read_container_labels(
         .unwrap_or_default();
     let mut sources = Vec::from(collect_label_maps_by_precedence(cni_env, config)?);
     // Podman's labels take precedence over the configuration's dotted keys.
-    sources.insert(3, BTreeMap::clone(&podman_container.labels));
+    sources.insert(DOTTED_KEYS_INDEX, BTreeMap::clone(&podman_container.labels));
 
     // A mistake in an access list is an error even if another source overrides that list.
     let lists = sources
@@ -78,6 +83,7 @@ pub(super) fn read_container_labels(
             Ok(merged.with_defaults(ContainerLabels::parse(source).lists?))
         });
 
+    // Collect in reverse order, so that a label of higher precedence overwrites the others.
     let mut labels = sources.into_iter().rev().flatten().collect();
     let entry_point = if podman_container.id.is_empty() {
         AttachEntryPointKind::Cni
@@ -105,11 +111,10 @@ pub(super) fn reject_access_lists_in_ipam_mode(
     config: &CniConfig,
 ) -> Result<()> {
     let keys = config.top_level_options();
-    let lists = read_container_labels(cni_env, config, &|_| ())?.0.lists?;
-    if lists.without_image_lists().is_empty()
-        && !keys.contains_key("in")
-        && !keys.contains_key("out")
-    {
+    let (labels, _) = read_container_labels(cni_env, config, &|_| ())?;
+    let has_list_labels = !labels.lists?.without_image_lists().is_empty();
+    let has_list_keys = keys.contains_key("in") || keys.contains_key("out");
+    if !has_list_labels && !has_list_keys {
         return Ok(());
     }
 

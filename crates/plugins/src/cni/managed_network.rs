@@ -81,38 +81,7 @@ pub(super) fn lock_and_fill_port_and_alias_options(
     network: &NetworkSpec,
     options: &mut AttachLinkOptions,
 ) -> Result<Option<FileLock>, CniError> {
-    let mut lock = None;
-    if parse_port_mappings(config).is_ok_and(|mappings| mappings.is_empty()) {
-        // There is nothing to publish.
-    } else if network.has_outbound_nat() {
-        lock = Some(lock::acquire_exclusive(
-            &ctx.state_dir,
-            "ports",
-            &cni_env.container,
-            &ctx.interrupt,
-        )?);
-        let target = cni_env.container_target()?;
-        let ifname = cni_env.parse_ifname()?;
-        let ports = publish::select_ports_for_network(
-            ctx,
-            &target,
-            &ifname,
-            network,
-            parse_port_mappings(config)?,
-        )?;
-        options.publish.extend(ports);
-    } else if network.internal {
-        // Only warn: another network of the container may publish the ports.
-        ctx.warn(format!(
-            "`portMappings`: network `{name}` is internal, so it publishes no ports"
-        ));
-    } else {
-        // Only warn: the `portmap` plugin may follow in the chain.
-        ctx.warn(format!(
-            "`portMappings`: network `{name}` has no NAT, so netpipe publishes no ports: set \
-             `ipMasq`, or let the plugin `portmap` follow"
-        ));
-    }
+    let lock = lock_and_select_ports(ctx, cni_env, config, name, network, options)?;
 
     if let Some(aliases) = config.runtime_config.aliases.clone() {
         let names = match deserialize_json_value_of_key("aliases", aliases)? {
@@ -124,6 +93,50 @@ pub(super) fn lock_and_fill_port_and_alias_options(
         push_valid_aliases(ctx, &mut options.aliases, &names);
     }
     Ok(lock)
+}
+
+/// Adds the ports that this network publishes to `options`. Returns the lock on the container's
+/// ports, or `None` if there are no mappings or the network has no NAT.
+fn lock_and_select_ports(
+    ctx: &Context,
+    cni_env: &CniEnvParameters,
+    config: &CniConfig,
+    name: &NetworkName,
+    network: &NetworkSpec,
+    options: &mut AttachLinkOptions,
+) -> Result<Option<FileLock>, CniError> {
+    // Invalid mappings are an error only on a network that would publish them.
+    let mappings = parse_port_mappings(config);
+    if mappings.as_ref().is_ok_and(Vec::is_empty) {
+        return Ok(None);
+    }
+    if !network.has_outbound_nat() {
+        warn_ports_not_published(ctx, name, network);
+        return Ok(None);
+    }
+
+    let lock =
+        lock::acquire_exclusive(&ctx.state_dir, "ports", &cni_env.container, &ctx.interrupt)?;
+    let target = cni_env.container_target()?;
+    let ifname = cni_env.parse_ifname()?;
+    let ports = publish::select_ports_for_network(ctx, &target, &ifname, network, mappings?)?;
+    options.publish.extend(ports);
+    Ok(Some(lock))
+}
+
+fn warn_ports_not_published(ctx: &Context, name: &NetworkName, network: &NetworkSpec) {
+    if network.internal {
+        // Only warn: another network of the container may publish the ports.
+        ctx.warn(format!(
+            "`portMappings`: network `{name}` is internal, so it publishes no ports"
+        ));
+    } else {
+        // Only warn: the `portmap` plugin may follow in the chain.
+        ctx.warn(format!(
+            "`portMappings`: network `{name}` has no NAT, so netpipe publishes no ports: set \
+         `ipMasq`, or let the plugin `portmap` follow"
+        ));
+    }
 }
 
 fn ip_masq_unsupported_error_with_hint(hint: &str) -> CniError {

@@ -146,8 +146,10 @@ impl CniPlugin<'_> {
 
     /// Forwards `command` to the IPAM plugin, if the configuration names one.
     fn call_ipam_plugin(&self, command: &str) -> Result<(), CniError> {
-        let delegate = IpamDelegate::from_config(self.config);
-        delegate.map_or(Ok(()), |delegate| delegate.call(command).map(drop))
+        if let Some(delegate) = IpamDelegate::from_config(self.config) {
+            delegate.call(command)?;
+        }
+        Ok(())
     }
 
     fn handle_del(&self) -> Result<(), CniError> {
@@ -228,49 +230,51 @@ impl CniPlugin<'_> {
     fn handle_status(&self) -> Result<(), CniError> {
         let network = CniNetworkOptions::from_config(self.cni_env, self.config)?;
 
-        run_keeping_error_code(
-            self.build_context(StoreAccessMode::Report, None)?,
-            self.warn,
-            |ctx| {
-                ctx.records.kv()?;
-                ctx.records.outage_error().map_or(Ok(()), Err)?;
-
-                let mut args = network.build_attach_args(
-                    ctx,
-                    labels::read_container_labels(self.cni_env, self.config, &|_| ())?
-                        .0
-                        .lists?,
-                )?;
-                let (bare_request, _, spec) = network.resolve_link_and_network(ctx, &args)?;
-                engine_host::check_link_exists_or_is_creatable(ctx, &bare_request)?;
-
-                if let Some(delegate) = IpamDelegate::from_config(self.config) {
-                    return if network.keys.masquerades {
-                        managed_network::check_link_supports_nat(
-                            &bare_request,
-                            &spec,
-                            delegate.is_dhcp(),
-                        )
-                    } else {
-                        Ok(())
-                    };
-                }
-
-                let pool = network.fill_address_args(ctx, &mut args)?.pool;
-                let request = network.build_attach_request(ctx, args)?;
-                if network.keys.masquerades && request.addresses != [AddressSpec::None] {
-                    managed_network::check_link_supports_nat(&request, &spec, false)?;
-                }
-                if request.wants_auto_address() {
-                    let (name, spec) = engine_host::load_ipam_network_for_request(ctx, &request)?;
-                    let spec = spec.with_pool(&pool.unwrap_or_default());
-                    engine_host::require_free_or_reclaimable_ip(ctx, &name, &spec)?;
-                }
-                Ok(())
-            },
-        )?;
+        let ctx = self.build_context(StoreAccessMode::Report, None)?;
+        run_keeping_error_code(ctx, self.warn, |ctx| {
+            self.check_container_could_connect(ctx, &network)
+        })?;
 
         self.call_ipam_plugin("STATUS")
+    }
+
+    /// Checks the store, the link and the free addresses that an ADD would need.
+    fn check_container_could_connect(
+        &self,
+        ctx: &Context,
+        network: &CniNetworkOptions<'_>,
+    ) -> Result<(), CniError> {
+        ctx.records.kv()?;
+        if let Some(outage) = ctx.records.outage_error() {
+            return Err(outage.into());
+        }
+
+        let (container_labels, _) =
+            labels::read_container_labels(self.cni_env, self.config, &|_| ())?;
+        let mut args = network.build_attach_args(ctx, container_labels.lists?)?;
+        let (bare_request, _, spec) = network.resolve_link_and_network(ctx, &args)?;
+        engine_host::check_link_exists_or_is_creatable(ctx, &bare_request)?;
+
+        // Another IPAM plugin checks its addresses itself, when it is called with STATUS.
+        if let Some(delegate) = IpamDelegate::from_config(self.config) {
+            if network.keys.masquerades {
+                managed_network::check_link_supports_nat(&bare_request, &spec, delegate.is_dhcp())?;
+            }
+            return Ok(());
+        }
+
+        let pool = network.fill_address_args(ctx, &mut args)?.pool;
+        let request = network.build_attach_request(ctx, args)?;
+        if network.keys.masquerades && request.addresses != [AddressSpec::None] {
+            managed_network::check_link_supports_nat(&request, &spec, false)?;
+        }
+
+        if request.wants_auto_address() {
+            let (name, spec) = engine_host::load_ipam_network_for_request(ctx, &request)?;
+            let spec = spec.with_pool(&pool.unwrap_or_default());
+            engine_host::require_free_or_reclaimable_ip(ctx, &name, &spec)?;
+        }
+        Ok(())
     }
 }
 

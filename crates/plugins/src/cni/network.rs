@@ -81,6 +81,23 @@ pub fn ip_to_address_spec(ip: IpNetwork) -> Result<AddressSpec> {
     Ok(AddressSpec::Static(StaticAddress { ip, gateway: None }))
 }
 
+/// Takes the `host-local` keys from `ipam`. If `ipam` has no `routes`, its `gateway` key also adds
+/// a default route, like netpipe's own `gateway` option.
+fn take_host_local_config(ipam: &mut CniConfigMap, config: &CniConfig) -> Result<HostLocalConfig> {
+    let has_routes = ipam.contains_key("routes");
+    let gateway = ipam.get("gateway").and_then(|ip| ip.as_str()?.parse().ok());
+    let mut ranges = HostLocalConfig::take_from_ipam_section(ipam, config)?;
+
+    let gateway_consumed = !ipam.contains_key("gateway");
+    if gateway_consumed
+        && !has_routes
+        && let Some(gateway) = gateway
+    {
+        ranges.routes.push(CniRoute::default_via(gateway));
+    }
+    Ok(ranges)
+}
+
 impl<'a> CniNetworkOptions<'a> {
     pub fn from_config(
         cni_env: &'a CniEnvParameters,
@@ -91,15 +108,7 @@ impl<'a> CniNetworkOptions<'a> {
         let mut ranges = HostLocalConfig::default();
 
         if config.uses_same_plugin_for_ipam() {
-            // If `ipam` has no `routes`, its `gateway` key also adds a default route, like
-            // netpipe's own `gateway` option.
-            let gateway = ipam.get("gateway").filter(|_| !ipam.contains_key("routes"));
-            let gateway = gateway.and_then(|ip| ip.as_str()?.parse().ok());
-            ranges = HostLocalConfig::take_from_ipam_section(&mut ipam, config)?;
-            let gateway_consumed = !ipam.contains_key("gateway");
-            if gateway_consumed {
-                ranges.routes.extend(gateway.map(CniRoute::default_via));
-            }
+            ranges = take_host_local_config(&mut ipam, config)?;
             key_map.extend(ipam);
         } else if let (None, Some(key)) = (config.ipam_type(), ipam.keys().next()) {
             let message = format!("`ipam` has `{}`, but no `type`", escape_and_truncate(key));
@@ -113,10 +122,9 @@ impl<'a> CniNetworkOptions<'a> {
             Some(list) => deserialize_json_value_of_key("address", list)?,
             None => Vec::new(),
         };
-        if !addresses.is_empty()
-            && config.ipam_type().is_some()
-            && !config.uses_same_plugin_for_ipam()
-        {
+        let has_other_ipam_plugin =
+            config.ipam_type().is_some() && !config.uses_same_plugin_for_ipam();
+        if has_other_ipam_plugin && !addresses.is_empty() {
             let error = Error::usage("`address` cannot be used with another plugin in `ipam`");
             return Err(error.with_hint("use only one of them").into());
         }
@@ -179,16 +187,7 @@ impl<'a> CniNetworkOptions<'a> {
 
         if !self.cni_env.ifname.is_empty() {
             set_or_fail_if_present("ifname", &mut options.ifname, self.cni_env.ifname.parse()?)?;
-            // Like the reference plugins, let the kernel accept router advertisements on a LAN.
-            let key = format!("net/ipv6/conf/{}/accept_ra", self.cni_env.ifname);
-            if (self.keys.is_on_lan || self.has_empty_ipam())
-                && !self.addresses.iter().any(|text| text == "slaac")
-                && options.sysctls.iter().all(|setting| setting.key != key)
-                && options.mtu.is_none_or(|mtu| mtu.0 >= IPV6_MIN_MTU)
-                && sysctl::get("net/ipv6/conf/default/accept_ra").is_some()
-            {
-                options.sysctls.push(Sysctl::new(key, "1"));
-            }
+            self.accept_router_advertisements_on_lan(&mut options);
         }
 
         let link = self.resolve_link(ctx)?;
@@ -198,6 +197,23 @@ impl<'a> CniNetworkOptions<'a> {
             addresses,
             options,
         })
+    }
+
+    /// Lets the kernel accept router advertisements on a LAN, like the reference plugins.
+    fn accept_router_advertisements_on_lan(&self, options: &mut AttachLinkOptions) {
+        let key = format!("net/ipv6/conf/{}/accept_ra", self.cni_env.ifname);
+        let is_on_lan = self.keys.is_on_lan || self.has_empty_ipam();
+        let is_configured = self.addresses.iter().any(|text| text == "slaac")
+            || options.sysctls.iter().any(|setting| setting.key == key);
+        if !is_on_lan || is_configured {
+            return;
+        }
+
+        let supports_ipv6 = options.mtu.is_none_or(|mtu| mtu.0 >= IPV6_MIN_MTU)
+            && sysctl::get("net/ipv6/conf/default/accept_ra").is_some();
+        if supports_ipv6 {
+            options.sysctls.push(Sysctl::new(key, "1"));
+        }
     }
 
     pub fn build_attach_request(
@@ -231,25 +247,16 @@ impl<'a> CniNetworkOptions<'a> {
         args: &mut AttachLinkArgs,
     ) -> Result<CniAddressPlan, CniError> {
         let requested = self.config.requested_ips(self.cni_env);
-        let texts = if requested.is_empty() {
+        let address_texts = if requested.is_empty() {
             &self.addresses
         } else {
             &requested
         };
 
-        let mut request = self.build_attach_request(ctx, args_without_addresses(args))?;
-        // If a bridge carries several networks, a given address selects the network that contains
-        // it.
-        request.addresses = texts
-            .iter()
-            .filter_map(|text| text.split('/').next()?.parse::<IpAddr>().ok())
-            .filter_map(|ip| ip_to_address_spec(ip.into()).ok())
-            .collect();
-        if texts.is_empty() {
-            request.addresses.push(AddressSpec::Auto);
-        }
+        let request = self.build_network_lookup_request(ctx, args, address_texts)?;
         let (name, mut network) = engine_host::load_ipam_network_for_request(ctx, &request)?;
 
+        // Collect the inline subnets, which the configuration itself specifies.
         let mut pool = NetworkSpec {
             subnets: std::mem::take(&mut args.options.subnets),
             ..NetworkSpec::default()
@@ -267,20 +274,9 @@ impl<'a> CniNetworkOptions<'a> {
             network = network.with_pool(&pool);
         }
 
-        for text in texts {
-            let with_prefix = |ip| {
-                ipam::address_with_subnet_prefix(
-                    &self.with_static_address_subnets(&network),
-                    &name,
-                    ip,
-                )
-            };
-            args.addresses.push(match text.parse::<IpAddr>() {
-                Ok(ip) => ip_to_address_spec(with_prefix(ip)?)?,
-                Err(_) => text.parse().map_err(|error: Error| {
-                    error.with_prefix(&format!("address `{}`", escape_and_truncate(text)))
-                })?,
-            });
+        for text in address_texts {
+            args.addresses
+                .push(self.parse_address(text, &name, &network)?);
         }
 
         let static_ips: Vec<_> = args
@@ -298,6 +294,7 @@ impl<'a> CniNetworkOptions<'a> {
             }
         }
 
+        // Without any given address, use `auto` if there is a source to allocate from.
         if args.addresses.is_empty() {
             let has_source =
                 is_inline || request.network.is_some() || self.config.uses_same_plugin_for_ipam();
@@ -316,6 +313,7 @@ impl<'a> CniNetworkOptions<'a> {
             });
         }
 
+        // From here on, the pool holds exactly the subnets from which `auto` allocates.
         if !is_inline {
             pool.subnets.clone_from(&network.subnets);
         }
@@ -325,15 +323,10 @@ impl<'a> CniNetworkOptions<'a> {
 
         let mut ipam_result = self.ranges.build_routes_and_dns_result()?;
         for ip in static_ips.iter().chain(&pool.subnets) {
-            let gateway = self
-                .ranges
-                .gateway_for(ip.ip())
-                .or(network.gateway_for(*ip));
-            let gateway = gateway.or(self
-                .keys
-                .gateway
-                .map(|_| allocation::default_gateway_for_subnet(*ip)));
-            pool.gateways.extend(gateway);
+            let gateway = self.choose_gateway(*ip, &network);
+            if let Some(gateway) = gateway {
+                pool.gateways.push(gateway);
+            }
             ipam_result.ips.push(CniIpConfig::new(*ip, gateway));
         }
 
@@ -342,6 +335,52 @@ impl<'a> CniNetworkOptions<'a> {
         }
         let pool = Some(pool).filter(|pool| !pool.subnets.is_empty());
         Ok(CniAddressPlan { ipam_result, pool })
+    }
+
+    /// Builds a request that serves only to look up the network. If a bridge carries several
+    /// networks, a given address selects the network that contains it.
+    fn build_network_lookup_request(
+        &self,
+        ctx: &Context,
+        args: &AttachLinkArgs,
+        address_texts: &[String],
+    ) -> Result<AttachRequest, CniError> {
+        let mut request = self.build_attach_request(ctx, args_without_addresses(args))?;
+        request.addresses = address_texts
+            .iter()
+            .filter_map(|text| text.split('/').next()?.parse::<IpAddr>().ok())
+            .filter_map(|ip| ip_to_address_spec(ip.into()).ok())
+            .collect();
+        if address_texts.is_empty() {
+            request.addresses.push(AddressSpec::Auto);
+        }
+        Ok(request)
+    }
+
+    /// Parses an address argument. A bare IP address gets the prefix length of its subnet.
+    fn parse_address(
+        &self,
+        text: &str,
+        name: &NetworkName,
+        network: &NetworkSpec,
+    ) -> Result<AddressSpec> {
+        if let Ok(ip) = text.parse::<IpAddr>() {
+            let subnets = self.with_static_address_subnets(network);
+            return ip_to_address_spec(ipam::address_with_subnet_prefix(&subnets, name, ip)?);
+        }
+        text.parse().map_err(|error: Error| {
+            error.with_prefix(&format!("address `{}`", escape_and_truncate(text)))
+        })
+    }
+
+    /// Returns the gateway for `ip` from the `ipam` ranges, else from the network. Failing that, a
+    /// host that is the gateway uses the subnet's default gateway address.
+    fn choose_gateway(&self, ip: IpNetwork, network: &NetworkSpec) -> Option<IpAddr> {
+        let configured = self.ranges.gateway_for(ip.ip()).or(network.gateway_for(ip));
+        if configured.is_none() && self.keys.gateway.is_some() {
+            return Some(allocation::default_gateway_for_subnet(ip));
+        }
+        configured
     }
 
     /// Returns the subnets of `network` plus those of the `address` key, which also supply the

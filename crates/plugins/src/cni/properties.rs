@@ -28,12 +28,17 @@ const SAMPLE_RESULT: &str = r#"{"interfaces":[{"name":"eth0","sandbox":"/a","mtu
     "routes":[{"dst":"0.0.0.0/0"},{"dst":"10.1.0.0/16","gw":"10.0.0.2","priority":5,"table":9},
     {"dst":"fd01::/48","scope":253,"mtu":1400},{"dst":"0.0.0.0/0","gw":"10.0.0.3"}],"dns":{}}"#;
 
+/// The CNI error code for a configuration that cannot be decoded.
+const DECODE_FAILURE: i32 = 6;
+/// Incompatible version, unsupported field, decode failure and invalid configuration.
+const BAD_INPUT_CODES: [i32; 4] = [1, 2, DECODE_FAILURE, 7];
+
 /// Asserts that the error has a code for bad input (CNI 1.1, section 5, "Error") and printable
 /// text. Returns the code.
 fn assert_bad_input_error(error: &CniError) -> Value {
     let json = error.to_json(None);
     assert!(
-        [1, 2, 6, 7].map(Value::from).contains(&json["code"]),
+        BAD_INPUT_CODES.map(Value::from).contains(&json["code"]),
         "{json}"
     );
     assert_printable(&format!(
@@ -76,7 +81,7 @@ fn configs_parse_or_fail_as_bad_input() {
                 );
             }
             Ok(_) => {}
-            Err(_) => assert_eq!(outcome, Err(6.into())),
+            Err(_) => assert_eq!(outcome, Err(DECODE_FAILURE.into())),
         }
     });
 }
@@ -90,6 +95,7 @@ fn results_round_trip_without_route_clashes() {
             return;
         };
 
+        // Serialize the result in an arbitrary version, and parse it again.
         let version = SUPPORTED_VERSIONS[text.len() % SUPPORTED_VERSIONS.len()];
         let json = parse().unwrap().into_json(version);
         let reparsed: CniResult = serde_json::from_value(json.clone()).unwrap();
@@ -100,6 +106,7 @@ fn results_round_trip_without_route_clashes() {
         assert_eq!(ips_and_routes(&reparsed), ips_and_routes(&original));
         assert_eq!(reparsed.into_json(version), json);
 
+        // Each merged route is valid, and differs from the earlier ones unless metrics ran out.
         let mut options = AttachLinkOptions::default();
         let merged = routes::merge_ipam_routes_into_options(
             &original,

@@ -54,6 +54,9 @@ const UNSUPPORTED_FLAG_KEYS: [(&str, &str); 2] = [
 /// drivers/net/macvlan.c).
 const MACVLAN_DEFAULT_BC_QUEUE_LEN: u32 = 1000;
 
+/// The untagged VLAN of a bridge port, unless another is configured.
+const DEFAULT_VLAN: u16 = 1;
+
 /// Selects a host interface that the configuration does not name directly.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum UplinkOrSysfsDeviceSelector {
@@ -102,6 +105,53 @@ fn take_bool_key(section: &mut CniConfigMap, key: &str) -> Result<bool> {
     Ok(take_typed_key(section, key)?.unwrap_or(false))
 }
 
+/// Removes `master`, `device` and `hwaddr`, and returns the `LINK` argument that they specify.
+/// `netpipe_key` is netpipe's own link key, if one is set. Fails if two keys name a link.
+fn take_nic_link(
+    section: &mut CniConfigMap,
+    kind: LinkKind,
+    netpipe_key: Option<&'static str>,
+) -> Result<Option<String>> {
+    let mut link_key = netpipe_key;
+    let mut link = None;
+    for (key, prefix) in [
+        ("master", kind.as_str()),
+        ("device", "phys"),
+        ("hwaddr", "phys:mac"),
+    ] {
+        let name = take_typed_key::<String>(section, key)?.unwrap_or_default();
+        // Like `host-device`, prefer `device` over `hwaddr`.
+        if name.is_empty() || link_key == Some("device") {
+            continue;
+        }
+        if let Some(other) = link_key {
+            let message = format!("`{key}` specifies a second link in addition to `{other}`");
+            return Err(Error::usage(message).with_hint("use only one of them"));
+        }
+        link_key = Some(key);
+        link = Some(format!("{prefix}:{name}"));
+    }
+    Ok(link)
+}
+
+/// Removes `kernelpath` and `pciBusID`, and returns the device that they or the runtime's `device`
+/// ID select.
+fn take_device_selector(
+    section: &mut CniConfigMap,
+    device: Option<&str>,
+) -> Result<Option<UplinkOrSysfsDeviceSelector>> {
+    let kernel_path: Option<PathBuf> = take_typed_key(section, "kernelpath")?;
+    let pci_id: Option<String> = take_typed_key(section, "pciBusID")?;
+
+    let (key, path) = match (kernel_path, device, pci_id) {
+        (Some(path), _, _) => ("kernelpath", path),
+        (None, Some(id), _) => ("deviceID", device_sysfs_path(id)),
+        (None, None, Some(id)) => ("pciBusID", device_sysfs_path(&id)),
+        (None, None, None) => return Ok(None),
+    };
+    Ok(Some(UplinkOrSysfsDeviceSelector::SysfsDevice(key, path)))
+}
+
 impl ReferencePluginOptions {
     /// Removes the reference plugins' keys from `section`, and inserts the equivalent netpipe
     /// options. `device` is the device ID that the runtime chose for the container.
@@ -109,6 +159,7 @@ impl ReferencePluginOptions {
         section: &mut CniConfigMap,
         device: Option<&str>,
     ) -> Result<Self, CniError> {
+        // The reference plugins treat zero as unset.
         let numeric_keys = ["mtu", "vlan", "vlanId"];
         section.retain(|key, value| !(numeric_keys.contains(&key.as_str()) && *value == 0));
 
@@ -116,8 +167,12 @@ impl ReferencePluginOptions {
         keys.take_link_keys(section, device)?;
         keys.masquerades = take_bool_key(section, "ipMasq")?;
         if keys.is_on_lan {
-            let is_set = |key: &&str| section.remove(*key).is_some_and(|value| value != false);
-            keys.ineffective_keys = BRIDGE_PLUGIN_KEYS.into_iter().filter(is_set).collect();
+            for key in BRIDGE_PLUGIN_KEYS {
+                let value = section.remove(key);
+                if value.is_some_and(|value| value != false) {
+                    keys.ineffective_keys.push(key);
+                }
+            }
         }
 
         for (key, hint) in UNSUPPORTED_FLAG_KEYS {
@@ -154,53 +209,26 @@ impl ReferencePluginOptions {
         let mode = mode.and_then(|mode| mode.parse::<NicSubinterfaceMode>().ok());
         let kind = mode.map_or(LinkKind::Macvlan, NicSubinterfaceMode::link_kind);
         let netpipe_key = LINK_KEYS.into_iter().find(|key| section.contains_key(*key));
-        let mut named_link = netpipe_key.map(|key| (key, None));
-        for (key, prefix) in [
-            ("master", kind.as_str()),
-            ("device", "phys"),
-            ("hwaddr", "phys:mac"),
-        ] {
-            let name = take_typed_key::<String>(section, key)?.filter(|name| !name.is_empty());
-            match (name, &named_link) {
-                (None, _) => {}
-                (Some(name), None) => named_link = Some((key, Some(format!("{prefix}:{name}")))),
-                // Like `host-device`, prefer `device` over `hwaddr`.
-                (Some(_), Some(("device", _))) => {}
-                (Some(_), Some((other, _))) => {
-                    let message =
-                        format!("`{key}` specifies a second link in addition to `{other}`");
-                    return Err(Error::usage(message).with_hint("use only one of them"));
-                }
-            }
+        let link = take_nic_link(section, kind, netpipe_key)?;
+        let device_selector = take_device_selector(section, device)?;
+
+        // A device counts only if nothing else names the link, because Multus adds `pciBusID` to
+        // the configuration of any plugin that has a device.
+        let is_link_named = link.is_some() || netpipe_key.is_some() || has_network;
+        if !is_link_named {
+            self.link_selector = if is_nic_config {
+                Some(UplinkOrSysfsDeviceSelector::OnUplink(kind))
+            } else {
+                device_selector
+            };
         }
-
-        // Multus adds `pciBusID` to the configuration of any plugin that has a device.
-        let path = take_typed_key(section, "kernelpath")?
-            .map(|path| UplinkOrSysfsDeviceSelector::SysfsDevice("kernelpath", path));
-        let pci: Option<String> = take_typed_key(section, "pciBusID")?;
-        let pci = device
-            .map(|id| ("deviceID", id))
-            .or(pci.as_deref().map(|id| ("pciBusID", id)));
-        let pci = pci
-            .map(|(key, id)| UplinkOrSysfsDeviceSelector::SysfsDevice(key, device_sysfs_path(id)));
-
-        let link = match named_link {
-            Some((_, link)) => link,
-            None if has_network => None,
-            None => {
-                self.link_selector = is_nic_config
-                    .then_some(UplinkOrSysfsDeviceSelector::OnUplink(kind))
-                    .or(path)
-                    .or(pci);
-                None
-            }
-        };
-
         self.is_on_lan = link.is_some() || self.link_selector.is_some();
-        if !self.is_on_lan && netpipe_key.is_none() && !has_network && is_bridge_config {
+
+        if let Some(link) = link {
+            section.insert("link".to_owned(), link.into());
+        } else if is_bridge_config && !is_link_named && !self.is_on_lan {
             section.insert("bridge".into(), "cni0".into());
         }
-        section.extend(link.map(|link| ("link".to_owned(), link.into())));
         Ok(())
     }
 
@@ -218,8 +246,9 @@ impl ReferencePluginOptions {
             is_default: take_bool_key(section, "isDefaultGateway")?,
             replaces_addresses: take_bool_key(section, "forceAddress")?,
         };
-        self.gateway =
-            (take_bool_key(section, "isGateway")? || gateway.is_default).then_some(gateway);
+        if take_bool_key(section, "isGateway")? || gateway.is_default {
+            self.gateway = Some(gateway);
+        }
 
         // `ipMasqBackend` only selects how NAT is implemented, so check its type and ignore it.
         take_typed_key::<String>(section, "ipMasqBackend")?;
@@ -246,7 +275,7 @@ fn rewrite_vlan_keys(section: &mut CniConfigMap) -> Result<(), CniError> {
         return Err(error.with_hint("use only one of them").into());
     }
 
-    let has_non_default_vlan = section.get("vlan").is_some_and(|id| *id != 1);
+    let has_non_default_vlan = section.get("vlan").is_some_and(|id| *id != DEFAULT_VLAN);
     if take_bool_key(section, "preserveDefaultVlan")? && has_non_default_vlan {
         let hint = "a port has only one untagged VLAN: set it to false";
         return Err(CniError::unsupported_field(
@@ -258,7 +287,9 @@ fn rewrite_vlan_keys(section: &mut CniConfigMap) -> Result<(), CniError> {
 
     let mut tagged = Vec::new();
     for vlans in take_typed_key::<Vec<VlanTrunkEntry>>(section, "vlanTrunk")?.unwrap_or_default() {
-        tagged.extend(vlans.id.map(|id| id.to_string()));
+        if let Some(id) = vlans.id {
+            tagged.push(id.to_string());
+        }
         match (vlans.first, vlans.last) {
             (Some(first), Some(last)) => tagged.push(format!("{first}-{last}")),
             (None, None) => {}
@@ -267,7 +298,7 @@ fn rewrite_vlan_keys(section: &mut CniConfigMap) -> Result<(), CniError> {
     }
 
     if !tagged.is_empty() {
-        let native = take_typed_key::<u16>(section, "vlan")?.unwrap_or(1);
+        let native = take_typed_key::<u16>(section, "vlan")?.unwrap_or(DEFAULT_VLAN);
         let trunk = format!("{},native={native}", tagged.join(","));
         if section.insert("trunk".into(), trunk.into()).is_some() {
             let error = Error::usage("`vlanTrunk` cannot be used with `trunk`");

@@ -145,13 +145,10 @@ impl CniResult {
 
     /// Adds a default route for each address family that has a gateway but no default route yet.
     pub fn add_default_routes(&mut self) {
-        for gateway in [
-            self.gateway_for_family(true),
-            self.gateway_for_family(false),
-        ]
-        .into_iter()
-        .flatten()
-        {
+        for is_ipv4 in [true, false] {
+            let Some(gateway) = self.gateway_for_family(is_ipv4) else {
+                continue;
+            };
             let default = CniRoute::default_via(gateway);
             let is_same =
                 |route: &CniRoute| route.dst == default.dst && !route.others.contains_key("table");
@@ -213,14 +210,13 @@ impl CniResult {
             .filter(|prev_result| !is_loopback(prev_result))
             .unwrap_or_default();
 
+        // Addresses refer to interfaces by index, so shift the indexes past the earlier interfaces.
         let index_offset = merged.interfaces.len();
         merged.interfaces.extend(self.interfaces);
-        merged
-            .ips
-            .extend(self.ips.into_iter().map(|ip| CniIpConfig {
-                interface: ip.interface.map(|index| index + index_offset),
-                ..ip
-            }));
+        for mut ip in self.ips {
+            ip.interface = ip.interface.map(|index| index + index_offset);
+            merged.ips.push(ip);
+        }
         merged.routes.extend(self.routes);
 
         let is_non_empty = |dns: &Value| dns.as_object().is_some_and(|dns| !dns.is_empty());
@@ -230,6 +226,8 @@ impl CniResult {
 
     /// Serializes the result in the format of CNI `version`.
     pub fn into_json(mut self, version: &str) -> Value {
+        // Only versions before 1.0.0 name an address's family, and only 1.1.0 has an interface's
+        // MTU.
         for ip in &mut self.ips {
             let family = if ip.address.is_ipv4() { "4" } else { "6" };
             ip.version = version.starts_with("0.").then(|| family.into());
@@ -253,6 +251,11 @@ impl CniResult {
             .clone()
             .map(serde_json::from_value)
             .transpose()
-            .map_err(|error| CniError::from_other_plugin(6, &format!("`prevResult`: {error}")))
+            .map_err(|error| {
+                CniError::from_other_plugin(
+                    CniError::DECODE_FAILURE,
+                    &format!("`prevResult`: {error}"),
+                )
+            })
     }
 }

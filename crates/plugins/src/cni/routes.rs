@@ -21,15 +21,23 @@ const RT_TABLE_MAIN: u32 = 254;
 /// The default scope of a route (linux/rtnetlink.h).
 const RT_SCOPE_UNIVERSE: u32 = 0;
 
-/// The table, destination and metric of a route. No two routes can share all three.
-type RouteKey = (Option<u32>, IpNetwork, u32);
+/// The identity of a route: no two routes can have the same key.
+#[derive(Clone, Copy, PartialEq)]
+struct RouteKey {
+    /// `None` is the main table.
+    table: Option<u32>,
+    destination: IpNetwork,
+    metric: u32,
+}
 
-fn route_to_table_dest_and_metric(spec: RouteSpec) -> RouteKey {
-    (
-        spec.table,
-        spec.destination,
-        route::Route::from(spec).metric,
-    )
+impl RouteKey {
+    fn from_spec(spec: RouteSpec) -> Self {
+        Self {
+            table: spec.table,
+            destination: spec.destination,
+            metric: route::Route::from(spec).metric,
+        }
+    }
 }
 
 /// Converts a CNI route to a `RouteSpec`. A route without `gw` goes via `family_gateway`, unless it
@@ -39,6 +47,7 @@ fn cni_route_to_spec(
     family_gateway: Option<IpAddr>,
 ) -> Result<RouteSpec, CniError> {
     let mut attributes = route.others.clone();
+    // Takes a numeric attribute. Zero counts as unset.
     let mut take_number = |key: &str| -> Result<Option<u32>> {
         let number = attributes
             .remove(key)
@@ -103,25 +112,43 @@ fn list_used_route_keys(
         .map(|entry| (Some(entry.table), &entry.route));
     let existing = main_routes
         .chain(policy_routes)
-        .map(|(table, route)| (table, route.destination, route.metric));
+        .map(|(table, route)| RouteKey {
+            table,
+            destination: route.destination,
+            metric: route.metric,
+        });
 
     let subnets = ipam_result.ips.iter().filter_map(|ip| {
         let subnet = IpNetwork::new(ip.address.network(), ip.address.prefix()).ok()?;
-        Some((None, subnet, 0))
+        Some(RouteKey {
+            table: None,
+            destination: subnet,
+            metric: 0,
+        })
     });
 
     let gateways = options.gateways.iter().map(|gateway| {
         let mut default = RouteSpec::new(netpipe_spec::default_route_prefix(*gateway), None);
         default.metric = options.metric;
-        route_to_table_dest_and_metric(default)
+        RouteKey::from_spec(default)
     });
     let requested = options
         .routes
         .iter()
         .copied()
-        .map(route_to_table_dest_and_metric)
+        .map(RouteKey::from_spec)
         .chain(gateways);
     existing.chain(subnets).chain(requested).collect()
+}
+
+/// Returns whether `default-route` or `metric` is set, and the address family of `destination` has
+/// no gateway yet.
+fn options_set_default_priority(options: &AttachLinkOptions, destination: IpNetwork) -> bool {
+    let has_gateway = options
+        .gateways
+        .iter()
+        .any(|ip| ip.is_ipv4() == destination.is_ipv4());
+    (options.default_route || options.metric.is_some()) && !has_gateway
 }
 
 /// Adds the routes of `ipam_result` to `options`. Returns the default routes that cannot be
@@ -143,40 +170,36 @@ pub fn merge_ipam_routes_into_options(
         }
         seen.push(spec);
 
-        let (table, destination, mut metric) = route_to_table_dest_and_metric(spec);
-        let is_default = spec.is_default() && table.is_none();
+        let mut key = RouteKey::from_spec(spec);
+        let is_default = spec.is_default() && key.table.is_none();
         let highest_metric = used_keys
             .iter()
-            .filter(|key| (key.0, key.1) == (table, destination))
-            .map(|key| key.2)
+            .filter(|used| used.table == key.table && used.destination == key.destination)
+            .map(|used| used.metric)
             .max();
 
-        // With `default-route` or `metric`, netpipe's options decide the default route's priority.
-        let has_gateway = options
-            .gateways
-            .iter()
-            .any(|ip| ip.is_ipv4() == destination.is_ipv4());
-        let has_default_route_options =
-            (options.default_route || options.metric.is_some()) && !has_gateway;
-        if let Some(via) = spec.via
-            && is_default
+        // Express a plain default route as the `gateway` option, if it is the container's first or
+        // if the options decide its priority.
+        let fits_gateway_option = is_default
             && spec.has_no_extra_options()
-            && (has_default_route_options || highest_metric.is_none())
-        {
+            && (highest_metric.is_none() || options_set_default_priority(options, key.destination));
+        if fits_gateway_option && let Some(via) = spec.via {
             options.gateways.push(via);
-            used_keys.push((table, destination, options.metric.unwrap_or(metric)));
+            key.metric = options.metric.unwrap_or(key.metric);
+            used_keys.push(key);
             continue;
         }
 
+        // Raise the metric until the route collides with no other.
         if is_default && spec.metric.is_none() {
-            metric = metric.max(highest_metric.unwrap_or(0));
+            key.metric = key.metric.max(highest_metric.unwrap_or(0));
         }
-        while used_keys.contains(&(table, destination, metric)) && metric < u32::MAX {
-            metric += 1;
-            spec.metric = Some(metric);
+        while used_keys.contains(&key) && key.metric < u32::MAX {
+            key.metric += 1;
+            spec.metric = Some(key.metric);
         }
 
-        used_keys.push((table, destination, metric));
+        used_keys.push(key);
         if is_default {
             default_routes.push(spec);
         } else {

@@ -78,9 +78,33 @@ pub fn handle_up(
         .chain(build_info_message_per_resource("made", &outcome.created))
         .collect();
 
+    messages.extend(build_resource_env_messages(declared));
     let mut set_env = |name: &str, value: String| {
         messages.push(ProviderMessage::SetEnv(format!("{name}={value}")));
     };
+    if let Some(mtu) = &outcome.mtu {
+        set_env("MTU", mtu.to_string());
+    }
+
+    for (number, (label, ip)) in (1..).zip(&outcome.addresses) {
+        set_env(&format!("ADDRESS_{number}"), ip.to_string());
+        if let Some(label) = label {
+            set_env(
+                &format!("ADDRESS_{}", reservation_label_to_env_name(label)),
+                ip.to_string(),
+            );
+        }
+    }
+    Ok(messages)
+}
+
+/// Returns the environment variables that describe the declared bridge, network and tunnel.
+fn build_resource_env_messages(declared: &DeclaredNetworkResources) -> Vec<ProviderMessage> {
+    let mut messages = Vec::new();
+    let mut set_env = |name: &str, value: String| {
+        messages.push(ProviderMessage::SetEnv(format!("{name}={value}")));
+    };
+
     let bridge = declared.bridge_name();
     if let Some(bridge) = &bridge {
         set_env("BRIDGE", bridge.to_string());
@@ -104,22 +128,10 @@ pub fn handle_up(
     if let Some(tunnel) = &declared.tunnel {
         set_env("TUNNEL", tunnel.name.to_string());
     }
-    if let Some(mtu) = &outcome.mtu {
-        set_env("MTU", mtu.to_string());
-    }
-
-    for (number, (label, ip)) in (1..).zip(&outcome.addresses) {
-        set_env(&format!("ADDRESS_{number}"), ip.to_string());
-        if let Some(label) = label {
-            set_env(
-                &format!("ADDRESS_{}", reservation_label_to_env_name(label)),
-                ip.to_string(),
-            );
-        }
-    }
-    Ok(messages)
+    messages
 }
 
+/// Handles Compose's `down`: removes the service's resources, and reports those that stay.
 pub fn handle_down(
     ctx: &Context,
     project: &ComposeName,

@@ -73,37 +73,49 @@ pub(super) struct CliOptionsParsedFromCompose<T> {
 /// Returns each option of `T` that a service offers, as a pair of its command-line `Arg` and its
 /// Compose `Arg`.
 fn build_renamed_clap_args<T: CliToComposeOptionRenames>() -> Vec<(Arg, Arg)> {
-    let find_row = |arg: &Arg| {
-        T::RENAMED_OPTIONS
-            .iter()
-            .position(|row| arg.get_long() == Some(row.0))
-    };
-
     let command = T::augment_args(Command::new("up"));
-    let mut declared = Vec::from_iter(command.get_arguments());
-    declared.retain(|arg| {
-        !T::OMITTED_OPTIONS
+    let is_omitted = |arg: &Arg| {
+        T::OMITTED_OPTIONS
             .split(' ')
             .any(|key| arg.get_long() == Some(key))
-    });
-    declared.sort_by_key(|arg| find_row(arg).unwrap_or(usize::MAX));
-
-    let pair_with_compose_arg = |declared: &Arg| {
-        let mut arg = declared.clone().display_order(None);
-        if let Some((_, name, help)) = find_row(declared).map(|row| T::RENAMED_OPTIONS[row]) {
-            arg = arg.id(name).long(name).help(help);
-        }
-        if !declared.get_action().takes_values() {
-            // Compose passes each option with a value.
-            arg = arg.action(ArgAction::Set).value_name("BOOL");
-            arg = arg.value_parser(BoolishValueParser::new());
-        } else if declared.get_id() == "mtu" {
-            // The value name `N` makes the provider's metadata declare the option as an integer.
-            arg = arg.value_name("N");
-        }
-        (declared.clone(), arg)
     };
-    declared.into_iter().map(pair_with_compose_arg).collect()
+    let mut cli_args: Vec<_> = command
+        .get_arguments()
+        .filter(|arg| !is_omitted(arg))
+        .collect();
+
+    // List the renamed options first, in the order of their table.
+    cli_args.sort_by_key(|arg| find_rename_index::<T>(arg).unwrap_or(usize::MAX));
+    cli_args
+        .into_iter()
+        .map(|cli_arg| (cli_arg.clone(), build_compose_arg::<T>(cli_arg)))
+        .collect()
+}
+
+/// Returns the index of `cli_arg` in `T::RENAMED_OPTIONS`.
+fn find_rename_index<T: CliToComposeOptionRenames>(cli_arg: &Arg) -> Option<usize> {
+    T::RENAMED_OPTIONS
+        .iter()
+        .position(|&(cli_name, _, _)| cli_arg.get_long() == Some(cli_name))
+}
+
+/// Converts a command-line option to its form in a Compose service.
+fn build_compose_arg<T: CliToComposeOptionRenames>(cli_arg: &Arg) -> Arg {
+    let mut arg = cli_arg.clone().display_order(None);
+    if let Some(index) = find_rename_index::<T>(cli_arg) {
+        let (_, name, help) = T::RENAMED_OPTIONS[index];
+        arg = arg.id(name).long(name).help(help);
+    }
+
+    if !cli_arg.get_action().takes_values() {
+        // Compose passes each option with a value.
+        arg = arg.action(ArgAction::Set).value_name("BOOL");
+        arg = arg.value_parser(BoolishValueParser::new());
+    } else if cli_arg.get_id() == "mtu" {
+        // The value name `N` makes the provider's metadata declare the option as an integer.
+        arg = arg.value_name("N");
+    }
+    arg
 }
 
 impl<T: CliToComposeOptionRenames> Args for CliOptionsParsedFromCompose<T> {
@@ -124,29 +136,31 @@ impl<T: CliToComposeOptionRenames> FromArgMatches for CliOptionsParsedFromCompos
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let args = build_renamed_clap_args::<T>();
         let mut values = BTreeMap::new();
-        let mut names = BTreeMap::new();
+        let mut compose_names = BTreeMap::new();
 
-        for (declared, arg) in &args {
-            let id = arg.get_id().as_str();
+        // Parse the values under their command-line names.
+        for (cli_arg, compose_arg) in &args {
+            let id = compose_arg.get_id().as_str();
             let Some(texts) = matches.get_raw(id) else {
                 continue;
             };
-            let value = if declared.get_action().takes_values() {
+            let value = if cli_arg.get_action().takes_values() {
                 Value::from_iter(texts.map(|text| text.to_string_lossy()))
             } else {
                 Value::Bool(matches.get_flag(id))
             };
-            let key = declared.get_long().unwrap_or_default();
+            let key = cli_arg.get_long().unwrap_or_default();
             values.insert(key.to_owned(), value);
-            names.insert(key, arg.get_long().unwrap_or_default());
+            compose_names.insert(key, compose_arg.get_long().unwrap_or_default());
         }
         let options = DriverOptions::new(values)
             .take_options::<T>()
             .map_err(|error| clap::Error::raw(ErrorKind::InvalidValue, error))?;
 
+        // Record the parsed values under their Compose names.
         let mut option_pairs = Vec::new();
         for option in collect_given_option_values(&options) {
-            match names.get(option.key.as_str()) {
+            match compose_names.get(option.key.as_str()) {
                 Some(name) if option.is_flag => {
                     option_pairs.push(format!("{name}={}", !option.values.is_empty()));
                 }

@@ -75,28 +75,14 @@ impl ProviderOptions {
         let mut option_pairs = format_name_value_pairs("vlan", self.vlan);
         option_pairs.extend(format_name_value_pairs("address", &self.address));
 
-        let mut tunnel_pairs =
-            [&self.ends.option_pairs[..], &self.tunnel_link.option_pairs].concat();
-        tunnel_pairs.extend(format_name_value_pairs("trunk", self.trunk_as_text()));
-        tunnel_pairs.extend(format_name_value_pairs("learning", self.learning));
-        // A service with a tunnel always records `ttl` and `tos`, as the kernel's numeric values.
-        tunnel_pairs.retain(|pair| !pair.starts_with("ttl=") && !pair.starts_with("tos="));
-        if self.tunnel.is_some() {
-            tunnel_pairs.push(format!("kind={}", self.kind));
-            tunnel_pairs.push(format!("ttl={}", self.ends.options.ttl.0));
-            tunnel_pairs.push(format!("tos={}", self.ends.options.tos.0));
-        }
-
+        let tunnel_pairs = self.tunnel_option_pairs();
         let bridge = format_name_value_pairs("bridge", &self.bridge);
         let network = format_name_value_pairs("network", &self.network);
+        let tunnel = format_name_value_pairs("tunnel", &self.tunnel);
         for (resource, name, options) in [
             ("bridge", bridge, &self.bridge_part.option_pairs),
             ("network", network, &self.network_part.option_pairs),
-            (
-                "tunnel",
-                format_name_value_pairs("tunnel", &self.tunnel),
-                &tunnel_pairs,
-            ),
+            ("tunnel", tunnel, &tunnel_pairs),
         ] {
             if name.is_empty() && !options.is_empty() {
                 let message = format!("options for a {resource} are specified, but no name");
@@ -107,6 +93,22 @@ impl ProviderOptions {
             option_pairs.extend_from_slice(options);
         }
         Ok(option_pairs)
+    }
+
+    /// Returns the tunnel's options that were set, as `name=value`, without the tunnel's name.
+    fn tunnel_option_pairs(&self) -> Vec<String> {
+        let mut pairs = [&self.ends.option_pairs[..], &self.tunnel_link.option_pairs].concat();
+        pairs.extend(format_name_value_pairs("trunk", self.trunk_as_text()));
+        pairs.extend(format_name_value_pairs("learning", self.learning));
+
+        // A service with a tunnel always records `ttl` and `tos`, as the kernel's numeric values.
+        pairs.retain(|pair| !pair.starts_with("ttl=") && !pair.starts_with("tos="));
+        if self.tunnel.is_some() {
+            pairs.push(format!("kind={}", self.kind));
+            pairs.push(format!("ttl={}", self.ends.options.ttl.0));
+            pairs.push(format!("tos={}", self.ends.options.tos.0));
+        }
+        pairs
     }
 
     pub fn to_validated_request(&self) -> Result<DeclaredNetworkResources> {
@@ -138,13 +140,19 @@ impl ProviderOptions {
         };
         let network = self.network.map(|name| (name, spec));
 
+        // Only a tunnel that carries Ethernet can join the bridge and its VLAN.
+        let (tunnel_bridge, vlan) = if self.kind.carries_ethernet() {
+            (bridge_name, self.vlan)
+        } else {
+            (None, None)
+        };
         let link = self.tunnel_link.options;
         let tunnel = self.tunnel.map(|name| TunnelSpec {
             learning: self.learning.unwrap_or(true),
-            bridge: bridge_name.filter(|_| self.kind.carries_ethernet()),
+            bridge: tunnel_bridge,
             ..link.merge_into_spec(self.ends.options.into_spec(self.kind, name))
         });
-        let vlan = self.vlan.filter(|_| self.kind.carries_ethernet());
+
         Ok(DeclaredNetworkResources {
             bridge,
             network,

@@ -83,13 +83,13 @@ pub(super) fn free_attachments_of_deleted_containers(
         let is_in_other_project = attachment
             .compose_project_and_service()
             .is_some_and(|(project, _)| project != service.project.as_str());
-        if !is_in_other_project
-            && let Some(locked) = target_state::query_and_lock_attachment(ctx, &attachment)?
-            && target_state::may_reclaim_addresses_and_ports(
-                ctx,
-                &locked.record,
-                &locked.target_state,
-            )?
+        if is_in_other_project {
+            continue;
+        }
+        let Some(locked) = target_state::query_and_lock_attachment(ctx, &attachment)? else {
+            continue;
+        };
+        if target_state::may_reclaim_addresses_and_ports(ctx, &locked.record, &locked.target_state)?
         {
             recover::remove_orphaned_attachment(ctx, &locked.record)?;
         }

@@ -53,25 +53,22 @@ pub(super) fn apply_acls_and_dns_names_at_join(
     let starting = match netns.as_ref().map(StartingContainer::find_by_netns) {
         Some(Ok(Some(starting))) => starting,
         _ if !can_enforce_lists => return Ok(None),
-        // Before Docker 28, the container's process does not exist yet at `Join`.
-        None if api_responds && apply_interim_acls_for_old_docker(driver, ctx, record)? => {
+        Some(Err(error)) => {
+            block_unidentified_container(ctx, record, api_responds, &error)?;
             return Ok(None);
         }
-        None if runc_init::list_starting_container_ids().is_empty() => return Ok(None),
-        Some(Err(error)) => {
-            return block_unidentified_container(ctx, record, api_responds, &error).map(|()| None);
+        Some(Ok(None)) => {
+            block_container_without_process(ctx, record, api_responds, sandbox)?;
+            return Ok(None);
         }
-        // Do not block the link: unblocking it needs Docker's API, which the agent may never reach.
-        _ if !api_responds => return Ok(None),
-        _ => {
-            let message = format!("no process was found in `{}`", escape_and_truncate(sandbox));
-            return block_unidentified_container(
-                ctx,
-                record,
-                api_responds,
-                &Error::not_found(message),
-            )
-            .map(|()| None);
+        // Before Docker 28, the container's process and namespace do not exist yet at `Join`.
+        None => {
+            let is_old_docker =
+                api_responds && apply_interim_acls_for_old_docker(driver, ctx, record)?;
+            if !is_old_docker && !runc_init::list_starting_container_ids().is_empty() {
+                block_container_without_process(ctx, record, api_responds, sandbox)?;
+            }
+            return Ok(None);
         }
     };
 
@@ -112,15 +109,34 @@ pub(super) fn apply_acls_and_dns_names_at_join(
         Ok(_) => {}
     }
 
-    let cookie = netns
-        .filter(|_| has_services_or_ports)
-        .map(|netns| netns.cookie());
-    Ok(cookie.transpose()?.map(|cookie| JoiningContainer {
+    let Some(netns) = netns else {
+        return Ok(None);
+    };
+    if !has_services_or_ports {
+        return Ok(None);
+    }
+    let cookie = netns.cookie()?;
+    Ok(Some(JoiningContainer {
         starting,
         cookie,
         offer: parsed.services_and_ports,
         is_backend: parsed.is_backend,
     }))
+}
+
+/// Blocks the link of a container whose process was not found in `sandbox`.
+fn block_container_without_process(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    api_responds: bool,
+    sandbox: &str,
+) -> Result<()> {
+    // Do not block the link: unblocking it needs Docker's API, which the agent may never reach.
+    if !api_responds {
+        return Ok(());
+    }
+    let message = format!("no process was found in `{}`", escape_and_truncate(sandbox));
+    block_unidentified_container(ctx, record, api_responds, &Error::not_found(message))
 }
 
 /// For Docker before 28, gives a link the access lists of all starting containers, until Docker
@@ -132,17 +148,13 @@ fn apply_interim_acls_for_old_docker(
 ) -> Result<bool> {
     let daemon_pid = driver.daemon_pid.load(Ordering::Relaxed);
     let mut cached = lock_ignoring_poison(&driver.data_root);
-    if cached
+    let is_cached = cached
         .as_ref()
-        .is_none_or(|(cached_pid, _)| *cached_pid != daemon_pid)
-    {
-        *cached = ctx.connect_engine().ok().and_then(|mut engine| {
-            let is_old = !engine
-                .creates_process_before_networks(&ctx.interrupt)
-                .ok()?;
-            let root = engine.query_info(&ctx.interrupt).ok()?.data_root();
-            Some((daemon_pid, root.filter(|_| is_old)))
-        });
+        .is_some_and(|(cached_pid, _)| *cached_pid == daemon_pid);
+    if !is_cached {
+        *cached = query_old_docker_data_root(ctx)
+            .ok()
+            .map(|root| (daemon_pid, root));
     }
 
     let Some((_, Some(root))) = &*cached else {
@@ -162,6 +174,24 @@ fn apply_interim_acls_for_old_docker(
     Ok(true)
 }
 
+/// Returns Docker's data root, or `None` from Docker 28 on.
+fn query_old_docker_data_root(ctx: &Context) -> Result<Option<std::path::PathBuf>> {
+    let mut engine = ctx.connect_engine()?;
+    let is_old = !engine.creates_process_before_networks(&ctx.interrupt)?;
+    let root = engine.query_info(&ctx.interrupt)?.data_root();
+    Ok(if is_old { root } else { None })
+}
+
+/// Returns whether any container has access lists, and Docker is version 28 or later.
+fn may_container_have_lists(ctx: &Context) -> Result<bool> {
+    let mut engine = ctx.connect_engine()?;
+    let containers = engine.list_containers(&[], &ctx.interrupt)?;
+    let has_lists = containers
+        .iter()
+        .any(|container| container.labels.has_access_lists());
+    Ok(has_lists && engine.creates_process_before_networks(&ctx.interrupt)?)
+}
+
 /// Blocks the link of an unidentified container until Docker reports the container. Does nothing if
 /// Docker's API shows that no container has access lists, or that Docker is older than 28.
 fn block_unidentified_container(
@@ -170,15 +200,7 @@ fn block_unidentified_container(
     api_responds: bool,
     cause: &Error,
 ) -> Result<()> {
-    let may_have_lists = || -> Result<bool> {
-        let mut engine = ctx.connect_engine()?;
-        let containers = engine.list_containers(&[], &ctx.interrupt)?;
-        Ok(containers
-            .iter()
-            .any(|container| container.labels.has_access_lists())
-            && engine.creates_process_before_networks(&ctx.interrupt)?)
-    };
-    if api_responds && matches!(may_have_lists(), Ok(false)) {
+    if api_responds && matches!(may_container_have_lists(ctx), Ok(false)) {
         return Ok(());
     }
 
@@ -200,14 +222,15 @@ fn collect_container_dns_names(
 ) -> Vec<DnsAlias> {
     let netpipe_name = record.network.as_ref().map(ToString::to_string);
     let query_docker_name = || {
-        let mut engine = ctx.connect_engine().ok().filter(|_| api_responds)?;
+        if !api_responds {
+            return None;
+        }
+        let mut engine = ctx.connect_engine().ok()?;
         let networks = engine.list_docker_networks(None, &ctx.interrupt).ok()??;
-        Some(
-            networks
-                .into_iter()
-                .find(|docker_network| docker_network.id == network)?
-                .name,
-        )
+        let docker_network = networks
+            .into_iter()
+            .find(|docker_network| docker_network.id == network)?;
+        Some(docker_network.name)
     };
     let aliases = starting.network_aliases.aliases_in_network(
         network,
@@ -248,7 +271,8 @@ pub(super) fn apply_access_lists_after_start(
         .labels
         .find_hook_service_container(&container.volumes_from);
     let may_have_lists = container.labels.has_access_lists() || !matches!(hook_container, Ok(None));
-    if was_identified || !may_have_lists && record.own_access_lists().is_empty() {
+    let needs_update = may_have_lists || !record.own_access_lists().is_empty();
+    if was_identified || !needs_update {
         return Ok(record.clone());
     }
 
@@ -276,15 +300,16 @@ pub(super) fn apply_access_lists_after_start(
         DENY_ALL_ACCESS_LISTS
     });
 
+    // Note whether traffic that the lists restrict could pass until now.
     let previous_lists = record
         .own_access_lists()
         .with_defaults(network.default_access_lists());
-    let was_open = lists.inbound.is_some()
-        && record.inbound.is_none()
-        && previous_lists.inbound != DENY_ALL_ACCESS_LISTS.inbound
-        || lists.outbound.is_some()
-            && record.outbound.is_none()
-            && previous_lists.outbound != DENY_ALL_ACCESS_LISTS.outbound;
+    let was_inbound_open =
+        record.inbound.is_none() && previous_lists.inbound != DENY_ALL_ACCESS_LISTS.inbound;
+    let was_outbound_open =
+        record.outbound.is_none() && previous_lists.outbound != DENY_ALL_ACCESS_LISTS.outbound;
+    let was_open = (lists.inbound.is_some() && was_inbound_open)
+        || (lists.outbound.is_some() && was_outbound_open);
 
     let updated = access::set_access_lists_and_names(ctx, record, lists, |updated| {
         updated.compose = identity;

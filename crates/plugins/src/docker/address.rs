@@ -29,7 +29,7 @@ use netpipe_registry::MAX_CAS_ATTEMPTS;
 use netpipe_registry::docker::DockerNetworkRecord;
 use netpipe_registry::reservation_note::DockerContainerReservation;
 use netpipe_registry::segment::Segment;
-use netpipe_spec::{AddressRange, IfName, LinkArg, LinkKind, Mac, NetworkSpec};
+use netpipe_spec::{AddressRange, IfName, LinkArg, LinkKind, Mac, NetworkName, NetworkSpec};
 use netpipe_tenants::ipam::{self, address_with_subnet_prefix, container_addresses, network};
 
 /// The `RequestAddress` option that says what kind of address is requested.
@@ -79,48 +79,45 @@ pub fn handle_request_address(
             .and_then(|options| options.get(name))
     };
     let is_gateway = option(ADDRESS_TYPE_OPTION).is_some_and(|kind| kind == GATEWAY_ADDRESS_TYPE);
-    let placeholder_gateway = || {
-        driver
-            .placeholder_gateways
-            .allocate_for_subnet(pool.subnet, Instant::now())
-    };
     let is_placeholder_pool = pool.has_placeholder_network();
+    let is_for_container = option(ENDPOINT_MAC_OPTION).is_some();
 
     let address = match ip {
-        _ if is_placeholder_pool && is_gateway => driver.pending.allocate_gateway(&pool, ip)?,
-        // Return an auxiliary address without reserving it: `CreateNetwork` passes the address
-        // again.
-        Some(ip) if is_placeholder_pool && option(ENDPOINT_MAC_OPTION).is_none() => {
-            IpNetwork::new(ip, pool.subnet.prefix()).unwrap_or(ip.into())
-        }
-        None if is_gateway && let Some(gateway) = placeholder_gateway() => gateway,
-        _ if is_gateway => pool.reserve_gateway(ctx, ip)?,
-        Some(ip) if option(ENDPOINT_MAC_OPTION).is_none() => {
-            // The request is for an `--aux-address`.
-            pool.exclude_address(ctx, ip, false)?;
-            address_with_subnet_prefix(
-                &ipam::get_network_spec_or_fail(ctx, &pool.network)?,
-                &pool.network,
-                ip,
-            )?
-        }
+        _ if is_gateway && is_placeholder_pool => driver.pending.allocate_gateway(&pool, ip)?,
+        None if is_gateway => match driver
+            .placeholder_gateways
+            .allocate_for_subnet(pool.subnet, Instant::now())
+        {
+            Some(placeholder) => placeholder,
+            None => pool.reserve_gateway(ctx, None)?,
+        },
+        Some(_) if is_gateway => pool.reserve_gateway(ctx, ip)?,
+        Some(ip) if !is_for_container => reserve_auxiliary_address(ctx, &pool, ip)?,
         _ => {
             let name = option(ENDPOINT_NAME_OPTION).map(String::as_str);
             let mac = option(ENDPOINT_MAC_OPTION).and_then(|mac| mac.parse().ok());
+            let requester = RequestingContainer { ip, name, mac };
+
             driver.boot.retain_previous_boot_addresses(ctx)?;
             let pool = pending::resolve_or_create_pool_network(ctx, &pool, true)?;
-            let address = allocate_container_address(
-                driver,
-                ctx,
-                &pool,
-                &RequestingContainer { ip, name, mac },
-                is_retry,
-            )?;
+            let address = allocate_container_address(driver, ctx, &pool, &requester, is_retry)?;
             lock_ignoring_poison(&driver.allocated).push((pool.network, address.ip()));
             address
         }
     };
     Ok(json!({ "Address": address, "Data": {} }))
+}
+
+/// Handles a request for an `--aux-address`, which no container may get.
+fn reserve_auxiliary_address(ctx: &Context, pool: &DockerPool, ip: IpAddr) -> Result<IpNetwork> {
+    // A placeholder pool has nowhere to reserve it, but `CreateNetwork` passes the address again.
+    if pool.has_placeholder_network() {
+        return Ok(IpNetwork::new(ip, pool.subnet.prefix()).unwrap_or(ip.into()));
+    }
+
+    pool.exclude_address(ctx, ip, false)?;
+    let spec = ipam::get_network_spec_or_fail(ctx, &pool.network)?;
+    address_with_subnet_prefix(&spec, &pool.network, ip)
 }
 
 /// Allocates a container's address: its previous address, the requested address, or a free address.
@@ -145,77 +142,102 @@ fn allocate_container_address(
             mac: requester.mac,
         };
 
-        // An earlier attempt at this call may already have reserved an address.
-        let is_already_allocated =
-            |ContainerIpReservation { ip, holder, .. }: &&ContainerIpReservation| {
-                let is_starting = || {
-                    holder.id.is_empty()
-                        || runc_init::list_starting_container_ids().contains(&holder.id)
-                };
-                (is_retry && holder.mac == requester.mac)
-                    && requester.name.is_none_or(|name| holder.name == name)
-                    && requester
-                        .ip
-                        .map_or_else(is_starting, |requested| requested == *ip)
-                    && matches!(
-                        address_owner::find_owner_of_unattached_address(ctx, &pool.network, *ip),
-                        Ok(Some(_))
-                    )
-            };
-        let already_allocated = reservations
-            .iter()
-            .find(is_already_allocated)
-            .map(|reservation| (reservation, reservation.holder.clone()));
-
-        let ip = match (
-            already_allocated
-                .or_else(|| find_ip_retained_for_container(&reservations, &starting, requester)),
-            requester.ip,
-        ) {
-            (Some((reservation, holder)), _) if reservation.transfer_to_owner(ctx, &holder)? => {
-                if probe_retained_ip_and_free_if_taken(ctx, &spec, reservation, holder)? {
-                    reservation.ip
-                } else {
-                    continue;
-                }
-            }
-            // Another starting container was mistaken for this container, and got the address
-            // first. The next attempt can distinguish the two containers.
-            (Some(_), _) => continue,
-            _ if ctx.fabric_overlay().is_some()
-                && spec.tenant.is_some()
-                && let Some(ip) =
-                    take_ip_of_remote_stopped_container(ctx, pool, requester.ip, &starting)? =>
-            {
-                ip
-            }
-            (None, None) => {
-                return reserve_free_or_stopped_container_ip(
-                    driver,
-                    ctx,
-                    pool,
-                    spec,
-                    &reservations,
-                    &starting,
-                );
-            }
-            (None, Some(ip)) => {
-                let note = starting.to_note(&ctx.host);
-                let link = find_bridge_of_network_containing_ip(ctx, &spec, ip)?;
-                container_addresses::ContainerAddressRequest::new_on_link(
-                    ctx,
-                    &pool.network,
-                    &spec,
-                    &note,
-                    link.as_ref(),
-                )?
-                .reserve_addresses(&[ip])?;
-                ip
-            }
+        // Prefer an address that an earlier attempt at this call reserved, then a retained address.
+        let earlier_attempt = if is_retry {
+            reservations
+                .iter()
+                .find(|reservation| is_from_earlier_attempt(ctx, reservation, requester))
+        } else {
+            None
         };
-        return address_with_subnet_prefix(&spec, &pool.network, ip);
+        let previous = match earlier_attempt {
+            Some(reservation) => Some((reservation, reservation.holder.clone())),
+            None => find_ip_retained_for_container(&reservations, &starting, requester),
+        };
+        if let Some((reservation, holder)) = previous {
+            // The transfer fails if another starting container was mistaken for this container, and
+            // got the address first. The next attempt can distinguish the two containers.
+            if !reservation.transfer_to_owner(ctx, &holder)? {
+                continue;
+            }
+            if !probe_retained_ip_and_free_if_taken(ctx, &spec, reservation, holder)? {
+                continue;
+            }
+            return address_with_subnet_prefix(&spec, &pool.network, reservation.ip);
+        }
+
+        let spans_hosts = ctx.fabric_overlay().is_some() && spec.tenant.is_some();
+        if spans_hosts
+            && let Some(ip) =
+                take_ip_of_remote_stopped_container(ctx, pool, requester.ip, &starting)?
+        {
+            return address_with_subnet_prefix(&spec, &pool.network, ip);
+        }
+
+        return match requester.ip {
+            Some(ip) => reserve_requested_ip(ctx, pool, &spec, ip, &starting),
+            None => reserve_free_or_stopped_container_ip(
+                driver,
+                ctx,
+                pool,
+                spec,
+                &reservations,
+                &starting,
+            ),
+        };
     }
     Err(Error::failed("the network's addresses keep changing").with_hint("try again"))
+}
+
+/// Returns whether an earlier attempt at the same request made `reservation`.
+fn is_from_earlier_attempt(
+    ctx: &Context,
+    reservation: &ContainerIpReservation,
+    requester: &RequestingContainer<'_>,
+) -> bool {
+    let ContainerIpReservation {
+        network,
+        ip,
+        holder,
+    } = reservation;
+    let is_same_container =
+        holder.mac == requester.mac && requester.name.is_none_or(|name| holder.name == name);
+    if !is_same_container {
+        return false;
+    }
+
+    let fits_request = match requester.ip {
+        Some(requested_ip) => requested_ip == *ip,
+        None => {
+            holder.id.is_empty() || runc_init::list_starting_container_ids().contains(&holder.id)
+        }
+    };
+    fits_request
+        && matches!(
+            address_owner::find_owner_of_unattached_address(ctx, network, *ip),
+            Ok(Some(_))
+        )
+}
+
+/// Reserves the fixed address `ip` for the starting container.
+fn reserve_requested_ip(
+    ctx: &Context,
+    pool: &DockerPool,
+    spec: &NetworkSpec,
+    ip: IpAddr,
+    starting: &DockerContainerReservation,
+) -> Result<IpNetwork> {
+    let note = starting.to_note(&ctx.host);
+    let link = find_bridge_of_network_containing_ip(ctx, spec, ip)?;
+    container_addresses::ContainerAddressRequest::new_on_link(
+        ctx,
+        &pool.network,
+        spec,
+        &note,
+        link.as_ref(),
+    )?
+    .reserve_addresses(&[ip])?;
+    address_with_subnet_prefix(spec, &pool.network, ip)
 }
 
 /// Probes a retained address that was just transferred to `holder`, and returns whether no other
@@ -259,7 +281,8 @@ fn probe_retained_ip_and_free_if_taken(
 
     let name = netpipe_spec::escape_and_truncate(&current.holder.name);
     ctx.warn(format!("container `{name}` gets a new address: {error}"));
-    current.free(ctx).map(|()| false)
+    current.free(ctx)?;
+    Ok(false)
 }
 
 /// Returns the short IDs of the starting containers that may have made this request.
@@ -426,6 +449,7 @@ fn may_have_lost_ip_to_concurrent_start(
     !driver.api_responds.load(Ordering::Relaxed) || reservations.iter().any(is_starting)
 }
 
+/// Reserves a free address of the pool. If there is none, takes the address of a stopped container.
 fn reserve_free_or_stopped_container_ip(
     driver: &DockerDriver,
     ctx: &Context,
@@ -442,27 +466,21 @@ fn reserve_free_or_stopped_container_ip(
         spec.ranges = vec![AddressRange { first, last }];
     }
 
-    let mut used = Vec::new();
-    // Attachments to links without a registered network may be in the subnet too.
-    let mut other_networks = Vec::new();
-    if spec.tenant.is_none() {
-        let networks = ctx.registry()?.networks()?;
-        other_networks = ctx.records.with_allocated_addresses(|allocated| {
-            allocated
-                .networks_using_subnet(pool.subnet)
-                .cloned()
-                .collect()
-        })?;
-        other_networks
-            .retain(|unregistered| !networks.iter().any(|(name, _)| name == unregistered));
-    }
+    let other_networks = if spec.tenant.is_none() {
+        list_unregistered_networks_in_subnet(ctx, pool.subnet)?
+    } else {
+        Vec::new()
+    };
 
-    if !spec.gateways.iter().any(|ip| pool.subnet.contains(*ip)) {
-        // Skip the first address, where most networks have their router.
-        used.extend(
-            first_usable_ip_of_subnet(pool.subnet)
-                .filter(|_| pool.subnet.iter().nth(SMALL_SUBNET_MAX_ADDRESSES).is_some()),
-        );
+    // Without a known gateway, skip the first address, where most networks have their router.
+    let mut used = Vec::new();
+    let has_gateway = spec.gateways.iter().any(|ip| pool.subnet.contains(*ip));
+    let is_small = pool.subnet.iter().nth(SMALL_SUBNET_MAX_ADDRESSES).is_none();
+    if !has_gateway
+        && !is_small
+        && let Some(router_ip) = first_usable_ip_of_subnet(pool.subnet)
+    {
+        used.push(router_ip);
     }
 
     let link = find_bridge_of_network_containing_ip(ctx, &spec, pool.subnet.network())?;
@@ -478,33 +496,60 @@ fn reserve_free_or_stopped_container_ip(
     )?;
 
     let error = match request.reserve_free_addresses(&used, &other_networks) {
-        Err(error) if error.kind() == ErrorKind::Conflict => error,
-        // Allocating a new address needs the store, which is offline. Docker does not retry a
-        // failed start, so fall back to a stopped container's address.
-        Err(error)
-            if ctx.records.is_offline()
-                && may_have_lost_ip_to_concurrent_start(driver, reservations) =>
-        {
-            error
-        }
-        chosen => {
+        Ok(chosen) => {
             let nothing_chosen =
                 || Error::failed(format!("no address of {} was chosen", pool.subnet));
-            return chosen?.first().copied().ok_or_else(nothing_chosen);
+            return chosen.first().copied().ok_or_else(nothing_chosen);
         }
+        Err(error) => error,
     };
 
-    // Take a stopped container's address. That container gets another at its next start.
-    for reservation in reservations {
-        if !reservation.holder.in_use
-            && !reservation.holder.fixed
-            && reservation.transfer_to_owner(ctx, starting)?
-            && probe_retained_ip_and_free_if_taken(ctx, &spec, reservation, starting.clone())?
-        {
-            return address_with_subnet_prefix(&spec, &pool.network, reservation.ip);
-        }
+    // Allocating a new address needs the store. Docker does not retry a failed start, so also fall
+    // back to a stopped container's address while the store is offline.
+    let may_fall_back = error.kind() == ErrorKind::Conflict
+        || (ctx.records.is_offline() && may_have_lost_ip_to_concurrent_start(driver, reservations));
+    if may_fall_back
+        && let Some(ip) = take_ip_of_stopped_container(ctx, &spec, reservations, starting)?
+    {
+        return address_with_subnet_prefix(&spec, &pool.network, ip);
     }
     Err(error)
+}
+
+/// Returns the unregistered networks with addresses in `subnet`. Attachments to a link without a
+/// registered network are in such a network.
+fn list_unregistered_networks_in_subnet(
+    ctx: &Context,
+    subnet: IpNetwork,
+) -> Result<Vec<NetworkName>> {
+    let registered = ctx.registry()?.networks()?;
+    let mut networks: Vec<NetworkName> = ctx.records.with_allocated_addresses(|allocated| {
+        allocated.networks_using_subnet(subnet).cloned().collect()
+    })?;
+    networks.retain(|network| !registered.iter().any(|(name, _)| name == network));
+    Ok(networks)
+}
+
+/// Takes a stopped container's address, unless it is fixed. That container gets another address at
+/// its next start.
+fn take_ip_of_stopped_container(
+    ctx: &Context,
+    spec: &NetworkSpec,
+    reservations: &[ContainerIpReservation],
+    starting: &DockerContainerReservation,
+) -> Result<Option<IpAddr>> {
+    for reservation in reservations {
+        if reservation.holder.in_use || reservation.holder.fixed {
+            continue;
+        }
+        if !reservation.transfer_to_owner(ctx, starting)? {
+            continue;
+        }
+        if probe_retained_ip_and_free_if_taken(ctx, spec, reservation, starting.clone())? {
+            return Ok(Some(reservation.ip));
+        }
+    }
+    Ok(None)
 }
 
 /// Warns if hosts behind a tunnel may allocate the same address. Checks every Docker network that
@@ -543,25 +588,20 @@ fn find_bridge_of_network_containing_ip(
                 .is_ok_and(|options| options.vlan.is_none() && !options.vlan_filtering)
     };
 
-    let docker_network = ctx
-        .registry()?
-        .docker_networks()?
-        .into_iter()
-        .find(contains_ip_untagged);
-    Ok(
-        match docker_network
-            .map(|network| network.link_arg())
-            .transpose()?
-        {
-            Some(LinkArg::Network(name)) => network::find(ctx, &name)?
-                .filter(|spec| spec.vlan.is_none())
-                .and_then(|spec| spec.bridge),
-            Some(LinkArg::Link(link)) if matches!(link.kind, None | Some(LinkKind::Bridge)) => {
-                Some(link.name)
-            }
-            _ => None,
-        },
-    )
+    let docker_networks = ctx.registry()?.docker_networks()?;
+    let Some(docker_network) = docker_networks.into_iter().find(contains_ip_untagged) else {
+        return Ok(None);
+    };
+    let bridge = match docker_network.link_arg()? {
+        LinkArg::Network(name) => network::find(ctx, &name)?
+            .filter(|spec| spec.vlan.is_none())
+            .and_then(|spec| spec.bridge),
+        LinkArg::Link(link) if matches!(link.kind, None | Some(LinkKind::Bridge)) => {
+            Some(link.name)
+        }
+        _ => None,
+    };
+    Ok(bridge)
 }
 
 /// Handles `ReleaseAddress`. A stopped container keeps its address for its next start.

@@ -74,15 +74,15 @@ fn list_reservations_in_networks(
     ctx.records.with_allocated_addresses(|addresses| {
         let mut reservations = Vec::new();
         for name in networks {
-            reservations.extend(addresses.own_reservations(name).filter_map(|(ip, note)| {
-                let holder = DockerContainerReservation::from_note(&ctx.host, note)?;
-                let network = name.clone();
-                Some(ContainerIpReservation {
-                    network,
-                    ip,
-                    holder,
-                })
-            }));
+            for (ip, note) in addresses.own_reservations(name) {
+                if let Some(holder) = DockerContainerReservation::from_note(&ctx.host, note) {
+                    reservations.push(ContainerIpReservation {
+                        network: name.clone(),
+                        ip,
+                        holder,
+                    });
+                }
+            }
         }
         reservations
     })
@@ -214,20 +214,29 @@ pub(super) fn find_owner_of_unattached_address(
         .filter(|holder| holder.in_use))
 }
 
-/// Lists Docker's containers, optionally filtered by IDs or names. Tries up to four times while
-/// `is_running` holds, because without the list a recreated container would lose its address.
+const MAX_LIST_ATTEMPTS: usize = 4;
+
+/// Lists Docker's containers, optionally filtered by IDs or names. Retries while `is_running`
+/// holds, because without the list a recreated container would lose its address.
 pub(super) fn list_containers_with_retries(
     ctx: &Context,
     filter: Option<(&str, &[String])>,
     is_running: impl Fn() -> bool,
 ) -> Result<Vec<ListedContainer>> {
     let mut engine = ctx.connect_engine()?;
-    let mut attempts =
-        (0..4).take_while(|_| is_running() && ctx.interrupt.fail_if_interrupted().is_ok());
-    let containers = attempts.find_map(|_| match filter {
-        Some((key, values)) => engine.try_list_matching_containers(key, values, &ctx.interrupt),
-        None => engine.try_list_containers(&ctx.interrupt),
-    });
+    let mut containers = None;
+    for _ in 0..MAX_LIST_ATTEMPTS {
+        if !is_running() || ctx.interrupt.fail_if_interrupted().is_err() {
+            break;
+        }
+        containers = match filter {
+            Some((key, values)) => engine.try_list_matching_containers(key, values, &ctx.interrupt),
+            None => engine.try_list_containers(&ctx.interrupt),
+        };
+        if containers.is_some() {
+            break;
+        }
+    }
 
     ctx.interrupt.fail_if_interrupted()?;
     containers.ok_or_else(docker_unreachable_error)
@@ -251,22 +260,7 @@ pub fn free_or_pass_to_successor(
     ctx: &Context,
     reservations: Vec<ContainerIpReservation>,
 ) -> Result<Vec<ContainerIpReservation>> {
-    let mut names = Vec::from_iter(
-        reservations
-            .iter()
-            .map(|reservation| reservation.holder.name.clone()),
-    );
-    names.retain(|name| !name.is_empty());
-    let listed = if reservations
-        .iter()
-        .any(|reservation| reservation.holder.in_use)
-    {
-        list_containers_with_retries(ctx, None, || true)?
-    } else if names.is_empty() {
-        Vec::new()
-    } else {
-        list_containers_with_retries(ctx, Some(("name", &names)), || true)?
-    };
+    let listed = list_possible_users(ctx, &reservations)?;
 
     let mut freed = Vec::new();
     for reservation in reservations {
@@ -294,6 +288,30 @@ pub fn free_or_pass_to_successor(
     Ok(freed)
 }
 
+/// Lists the containers that may use or inherit `reservations`. That is any container if an address
+/// is in use, and otherwise only a container with an owner's name.
+fn list_possible_users(
+    ctx: &Context,
+    reservations: &[ContainerIpReservation],
+) -> Result<Vec<ListedContainer>> {
+    if reservations
+        .iter()
+        .any(|reservation| reservation.holder.in_use)
+    {
+        return list_containers_with_retries(ctx, None, || true);
+    }
+
+    let names: Vec<_> = reservations
+        .iter()
+        .map(|reservation| reservation.holder.name.clone())
+        .filter(|name| !name.is_empty())
+        .collect();
+    if names.is_empty() {
+        return Ok(Vec::new());
+    }
+    list_containers_with_retries(ctx, Some(("name", &names)), || true)
+}
+
 /// Frees the addresses of containers that no longer exist, and marks the addresses of stopped
 /// containers as retained.
 ///
@@ -319,10 +337,11 @@ pub fn free_or_retain_unused_addresses(
     let listed = list_containers_with_retries(ctx, None, || true)?;
     starting.extend(runc_init::list_starting_container_ids());
 
-    for reservation in reservations
-        .into_iter()
-        .filter(|reservation| !reservation.is_used_by_any_container(&listed))
-    {
+    for reservation in reservations {
+        if reservation.is_used_by_any_container(&listed) {
+            continue;
+        }
+
         let holder = &reservation.holder;
         let exists = listed
             .iter()
@@ -377,9 +396,8 @@ pub fn gc_removed_container_addresses(ctx: &Context, report: &mut Vec<String>) -
     let listed = engine.list_containers(&[], &ctx.interrupt)?;
     ids.retain(|id| !listed.iter().any(|container| container.id.starts_with(id)));
     for id in ids {
-        for reservation in
-            free_or_pass_to_successor(ctx, list_reservations_of_container(ctx, &id)?)?
-        {
+        let reservations = list_reservations_of_container(ctx, &id)?;
+        for reservation in free_or_pass_to_successor(ctx, reservations)? {
             let ip = reservation.ip;
             let network = reservation.network;
             let name = escape_and_truncate(&reservation.holder.name);

@@ -69,20 +69,23 @@ fn can_query_gateway_dns(record: &AttachmentRecord) -> bool {
     record.is_docker_endpoint() && (record.vlan.is_none() || record.tenant.is_some())
 }
 
-/// Blocks Docker's embedded DNS server if the link's access list, or its exit to external networks,
-/// requires that. Runs at `Join`, where an error still stops the container's start.
+/// Blocks Docker's embedded DNS server if the container could use it to bypass its outbound access
+/// list, or its exit (the path that its traffic must take to external networks). Runs at `Join`,
+/// where an error still stops the container's start.
 pub fn block_embedded_dns_if_needed(
     ctx: &Context,
     record: &AttachmentRecord,
     network: Option<&NetworkSpec>,
     sandbox: &str,
 ) -> Result<()> {
+    if record.tenant_port_name().is_none() {
+        return Ok(());
+    }
     // Before Docker 28, a starting container has no namespace yet. The agent then blocks the DNS
     // server when it repairs the container after its start.
-    let netns = record
-        .tenant_port_name()
-        .and_then(|_| Netns::open(sandbox.as_ref()).ok());
-    let Some(netns) = netns else { return Ok(()) };
+    let Ok(netns) = Netns::open(sandbox.as_ref()) else {
+        return Ok(());
+    };
 
     // Re-read the record: the container's labels were stored after the caller read it.
     let current = ctx.registry()?.attachment(&record.owner)?;
@@ -107,10 +110,12 @@ pub fn set_up_after_join(
         }
     }
 
-    let starting = starting.map(|starting| starting.container);
-    let starting = starting.filter(|container| {
-        !is_disabled_by_label(&container.labels) || needs_netpipe_dns(ctx, record)
-    });
+    // Record the container's DNS settings, unless it has opted out of netpipe's DNS.
+    let starting = starting
+        .map(|starting| starting.container)
+        .filter(|container| {
+            !is_disabled_by_label(&container.labels) || needs_netpipe_dns(ctx, record)
+        });
     let dns = starting
         .as_ref()
         .map(|container| ContainerDnsNamesAndServers {
@@ -121,6 +126,7 @@ pub fn set_up_after_join(
     let endpoint = records::endpoint_id_of_attachment(record);
     driver.sandboxes.write_attachment(endpoint, record, dns);
 
+    // Try to answer inside the container, at the address of Docker's embedded server.
     let request = DnsControlRequest::Endpoint(endpoint.into());
     if starting.is_none() || !is_dns_enabled_on_host(ctx) {
         agent::connect_and_write_dns_request(&ctx.state_dir, &request);
@@ -133,12 +139,14 @@ pub fn set_up_after_join(
     }
     FallbackDnsBlockSymlinkDir::new(&ctx.state_dir).unblock_docker_dns(cookie);
 
+    // Fall back to listing netpipe's server in resolv.conf, unless the user chose DNS servers.
     if server::find_managed_network(ctx, record).is_none() {
         return Ok(());
     }
-    let Some(file) =
-        starting.and_then(|container| container.resolv_conf.filter(|_| container.dns.is_empty()))
-    else {
+    let Some(container) = starting.filter(|container| container.dns.is_empty()) else {
+        return Ok(());
+    };
+    let Some(file) = container.resolv_conf else {
         return Ok(());
     };
 
@@ -160,10 +168,11 @@ fn start_dns_or_block_docker_dns(
     cookie: u64,
     sandbox: &Path,
 ) -> bool {
-    agent::call_dns_server_with_retries(&ctx.state_dir, request).unwrap_or_else(|| {
-        FallbackDnsBlockSymlinkDir::new(&ctx.state_dir).block_docker_dns(cookie, sandbox);
-        true
-    })
+    if let Some(answers_inside) = agent::call_dns_server_with_retries(&ctx.state_dir, request) {
+        return answers_inside;
+    }
+    FallbackDnsBlockSymlinkDir::new(&ctx.state_dir).block_docker_dns(cookie, sandbox);
+    true
 }
 
 /// Rewrites IPv4-mapped addresses in the container's /etc/hosts. Docker 28 writes an address from
@@ -190,10 +199,11 @@ fn is_missing_or_invalid_file(error: &std::io::Error) -> bool {
     matches!(error.kind(), ErrorKind::NotFound | ErrorKind::InvalidData)
 }
 
-/// Updates a running container's DNS after its networks change. If netpipe cannot answer inside the
-/// container, netpipe stays first in resolv.conf as long as one of the container's networks reaches
-/// netpipe's server. Reachability is tested when the container gains a link, or loses the link to
-/// that server.
+/// Updates a running container's DNS after its networks change.
+///
+/// netpipe prefers to answer at the address of Docker's embedded server. Where that fails, it lists
+/// its own server first in resolv.conf. It chooses that server again when the container gains a
+/// link, or loses the link to the listed server.
 pub fn refresh_container_nameserver(
     ctx: &Context,
     container: &str,
@@ -213,19 +223,26 @@ pub fn refresh_container_nameserver(
     let records = ctx
         .registry()?
         .attachments_of_target(&Target::Container(inspected.name))?;
-    let start_dns_inside = |record: &AttachmentRecord| {
+    let mut answers_inside = false;
+    for record in &records {
         let cookie = record.netns_cookie;
-        let sandbox = record.sandbox.as_ref().and_then(Target::netns_path);
-        start_dns_or_block_docker_dns(
-            ctx,
-            &DnsControlRequest::Follow(cookie),
-            cookie,
-            &sandbox.unwrap_or_default(),
-        )
-    };
-    let answers_inside = records.iter().any(start_dns_inside);
+        let sandbox = record
+            .sandbox
+            .as_ref()
+            .and_then(Target::netns_path)
+            .unwrap_or_default();
+        let request = DnsControlRequest::Follow(cookie);
+        if start_dns_or_block_docker_dns(ctx, &request, cookie, &sandbox) {
+            answers_inside = true;
+            break;
+        }
+    }
 
-    let Some(file) = inspected.resolv_conf.filter(|_| inspected.dns.is_empty()) else {
+    // Leave resolv.conf alone if the user chose DNS servers.
+    if !inspected.dns.is_empty() {
+        return Ok(());
+    }
+    let Some(file) = inspected.resolv_conf else {
         return Ok(());
     };
 

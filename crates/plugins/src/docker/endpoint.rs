@@ -37,6 +37,11 @@ use netpipe_spec::{
 };
 use netpipe_tenants::ipam::network;
 
+/// Docker's `RouteType` for a route via a gateway.
+const ROUTE_TYPE_NEXT_HOP: u8 = 0;
+/// Docker's `RouteType` for a route to a destination on the link.
+const ROUTE_TYPE_CONNECTED: u8 = 1;
+
 /// The body of a Docker call that concerns a network or one of its endpoints.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -89,13 +94,11 @@ pub fn create(
     if is_unaddressed && let Some((_, spec)) = &tenant_network {
         // With `--ipam-driver null`, the network driver chooses the addresses.
         offered = tenant::addresses::wildcard_address_per_family(spec);
-        offered.retain(|ip| {
-            ip.is_ipv4()
-                || network
-                    .declaration
-                    .iter()
-                    .any(|declaration| declaration.ipv6)
-        });
+        let has_ipv6 = network
+            .declaration
+            .iter()
+            .any(|declaration| declaration.ipv6);
+        offered.retain(|ip| ip.is_ipv4() || has_ipv6);
     }
     offered.retain(|ip| ip.is_ipv4() || !endpoint_options.lacks_ipv6);
 
@@ -124,9 +127,22 @@ pub fn create(
     let record =
         attached.inspect_err(|_| ifname::delete_requested_name_symlink(ctx, &request.endpoint))?;
 
-    // Docker rejects a response that contains a field which Docker has already set.
+    Ok(build_create_response(
+        &record,
+        link.mac.is_some(),
+        is_unaddressed,
+    ))
+}
+
+/// Builds the response to `CreateEndpoint`. It has only the fields that Docker has not set, because
+/// Docker rejects any others.
+fn build_create_response(
+    record: &AttachmentRecord,
+    docker_set_mac: bool,
+    is_unaddressed: bool,
+) -> Value {
     let mut response = json!({});
-    if link.mac.is_none() && !record.shares_parent_mac() {
+    if !docker_set_mac && !record.shares_parent_mac() {
         response["Interface"]["MacAddress"] = json!(record.mac);
     }
     if is_unaddressed {
@@ -135,7 +151,7 @@ pub fn create(
             response["Interface"][format!("Address{family}")] = json!(ip);
         }
     }
-    Ok(response)
+    response
 }
 
 impl EndpointInterface {
@@ -213,19 +229,10 @@ impl EndpointLinkRequest<'_> {
             // netpipe's IPAM driver has already reserved and probed the addresses.
             (options.reserved, options.no_probe) = (true, true);
             if let Some(first) = addresses.first().map(IpNetwork::ip) {
-                match records::managed_network_named_by_link_arg(ctx, &link)? {
-                    Some((name, _)) if !ctx.registry()?.is_address_used(&name, first)? => {
-                        let message = format!("{first} is not from network `{name}`");
-                        let hint =
-                            format!("create Docker's network with --ipam-opt network={name}");
-                        return Err(Error::usage(message)
-                            .with_hint(hint)
-                            .with_hint(super::pool::COMPOSE_IPAM_OPTION_HINT));
-                    }
-                    None if options.network.is_none() => {
-                        options.network = find_network_of_reserved_ip(ctx, first, mac)?;
-                    }
-                    _ => {}
+                if let Some((name, _)) = records::managed_network_named_by_link_arg(ctx, &link)? {
+                    require_ip_from_network(ctx, &name, first)?;
+                } else if options.network.is_none() {
+                    options.network = find_network_of_reserved_ip(ctx, first, mac)?;
                 }
             }
         }
@@ -250,6 +257,19 @@ impl EndpointLinkRequest<'_> {
         let ctx = &ctx.for_origin(RequestOrigin::Driver(driver_call));
         Ok(attach::attach_target(ctx, &request, None)?.record)
     }
+}
+
+/// Fails unless netpipe's IPAM driver has reserved `first`, a link's first address, in network
+/// `name`.
+fn require_ip_from_network(ctx: &Context, name: &NetworkName, first: IpAddr) -> Result<()> {
+    if ctx.registry()?.is_address_used(name, first)? {
+        return Ok(());
+    }
+    let message = format!("{first} is not from network `{name}`");
+    let hint = format!("create Docker's network with --ipam-opt network={name}");
+    Err(Error::usage(message)
+        .with_hint(hint)
+        .with_hint(super::pool::COMPOSE_IPAM_OPTION_HINT))
 }
 
 /// Returns the network in which netpipe reserved `ip` for a Docker link. Networks in different
@@ -310,6 +330,7 @@ pub fn handle_join(
     let record = records::find_endpoint_attachment(ctx, &request.endpoint)?
         .ok_or_else(|| ctx.records.outage_error().unwrap_or_else(no_link_error))?;
 
+    // Apply the container's labels: its access lists, DNS names, services and ports.
     let joining_container =
         access::apply_acls_and_dns_names_at_join(driver, ctx, &record, &request.network, &sandbox)?;
     if let Some(joining) = joining_container {
@@ -324,6 +345,7 @@ pub fn handle_join(
         )?;
     }
 
+    // Choose the gateways that Docker routes through.
     let managed_network = records::managed_network_of_attachment(ctx, &record)?;
     let routers = match &managed_network {
         Some(spec) if spec.internal => {
@@ -351,27 +373,7 @@ pub fn handle_join(
         .or(network.prefix.as_deref())
         .unwrap_or("eth");
 
-    let mut routes = build_static_routes_json(&record);
-    if network.declaration.is_some() && !network.gives_addresses {
-        // Add on-link routes to the gateways: Docker adds the default routes while the link still
-        // has Docker's addresses, which may be in other subnets.
-        let host_route =
-            |ip: &IpAddr| json!({ "Destination": IpNetwork::from(*ip), "RouteType": 1 });
-        let mut router_routes: Vec<_> = routers.iter().map(host_route).collect();
-        router_routes.retain(|route| !routes.contains(route));
-        routes.extend(router_routes);
-    }
-    if network.on_link && !network.internal {
-        routes.extend(record.addresses.iter().map(|address| {
-            let default_destination = if address.is_ipv4() {
-                "0.0.0.0/0"
-            } else {
-                "::/0"
-            };
-            json!({ "Destination": default_destination, "RouteType": 1 })
-        }));
-    }
-
+    let routes = build_join_routes(&network, &record, &routers);
     let mut response = json!({
         "InterfaceName": { "SrcName": records::endpoint_link_name(&request.endpoint)?, "DstPrefix": prefix },
         "StaticRoutes": routes,
@@ -382,6 +384,35 @@ pub fn handle_join(
         response[format!("Gateway{family}")] = json!(router);
     }
     Ok(response)
+}
+
+/// Returns the `StaticRoutes` of the response to `Join`.
+fn build_join_routes(
+    network: &DockerNetworkRecord,
+    record: &AttachmentRecord,
+    routers: &[IpAddr],
+) -> Vec<Value> {
+    let mut routes = build_static_routes_json(record);
+    if network.declaration.is_some() && !network.gives_addresses {
+        // Add on-link routes to the gateways: Docker adds the default routes while the link still
+        // has Docker's addresses, which may be in other subnets.
+        let host_route = |ip: &IpAddr| connected_route_json(IpNetwork::from(*ip));
+        let mut router_routes: Vec<_> = routers.iter().map(host_route).collect();
+        router_routes.retain(|route| !routes.contains(route));
+        routes.extend(router_routes);
+    }
+
+    if network.on_link && !network.internal {
+        for address in &record.addresses {
+            let destination = if address.is_ipv4() {
+                "0.0.0.0/0"
+            } else {
+                "::/0"
+            };
+            routes.push(connected_route_json(destination));
+        }
+    }
+    routes
 }
 
 /// Returns the network's gateways that the container can reach on its link. Returns none if the
@@ -425,11 +456,21 @@ fn list_reachable_off_host_gateways(
         .collect())
 }
 
+fn connected_route_json(destination: impl serde::Serialize) -> Value {
+    json!({ "Destination": destination, "RouteType": ROUTE_TYPE_CONNECTED })
+}
+
 /// Returns the routes that Docker itself can add before the container's process starts.
 fn build_static_routes_json(record: &AttachmentRecord) -> Vec<Value> {
     let static_route = |route: &RouteSpec| match route.via {
-        Some(via) => json!({ "Destination": route.destination, "RouteType": 0, "NextHop": via }),
-        None => json!({ "Destination": route.destination, "RouteType": 1 }),
+        Some(via) => {
+            json!({
+                "Destination": route.destination,
+                "RouteType": ROUTE_TYPE_NEXT_HOP,
+                "NextHop": via,
+            })
+        }
+        None => connected_route_json(route.destination),
     };
     record
         .routes
@@ -492,9 +533,8 @@ fn finish_link_name_routes_and_dns(
     }
 
     let routes_restored = service_labels::restore_service_routes(driver, ctx, &record, &sandbox);
-    renamed
-        .and(routes_restored)
-        .and(dns::set_up_after_join(driver, ctx, &record, &sandbox))
+    let dns_set_up = dns::set_up_after_join(driver, ctx, &record, &sandbox);
+    renamed.and(routes_restored).and(dns_set_up)
 }
 
 /// Adds the default routes for the link of an internal network, if Docker has moved the link into
@@ -530,7 +570,9 @@ pub fn delete(driver: &DockerDriver, ctx: &Context, endpoint: &str) -> Result<()
     let mut has_run = false;
     // Look the record up again after each detach, because the agent may rename it meanwhile.
     while let Some(record) = records::find_endpoint_attachment(ctx, endpoint)? {
-        has_run |= !record.awaits_engine_move();
+        if !record.awaits_engine_move() {
+            has_run = true;
+        }
         if record.host_ifname.is_none() {
             stray_links::delete_link_returned_by_docker(
                 ctx,
@@ -571,11 +613,16 @@ pub fn delete(driver: &DockerDriver, ctx: &Context, endpoint: &str) -> Result<()
 fn delete_endpoints_of_exited_containers(driver: &DockerDriver, ctx: &Context) -> Result<()> {
     let _guard = lock_ignoring_poison(&driver.ended_endpoints_lock);
     for record in records::list_endpoint_attachments(ctx)? {
-        let query_state = || target_state::query_for_record(ctx, &record);
-        if !record.awaits_engine_move()
-            && query_state().is_ok_and(|state| !matches!(state, TargetState::Here(_)))
-            && let Err(error) = delete(driver, ctx, records::endpoint_id_of_attachment(&record))
-        {
+        if record.awaits_engine_move() {
+            continue;
+        }
+        let has_exited = target_state::query_for_record(ctx, &record)
+            .is_ok_and(|state| !matches!(state, TargetState::Here(_)));
+        if !has_exited {
+            continue;
+        }
+
+        if let Err(error) = delete(driver, ctx, records::endpoint_id_of_attachment(&record)) {
             ctx.warn(format!("cannot remove {}: {error}", record.owner));
         }
     }

@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use super::options::DockerNetworkOptions;
 use super::records;
 use crate::builtin_driver_options::first_usable_ip_of_subnet;
-use netpipe_base::{Error, Result, lock_ignoring_poison};
+use netpipe_base::{Result, lock_ignoring_poison};
 use netpipe_context::{Context, links};
 use netpipe_host::address::{ip_and_mac_in_use, neighbour_probe};
 use netpipe_registry::docker::DockerNetworkRecord;
@@ -73,16 +73,18 @@ pub(super) fn handle_gw_alloc_check(
     ctx: &Context,
     options: &DockerNetworkOptions,
 ) -> Result<Value> {
-    let is_managed = |link: &str| {
-        Ok::<_, Error>(records::managed_network_named_by_link_arg(ctx, &link.parse()?)?.is_some())
+    let is_managed = match &options.link {
+        _ if options.tenant.is_some() => true,
+        Some(link) => records::managed_network_named_by_link_arg(ctx, &link.parse()?)?.is_some(),
+        None => false,
     };
-    if options.tenant.is_some() || options.link.as_deref().map_or(Ok(false), is_managed)? {
+    if is_managed {
         // A managed network has real gateways. Do not reset `placeholder_gateways`: the agent may
         // create a managed network while a user is creating another network.
         return Ok(json!({ "SkipIPv4": false, "SkipIPv6": false }));
     }
 
-    let [v4, v6] = match (&options.host_is_gateway, &options.link) {
+    let [needs_ipv4, needs_ipv6] = match (&options.host_is_gateway, &options.link) {
         (Some(_), _) => [true; 2],
         (None, None) => [false; 2],
         (None, Some(link)) => {
@@ -94,9 +96,10 @@ pub(super) fn handle_gw_alloc_check(
         }
     };
 
-    placeholder_gateways
-        .reset((options.host_is_gateway.is_none() && (v4 || v6)).then(Instant::now));
-    Ok(json!({ "SkipIPv4": !v4, "SkipIPv6": !v6 }))
+    // Unless the host is the gateway, a gateway only keeps the subnet's first address free.
+    let uses_placeholders = options.host_is_gateway.is_none() && (needs_ipv4 || needs_ipv6);
+    placeholder_gateways.reset(uses_placeholders.then(Instant::now));
+    Ok(json!({ "SkipIPv4": !needs_ipv4, "SkipIPv6": !needs_ipv6 }))
 }
 
 /// What the host can infer, without probing, about whether the first address of a link's subnet is
@@ -224,21 +227,26 @@ pub(super) fn drop_unanswering_gateways_from_record(
     }
 
     let host_link = links::find(&mut ctx.open_host_netlink()?, link)?;
-    let engine = ctx.connect_engine().ok();
-    let engine = engine.filter(|_| host_link.is_some_and(|link| link.carrier));
-    let Some(docker_gateways) =
-        engine.and_then(|mut engine| engine.query_network_gateways(&network.id, &ctx.interrupt))
-    else {
+    if !host_link.is_some_and(|link| link.carrier) {
+        return Ok(());
+    }
+    let Ok(mut engine) = ctx.connect_engine() else {
         return Ok(());
     };
+    let Some(docker_gateways) = engine.query_network_gateways(&network.id, &ctx.interrupt) else {
+        return Ok(());
+    };
+    drop(engine);
 
+    // Keep the gateways that the user chose, and those that answer a probe.
     let mut is_settled = true;
     for ip in std::mem::take(&mut network.gateways) {
         let is_listed = docker_gateways.listed.contains(&ip);
         let is_doubtful = is_listed
             && docker_gateways.may_be_auto_assigned
             && may_be_auto_assigned_gateway(ctx, network, ip)?;
-        if is_listed && !is_doubtful || is_address_in_use(ctx, link, ip)? {
+        let is_chosen_by_user = is_listed && !is_doubtful;
+        if is_chosen_by_user || is_address_in_use(ctx, link, ip)? {
             network.gateways.push(ip);
         } else if is_doubtful {
             ctx.warn(format!(
@@ -278,6 +286,7 @@ mod tests {
         let now = Instant::now();
         placeholder_gateways.reset(Some(now));
 
+        // Placeholders are available only until the timeout.
         assert_eq!(
             placeholder_gateways.allocate_for_subnet(subnet, now + NETWORK_CREATION_TIMEOUT),
             None
@@ -287,12 +296,14 @@ mod tests {
             Some(first)
         );
 
+        // Releasing another subnet changes nothing. Creating the network ends the tracking.
         placeholder_gateways.clear_for_released_subnet(other);
         let mut gateways = vec![first, other];
         placeholder_gateways.remove_from_gateway_list(&mut gateways);
         assert_eq!(gateways, [other]);
         assert_eq!(placeholder_gateways.allocate_for_subnet(subnet, now), None);
 
+        // Releasing the placeholder's own subnet ends the tracking too.
         placeholder_gateways.reset(Some(now));
         assert_eq!(
             placeholder_gateways.allocate_for_subnet(subnet, now),

@@ -23,6 +23,8 @@ use netpipe_sys::link::Link;
 
 /// The prefix of the temporary name that Docker gives a link which netpipe will rename.
 const TEMPORARY_NAME_PREFIX: &str = "npr";
+/// How much of the endpoint ID fits into a 15-byte name, between the prefix and Docker's digit.
+const ENDPOINT_ID_LEN_IN_NAME: usize = 11;
 
 /// Returns the path of the symlink that stores the requested interface name. The name is kept on
 /// disk, because a restarted agent may get Docker's next call. The symlink's target is the name,
@@ -42,6 +44,7 @@ pub(super) fn save_requested_name(
     netpipe_base::file::replace_symlink(&file, Path::new(sandbox).join(name.as_str()))
 }
 
+/// Returns the container's namespace path, which is empty while unknown, and the requested name.
 fn load_requested_name(ctx: &Context, endpoint: &str) -> Option<(String, IfName)> {
     let target = fs::read_link(requested_name_symlink_path(ctx, endpoint).ok()?).ok()?;
     let name = target.file_name()?.to_str()?.parse().ok()?;
@@ -62,7 +65,7 @@ pub(super) fn resolve_sandbox_target(sandbox: &str) -> Result<ResolvedTarget> {
 fn temporary_name_prefix(endpoint: &str) -> String {
     format!(
         "{TEMPORARY_NAME_PREFIX}{}",
-        endpoint.get(..11).unwrap_or_default()
+        endpoint.get(..ENDPOINT_ID_LEN_IN_NAME).unwrap_or_default()
     )
 }
 
@@ -119,9 +122,9 @@ fn docker_prefix_yielding_name<'n>(name: &'n str, existing_links: &[Link]) -> Op
             .any(|link| link.name == name && !is_renamed(link))
     };
 
-    (0..last_char.parse::<u8>().ok()?)
-        .all(is_named_by_docker)
-        .then_some(prefix)
+    // Docker appends the lowest free number, so all lower numbers must be taken.
+    let number: u8 = last_char.parse().ok()?;
+    (0..number).all(is_named_by_docker).then_some(prefix)
 }
 
 /// Renames the link if a rename is pending. Docker's name stays as an alternative name, so Docker
@@ -140,14 +143,11 @@ pub(super) fn apply_pending_rename(ctx: &Context, endpoint: &str) -> Result<()> 
         return Ok(());
     }
 
-    first_failed_step_error(
-        open_target
-            .executor(ctx)
-            .run_steps_best_effort(&[Step::Rename {
-                name,
-                before: temporary_name,
-            }]),
-    )
+    let rename = Step::Rename {
+        name,
+        before: temporary_name,
+    };
+    first_failed_step_error(open_target.executor(ctx).run_steps_best_effort(&[rename]))
 }
 
 #[cfg(test)]

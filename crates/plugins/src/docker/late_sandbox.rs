@@ -48,6 +48,7 @@ pub(super) fn spawn_dns_setup_if_needed(
     Ok(())
 }
 
+/// Waits for the container's namespace, and sets up DNS in it. Returns `None` if it gives up.
 fn await_sandbox_and_set_up_dns(
     driver: &DockerDriver,
     request: &NetworkOrEndpointRequest,
@@ -64,8 +65,12 @@ fn await_sandbox_and_set_up_dns(
             Netns::open(path.as_ref()).ok().map(|netns| (path, netns))
         })?;
 
-    StartingContainer::find_by_netns_or_none(&netns)
-        .filter(|starting| !is_disabled_by_label(&starting.container.labels))?;
+    let starting = StartingContainer::find_by_netns_or_none(&netns)?;
+    if is_disabled_by_label(&starting.container.labels) {
+        return None;
+    }
+
+    // Block Docker's DNS server first, so that the container cannot query it during the setup.
     let dns_blocks = FallbackDnsBlockSymlinkDir::new(&ctx.state_dir);
     let cookie = netns.cookie().ok()?;
     dns_blocks.block_docker_dns(cookie, sandbox.as_ref());

@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use netpipe_base::{Error, ErrorKind, Result};
+use netpipe_base::{ErrorKind, Result};
 use netpipe_containers::networks::ListedNetwork;
 use netpipe_containers::{EngineClient, engine_socket, engine_status};
 use netpipe_context::{Context, agent, agent::UnrepairedProblemReport};
@@ -52,7 +52,9 @@ fn build_labels_forcing_compose_recreate(name: &NetworkName) -> Vec<(&'static st
         ("com.docker.compose.network", key.unwrap_or(name.as_str())),
         (COMPOSE_HASH_LABEL, MIRROR_LABEL),
     ];
-    labels.extend(project.map(|project| (COMPOSE_PROJECT_LABEL, project)));
+    if let Some(project) = project {
+        labels.push((COMPOSE_PROJECT_LABEL, project));
+    }
     labels
 }
 
@@ -157,6 +159,7 @@ pub fn sync_mirrored_network(
         .network_record(name)?
         .and_then(spec_if_needs_docker_copy);
 
+    // Remove each outdated mirror.
     let (mirrors, others): (Vec<_>, Vec<_>) =
         docker_networks.into_iter().partition(is_mirrored_network);
     for mirror in &mirrors {
@@ -169,8 +172,11 @@ pub fn sync_mirrored_network(
         }
         let removed = engine.remove_network(&mirror.id, &ctx.interrupt);
         removed.map_err(|error| {
-            let remedy = desired.as_ref().map(|_| OUTDATED_MIRROR_HINT);
-            let remedy = remedy.unwrap_or_default();
+            let remedy = if desired.is_some() {
+                OUTDATED_MIRROR_HINT
+            } else {
+                ""
+            };
             error.with_prefix(&format!(
                 "Docker keeps its outdated network `{name}`{remedy}"
             ))
@@ -180,40 +186,48 @@ pub fn sync_mirrored_network(
         }
     }
 
+    // Create the mirror, unless another Docker network has its name.
     let Some(spec) = desired else { return Ok(None) };
     match others.first() {
         Some(existing) if existing.registered_network.as_deref() == Some(name.as_str()) => Ok(None),
         None if name.as_str() != RESERVED_NETWORK_NAME => {
-            let definition = format_subnets_and_gateways_label(&spec);
-            let mut labels = build_labels_forcing_compose_recreate(name);
-            labels.push((MIRROR_LABEL, &definition));
-            let created = engine.create_network(name, &spec, &labels, &ctx.interrupt);
-
-            // The mirror may exist despite the error: Docker completes the request of an agent that
-            // has restarted meanwhile.
-            let mut list_networks = || engine.list_docker_networks(Some(name), &ctx.interrupt);
-            if created.is_err()
-                && matches!(list_networks(), Ok(Some(docker_networks)) if docker_networks.iter().any(is_mirrored_network))
-            {
-                return Ok(None);
-            }
-            let add_context = |error: Error| {
-                error.with_prefix(&format!("cannot create the Docker network `{name}`"))
-            };
-            created.map(|()| None).map_err(add_context)
+            create_mirror(ctx, &mut engine, name, &spec)?;
+            Ok(None)
         }
-        _ => {
-            let detail = format!("Docker's network `{name}` is not netpipe's network of that name");
-            let hint = format!(
-                "disconnect any containers from it, run `docker network rm {name}`, and connect \
-                 them again when the agent has recreated it; or give netpipe's network another \
-                 name"
-            );
-            Ok(Some(UnrepairedProblemReport::new(
-                "network", name, detail, &hint,
-            )))
-        }
+        _ => Ok(Some(report_name_conflict(name))),
     }
+}
+
+fn create_mirror(
+    ctx: &Context,
+    engine: &mut EngineClient,
+    name: &NetworkName,
+    spec: &NetworkSpec,
+) -> Result<()> {
+    let definition = format_subnets_and_gateways_label(spec);
+    let mut labels = build_labels_forcing_compose_recreate(name);
+    labels.push((MIRROR_LABEL, &definition));
+    let Err(error) = engine.create_network(name, spec, &labels, &ctx.interrupt) else {
+        return Ok(());
+    };
+
+    // The mirror may exist despite the error: Docker completes the request of an agent that has
+    // restarted meanwhile.
+    if let Ok(Some(docker_networks)) = engine.list_docker_networks(Some(name), &ctx.interrupt)
+        && docker_networks.iter().any(is_mirrored_network)
+    {
+        return Ok(());
+    }
+    Err(error.with_prefix(&format!("cannot create the Docker network `{name}`")))
+}
+
+fn report_name_conflict(name: &NetworkName) -> UnrepairedProblemReport {
+    let detail = format!("Docker's network `{name}` is not netpipe's network of that name");
+    let hint = format!(
+        "disconnect any containers from it, run `docker network rm {name}`, and connect them \
+         again when the agent has recreated it; or give netpipe's network another name"
+    );
+    UnrepairedProblemReport::new("network", name, detail, &hint)
 }
 
 fn reconnect_stopped_containers(
@@ -233,19 +247,19 @@ fn reconnect_stopped_containers(
 pub(super) fn recreate_if_pruned(ctx: &Context, deleted: &DockerNetworkRecord) -> Result<()> {
     let socket = engine_socket::find(ctx.engine.as_deref())?;
     let mut engine = connect_to_engine(&socket)?;
-    if let (LinkArg::Network(name), None) = (deleted.link_arg()?, &deleted.declaration)
-        && ctx
-            .registry()?
-            .network_record(&name)?
-            .and_then(spec_if_needs_docker_copy)
-            .is_some()
-        && engine.is_pruning(&ctx.interrupt)?
-    {
-        reconnect_stopped_containers(ctx, &mut engine, &name, &deleted.id);
-        // Do not wait for the lock: it may be held by the process that is removing the network.
-        if lock::try_acquire_exclusive(&ctx.state_dir, "kept", name.as_str())?.is_some() {
-            sync_mirrored_network(ctx, &socket, &name)?;
-        }
+    let (LinkArg::Network(name), None) = (deleted.link_arg()?, &deleted.declaration) else {
+        return Ok(());
+    };
+    let record = ctx.registry()?.network_record(&name)?;
+    let needs_mirror = record.is_some_and(|record| record.is_mirrored_to_engines());
+    if !needs_mirror || !engine.is_pruning(&ctx.interrupt)? {
+        return Ok(());
+    }
+
+    reconnect_stopped_containers(ctx, &mut engine, &name, &deleted.id);
+    // Do not wait for the lock: it may be held by the process that is removing the network.
+    if lock::try_acquire_exclusive(&ctx.state_dir, "kept", name.as_str())?.is_some() {
+        sync_mirrored_network(ctx, &socket, &name)?;
     }
     Ok(())
 }

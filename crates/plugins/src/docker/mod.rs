@@ -35,7 +35,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::format_error_line;
-use netpipe_base::{Error, ErrorKind, Result, ResultExt as _};
+use netpipe_base::{ErrorKind, Result, ResultExt as _};
 use netpipe_context::records::membership::{FabricFileName, STORE_SWITCH_LOCK};
 use netpipe_context::records::{ELECTION_TIMEOUT, STORE_RESTART_TIMEOUT, STORE_TIMEOUT_AT_BOOT};
 use netpipe_context::{Context, ResolvedHostOptions, StoreAccessMode};
@@ -151,41 +151,46 @@ impl DockerDriver {
         };
 
         let creates_network = method.ends_with("RequestPool") || method.ends_with("CreateNetwork");
-        let to_error_response = |mut error: Error| {
-            if creates_network && self.started.elapsed() < tenant::pending::NETWORK_CREATION_TIMEOUT
-            {
-                error = error.with_hint(
-                    "the agent has just started: if that interrupted this command, repeat it",
-                );
-            }
-            error_response(&format!("netpipe: {}", format_error_line(&error)))
+        let timeout = if is_repeated || creates_network {
+            STORE_RESTART_TIMEOUT
+        } else {
+            ELECTION_TIMEOUT
         };
+        self.wait_for_current_store_copy(timeout);
 
-        // Wait for the local copy of the store to catch up: it may lack a write whose response a
-        // killed agent never received. Skip the wait while Docker is starting.
-        if self.api_responds.load(Ordering::Relaxed)
-            && self.settings.cache.iter().any(|cache| !cache.is_current())
+        match self.dispatch_method(method, &request, is_repeated) {
+            Ok(Some(response)) => (StatusCode::OK, response),
+            Ok(None) => (
+                StatusCode::NOT_FOUND,
+                error_response("netpipe has no such method"),
+            ),
+            Err(mut error) => {
+                let has_just_started =
+                    self.started.elapsed() < tenant::pending::NETWORK_CREATION_TIMEOUT;
+                if creates_network && has_just_started {
+                    error = error.with_hint(
+                        "the agent has just started: if that interrupted this command, repeat it",
+                    );
+                }
+                let message = format!("netpipe: {}", format_error_line(&error));
+                (StatusCode::OK, error_response(&message))
+            }
+        }
+    }
+
+    /// Waits for the local copy of the store to catch up. The copy may lack a write whose response
+    /// a killed agent never received. Does not wait while Docker is starting.
+    fn wait_for_current_store_copy(&self, timeout: std::time::Duration) {
+        if !self.api_responds.load(Ordering::Relaxed) {
+            return;
+        }
+        let is_stale = self.settings.cache.iter().any(|cache| !cache.is_current());
+        if is_stale
             && let Ok(ctx) = self
                 .settings
                 .build_context(StoreAccessMode::Read, Interrupt::default())
         {
-            let timeout = if is_repeated || creates_network {
-                STORE_RESTART_TIMEOUT
-            } else {
-                ELECTION_TIMEOUT
-            };
             ctx.records.wait_for_store(timeout, &ctx.interrupt);
-        }
-
-        match self
-            .dispatch_method(method, &request, is_repeated)
-            .transpose()
-        {
-            Some(result) => (StatusCode::OK, result.unwrap_or_else(to_error_response)),
-            None => (
-                StatusCode::NOT_FOUND,
-                error_response("netpipe has no such method"),
-            ),
         }
     }
 
@@ -194,28 +199,39 @@ impl DockerDriver {
         self: &Arc<Self>,
         method: &str,
         body: &Value,
+        is_repeated: bool,
+    ) -> Result<Option<Value>> {
+        match method.split_once('.').unwrap_or_default() {
+            ("Plugin", "Activate") => Ok(Some(
+                json!({ "Implements": [NETWORK_DRIVER_API, IPAM_DRIVER_API] }),
+            )),
+            (NETWORK_DRIVER_API, method) => self.dispatch_network_method(method, body, is_repeated),
+            (IPAM_DRIVER_API, method) => self.dispatch_ipam_method(method, body, is_repeated),
+            _ => Ok(None),
+        }
+    }
+
+    /// Runs the handler for a method of the network driver API. Returns `None` if the method is
+    /// unknown.
+    fn dispatch_network_method(
+        self: &Arc<Self>,
+        method: &str,
+        body: &Value,
         mut is_repeated: bool,
     ) -> Result<Option<Value>> {
-        // `is_retry` is true for a repeated call, and from a handler's second attempt on.
-        let mut is_retry = || std::mem::replace(&mut is_repeated, true);
-        let empty_response = |()| json!({});
-        let parse_ipam_request = deserialize_request::<address::IpamAddressRequest>;
         let parse_ids = deserialize_request::<endpoint::NetworkOrEndpointRequest>;
 
-        Ok(Some(match method.split_once('.').unwrap_or_default() {
-            ("Plugin", "Activate") => {
-                json!({ "Implements": [NETWORK_DRIVER_API, IPAM_DRIVER_API] })
-            }
-            (NETWORK_DRIVER_API, "GetCapabilities") => {
+        let response = match method {
+            "GetCapabilities" => {
                 json!({ "Scope": "local", "ConnectivityScope": "local", "GwAllocChecker": true })
             }
-            (NETWORK_DRIVER_API, "GwAllocCheck") => self.run_with_store_or_copy(|ctx| {
+            "GwAllocCheck" => self.run_with_store_or_copy(|ctx| {
                 let options =
                     network::parse_create_network_options(ctx, &deserialize_request(body)?)?;
                 self.pending.mark_creation_started(&options);
                 gateway::handle_gw_alloc_check(&self.placeholder_gateways, ctx, &options)
             })?,
-            (NETWORK_DRIVER_API, "CreateNetwork") => {
+            "CreateNetwork" => {
                 let request: network::CreateNetworkRequest = deserialize_request(body)?;
                 if request.has_tenant_option() {
                     tenant::handle_create_network(self, &request)?;
@@ -224,68 +240,93 @@ impl DockerDriver {
                 }
                 json!({})
             }
-            (NETWORK_DRIVER_API, "CreateEndpoint") => self.run_with_store_or_copy(|ctx| {
-                endpoint::create(self, ctx, &parse_ids(body)?, is_retry())
+            "CreateEndpoint" => self.run_with_store_or_copy(|ctx| {
+                let request = parse_ids(body)?;
+                // A second attempt after a store outage also counts as a repetition.
+                let is_retry = std::mem::replace(&mut is_repeated, true);
+                endpoint::create(self, ctx, &request, is_retry)
             })?,
-            (NETWORK_DRIVER_API, "Join") => self.run_with_store_or_copy(|ctx| {
+            "Join" => self.run_with_store_or_copy(|ctx| {
                 let response = endpoint::handle_join(self, ctx, &parse_ids(body)?)?;
-                late_sandbox::spawn_dns_setup_if_needed(self, ctx, parse_ids(body)?)
-                    .map(|()| response)
+                late_sandbox::spawn_dns_setup_if_needed(self, ctx, parse_ids(body)?)?;
+                Ok(response)
             })?,
-            (NETWORK_DRIVER_API, "EndpointOperInfo") => self.run_with_store_or_copy(|ctx| {
-                Ok(endpoint::finish_join_on_oper_info(
-                    self,
-                    ctx,
-                    &parse_ids(body)?,
-                ))
+            "EndpointOperInfo" => self.run_with_store_or_copy(|ctx| {
+                let request = parse_ids(body)?;
+                Ok(endpoint::finish_join_on_oper_info(self, ctx, &request))
             })?,
-            (NETWORK_DRIVER_API, "ProgramExternalConnectivity") => {
-                empty_response(self.run_with_store_or_copy(|ctx| {
+            "ProgramExternalConnectivity" => {
+                self.run_with_store_or_copy(|ctx| {
                     ports::program_external_connectivity(self, ctx, parse_ids(body)?)
-                })?)
+                })?;
+                json!({})
             }
-            (NETWORK_DRIVER_API, "RevokeExternalConnectivity") => {
-                empty_response(self.run_with_store_or_copy(|ctx| {
+            "RevokeExternalConnectivity" => {
+                self.run_with_store_or_copy(|ctx| {
                     ports::revoke_external_connectivity(ctx, &parse_ids(body)?.endpoint)
-                })?)
+                })?;
+                json!({})
             }
-            (NETWORK_DRIVER_API, "Leave" | "DiscoverNew" | "DiscoverDelete") => json!({}),
-            (NETWORK_DRIVER_API, "DeleteEndpoint") => self
-                .clean_up_or_queue_retry(DockerCleanupTask::Endpoint(parse_ids(body)?.endpoint))?,
-            (NETWORK_DRIVER_API, "DeleteNetwork") => {
-                self.delete_network(parse_ids(body)?.network)?
+            "Leave" | "DiscoverNew" | "DiscoverDelete" => json!({}),
+            "DeleteEndpoint" => {
+                let endpoint_id = parse_ids(body)?.endpoint;
+                self.clean_up_or_queue_retry(DockerCleanupTask::Endpoint(endpoint_id))?
             }
-            (IPAM_DRIVER_API, "GetCapabilities") => {
+            "DeleteNetwork" => self.delete_network(parse_ids(body)?.network)?,
+            _ => return Ok(None),
+        };
+        Ok(Some(response))
+    }
+
+    /// Runs the handler for a method of the IPAM API. Returns `None` if the method is unknown.
+    fn dispatch_ipam_method(
+        self: &Arc<Self>,
+        method: &str,
+        body: &Value,
+        mut is_repeated: bool,
+    ) -> Result<Option<Value>> {
+        let parse_request = deserialize_request::<address::IpamAddressRequest>;
+
+        let response = match method {
+            "GetCapabilities" => {
                 json!({ "RequiresMACAddress": true, "RequiresRequestReplay": false })
             }
-            (IPAM_DRIVER_API, "GetDefaultAddressSpaces") => {
+            "GetDefaultAddressSpaces" => {
                 json!({ "LocalDefaultAddressSpace": "netpipe", "GlobalDefaultAddressSpace": "netpipe" })
             }
-            (IPAM_DRIVER_API, "RequestPool") => self
-                .run_with_store(|ctx| {
+            "RequestPool" => {
+                let result = self.run_with_store(|ctx| {
                     pool::handle_request_pool(
                         ctx,
                         &deserialize_request(body)?,
                         self.pending.expire_and_count() > 0,
                     )
-                })
-                .inspect_err(|_| self.placeholder_gateways.reset(None))?,
-            (IPAM_DRIVER_API, "RequestAddress") => self.run_with_store_or_copy(|ctx| {
-                address::handle_request_address(self, ctx, &parse_ipam_request(body)?, is_retry())
+                });
+                if result.is_err() {
+                    self.placeholder_gateways.reset(None);
+                }
+                result?
+            }
+            "RequestAddress" => self.run_with_store_or_copy(|ctx| {
+                let request = parse_request(body)?;
+                // A second attempt after a store outage also counts as a repetition.
+                let is_retry = std::mem::replace(&mut is_repeated, true);
+                address::handle_request_address(self, ctx, &request, is_retry)
             })?,
-            (IPAM_DRIVER_API, "ReleaseAddress") => empty_response(address::handle_release_address(
-                self,
-                &parse_ipam_request(body)?,
-            )?),
-            (IPAM_DRIVER_API, "ReleasePool") => {
-                let pool: pool::DockerPool = parse_ipam_request(body)?.pool.parse()?;
+            "ReleaseAddress" => {
+                address::handle_release_address(self, &parse_request(body)?)?;
+                json!({})
+            }
+            "ReleasePool" => {
+                let pool: pool::DockerPool = parse_request(body)?.pool.parse()?;
                 self.placeholder_gateways
                     .clear_for_released_subnet(pool.subnet);
                 self.pending.remove_pool(&pool);
                 self.clean_up_or_queue_retry(DockerCleanupTask::Pool(pool))?
             }
             _ => return Ok(None),
-        }))
+        };
+        Ok(Some(response))
     }
 
     /// Recovers from a reboot or a killed agent. Runs before the driver handles its first call.
@@ -298,36 +339,25 @@ impl DockerDriver {
             // Probe Docker's API now, because the driver handles waiting calls before the agent
             // subscribes to Docker's events. Skip the probe after a boot, when Docker is starting
             // and would not respond.
-            if self.boot.is_new.load(Ordering::Relaxed) {
-                return outcome;
+            let has_just_booted = self.boot.is_new.load(Ordering::Relaxed);
+            if !has_just_booted && probe_docker_api(ctx) {
+                self.api_responds.store(true, Ordering::Relaxed);
             }
-
-            let sockets = Vec::from_iter(netpipe_containers::engine_socket::find(
-                ctx.engine.as_deref(),
-            ));
-            let mut engines = mirrored_network::running_docker_sockets(&sockets)
-                .flat_map(|socket| mirrored_network::connect_to_engine(socket));
-            let unused_id = ["0".repeat(64)];
-            let interrupt = &ctx.interrupt;
-            let responds = engines.any(|mut engine| {
-                engine
-                    .try_list_matching_containers("id", &unused_id, interrupt)
-                    .is_some()
-            });
-            self.api_responds.fetch_or(responds, Ordering::Relaxed);
             outcome
         });
 
+        // With a shared store, only queue the recovery: the store may be unreachable, and Docker's
+        // calls must not wait for it.
         let ctx = self
             .settings
             .build_context(StoreAccessMode::Claim, Interrupt::default());
-        // With a shared store, only queue the recovery: the store may be unreachable, and Docker's
-        // calls must not wait for it.
-        if ctx.is_ok_and(|ctx| ctx.records.is_shared())
-            || self
-                .run_cleanup_task(&DockerCleanupTask::Recovery, Interrupt::default())
-                .is_err()
-        {
+        if ctx.is_ok_and(|ctx| ctx.records.is_shared()) {
+            (self.queue_cleanup)(DockerCleanupTask::Recovery);
+            return;
+        }
+
+        let recovery = self.run_cleanup_task(&DockerCleanupTask::Recovery, Interrupt::default());
+        if recovery.is_err() {
             (self.queue_cleanup)(DockerCleanupTask::Recovery);
         }
     }
@@ -335,7 +365,9 @@ impl DockerDriver {
     fn delete_network(&self, id: String) -> Result<Value> {
         let network = self.run_with_store_or_copy(|ctx| records::load_network_record(ctx, &id));
         let response = self.clean_up_or_queue_retry(DockerCleanupTask::Network(id))?;
-        if let (Ok(network), true) = (network, self.api_responds.load(Ordering::Relaxed)) {
+        if let Ok(network) = network
+            && self.api_responds.load(Ordering::Relaxed)
+        {
             // Ignore a failure: the agent retries on Docker's event, and reports the error then.
             let _ = self.run_with_store(|ctx| mirrored_network::recreate_if_pruned(ctx, &network));
         }
@@ -430,6 +462,24 @@ impl DockerDriver {
     fn run_with_store<T>(&self, work: impl FnOnce(&Context) -> Result<T>) -> Result<T> {
         self.run_with_context(StoreAccessMode::Claim, Interrupt::default(), work)
     }
+}
+
+/// The number of hexadecimal digits in a container ID.
+const CONTAINER_ID_LEN: usize = 64;
+
+/// Returns whether Docker's API answers a query for a container that does not exist.
+fn probe_docker_api(ctx: &Context) -> bool {
+    let sockets = Vec::from_iter(netpipe_containers::engine_socket::find(
+        ctx.engine.as_deref(),
+    ));
+    let mut engines = mirrored_network::running_docker_sockets(&sockets)
+        .flat_map(|socket| mirrored_network::connect_to_engine(socket));
+    let unused_id = ["0".repeat(CONTAINER_ID_LEN)];
+    engines.any(|mut engine| {
+        engine
+            .try_list_matching_containers("id", &unused_id, &ctx.interrupt)
+            .is_some()
+    })
 }
 
 /// Builds an error response with both field names: the network driver API uses `Err`, and the IPAM

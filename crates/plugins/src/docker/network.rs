@@ -19,8 +19,8 @@ use netpipe_host::tunnel;
 use netpipe_registry::docker::DockerNetworkRecord;
 use netpipe_registry::record::RECORD_VERSION;
 use netpipe_spec::{
-    AddressSpec, AttachLinkArgs, LinkArg, LinkKind, LinkMode, LinkSpec, NetworkName, NetworkSpec,
-    NicSubinterfaceMode, Trunk, TunnelEncapOptions, TunnelKind, TunnelSpec, VlanId,
+    AddressSpec, AttachLinkArgs, IfName, LinkArg, LinkKind, LinkMode, LinkSpec, NetworkName,
+    NetworkSpec, NicSubinterfaceMode, Trunk, TunnelEncapOptions, TunnelKind, TunnelSpec, VlanId,
 };
 use netpipe_sys::lock::{self, FileLock};
 use netpipe_tenants::ipam::{self, docker_declared, network};
@@ -68,35 +68,10 @@ pub(super) fn create(
     request: &CreateNetworkRequest,
 ) -> Result<()> {
     let mut network_options = parse_create_network_options(ctx, request)?;
-    let mut netpipe_subnets = request
-        .subnets()
-        .filter(|subnet| subnet.is_from_netpipe_ipam());
-    if netpipe_subnets
-        .any(|subnet| matches!(subnet.gateway_ip(), Ok(Some(ip)) if driver.pending.has_gateway(ip)))
-    {
-        let message = "Docker was creating a network with the option `tenant` at the same time";
-        return Err(Error::conflict(message).with_hint("try again"));
-    }
+    reject_pending_tenant_gateway(driver, request)?;
 
-    let tunnel_bridge = || {
-        Some(format!(
-            "bridge:br{}",
-            tunnel_kind_prefix_and_id(network_options.encap.as_ref()?).2
-        ))
-    };
-    let network_bridge = || {
-        Some(format!(
-            "bridge:{}",
-            bridge::name_for_network_id(&request.id)?
-        ))
-    };
-    let link = network_options
-        .link
-        .clone()
-        .or_else(tunnel_bridge)
-        .or_else(network_bridge);
-    let link = link.ok_or_else(|| Error::usage("the network has no id"))?;
-
+    // Determine the link and the tunnel.
+    let link = choose_link_arg(&network_options, &request.id)?;
     let args = AttachLinkArgs {
         link: link.parse()?,
         addresses: vec![AddressSpec::None],
@@ -109,23 +84,20 @@ pub(super) fn create(
     }
 
     network_options.args.insert(0, link);
-    let encap = network_options.encap.take();
-    let tunnel = encap
-        .map(|encap| build_tunnel_spec(ctx, encap, network_options.trunk.take(), &args))
-        .transpose()?;
+    let tunnel = match network_options.encap.take() {
+        Some(encap) => Some(build_tunnel_spec(
+            ctx,
+            encap,
+            network_options.trunk.take(),
+            &args,
+        )?),
+        None => None,
+    };
 
     let _lock = lock_networks_and_delete_unfinished(ctx)?;
     let network = request.build_record(driver, ctx, &args, network_options)?;
-    let mode = args.options.mode.and_then(LinkMode::nic_mode);
-    let mode = mode.or_else(|| NicSubinterfaceMode::default_for_link_kind(kind?));
-    // With netpipe's IPAM driver, Docker assigns each container a MAC. A mode that shares the
-    // parent's MAC cannot use it.
-    if let Some(mode) = mode.filter(|mode| mode.shares_parent_mac() && network.gives_addresses) {
-        return Err(Error::usage(format!(
-            "--ipam-driver netpipe needs a MAC for each container, which mode `{mode}` does not \
-             have"
-        ))
-        .with_hint("leave --ipam-driver out"));
+    if network.gives_addresses {
+        reject_mode_sharing_parent_mac(&args, kind)?;
     }
 
     // Skip the dry run for a managed network without further options: it was validated when it was
@@ -151,6 +123,58 @@ pub(super) fn create(
         ctx.warn(format!("cannot remove an incomplete network: {error}"));
     }
     result
+}
+
+/// Fails if netpipe's IPAM driver mistook this network for a tenant's, and gave it a gateway.
+fn reject_pending_tenant_gateway(
+    driver: &DockerDriver,
+    request: &CreateNetworkRequest,
+) -> Result<()> {
+    for subnet in request.subnets() {
+        if subnet.is_from_netpipe_ipam()
+            && let Ok(Some(ip)) = subnet.gateway_ip()
+            && driver.pending.has_gateway(ip)
+        {
+            let message = "Docker was creating a network with the option `tenant` at the same time";
+            return Err(Error::conflict(message).with_hint("try again"));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the network's `LINK` argument: the link in its options, else a bridge named after its
+/// tunnel, else a bridge named after its ID.
+fn choose_link_arg(network_options: &DockerNetworkOptions, id: &str) -> Result<String> {
+    if let Some(link) = &network_options.link {
+        return Ok(link.clone());
+    }
+    if let Some(encap) = &network_options.encap {
+        let (_, _, tunnel_id) = tunnel_kind_prefix_and_id(encap);
+        return Ok(format!("bridge:br{tunnel_id}"));
+    }
+    let name =
+        bridge::name_for_network_id(id).ok_or_else(|| Error::usage("the network has no id"))?;
+    Ok(format!("bridge:{name}"))
+}
+
+/// Fails if the link's mode shares the parent's MAC. With netpipe's IPAM driver, Docker assigns
+/// each container a MAC, which such a link cannot use.
+fn reject_mode_sharing_parent_mac(args: &AttachLinkArgs, kind: Option<LinkKind>) -> Result<()> {
+    let mode = args
+        .options
+        .mode
+        .and_then(LinkMode::nic_mode)
+        .or_else(|| NicSubinterfaceMode::default_for_link_kind(kind?));
+    if let Some(mode) = mode
+        && mode.shares_parent_mac()
+    {
+        let message = format!(
+            "--ipam-driver netpipe needs a MAC for each container, which mode `{mode}` does not \
+             have"
+        );
+        return Err(Error::usage(message).with_hint("leave --ipam-driver out"));
+    }
+    Ok(())
 }
 
 fn link_arg_kind(link: &LinkArg) -> Option<LinkKind> {
@@ -187,7 +211,8 @@ fn build_tunnel_spec(
         let vlan_ids = trunk.tagged().ids().chain(trunk.native());
         spec.vlans.added.tagged = vlan_ids.filter(|id| *id != VlanId::DEFAULT).collect();
     }
-    tunnel::reject_tagged_only_trunk(ctx, &spec).map(|()| spec)
+    tunnel::reject_tagged_only_trunk(ctx, &spec)?;
+    Ok(spec)
 }
 
 /// Dry-runs a container's attach, so that invalid options fail at network creation instead of at
@@ -322,6 +347,7 @@ impl CreateNetworkRequest {
         }
     }
 
+    /// Validates the network's subnets and gateways, and builds its record, marked as unfinished.
     fn build_record(
         &self,
         driver: &DockerDriver,
@@ -367,6 +393,7 @@ impl CreateNetworkRequest {
                 .remove_from_gateway_list(&mut docker_gateways);
         }
 
+        // Choose the containers' gateways.
         let gateways_are_certain = gives_addresses
             || docker_gateways.is_empty()
             || network_options.host_is_gateway.is_some();
@@ -383,19 +410,18 @@ impl CreateNetworkRequest {
         // Only a new bridge gets the gateway addresses; an existing bridge keeps its own.
         let is_new_link =
             links::find(&mut ctx.open_host_netlink()?, &resolved_link.link.name)?.is_none();
-        let on_host = network_options
-            .host_is_gateway
-            .filter(|_| is_new_link)
-            .unwrap_or_default();
-        docker_gateways.retain(|gateway| on_host[usize::from(gateway.is_ipv6())]);
-        if let Some((subnet, link)) =
-            builtin_driver_options::find_host_subnet_overlap(ctx, &docker_gateways)?
-        {
-            let subnet = IpNetwork::new(subnet.network(), subnet.prefix()).unwrap_or(subnet);
-            return Err(builtin_driver_options::subnet_used_by_host_link_error(
-                subnet, &link,
-            ));
-        }
+        let [host_has_ipv4, host_has_ipv6] = match network_options.host_is_gateway {
+            Some(families) if is_new_link => families,
+            _ => [false, false],
+        };
+        docker_gateways.retain(|gateway| {
+            if gateway.is_ipv4() {
+                host_has_ipv4
+            } else {
+                host_has_ipv6
+            }
+        });
+        reject_host_subnet_overlap(ctx, &docker_gateways)?;
 
         Ok(DockerNetworkRecord {
             subnets,
@@ -408,6 +434,19 @@ impl CreateNetworkRequest {
             ..self.build_base_record(ctx, network_options)
         })
     }
+}
+
+/// Fails if the host already has an address in the subnet of one of a new bridge's addresses.
+fn reject_host_subnet_overlap(ctx: &Context, bridge_addresses: &[IpNetwork]) -> Result<()> {
+    let Some((address, link)) =
+        builtin_driver_options::find_host_subnet_overlap(ctx, bridge_addresses)?
+    else {
+        return Ok(());
+    };
+    let subnet = IpNetwork::new(address.network(), address.prefix()).unwrap_or(address);
+    Err(builtin_driver_options::subnet_used_by_host_link_error(
+        subnet, &link,
+    ))
 }
 
 /// Fails if a new Docker network contradicts the managed network that it uses. `gateways` are the
@@ -476,21 +515,12 @@ fn release_bridge_tunnel_or_network(
 ) -> Result<()> {
     let _lock = object_claims::lock_all_claims_on_host(ctx)?;
     let user = ObjectUser::Driver(network.id.clone());
-    let is_last_user = || {
-        Ok::<_, Error>(
-            ObjectUsageReader::new(ctx)
-                .read_usage(object)?
-                .is_removed_when_released_by(&user, is_creator),
-        )
-    };
-
     let must_stay = match object {
-        NetworkBridgeOrTunnelName::Bridge(name) if is_last_user()? => {
-            let created = bridge_record::find(ctx, name)?.and_then(|record| record.config);
-            match created.filter(|_| !is_creator) {
-                Some(created) => !created.ovs && bridge::is_in_use(ctx, name, &created.addresses)?,
-                None => bridge::is_in_use(ctx, name, &network.bridge_addresses)?,
-            }
+        NetworkBridgeOrTunnelName::Bridge(name) => {
+            let is_last_user = ObjectUsageReader::new(ctx)
+                .read_usage(object)?
+                .is_removed_when_released_by(&user, is_creator);
+            is_last_user && is_bridge_in_use(ctx, network, name, is_creator)?
         }
         // Keep a tenant's network for now: `docker_declared::remove_unused_networks` removes it
         // once stopped containers have left it too.
@@ -505,6 +535,23 @@ fn release_bridge_tunnel_or_network(
         object_claims::release_and_delete_if_last_user(ctx, object, &user, is_creator)?;
     }
     Ok(())
+}
+
+/// Returns whether the network's bridge has ports, attachments, or addresses that were added since
+/// its creation.
+fn is_bridge_in_use(
+    ctx: &Context,
+    network: &DockerNetworkRecord,
+    name: &IfName,
+    is_creator: bool,
+) -> Result<bool> {
+    let recorded_config = bridge_record::find(ctx, name)?.and_then(|record| record.config);
+    match recorded_config {
+        Some(config) if !is_creator => {
+            Ok(!config.ovs && bridge::is_in_use(ctx, name, &config.addresses)?)
+        }
+        _ => bridge::is_in_use(ctx, name, &network.bridge_addresses),
+    }
 }
 
 /// Takes the lock for creating and deleting Docker networks. Any unfinished network found under the

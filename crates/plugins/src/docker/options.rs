@@ -140,47 +140,34 @@ impl DockerNetworkOptions {
         let has_tunnel = TUNNEL_OPTION_KEYS
             .iter()
             .any(|key| options.contains_key(*key));
-        let mut is_plain_bridge = !has_attach_point_option(&options) && !has_tunnel;
+        let names_link = has_attach_point_option(&options) || has_tunnel;
         let mode = builtin_driver_options::get_nic_mode(&options);
 
+        // Take the options of a tenant's network.
         if bridge.is_some() && options.contains_key(TENANT_OPTION) {
-            let message = format!(
-                "a tenant's network has no bridge, so `{BRIDGE_NAME_OPTION}` cannot be combined \
-                 with `tenant`"
-            );
-            return Err(Error::usage(message).with_hint(
-                "omit that option; in an override file, write `driver_opts: !override`",
-            ));
+            return Err(bridge_name_with_tenant_error());
         }
-
-        let tenant = take_tenant_option(&mut options, !is_plain_bridge || mode.is_some())?;
+        let tenant = take_tenant_option(&mut options, names_link || mode.is_some())?;
         let lists = take_access_lists(&mut options, tenant.is_some())?;
         let exit = take_exit_option(&mut options, tenant.is_some())?;
-        is_plain_bridge &= tenant.is_none();
+
+        // A macvlan or ipvlan without a parent becomes an internal network.
+        let mut is_plain_bridge = !names_link && tenant.is_none();
         if is_plain_bridge
             && bridge.is_none()
             && let Some(mode) = mode
         {
             drop_mode_without_parent(&mut options, mode)?;
-            (is_plain_bridge, internal) = (false, true);
+            is_plain_bridge = false;
+            internal = true;
         }
 
+        // Take the options of Docker's built-in drivers.
         let has_parent = options.contains_key("parent");
         let host_is_gateway = take_bridge_driver_options(&mut options, internal, has_parent)?;
-        let prefix = take_text_option(&mut options, IFNAME_PREFIX_OPTION)
-            .filter(|prefix| !prefix.is_empty());
-        if let Some(prefix) = &prefix
-            && let Err(error) = format!("{prefix}0").parse::<IfName>()
-        {
-            return Err(error.with_prefix(&format!("option `{IFNAME_PREFIX_OPTION}`")));
-        }
-
-        if let Some(name) = bridge {
-            let previous = options.insert("bridge".into(), name.as_str().into());
-            if has_parent || previous.is_some_and(|previous| previous != name.as_str()) {
-                let message = format!("`{BRIDGE_NAME_OPTION}` specifies a second link");
-                return Err(Error::usage(message).with_hint("use only one of them"));
-            }
+        let prefix = take_ifname_prefix(&mut options)?;
+        if let Some(name) = &bridge {
+            set_bridge_option(&mut options, name.as_str(), has_parent)?;
         }
 
         let trunk_is_for_tunnel = has_tunnel && options.contains_key("vlan");
@@ -190,6 +177,7 @@ impl DockerNetworkOptions {
             None
         };
 
+        // The remaining options are those of `netpipe attach` and `netpipe tunnel add`.
         let mut driver_options = DriverOptions::new(options);
         reject_agent_or_docker_owned_options(&driver_options)?;
         let link = take_link_option(&mut driver_options)?;
@@ -218,6 +206,38 @@ impl DockerNetworkOptions {
             on_link: has_parent && mode.is_some_and(NicSubinterfaceMode::is_routed),
         })
     }
+}
+
+fn bridge_name_with_tenant_error() -> Error {
+    let message = format!(
+        "a tenant's network has no bridge, so `{BRIDGE_NAME_OPTION}` cannot be combined with \
+     `tenant`"
+    );
+    Error::usage(message)
+        .with_hint("omit that option; in an override file, write `driver_opts: !override`")
+}
+
+/// Removes the prefix of the containers' interface names, and checks that it yields valid names.
+fn take_ifname_prefix(options: &mut DriverOptionMap) -> Result<Option<String>> {
+    let prefix =
+        take_text_option(options, IFNAME_PREFIX_OPTION).filter(|prefix| !prefix.is_empty());
+    if let Some(prefix) = &prefix
+        && let Err(error) = format!("{prefix}0").parse::<IfName>()
+    {
+        return Err(error.with_prefix(&format!("option `{IFNAME_PREFIX_OPTION}`")));
+    }
+    Ok(prefix)
+}
+
+/// Stores Docker's bridge name as netpipe's `bridge` option. Fails if the options name another
+/// link.
+fn set_bridge_option(options: &mut DriverOptionMap, name: &str, has_parent: bool) -> Result<()> {
+    let previous = options.insert("bridge".into(), name.into());
+    if has_parent || previous.is_some_and(|previous| previous != name) {
+        let message = format!("`{BRIDGE_NAME_OPTION}` specifies a second link");
+        return Err(Error::usage(message).with_hint("use only one of them"));
+    }
+    Ok(())
 }
 
 fn take_tenant_option(

@@ -101,19 +101,7 @@ pub fn handle_request_pool(
         subnet.transpose().or_fail_with(message)
     };
 
-    let mut named_network = None;
-    for (key, value) in request.options.iter().flatten() {
-        match key.as_str() {
-            "network" => named_network = Some(value.parse::<NetworkName>()?),
-            dhcp if dhcp.starts_with("dhcp") => return Err(dhcp_unsupported_error(dhcp)),
-            _ => {
-                return Err(
-                    Error::usage(format!("unknown option `{}`", escape_and_truncate(key)))
-                        .with_hint("the only option is --ipam-opt network=NAME"),
-                );
-            }
-        }
-    }
+    let named_network = parse_network_option(request)?;
 
     let requested_subnet = parse_subnet(&request.pool)?;
     let range = parse_subnet(&request.sub_pool)?;
@@ -128,6 +116,7 @@ pub fn handle_request_pool(
         json!({ "PoolID": pool.to_string(), "Pool": subnet, "Data": {} })
     };
 
+    // A tenant's pool gets its network later, and may leave the choice of its subnet to netpipe.
     if for_tenant && named_network.is_none() {
         let wildcard = parse_subnet(if request.v6 { "::/0" } else { "0.0.0.0/0" })?;
         if let Some(subnet) = requested_subnet
@@ -157,32 +146,13 @@ pub fn handle_request_pool(
         .ok_or_else(|| Error::usage("no subnet is given").with_hint("pass --subnet"))?;
     for _ in 0..MAX_CAS_ATTEMPTS {
         let network = match &named_network {
-            None => find_or_create_network(ctx, subnet)?,
-            Some(name)
-                if ipam::get_network_spec_or_fail(ctx, name)?
-                    .subnets
-                    .contains(&subnet) =>
-            {
+            Some(name) => {
+                require_subnet_in_network(ctx, name, subnet)?;
                 name.clone()
             }
-            Some(name) => {
-                let message = format!("network `{name}` has no subnet {subnet}");
-                return Err(
-                    Error::usage(message).with_hint(format!("see `netpipe network show {name}`"))
-                );
-            }
+            None => find_or_create_network(ctx, subnet)?,
         };
-
-        // Add the pool to the network's `users`, but only if the network was registered for Docker.
-        // In other networks, `users` is empty.
-        update_network_record(ctx, &network, |NetworkRecord { users, .. }| {
-            if !users.is_empty() {
-                users.retain(|user| {
-                    user != NEW_NETWORK_PLACEHOLDER_USER && user != NetworkRecord::PLACEHOLDER_USER
-                });
-                users.push(token.clone());
-            }
-        })?;
+        add_pool_to_network_users(ctx, &network, &token)?;
 
         // Retry if another host has just removed the network together with its last pool.
         if ctx.registry()?.network(&network)?.is_some() {
@@ -191,6 +161,46 @@ pub fn handle_request_pool(
     }
 
     Err(Error::failed(format!("the network of {subnet} keeps changing")).with_hint("try again"))
+}
+
+/// Returns the network that `--ipam-opt network=NAME` names. Fails on any other option.
+fn parse_network_option(request: &IpamPoolRequest) -> Result<Option<NetworkName>> {
+    let mut network = None;
+    for (key, value) in request.options.iter().flatten() {
+        if key.starts_with("dhcp") {
+            return Err(dhcp_unsupported_error(key));
+        }
+        if key != "network" {
+            let message = format!("unknown option `{}`", escape_and_truncate(key));
+            return Err(
+                Error::usage(message).with_hint("the only option is --ipam-opt network=NAME")
+            );
+        }
+        network = Some(value.parse::<NetworkName>()?);
+    }
+    Ok(network)
+}
+
+fn require_subnet_in_network(ctx: &Context, name: &NetworkName, subnet: IpNetwork) -> Result<()> {
+    let spec = ipam::get_network_spec_or_fail(ctx, name)?;
+    if spec.subnets.contains(&subnet) {
+        return Ok(());
+    }
+    let message = format!("network `{name}` has no subnet {subnet}");
+    Err(Error::usage(message).with_hint(format!("see `netpipe network show {name}`")))
+}
+
+/// Adds the pool with `token` to the network's `users`, if the network was registered for Docker.
+/// In other networks, `users` is empty.
+fn add_pool_to_network_users(ctx: &Context, network: &NetworkName, token: &str) -> Result<()> {
+    update_network_record(ctx, network, |NetworkRecord { users, .. }| {
+        if !users.is_empty() {
+            users.retain(|user| {
+                user != NEW_NETWORK_PLACEHOLDER_USER && user != NetworkRecord::PLACEHOLDER_USER
+            });
+            users.push(token.to_owned());
+        }
+    })
 }
 
 /// The hint for Compose 2, which does not pass `ipam.options` on to Docker.
@@ -339,9 +349,11 @@ impl DockerPool {
             let users = &mut record.users;
             let belongs_to_pool =
                 |exclusion: &mut IpExcludedForEngineNetwork| exclusion.user == self.token;
-            for IpExcludedForEngineNetwork { ip, .. } in
-                Vec::from_iter(record.engine_exclusions.extract_if(.., belongs_to_pool))
-            {
+            let released: Vec<_> = record
+                .engine_exclusions
+                .extract_if(.., belongs_to_pool)
+                .collect();
+            for IpExcludedForEngineNetwork { ip, .. } in released {
                 if !record.engine_exclusions.iter().any(|other| other.ip == ip) {
                     spec.gateways.retain(|gateway| *gateway != ip);
                     spec.exclude
@@ -349,6 +361,7 @@ impl DockerPool {
                 }
             }
 
+            // The placeholder marks the network for `remove_unused_networks`.
             let had_users = !users.is_empty();
             users.retain(|user| *user != self.token);
             if had_users && users.is_empty() {
@@ -429,6 +442,7 @@ fn update_network_record(
 
         let result = registry.update_network(name, &before, &after);
         current = read()?;
+        // Retry only if the update failed because the record has changed.
         if result.is_ok() || attempts_left == 0 || current.as_ref() == Some(&before) {
             return result;
         }
@@ -436,6 +450,7 @@ fn update_network_record(
     Ok(())
 }
 
+/// Names a new network after the host's link in `subnet`, or else after the subnet itself.
 fn choose_network_name(ctx: &Context, subnet: IpNetwork) -> Result<NetworkName> {
     let mut host = ctx.open_host_netlink()?;
     let addresses = links::list_non_tenant_addresses(&mut host)?;

@@ -13,6 +13,11 @@ use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_spec::labels::merge_published_ports;
 use netpipe_spec::{PortMapping, PortProtocol};
 
+// The IP protocol numbers by which Docker names a binding's protocol.
+const IPPROTO_TCP: u8 = 6;
+const IPPROTO_UDP: u8 = 17;
+const IPPROTO_SCTP: u8 = 132;
+
 /// How many times to choose host ports, if a chosen port turns out to be taken.
 const MAX_PUBLISH_ATTEMPTS: usize = 16;
 
@@ -33,10 +38,14 @@ impl RequestedPort {
         let port = binding.port;
         let host = binding.host_port;
         let protocol = match binding.proto {
-            6 => PortProtocol::Tcp,
-            17 => PortProtocol::Udp,
+            IPPROTO_TCP => PortProtocol::Tcp,
+            IPPROTO_UDP => PortProtocol::Udp,
             other => {
-                let name = if other == 132 { "SCTP" } else { "its protocol" };
+                let name = if other == IPPROTO_SCTP {
+                    "SCTP"
+                } else {
+                    "its protocol"
+                };
                 let message =
                     format!("port {port} cannot be published: netpipe does not forward {name}");
                 return Err(Error::usage(message).with_hint("publish only ports of TCP and UDP"));
@@ -144,31 +153,41 @@ pub(super) fn choose_host_ports_and_publish(
     let mut earlier = record.publish.as_slice();
     let mut attempts_left = MAX_PUBLISH_ATTEMPTS;
     loop {
-        let mut allocator = HostPortAllocator::load(ctx)?;
-        let mut mappings = fixed.clone();
-        for port in &unassigned {
-            let previous = port
-                .find_previous_mapping(earlier)
-                .filter(|previous| has_no_port_conflict(previous, &mappings));
-            mappings.push(match previous {
-                Some(previous) => previous,
-                None if port.first.host_port == 0 => {
-                    allocator.choose_free_port(port.first, &mappings)?
-                }
-                None => find_free_port_in_range(ctx, &record.owner, port, &mappings)?,
-            });
-        }
-        if unassigned.len() > MAX_UNMERGED_PORTS {
-            mappings = PortMapping::merge_into_ranges(mappings);
-        }
-
-        (earlier, attempts_left) = (&[], attempts_left - 1);
+        let mappings = choose_host_ports(ctx, &record.owner, &fixed, &unassigned, earlier)?;
+        attempts_left -= 1;
         match publish::replace_published_ports(ctx, record, mappings) {
-            // Retry: a container that is starting concurrently may have chosen the same host port.
-            Err(error) if error.kind() == ErrorKind::Conflict && attempts_left > 0 => {}
+            // A container that is starting concurrently may have chosen the same host port. Choose
+            // all ports afresh.
+            Err(error) if error.kind() == ErrorKind::Conflict && attempts_left > 0 => earlier = &[],
             result => return result,
         }
     }
+}
+
+/// Returns the `fixed` mappings, plus a mapping for each `unassigned` port. A port keeps its host
+/// port from `earlier` if possible.
+fn choose_host_ports(
+    ctx: &Context,
+    owner: &AttachmentId,
+    fixed: &[PortMapping],
+    unassigned: &[&RequestedPort],
+    earlier: &[PortMapping],
+) -> Result<Vec<PortMapping>> {
+    let mut allocator = HostPortAllocator::load(ctx)?;
+    let mut mappings = fixed.to_vec();
+    for port in unassigned {
+        let mapping = match port.find_previous_mapping(earlier) {
+            Some(previous) if has_no_port_conflict(&previous, &mappings) => previous,
+            _ if port.first.host_port == 0 => allocator.choose_free_port(port.first, &mappings)?,
+            _ => find_free_port_in_range(ctx, owner, port, &mappings)?,
+        };
+        mappings.push(mapping);
+    }
+
+    if unassigned.len() > MAX_UNMERGED_PORTS {
+        mappings = PortMapping::merge_into_ranges(mappings);
+    }
+    Ok(mappings)
 }
 
 fn has_no_port_conflict(mapping: &PortMapping, chosen: &[PortMapping]) -> bool {
@@ -213,7 +232,7 @@ mod tests {
 
     fn sample_binding(host_ip: &str, host_port: u16) -> DockerPortBinding {
         DockerPortBinding {
-            proto: 6,
+            proto: super::IPPROTO_TCP,
             port: 80,
             host_ip: host_ip.into(),
             host_port,

@@ -59,6 +59,7 @@ pub(super) fn program_external_connectivity(
             .ok()
     };
 
+    // Find the address families in which this endpoint has the default route.
     let mut gateways = records::gateways_for_attachment(&spec, &record);
     let is_flagged = options.get(NO_PROXY_6TO4_OPTION) == Some(&Value::Bool(true));
     let ipv6_elsewhere = is_flagged && gateways.iter().any(IpAddr::is_ipv4);
@@ -85,15 +86,15 @@ pub(super) fn program_external_connectivity(
         ctx.warn(error.to_string());
     }
 
-    if !ports.is_empty() && has_container_exited(ctx, &record) {
-        return Ok(());
-    }
-    if !ports.is_empty()
-        && let Some(netns) = open_sandbox()
-    {
-        service_labels::move_services_and_ports_to(ctx, &record, netns.cookie()?)?;
-        if service_labels::may_later_link_be_backend(ctx, &record, &spec, &netns)? {
-            return publish_or_warn_on_conflict(ctx, endpoint, &ports, &gateways);
+    if !ports.is_empty() {
+        if has_container_exited(ctx, &record) {
+            return Ok(());
+        }
+        if let Some(netns) = open_sandbox() {
+            service_labels::move_services_and_ports_to(ctx, &record, netns.cookie()?)?;
+            if service_labels::may_later_link_be_backend(ctx, &record, &spec, &netns)? {
+                return publish_or_warn_on_conflict(ctx, endpoint, &ports, &gateways);
+            }
         }
     }
 
@@ -175,24 +176,22 @@ pub(super) fn publish_on_new_default_route_link(
         let Some(routes) = EndpointDefaultRoutes::read(&netns, &record, &spec) else {
             continue;
         };
-        if routes
+        let has_new_gateway = routes
             .gateways
             .iter()
-            .any(|ip| !record.gateways.contains(ip))
-        {
-            let (ports, _) = partition_publishable_ports(
-                &container.ports,
-                &record,
-                &routes.gateways,
-                routes.ipv6_elsewhere,
-            )?;
-            publish_ports_and_record_gateways(
-                ctx,
-                records::endpoint_id_of_attachment(&record),
-                &ports,
-                &routes.gateways,
-            )?;
+            .any(|ip| !record.gateways.contains(ip));
+        if !has_new_gateway {
+            continue;
         }
+
+        let (ports, _) = partition_publishable_ports(
+            &container.ports,
+            &record,
+            &routes.gateways,
+            routes.ipv6_elsewhere,
+        )?;
+        let endpoint = records::endpoint_id_of_attachment(&record);
+        publish_ports_and_record_gateways(ctx, endpoint, &ports, &routes.gateways)?;
     }
     Ok(())
 }
@@ -206,8 +205,8 @@ struct EndpointDefaultRoutes {
 }
 
 impl EndpointDefaultRoutes {
-    /// Reads the default routes in `netns`. Returns `None` if the endpoint's link is not in that
-    /// namespace.
+    /// Reads the default routes in `netns`, except those of internal networks. Returns `None` if
+    /// the namespace cannot be read, or the endpoint's link is not in it.
     fn read(netns: &Netns, record: &AttachmentRecord, spec: &NetworkSpec) -> Option<Self> {
         let (netns_state, _) = NetnsSnapshot::read(netns, |_| Vec::new()).ok()?;
         let link = netns_state.link_by_mac(record.mac)?.index;
@@ -240,13 +239,12 @@ fn partition_publishable_ports(
     let has_ipv6 = record.addresses.iter().any(|address| address.is_ipv6());
     let mut ports = port_bindings::parse_requested_ports(bindings, has_ipv6)?;
 
-    let has_default_route = |ipv6| gateways.iter().any(|ip| ip.is_ipv6() == ipv6);
-    match (has_default_route(false), has_default_route(true)) {
-        (false, true) => port_bindings::restrict_to_ip_family(&mut ports, true),
-        (true, false) if has_ipv6 || ipv6_elsewhere => {
-            port_bindings::restrict_to_ip_family(&mut ports, false);
-        }
-        _ => {}
+    let routes_ipv4 = gateways.iter().any(IpAddr::is_ipv4);
+    let routes_ipv6 = gateways.iter().any(IpAddr::is_ipv6);
+    if routes_ipv6 && !routes_ipv4 {
+        port_bindings::restrict_to_ip_family(&mut ports, true);
+    } else if routes_ipv4 && !routes_ipv6 && (has_ipv6 || ipv6_elsewhere) {
+        port_bindings::restrict_to_ip_family(&mut ports, false);
     }
 
     let is_publishable = |port: &RequestedPort| has_ipv6 || port.first.covers_ip_family(false);
@@ -299,7 +297,8 @@ fn publish_ports_and_record_gateways(
         {
             let before = port_bindings::choose_host_ports_and_publish(ctx, &record, ports)?;
             let mut after = before.clone();
-            (after.default_route, after.gateways) = (!gateways.is_empty(), gateways.to_vec());
+            after.default_route = !gateways.is_empty();
+            after.gateways = gateways.to_vec();
             if after != before {
                 ctx.registry()?.update_attachment(&before, &after)?;
             }

@@ -15,14 +15,14 @@ use netpipe_tenants::ipam::network::find;
 const SHORT_ID_LEN: usize = 12;
 
 fn to_short_id(id: &str) -> Result<&str> {
-    let is_id = id.bytes().all(|byte| byte.is_ascii_hexdigit());
-    let short = id.get(..SHORT_ID_LEN).filter(|_| is_id);
-    short.ok_or_else(|| {
-        Error::usage(format!(
+    let is_hex = id.bytes().all(|byte| byte.is_ascii_hexdigit());
+    match id.get(..SHORT_ID_LEN) {
+        Some(short_id) if is_hex => Ok(short_id),
+        _ => Err(Error::usage(format!(
             "`{}` is not a valid Docker ID",
             escape_and_truncate(id)
-        ))
-    })
+        ))),
+    }
 }
 
 /// Returns the name that an endpoint's link has on the host, until Docker moves it.

@@ -114,14 +114,13 @@ pub fn start_plugin_server_thread(
     queue: impl Fn(DockerCleanupTask) + Send + Sync + 'static,
     warn: impl Fn(&str) + Send + Sync + 'static,
 ) -> Result<DockerPluginServer> {
-    let socket = match path {
-        Some(path) => Some((bind_unix_socket(path)?, Some(path))),
-        None => match fd_store::socket_activated_listener() {
-            Some(listener) => Some((listener, None)),
-            None => {
-                listen_on_default_socket(settings).map(|(listener, path)| (listener, Some(path)))
-            }
-        },
+    // A socket from systemd has no path, because the agent must not delete it.
+    let socket = if let Some(path) = path {
+        Some((bind_unix_socket(path)?, Some(path)))
+    } else if let Some(listener) = fd_store::socket_activated_listener() {
+        Some((listener, None))
+    } else {
+        listen_on_default_socket(settings).map(|(listener, path)| (listener, Some(path)))
     };
 
     let driver = Arc::new(DockerDriver {
@@ -190,9 +189,14 @@ pub fn send_startup_error_to_queued_calls(error: &Error) {
         fd_store::socket_activated_listener().filter(|socket| socket.set_nonblocking(true).is_ok());
     let body = error_response(&error.to_string()).to_string();
     let head = "HTTP/1.1 500 Internal Server Error\r\nConnection: close\r\nContent-Length";
+
+    // Answer the connections that the previous agent left open, then those in the backlog.
     let inherited = fd_store::list_unclaimed_names(FD_STORE_NAME_PREFIX)
         .into_iter()
-        .filter_map(|name| Some(UnixStream::from(fd_store::claim_inherited_fd(&name)?.0)));
+        .filter_map(|name| {
+            let (fd, _) = fd_store::claim_inherited_fd(&name)?;
+            Some(UnixStream::from(fd))
+        });
     let incoming = listener.iter().flat_map(UnixListener::incoming);
     for mut stream in inherited.chain(incoming.map_while(io::Result::ok)) {
         let _ = stream.set_read_timeout(Some(ERROR_WAIT_INTERVAL));
@@ -310,35 +314,44 @@ async fn handle_http_request(
             StatusCode::PAYLOAD_TOO_LARGE,
             error_response("the request cannot be read"),
         ),
-        Ok(Ok(body)) => {
-            let body = body.to_bytes();
-            let is_removal = ["Delete", "Release", "Revoke"]
-                .into_iter()
-                .any(|verb| method.contains(verb));
-            let work = move || {
-                let started = Instant::now();
-                let json = driver.handle_request(&method, &body, is_repeated);
-                tracing::debug!(method, spent = ?started.elapsed(), "for Docker");
-                json
-            };
-
-            // Spawn a task, so that the work continues if Docker abandons the call.
-            let task = tokio::spawn(async move {
-                // Only a removal takes a permit; other calls acquire zero permits.
-                let _permit = REMOVAL_SEMAPHORE.acquire_many(is_removal.into()).await;
-                // Use a blocking thread, because the handlers wait for locks and for the network.
-                tokio::task::spawn_blocking(work).await
-            });
-            task.await.flatten().unwrap_or_else(|_| {
-                (
-                    StatusCode::INTERNAL_SERVER_ERROR,
-                    error_response("netpipe failed"),
-                )
-            })
-        }
+        Ok(Ok(body)) => run_handler(driver, method, body.to_bytes(), is_repeated).await,
     };
 
     let mut response = Response::new(Full::new(json.to_string().into()));
     *response.status_mut() = status;
     Ok(response)
+}
+
+/// Runs the driver's handler for `method` on a blocking thread. Returns the HTTP status and the
+/// response.
+async fn run_handler(
+    driver: Arc<DockerDriver>,
+    method: String,
+    body: Bytes,
+    is_repeated: bool,
+) -> (StatusCode, serde_json::Value) {
+    let is_removal = ["Delete", "Release", "Revoke"]
+        .into_iter()
+        .any(|verb| method.contains(verb));
+    let permits = if is_removal { 1 } else { 0 };
+    let work = move || {
+        let started = Instant::now();
+        let json = driver.handle_request(&method, &body, is_repeated);
+        tracing::debug!(method, spent = ?started.elapsed(), "for Docker");
+        json
+    };
+
+    // Spawn a task, so that the work continues if Docker abandons the call.
+    let task = tokio::spawn(async move {
+        let _permit = REMOVAL_SEMAPHORE.acquire_many(permits).await;
+        // Use a blocking thread, because the handlers wait for locks and for the network.
+        tokio::task::spawn_blocking(work).await
+    });
+    match task.await.flatten() {
+        Ok(reply) => reply,
+        Err(_) => (
+            StatusCode::INTERNAL_SERVER_ERROR,
+            error_response("netpipe failed"),
+        ),
+    }
 }

@@ -65,12 +65,11 @@ fn list_other_attachments(
 /// Returns whether Docker will connect the container to more networks, beyond `others` and the
 /// network that it is joining now.
 fn will_join_more_networks(starting: &StartingContainer, others: &[AttachmentRecord]) -> bool {
-    others
+    let other_networks = others
         .iter()
         .filter(|link| link.is_docker_endpoint())
-        .count()
-        + 1
-        < starting.network_aliases.user_defined_network_count()
+        .count();
+    other_networks + 1 < starting.network_aliases.user_defined_network_count()
 }
 
 /// Returns whether a joining link cannot be a service backend, but a later link of its container
@@ -113,75 +112,92 @@ pub(super) fn apply_at_join(
     let must_apply = joining.is_backend || joining.offer.as_ref().is_ok_and(has_fabric_port);
 
     let result = joining.offer.and_then(|offer| {
-        if offer.is_empty() {
-            return Ok(());
-        }
-
-        let links = list_other_attachments(ctx, record, &starting.container.id, cookie)?;
-        let select_share = if will_join_more_networks(starting, &links) {
-            service_labels::select_for_link
-        } else {
-            service_labels::select_remainder_for_last_link
-        };
-        let network = service_labels::read_network_with_internal_flag(ctx, record)?;
-        let share = select_share(
-            &offer,
-            &network,
-            &OtherContainerLink::from_records(ctx, &links)?,
-        );
-
-        let new_services = services::allocate::find_missing_services(
+        add_offer_to_joining_link(
+            driver,
             ctx,
-            record.network.as_ref(),
-            &share.services,
-        )?;
-        lock_ignoring_poison(&driver.new_services).insert(
-            records::endpoint_id_of_attachment(record).into(),
-            new_services,
-        );
-
-        let attempt =
-            || add_services_and_ports(ctx, record, &links, &share, BackendHealth::Starting);
-        let updated = match attempt() {
-            // An exited container may still hold the port, so delete stale endpoints and retry.
-            Err(error) if error.kind() == ErrorKind::Conflict => {
-                delete_exited_endpoints()?;
-                attempt()?
-            }
-            updated => updated?,
-        };
-        service_labels::deregister_other_links_as_backends(ctx, &updated, &links);
-
-        // Warn only if Docker's socket is unreachable: a starting Docker already listens, but
-        // responds only after it has started its containers.
-        let sockets = || Vec::from_iter(engine_socket::find(ctx.engine.as_deref()));
-        let is_docker_listening = || {
-            mirrored_network::running_docker_sockets(&sockets())
-                .next()
-                .is_some()
-        };
-        if updated.backend.is_some()
-            && !driver.api_responds.load(Ordering::Relaxed)
-            && !is_docker_listening()
-        {
-            let hint = "specify Docker's socket with `netpipe setup --engine unix:///PATH`";
-            let warning = agent::raise_or_clear_failure_warning(
-                API_UNREACHABLE_WARNING,
-                Some(escape_and_truncate(&starting.container.name)),
-                hint,
-            );
-            if let Some(text) = warning {
-                ctx.warn(text);
-            }
-        }
-        Ok(())
+            record,
+            starting,
+            cookie,
+            &offer,
+            delete_exited_endpoints,
+        )
     });
-
     match result {
         Err(error) if !must_apply => warn_labels_not_applied(ctx, &starting.container.name, &error),
         result => result?,
     }
     Ok(())
+}
+
+/// Gives a joining link its share of `offer`, which holds all services and ports in the container's
+/// labels.
+fn add_offer_to_joining_link(
+    driver: &DockerDriver,
+    ctx: &Context,
+    record: &AttachmentRecord,
+    starting: &StartingContainer,
+    cookie: u64,
+    offer: &ServicesAndPorts,
+    delete_exited_endpoints: impl FnOnce() -> Result<()>,
+) -> Result<()> {
+    if offer.is_empty() {
+        return Ok(());
+    }
+
+    // The container's last link also takes whatever no earlier link has taken.
+    let links = list_other_attachments(ctx, record, &starting.container.id, cookie)?;
+    let network = service_labels::read_network_with_internal_flag(ctx, record)?;
+    let other_links = OtherContainerLink::from_records(ctx, &links)?;
+    let share = if will_join_more_networks(starting, &links) {
+        service_labels::select_for_link(offer, &network, &other_links)
+    } else {
+        service_labels::select_remainder_for_last_link(offer, &network, &other_links)
+    };
+
+    // Remember which services are new, so that a failed start can delete them.
+    let new_services =
+        services::allocate::find_missing_services(ctx, record.network.as_ref(), &share.services)?;
+    let endpoint = records::endpoint_id_of_attachment(record);
+    lock_ignoring_poison(&driver.new_services).insert(endpoint.into(), new_services);
+
+    let attempt = || add_services_and_ports(ctx, record, &links, &share, BackendHealth::Starting);
+    let updated = match attempt() {
+        // An exited container may still hold the port, so delete stale endpoints and retry.
+        Err(error) if error.kind() == ErrorKind::Conflict => {
+            delete_exited_endpoints()?;
+            attempt()?
+        }
+        updated => updated?,
+    };
+    service_labels::deregister_other_links_as_backends(ctx, &updated, &links);
+
+    if updated.backend.is_some() && !driver.api_responds.load(Ordering::Relaxed) {
+        warn_if_docker_not_listening(ctx, &starting.container.name);
+    }
+    Ok(())
+}
+
+/// Warns that a new backend gets no connections, if Docker's socket is unreachable. A starting
+/// Docker causes no warning: it already listens, but responds only after it has started its
+/// containers.
+fn warn_if_docker_not_listening(ctx: &Context, container: &str) {
+    let sockets = Vec::from_iter(engine_socket::find(ctx.engine.as_deref()));
+    let is_listening = mirrored_network::running_docker_sockets(&sockets)
+        .next()
+        .is_some();
+    if is_listening {
+        return;
+    }
+
+    let hint = "specify Docker's socket with `netpipe setup --engine unix:///PATH`";
+    let warning = agent::raise_or_clear_failure_warning(
+        API_UNREACHABLE_WARNING,
+        Some(escape_and_truncate(container)),
+        hint,
+    );
+    if let Some(text) = warning {
+        ctx.warn(text);
+    }
 }
 
 fn warn_labels_not_applied(ctx: &Context, container: &str, error: &Error) {
@@ -379,13 +395,14 @@ pub(super) fn move_services_and_ports_to(
     record: &AttachmentRecord,
     cookie: u64,
 ) -> Result<()> {
-    let Some(id) = record
-        .short_container_id()
-        .filter(|_| record.backend.is_none())
-    else {
+    if record.backend.is_some() {
+        return Ok(());
+    }
+    let Some(id) = record.short_container_id() else {
         return Ok(());
     };
 
+    // Find the link that has the services or labelled ports now, and no `-p` ports.
     let links = list_other_attachments(ctx, record, id, cookie)?;
     let can_serve = !links.is_empty()
         && service_labels::read_network_with_internal_flag(ctx, record)?
@@ -408,19 +425,15 @@ pub(super) fn move_services_and_ports_to(
         services: former.service_names(),
         ports: former.labelled_ports.clone(),
     };
-    let health = former.backend_health();
     // Do not pass the backend's health on to a link that is still joining. The agent sets the
     // health once the link can accept connections.
-    let health = health.filter(|_| !record.awaits_engine_move());
+    let health = match former.backend_health() {
+        Some(health) if !record.awaits_engine_move() => health,
+        _ => BackendHealth::Starting,
+    };
 
     publish_label_ports(ctx, former, &[])?;
-    let updated = add_services_and_ports(
-        ctx,
-        record,
-        &links,
-        &share,
-        health.unwrap_or(BackendHealth::Starting),
-    )?;
+    let updated = add_services_and_ports(ctx, record, &links, &share, health)?;
     service_labels::deregister_other_links_as_backends(ctx, &updated, &links);
     Ok(())
 }
@@ -463,13 +476,8 @@ pub(super) fn apply_to_running_container(ctx: &Context, container: &Container) -
             &OtherContainerLink::from_records(ctx, &links)?,
         );
 
-        match add_services_and_ports(
-            ctx,
-            &record,
-            &links,
-            &share,
-            container.health.unwrap_or(BackendHealth::Healthy),
-        ) {
+        let health = container.health.unwrap_or(BackendHealth::Healthy);
+        match add_services_and_ports(ctx, &record, &links, &share, health) {
             Ok(updated) if !share.services.is_empty() => {
                 service_labels::deregister_other_links_as_backends(ctx, &updated, &links);
             }

@@ -79,33 +79,28 @@ fn diff_records_and_containers(
     let mut by_name = HashMap::new();
     for container in listed {
         by_name.insert(container.name.as_str(), container);
-        by_endpoint.extend(
-            container
-                .endpoints
-                .iter()
-                .map(|endpoint| (&*endpoint.id, container)),
-        );
+        for endpoint in &container.endpoints {
+            by_endpoint.insert(&*endpoint.id, container);
+        }
     }
 
     let mut diff = UnsyncedContainersAndEndpoints::default();
     for record in records {
         let name = record.owner.target.to_string();
         let endpoint = endpoint_id_of_attachment(record);
-        let stale_container = match by_endpoint.get(endpoint) {
-            Some(container)
-                if has_container_details_filled_in(record) && container.name == name =>
-            {
-                None
+        if let Some(container) = by_endpoint.get(endpoint) {
+            let is_current = has_container_details_filled_in(record) && container.name == name;
+            if !is_current {
+                diff.containers.insert(container.id.clone());
             }
-            Some(container) => Some(container),
-            None => {
-                if record.awaits_engine_move() {
-                    diff.unclaimed.push(endpoint.to_owned());
-                }
-                by_name.get(name.as_str())
-            }
-        };
-        if let Some(container) = stale_container {
+            continue;
+        }
+
+        // Docker does not know the endpoint: it never used the link, or has disconnected it.
+        if record.awaits_engine_move() {
+            diff.unclaimed.push(endpoint.to_owned());
+        }
+        if let Some(container) = by_name.get(name.as_str()) {
             diff.containers.insert(container.id.clone());
         }
     }
@@ -123,6 +118,7 @@ impl DockerDriver {
         mut endpoints: Vec<String>,
         keeps_addresses: impl FnOnce() -> bool,
     ) -> Result<Option<Duration>> {
+        // The previous comparison's findings are overdue once the grace period has passed.
         let previous = lock_ignoring_poison(&self.unclaimed).remove(socket);
         let (mut overdue, waiting) = match previous {
             Some((since, previous)) if since.elapsed() >= UNCLAIMED_GRACE_PERIOD => {
@@ -147,9 +143,10 @@ impl DockerDriver {
             endpoints,
             addresses,
         };
-        let waiting = waiting.unwrap_or((Instant::now(), unclaimed));
-        let remaining = UNCLAIMED_GRACE_PERIOD.saturating_sub(waiting.0.elapsed());
-        lock_ignoring_poison(&self.unclaimed).insert(socket.into(), waiting);
+        // Keep findings that are still waiting, so that their grace period does not restart.
+        let (since, unclaimed) = waiting.unwrap_or((Instant::now(), unclaimed));
+        let remaining = UNCLAIMED_GRACE_PERIOD.saturating_sub(since.elapsed());
+        lock_ignoring_poison(&self.unclaimed).insert(socket.into(), (since, unclaimed));
         Ok(Some(remaining))
     }
 
@@ -197,22 +194,27 @@ impl DockerDriver {
             return Ok(Vec::new());
         }
 
-        let synced = records.into_iter().filter_map(|record| {
-            let is_recorded =
-                |endpoint: &&ContainerEndpoint| endpoint.id == endpoint_id_of_attachment(&record);
-            match container.endpoints.iter().find(is_recorded) {
-                Some(endpoint) => sync_endpoint_record_from_container(
+        let mut synced = Vec::new();
+        for record in records {
+            let endpoint_id = endpoint_id_of_attachment(&record);
+            let endpoint = container
+                .endpoints
+                .iter()
+                .find(|endpoint| endpoint.id == endpoint_id);
+            if let Some(endpoint) = endpoint {
+                let outcome = sync_endpoint_record_from_container(
                     ctx, &record, &container, endpoint, &sandbox,
-                )
-                .transpose(),
-                None if record.sandbox.as_ref() == Some(&sandbox) => self
-                    .delete_orphaned_endpoint(ctx, endpoint_id_of_attachment(&record))
-                    .err()
-                    .map(Err),
-                None => None,
+                );
+                if let Some(outcome) = outcome.transpose() {
+                    synced.push(outcome);
+                }
+            } else if record.sandbox.as_ref() == Some(&sandbox)
+                && let Err(error) = self.delete_orphaned_endpoint(ctx, endpoint_id)
+            {
+                synced.push(Err(error));
             }
-        });
-        let mut synced: Vec<_> = synced.collect();
+        }
+
         if let Err(error) = service_labels::apply_to_running_container(ctx, &container) {
             synced.push(Err(error));
         }
@@ -223,6 +225,8 @@ impl DockerDriver {
     }
 }
 
+/// Updates one endpoint's record from its container. Returns the new record if the link was found
+/// in the container and the record was renamed, and otherwise `None`.
 fn sync_endpoint_record_from_container(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -241,13 +245,15 @@ fn sync_endpoint_record_from_container(
         // The record has changed meanwhile, perhaps renamed for another container that took over
         // its former name. Start again with the current record.
         drop(locks);
-        let current = records::find_endpoint_attachment(ctx, &endpoint.id)?
-            .filter(|current| current != record);
-        return current.map_or(Ok(None), |current| {
-            sync_endpoint_record_from_container(ctx, &current, container, endpoint, sandbox)
-        });
+        return match records::find_endpoint_attachment(ctx, &endpoint.id)? {
+            Some(current) if current != *record => {
+                sync_endpoint_record_from_container(ctx, &current, container, endpoint, sandbox)
+            }
+            _ => Ok(None),
+        };
     }
 
+    // Fill in the container's details. That is all for a record that already has the right name.
     let record = &access::apply_access_lists_after_start(ctx, record, container)?;
     let dns = Some(Box::new(dns::collect_container_names_and_servers(
         container, endpoint,
@@ -263,9 +269,11 @@ fn sync_endpoint_record_from_container(
             ..record.clone()
         };
         registry.update_attachment(record, &after)?;
-        return converge(ctx, ConvergeScope::Renamed(record, &after)).map(|_| None);
+        converge(ctx, ConvergeScope::Renamed(record, &after))?;
+        return Ok(None);
     }
 
+    // Find the link in the container.
     let resolved_target =
         ResolvedTarget::from_sandbox(target, sandbox, &ContainerWaitOptions::default())?;
     let mut open_target =
@@ -279,6 +287,7 @@ fn sync_endpoint_record_from_container(
         ..after
     };
 
+    // Store the record under the container's name, and update whatever refers to the old name.
     rename_or_remove_conflicting_record(ctx, &after.owner)?;
     registry.rename_attachment(record, &after)?;
     converge(ctx, ConvergeScope::Renamed(record, &after))?;
@@ -301,20 +310,30 @@ fn sync_endpoint_record_from_container(
     )?;
     let after = repaired.unwrap_or(after);
 
-    let link = open_target.netns_state.link(&after.owner.ifname);
-    let is_as_docker_left_it = link
-        .is_some_and(|link| link.up && (after.shares_parent_mac() || link.mac == Some(after.mac)));
-    if after.should_announce_addresses() && is_as_docker_left_it {
-        // Announce the addresses, because neighbours may still map them to the MAC from the
-        // previous start.
+    announce_addresses(ctx, &mut open_target, &after)?;
+    Ok(Some(after))
+}
+
+/// Announces a link's addresses, because neighbours may still map them to the MAC from the previous
+/// start. Does nothing if the container has taken the link down or changed its MAC.
+fn announce_addresses(
+    ctx: &Context,
+    open_target: &mut OpenTarget<'_>,
+    record: &AttachmentRecord,
+) -> Result<()> {
+    let link = open_target.netns_state.link(&record.owner.ifname);
+    let is_as_docker_left_it = link.is_some_and(|link| {
+        link.up && (record.shares_parent_mac() || link.mac == Some(record.mac))
+    });
+    if record.should_announce_addresses() && is_as_docker_left_it {
         open_target.executor(ctx).run_steps(&[Step::Announce {
-            dev: after.owner.ifname.clone(),
-            port: after.host_ifname.clone(),
-            mac: after.mac,
-            addresses: after.addresses.iter().map(|ip| ip.ip()).collect(),
+            dev: record.owner.ifname.clone(),
+            port: record.host_ifname.clone(),
+            mac: record.mac,
+            addresses: record.addresses.iter().map(|ip| ip.ip()).collect(),
         }])?;
     }
-    Ok(Some(after))
+    Ok(())
 }
 
 /// Builds the updated record of a link that Docker has moved into the target. Returns `None` if the
@@ -351,7 +370,9 @@ fn build_record_for_moved_link(
             .filter(|route| route.link == link.index && route.is_default())
             .filter_map(|route| route.gateway)
             .collect();
-        after.default_route &= !after.gateways.is_empty();
+        if after.gateways.is_empty() {
+            after.default_route = false;
+        }
     }
     if let Some(membership) = &mut after.engine_network {
         membership.name = EngineNetworkName::Docker(Some(endpoint.network.clone()));

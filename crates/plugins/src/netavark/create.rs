@@ -70,19 +70,7 @@ fn validate_and_fill_defaults(ctx: &Context, network: &mut NetavarkNetwork) -> R
     }
 
     let has_addresses = registered.is_some() || !args.options.subnets.is_empty();
-    let driver = match network.ipam_driver() {
-        Some("dhcp") => "dhcp",
-        Some("none") => "none",
-        None if link == LinkChoice::Lan
-            && !has_addresses
-            && !link_has_registered_network(ctx, &args)? =>
-        {
-            "dhcp"
-        }
-        // Podman allocates no addresses for an IPAM driver that it does not know, which leaves that
-        // to netpipe.
-        _ => "netpipe",
-    };
+    let driver = choose_ipam_driver(ctx, network, &args, link, has_addresses)?;
 
     let mut ipam_options = BTreeMap::from([("driver".to_owned(), driver.to_owned())]);
     // Record which gateways the user specified, because Podman later invents a gateway for a subnet
@@ -100,11 +88,11 @@ fn validate_and_fill_defaults(ctx: &Context, network: &mut NetavarkNetwork) -> R
     }
 
     let has_gateways = registered.is_some()
-        || !args
+        || args
             .options
             .gateways
             .iter()
-            .all(|ip| user_gateways.contains(ip));
+            .any(|ip| !user_gateways.contains(ip));
     if link != LinkChoice::Named && !has_gateways {
         ipam_options.insert(
             ASSUMED_GATEWAYS_KEY.into(),
@@ -126,10 +114,31 @@ fn validate_and_fill_defaults(ctx: &Context, network: &mut NetavarkNetwork) -> R
     }
 
     warn_of_missing_nat_dns_or_ipv6(ctx, network, link);
-    (network.dns_enabled, network.ipam_options) = (false, Some(ipam_options));
-    network
-        .build_attach_args(&[], &IfName::eth_numbered(0))
-        .map(drop)
+    network.dns_enabled = false;
+    network.ipam_options = Some(ipam_options);
+
+    // Validate the completed network.
+    network.build_attach_args(&[], &IfName::eth_numbered(0))?;
+    Ok(())
+}
+
+/// Returns the IPAM driver to store. A LAN without any other source of addresses uses DHCP.
+fn choose_ipam_driver(
+    ctx: &Context,
+    network: &NetavarkNetwork,
+    args: &AttachLinkArgs,
+    link: LinkChoice,
+    has_addresses: bool,
+) -> Result<&'static str> {
+    let may_need_dhcp = link == LinkChoice::Lan && !has_addresses;
+    Ok(match network.ipam_driver() {
+        Some("dhcp") => "dhcp",
+        Some("none") => "none",
+        None if may_need_dhcp && !link_has_registered_network(ctx, args)? => "dhcp",
+        // Podman allocates no addresses for an IPAM driver that it does not know, which leaves that
+        // to netpipe.
+        _ => "netpipe",
+    })
 }
 
 fn join_ips_with_spaces(ips: &[IpAddr]) -> String {
@@ -169,16 +178,11 @@ fn fill_link_option(ctx: &Context, network: &mut NetavarkNetwork) -> Result<Link
     let mut options = network.options.take().unwrap_or_default();
 
     let link = if has_attach_point_option(&translated.options) {
-        let is_named_by_option = |name: &&IfName| {
-            translated
+        if let Some(name) = &translated.interface
+            && !translated
                 .options
                 .values()
                 .any(|value| value == name.as_str())
-        };
-        if let Some(name) = translated
-            .interface
-            .as_ref()
-            .filter(|name| !is_named_by_option(name))
         {
             ctx.warn(format!(
                 "the interface name `{name}` is not used, because an option specifies the link"
@@ -217,8 +221,8 @@ fn fill_default_bridge_or_parent(
     // Ignore an overlap if `vlan` is set: a VLAN on a bridge may reuse a subnet that the host has
     // elsewhere.
     let host_overlap =
-        builtin_driver_options::find_host_subnet_overlap(ctx, &subnets_of_network(network))?
-            .filter(|_| !has_vlan);
+        builtin_driver_options::find_host_subnet_overlap(ctx, &subnets_of_network(network))?;
+    let host_overlap = if has_vlan { None } else { host_overlap };
     let uplink = engine_host::find_default_route_interface(ctx)?;
     // A network in the uplink's subnet must be meant for the LAN, because Podman refuses a bridge
     // in one of the host's subnets.
@@ -227,9 +231,9 @@ fn fill_default_bridge_or_parent(
 
     let is_managed = !(is_on_nic || translated.is_unmanaged || has_vlan || network.internal);
     let lacks_gateway = is_managed && host_overlap.is_none() && network.subnets().next().is_some();
-    if let Some(bridge) = existing_link
-        .as_ref()
-        .filter(|link| link.is_bridge() && lacks_gateway)
+    if lacks_gateway
+        && let Some(bridge) = &existing_link
+        && bridge.is_bridge()
     {
         let name = escape_and_truncate(&bridge.name);
         ctx.warn(format!(
@@ -238,6 +242,7 @@ fn fill_default_bridge_or_parent(
         ));
     }
 
+    // Choose the option that names the link, and its value.
     let (key, name, link) = match (&translated.interface, host_overlap) {
         (Some(name), _) if translated.is_unmanaged => ("bridge", name.clone(), LinkChoice::Lan),
         (Some(name), _) if existing_link.is_some() || is_on_nic => {
@@ -304,7 +309,13 @@ fn fill_missing_subnets_at_random(
     let lacks = |is_ipv4: bool| {
         network.ipv6_enabled && subnets.iter().all(|subnet| subnet.is_ipv4() != is_ipv4)
     };
-    let needs_subnet = [!has_addresses || lacks(true), lacks(false)];
+    let mut needed_families = Vec::new();
+    if !has_addresses || lacks(true) {
+        needed_families.push(true);
+    }
+    if lacks(false) {
+        needed_families.push(false);
+    }
 
     let routes = list_host_routes(ctx)?
         .into_iter()
@@ -316,30 +327,30 @@ fn fill_missing_subnets_at_random(
             .flat_map(|(_, spec)| spec.subnets),
     );
 
-    let random = RandomState::new();
-    for (is_ipv4, _) in [true, false]
-        .into_iter()
-        .zip(needs_subnet)
-        .filter(|(_, is_needed)| *is_needed)
-    {
-        let mut candidates = (0..MAX_RANDOM_SUBNET_ATTEMPTS)
-            .filter_map(|attempt| private_subnet_from_bits(is_ipv4, random.hash_one(attempt)));
-        let free =
-            candidates.find(|subnet| !used.iter().any(|other| subnets_overlap(*subnet, *other)));
-        let exhausted_error = || {
-            Error::conflict("all private subnets are in use on this host")
-                .with_hint("pass --subnet")
-        };
+    for is_ipv4 in needed_families {
+        let subnet = pick_free_private_subnet(is_ipv4, &used)?;
         network
             .subnets
             .get_or_insert_default()
             .push(NetavarkSubnet {
-                subnet: free.ok_or_else(exhausted_error)?,
+                subnet,
                 gateway: None,
                 lease_range: None,
             });
     }
     Ok(())
+}
+
+/// Picks a random private subnet that overlaps nothing in `used`.
+fn pick_free_private_subnet(is_ipv4: bool, used: &[IpNetwork]) -> Result<IpNetwork> {
+    let random = RandomState::new();
+    (0..MAX_RANDOM_SUBNET_ATTEMPTS)
+        .filter_map(|attempt| private_subnet_from_bits(is_ipv4, random.hash_one(attempt)))
+        .find(|subnet| !used.iter().any(|other| subnets_overlap(*subnet, *other)))
+        .ok_or_else(|| {
+            Error::conflict("all private subnets are in use on this host")
+                .with_hint("pass --subnet")
+        })
 }
 
 const MAX_RANDOM_SUBNET_ATTEMPTS: u32 = 256;
@@ -367,7 +378,9 @@ fn fill_missing_gateways(ctx: &Context, network: &mut NetavarkNetwork) -> Result
             let subnet = entry.subnet;
             let router = routers.iter().copied().find(|ip| subnet.contains(*ip));
             entry.gateway = router.or_else(|| first_usable_ip_of_subnet(subnet));
-            assumed.extend(entry.gateway);
+            if let Some(gateway) = entry.gateway {
+                assumed.push(gateway);
+            }
         }
     }
     Ok(assumed)

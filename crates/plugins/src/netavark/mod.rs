@@ -196,86 +196,97 @@ fn handle_setup(
     let ctx = host.build_context(StoreAccessMode::RESTORE, Interrupt::install_handlers()?)?;
 
     let work = |ctx: &Context| {
-        if request.network_options.static_ips.iter().flatten().count() > 0 {
+        if request
+            .network_options
+            .static_ips
+            .as_ref()
+            .is_some_and(|ips| !ips.is_empty())
+        {
             request.network.fill_subnets_from_registry(ctx)?;
         }
-        let network = &request.network;
-        let container = find_container_if_podman_calls(&request.container_id, &|text| {
-            ctx.warn_once(text.into());
-        });
-        let container = container
-            .unwrap_or_else(|| Ok(Container::placeholder_for_unreadable(&request.container_id)))?;
-
-        let record = service_labels::connect_or_retry_without_ports(
-            ctx,
-            &target,
-            &container.labels.parse().services_and_ports?,
-            |offer| connect_container(ctx, &request, target.clone(), &container, offer, warn),
-        );
-        let mut record = record.inspect_err(|_| delete_bridge_if_unused(ctx, network))?;
-        save_compose_identity(ctx, &mut record, container.compose_identity());
-        save_labels_unreadable_flag(ctx, &mut record, container.labels_unknown)?;
-
-        if requests_discovery_api_access(&container.labels) {
-            crate::discovery_client::grant_api_access_or_warn(ctx, &request.container_id, &record);
-        }
-        if container.health.is_some()
-            && record.backend.is_some()
-            && !health::agent_watches_engine(ctx, None)
-        {
-            // Also log to syslog, because Podman shows a plugin's output only if it fails.
-            let warning = health::unwatched_health_check_warning(&record.owner.target);
-            syslog::send_warning(&warning);
-            ctx.warn(warning);
-        }
-
-        let network_servers = network
-            .ips_in_ipam_option(DNS_SERVERS_KEY)
-            .filter(|servers| !servers.is_empty());
-        let container_servers = container.dns;
-        // If the container needs netpipe's DNS, the network's servers become netpipe's upstream
-        // servers. The agent learns a name's addresses only by resolving the name for the
-        // container.
-        let (network_servers, container_servers) = match network_servers {
-            Some(network_servers) if netpipe_dns::needs_netpipe_dns(ctx, &record) => (
-                None,
-                if container_servers.is_empty() {
-                    network_servers
-                } else {
-                    container_servers
-                },
-            ),
-            network_servers => (network_servers, container_servers),
-        };
-        if network_servers.is_none() && !container_servers.is_empty() {
-            record_container_dns_servers(ctx, &record, &container_servers, None);
-        }
-
-        // Prefer the container's own DNS servers to the network's in the response. Podman itself
-        // writes the container's servers only if no network returns any.
-        let network_servers = network_servers.map(|network_servers| {
-            if container_servers.is_empty() {
-                network_servers
-            } else {
-                container_servers
-            }
-        });
-        let agent_server = if network_servers.is_none() {
-            netpipe_dns::find_usable_netpipe_nameserver(ctx, &record)
-        } else {
-            None
-        };
-        Ok(build_setup_response_json(
-            &record,
-            network_servers,
-            agent_server,
-        ))
+        set_up_container(ctx, &request, &target, warn)
     };
-
     ctx.for_origin(RequestOrigin::Driver(driver_call))
         .run_final_operation(warn, |ctx| ctx.retry_after_store_outage(work))
 }
 
+/// Connects the container, applies its labels, and returns the `setup` response.
+fn set_up_container(
+    ctx: &Context,
+    request: &ContainerRequest,
+    target: &Target,
+    warn: WarningPrinter<'_>,
+) -> Result<Value> {
+    let network = &request.network;
+    let warn_once = |text: &str| {
+        ctx.warn_once(text.into());
+    };
+    let container = match find_container_if_podman_calls(&request.container_id, &warn_once) {
+        Some(container) => container?,
+        None => Container::placeholder_for_unreadable(&request.container_id),
+    };
+
+    let record = service_labels::connect_or_retry_without_ports(
+        ctx,
+        target,
+        &container.labels.parse().services_and_ports?,
+        |offer| connect_container(ctx, request, target.clone(), &container, offer, warn),
+    );
+    let mut record = record.inspect_err(|_| delete_bridge_if_unused(ctx, network))?;
+    save_compose_identity(ctx, &mut record, container.compose_identity());
+    save_labels_unreadable_flag(ctx, &mut record, container.labels_unknown)?;
+
+    if requests_discovery_api_access(&container.labels) {
+        crate::discovery_client::grant_api_access_or_warn(ctx, &request.container_id, &record);
+    }
+    let needs_health_watch = container.health.is_some() && record.backend.is_some();
+    if needs_health_watch && !health::agent_watches_engine(ctx, None) {
+        // Also log to syslog, because Podman shows a plugin's output only if it fails.
+        let warning = health::unwatched_health_check_warning(&record.owner.target);
+        syslog::send_warning(&warning);
+        ctx.warn(warning);
+    }
+
+    Ok(set_up_dns_and_build_response(
+        ctx,
+        network,
+        &record,
+        container.dns,
+    ))
+}
+
+/// Chooses the container's DNS servers, and builds the `setup` response with them.
+fn set_up_dns_and_build_response(
+    ctx: &Context,
+    network: &NetavarkNetwork,
+    record: &AttachmentRecord,
+    container_servers: Vec<IpAddr>,
+) -> Value {
+    // The container's own servers take precedence over the network's. Podman itself writes them
+    // only if no network returns any.
+    let network_servers = network
+        .ips_in_ipam_option(DNS_SERVERS_KEY)
+        .unwrap_or_default();
+    let has_network_servers = !network_servers.is_empty();
+    let servers = if container_servers.is_empty() {
+        network_servers
+    } else {
+        container_servers
+    };
+    if has_network_servers && !netpipe_dns::needs_netpipe_dns(ctx, record) {
+        return build_setup_response_json(record, Some(servers), None);
+    }
+
+    // Otherwise the servers become the upstream servers of netpipe's DNS. The agent learns a name's
+    // addresses only by resolving the name for the container.
+    if !servers.is_empty() {
+        record_container_dns_servers(ctx, record, &servers, None);
+    }
+    let agent_server = netpipe_dns::find_usable_netpipe_nameserver(ctx, record);
+    build_setup_response_json(record, None, agent_server)
+}
+
+/// Creates the container's link, with its share of the services and ports in `offer`.
 fn connect_container(
     ctx: &Context,
     netavark_request: &ContainerRequest,
@@ -293,14 +304,13 @@ fn connect_container(
         container.labels.parse().lists?,
         warn,
     )?;
-    if args.addresses.contains(&AddressSpec::Dhcp) && args.options.dhcp_hostname.is_none() {
-        let hostname = container.hostname.as_deref();
-        args.options.dhcp_hostname = hostname.and_then(|hostname| {
-            hostname
-                .parse()
-                .ok()
-                .or_else(|| DhcpHostname::from_text_lossy(hostname))
-        });
+    let needs_dhcp_hostname =
+        args.addresses.contains(&AddressSpec::Dhcp) && args.options.dhcp_hostname.is_none();
+    if needs_dhcp_hostname && let Some(hostname) = container.hostname.as_deref() {
+        args.options.dhcp_hostname = hostname
+            .parse()
+            .ok()
+            .or_else(|| DhcpHostname::from_text_lossy(hostname));
     }
 
     if let Some((name, addresses)) = network.own_bridge_and_addresses() {
@@ -308,7 +318,8 @@ fn connect_container(
     }
 
     let mut request = attach::build_request(ctx, target, args)?;
-    (request.ranges, request.exclude) = (network.lease_ranges(), network.gateway_exclusions());
+    request.ranges = network.lease_ranges();
+    request.exclude = network.gateway_exclusions();
     let (_, mut spec) = engine_host::load_ipam_network_for_request(ctx, &request)?;
     if !network.internal {
         add_accept_ra_to_request(ctx, &mut request, &container_options.interface_name)?;
@@ -333,16 +344,11 @@ fn connect_container(
         ));
     }
 
-    spec.internal |= network.internal;
-    let count_connected_links = || -> Result<usize> {
-        let netns_state = engine_network::read_container_netns_snapshot(ctx, &request.target)?;
-        Ok(netns_state
-            .links
-            .iter()
-            .filter(|link| link.up && link.name != "lo")
-            .count())
-    };
-    let is_last = offer.is_empty() || count_connected_links()? + 1 >= container.networks as usize;
+    if network.internal {
+        spec.internal = true;
+    }
+    let is_last = offer.is_empty()
+        || count_connected_links(ctx, &request.target)? + 1 >= container.networks as usize;
     let other_links = service_labels::add_services_and_ports_to_request(
         ctx,
         offer,
@@ -354,6 +360,16 @@ fn connect_container(
     let record = engine_network::attach_for_plugin_call(ctx, &request.validated()?)?.record;
     service_labels::deregister_other_links_as_backends(ctx, &record, &other_links);
     Ok(record)
+}
+
+/// Returns how many links of the container are up, not counting the loopback.
+fn count_connected_links(ctx: &Context, target: &Target) -> Result<usize> {
+    let netns_state = engine_network::read_container_netns_snapshot(ctx, target)?;
+    let connected = netns_state
+        .links
+        .iter()
+        .filter(|link| link.up && link.name != "lo");
+    Ok(connected.count())
 }
 
 /// Makes a container on a LAN accept routes, but not addresses, from router advertisements, as

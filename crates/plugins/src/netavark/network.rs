@@ -140,13 +140,17 @@ impl NetavarkNetwork {
             options.remove("mode");
         }
 
-        let interface = self.network_interface.as_deref();
-        let interface = interface.filter(|name| !name.is_empty()).map(str::parse);
+        let no_default_route = take_bool_option(&mut options, "no_default_route")? == Some(true);
+        let interface = match (bridge, self.network_interface.as_deref()) {
+            (Some(bridge), _) => Some(bridge),
+            (None, None | Some("")) => None,
+            (None, Some(name)) => Some(name.parse()?),
+        };
         Ok(TranslatedOptions {
-            no_default_route: take_bool_option(&mut options, "no_default_route")? == Some(true),
-            interface: bridge.map(Ok).or(interface).transpose()?,
-            is_unmanaged,
             options,
+            interface,
+            is_unmanaged,
+            no_default_route,
         })
     }
 
@@ -156,7 +160,9 @@ impl NetavarkNetwork {
             interface,
             ..
         } = self.translated_options()?;
-        if let Some(name) = interface.filter(|_| !has_attach_point_option(&options)) {
+        if let Some(name) = interface
+            && !has_attach_point_option(&options)
+        {
             options.insert("parent".into(), name.as_str().into());
         }
         PluginNetworkOptions::parse(options)
@@ -278,16 +284,18 @@ impl NetavarkNetwork {
                 .parse::<AddressSpec>()
         });
         let mut addresses: Vec<AddressSpec> = static_addresses.collect::<Result<_>>()?;
-        addresses.extend(match self.ipam_driver() {
-            Some("dhcp") => Some(AddressSpec::Dhcp),
-            Some("none") => Some(AddressSpec::None),
-            _ => (ips.is_empty() || !auto_subnets.is_empty()).then_some(AddressSpec::Auto),
-        });
+        match self.ipam_driver() {
+            Some("dhcp") => addresses.push(AddressSpec::Dhcp),
+            Some("none") => addresses.push(AddressSpec::None),
+            _ if ips.is_empty() || !auto_subnets.is_empty() => addresses.push(AddressSpec::Auto),
+            _ => {}
+        }
 
         let network = self.parse_options()?;
         let hint = "create it with `-o bridge=br0`, or with `network`, `parent` or `ovs`";
         let mut args = network.build_attach_args(addresses, hint)?;
 
+        // Route via the gateways of the subnets in which the container gets an address.
         let is_used = |entry: &&NetavarkSubnet| {
             lacks_static_ip(entry) || ips.iter().any(|ip| entry.subnet.contains(*ip))
         };
@@ -321,33 +329,24 @@ impl NetavarkNetwork {
 
         for route in self.routes.iter().flatten() {
             let route = route.to_route_spec()?;
-            match route.via.filter(|_| route.is_default()) {
-                Some(via) => {
-                    gateways.insert(0, via);
-                    options.metric = route.metric.or(options.metric);
-                }
-                None => options.routes.push(route),
+            if route.is_default()
+                && let Some(via) = route.via
+            {
+                gateways.insert(0, via);
+                options.metric = route.metric.or(options.metric);
+            } else {
+                options.routes.push(route);
             }
         }
 
-        // Keep only the first gateway of each address family.
-        let mut has_route = [false; 2];
-        gateways.retain(|ip| !std::mem::replace(&mut has_route[usize::from(ip.is_ipv6())], true));
+        let gateways = first_of_each_family(gateways);
         let may_lead_nowhere = |ip: &IpAddr| {
             self.has_ip_in_ipam_option(ASSUMED_GATEWAYS_KEY, *ip)
                 || self.has_ip_in_ipam_option(BRIDGE_ADDRESSES_KEY, *ip)
         };
         if options.metric.is_none() && !gateways.is_empty() && gateways.iter().all(may_lead_nowhere)
         {
-            // Derive the metric from the interface number, because each of a container's networks
-            // needs a different metric.
-            let interface_number = ifname
-                .as_str()
-                .trim_start_matches(|c: char| !c.is_ascii_digit());
-            options.metric = Some(
-                FALLBACK_ROUTE_BASE_METRIC
-                    + u32::from(interface_number.parse::<u8>().unwrap_or_default()),
-            );
+            options.metric = Some(fallback_metric_for_interface(ifname));
         }
 
         options.gateways.splice(..0, gateways);
@@ -364,6 +363,27 @@ impl NetavarkNetwork {
             .and_then(|entry| IpNetwork::new(ip, entry.subnet.prefix()).ok())
             .ok_or_else(|| Error::usage(format!("{ip} is outside the subnets of the network")))
     }
+}
+
+/// Returns the first IPv4 and the first IPv6 address of `ips`, in their original order.
+fn first_of_each_family(ips: Vec<IpAddr>) -> Vec<IpAddr> {
+    let mut firsts: Vec<IpAddr> = Vec::new();
+    for ip in ips {
+        if firsts.iter().all(|first| first.is_ipv4() != ip.is_ipv4()) {
+            firsts.push(ip);
+        }
+    }
+    firsts
+}
+
+/// Returns the metric for a default route whose gateway may lead nowhere. It is derived from the
+/// interface's number, because each of a container's networks needs a different metric.
+fn fallback_metric_for_interface(ifname: &IfName) -> u32 {
+    let digits = ifname
+        .as_str()
+        .trim_start_matches(|c: char| !c.is_ascii_digit());
+    let interface_number: u8 = digits.parse().unwrap_or_default();
+    FALLBACK_ROUTE_BASE_METRIC + u32::from(interface_number)
 }
 
 impl NetavarkRoute {

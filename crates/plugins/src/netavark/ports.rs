@@ -20,17 +20,19 @@ pub(super) struct NetavarkPortMapping {
 pub(super) fn parse_port_mappings(mappings: &[NetavarkPortMapping]) -> Result<Vec<PortMapping>> {
     let mut ports = Vec::new();
     for mapping in mappings {
-        let address = Some(mapping.host_ip.as_str()).filter(|text| !text.is_empty());
-        let address = address.map(netpipe_spec::parse_ip).transpose()?;
+        let address = match mapping.host_ip.as_str() {
+            "" => None,
+            text => Some(netpipe_spec::parse_ip(text)?),
+        };
         for protocol in mapping.protocol.split(',') {
-            let protocol = Some(protocol).filter(|name| !name.is_empty());
+            let protocol = if protocol.is_empty() { "tcp" } else { protocol };
             ports.push(PortMapping {
                 fabric: false,
                 address,
                 host_port: mapping.host_port,
                 container_port: mapping.container_port,
                 count: mapping.range.max(1),
-                protocol: protocol.unwrap_or("tcp").parse()?,
+                protocol: protocol.parse()?,
             });
         }
     }

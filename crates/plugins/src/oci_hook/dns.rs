@@ -51,24 +51,10 @@ pub fn set_agent_as_first_nameserver(
         return;
     }
 
-    let container_servers = &starting.container.dns;
-    let must_record_servers = if is_only_server {
-        starting.uses_docker_dns || !container_servers.is_empty()
-    } else {
-        starting.uses_docker_dns && !container_servers.is_empty()
-    };
-    if must_record_servers {
-        for record in records {
-            record_container_dns_servers(ctx, record, container_servers, starting.container.pid);
-        }
-    }
-    if must_record_servers && let Some(record) = record_needing_dns {
-        // Make the DNS server reload the container now: its first query may go to 127.0.0.11, where
-        // Docker's server is blocked.
-        agent::make_dns_server_reload_container(&ctx.state_dir, record.netns_cookie);
-    }
+    record_container_servers_if_needed(ctx, starting, records, record_needing_dns.copied());
 
-    let may_change = container_servers.is_empty() || is_only_server && !starting.uses_docker_dns;
+    let may_change =
+        starting.container.dns.is_empty() || (is_only_server && !starting.uses_docker_dns);
     if !may_change {
         return;
     }
@@ -102,17 +88,45 @@ pub fn set_agent_as_first_nameserver(
 
     let cookie = records[0].netns_cookie;
     agent::make_dns_server_reload_container(&ctx.state_dir, cookie);
-    let result = PrependAgentNameserverEdit {
-        hides_fallback: FallbackDnsBlockSymlinkDir::new(&ctx.state_dir)
-            .are_other_nameservers_hidden(cookie),
+    let hides_fallback =
+        FallbackDnsBlockSymlinkDir::new(&ctx.state_dir).are_other_nameservers_hidden(cookie);
+    let edit = PrependAgentNameserverEdit {
         file,
         listed,
         is_alone: is_only_server,
+        hides_fallback,
         source,
-    }
-    .apply_now_or_in_background();
-    if let Err(error) = result {
+    };
+    if let Err(error) = edit.apply_now_or_in_background() {
         ctx.warn(format!("cannot set {server} as its DNS server: {error}"));
+    }
+}
+
+/// Records the container's own DNS servers, if netpipe's server takes their place and must forward
+/// to them. `record_needing_dns` is a link whose outbound access list needs netpipe's DNS.
+fn record_container_servers_if_needed(
+    ctx: &Context,
+    starting: &StartingContainer,
+    records: &[&AttachmentRecord],
+    record_needing_dns: Option<&AttachmentRecord>,
+) {
+    let servers = &starting.container.dns;
+    let must_record = if record_needing_dns.is_some() {
+        starting.uses_docker_dns || !servers.is_empty()
+    } else {
+        starting.uses_docker_dns && !servers.is_empty()
+    };
+    if !must_record {
+        return;
+    }
+
+    for record in records {
+        record_container_dns_servers(ctx, record, servers, starting.container.pid);
+    }
+    if let Some(record) = record_needing_dns {
+        // Make the DNS server reload the container now: its first query may go to 127.0.0.11, where
+        // Docker's server is blocked.
+        agent::make_dns_server_reload_container(&ctx.state_dir, record.netns_cookie);
     }
 }
 
@@ -121,20 +135,25 @@ pub fn set_agent_as_first_nameserver(
 /// addresses.
 fn has_only_inherited_nameservers(text: &str, host_files: &[String]) -> bool {
     let listed = resolv_conf::parse_nameservers(text);
-    let defaults = format!("{FALLBACK_NAMESERVERS_IPV4}{FALLBACK_NAMESERVERS_IPV6}");
-    let mut sources = host_files.iter().chain([&defaults]);
+    if listed.is_empty() {
+        return true;
+    }
 
-    listed.is_empty()
-        || sources.any(|source| {
-            let source_servers = resolv_conf::parse_nameservers(source);
-            let non_loopback = source_servers
-                .iter()
-                .copied()
-                .filter(|server| !server.is_loopback());
-            source_servers == listed
-                || non_loopback.clone().eq(listed.clone())
-                || non_loopback.filter(IpAddr::is_ipv4).eq(listed.clone())
-        })
+    let defaults = format!("{FALLBACK_NAMESERVERS_IPV4}{FALLBACK_NAMESERVERS_IPV6}");
+    host_files.iter().chain([&defaults]).any(|source| {
+        let servers = resolv_conf::parse_nameservers(source);
+        let non_loopback: Vec<_> = servers
+            .iter()
+            .copied()
+            .filter(|server| !server.is_loopback())
+            .collect();
+        let ipv4_only: Vec<_> = non_loopback
+            .iter()
+            .copied()
+            .filter(IpAddr::is_ipv4)
+            .collect();
+        listed == servers || listed == non_loopback || listed == ipv4_only
+    })
 }
 
 /// Removes loopback nameservers, as Docker 28 does to an unmodified resolv.conf after the hook
@@ -198,6 +217,7 @@ impl PrependAgentNameserverEdit {
         process::spawn_self_detached(&["hook".into(), option.into()], None).map(drop)
     }
 
+    /// Applies the edit if the engine has written the file. Returns whether the engine has done so.
     fn apply_if_file_ready(&self) -> io::Result<bool> {
         // Open the file read-only first: closing a writable file would trigger the inotify watch
         // again.
@@ -229,7 +249,8 @@ impl PrependAgentNameserverEdit {
         };
 
         if is_engine_default || self.is_alone {
-            (conf.netpipe_server, conf.is_only_server) = (Some(self.listed), self.is_alone);
+            conf.netpipe_server = Some(self.listed);
+            conf.is_only_server = self.is_alone;
             conf.hides_fallback = self.hides_fallback && !conf.has_only_docker_nameserver();
             if self.source == ResolvConfSource::DockersCopy {
                 conf.engine_lines = without_loopback_nameservers(&conf.engine_lines);

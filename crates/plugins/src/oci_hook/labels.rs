@@ -27,6 +27,7 @@ const MAX_LABEL_BYTES: usize = 64 << 10;
 
 /// A container's parsed netpipe labels. Their text is untrusted.
 pub(super) struct OciHookLabels<'l> {
+    /// The lines of `netpipe.attach` that are not comments, each with its line number.
     lines: Vec<(usize, &'l str)>,
     addresses: Vec<StaticAddress>,
     pub offer: ServicesAndPorts,
@@ -120,24 +121,7 @@ impl<'l> OciHookLabels<'l> {
                 .extract_if(.., |address| is_in_network(address))
                 .collect();
 
-            // Store the equivalent `netpipe.attach` line in the record, to recognise the link at
-            // the next start.
-            let texts = addresses.iter().map(ToString::to_string);
-            let texts = texts.reduce(|joined, text| format!("{joined} {text}"));
-            let line = format!("net:{name} {}", texts.as_deref().unwrap_or("auto"));
-            let args = AttachLinkArgs {
-                link: LinkArg::Network(name),
-                addresses: if addresses.is_empty() {
-                    vec![AddressSpec::Auto]
-                } else {
-                    addresses.into_iter().map(AddressSpec::Static).collect()
-                },
-                options: AttachLinkOptions::default(),
-            };
-
-            let mut request = attach::build_request(ctx, target.clone(), args)?;
-            request.at_start = Some(line);
-            requests.push(request);
+            requests.push(build_network_request(ctx, target, name, addresses)?);
         }
 
         match unassigned.first() {
@@ -151,6 +135,36 @@ impl<'l> OciHookLabels<'l> {
             )),
         }
     }
+}
+
+/// Builds the request for a link in network `name`, with `addresses` or else an automatic address.
+fn build_network_request(
+    ctx: &Context,
+    target: &Target,
+    name: NetworkName,
+    addresses: Vec<StaticAddress>,
+) -> Result<AttachRequest> {
+    let (address_text, addresses) = if addresses.is_empty() {
+        ("auto".to_owned(), vec![AddressSpec::Auto])
+    } else {
+        let texts: Vec<_> = addresses.iter().map(ToString::to_string).collect();
+        (
+            texts.join(" "),
+            addresses.into_iter().map(AddressSpec::Static).collect(),
+        )
+    };
+
+    // Store the equivalent `netpipe.attach` line in the record, to recognise the link at the next
+    // start.
+    let line = format!("net:{name} {address_text}");
+    let args = AttachLinkArgs {
+        link: LinkArg::Network(name),
+        addresses,
+        options: AttachLinkOptions::default(),
+    };
+    let mut request = attach::build_request(ctx, target.clone(), args)?;
+    request.at_start = Some(line);
+    Ok(request)
 }
 
 /// Distributes the container's services and ports over its requests for managed networks.
@@ -185,6 +199,7 @@ pub(super) fn add_services_and_ports_to_requests(
         (request.services.is_empty(), !network.has_outbound_nat())
     });
 
+    // Give each link its share of what the earlier links have not taken.
     for (request, network) in &mut links {
         let share = service_labels::select_for_link(offer, network, &other_links);
         if request.services.is_empty()

@@ -64,23 +64,7 @@ pub fn connect_starting_container(
             .is_none_or(OciHookLabels::has_link_requests);
 
     let result = labels.and_then(|labels| {
-        if starting.is_new {
-            labels.lists.clone().reject_misleading()?;
-        }
-        let mut settings = host.load_settings()?;
-        settings.engine = Some(starting.engine_url(settings.engine.take()));
-        let ctx = settings.build_context(StoreAccessMode::RESTORE, interrupt)?;
-
-        let mut starting = starting.clone();
-        // Ignore a store error here: the attach below fails too, and reports it.
-        let _ = recount_networks_without_own_links(&ctx, &mut starting);
-        let starting = Rc::new(starting);
-        let ctx = ctx.for_origin(RequestOrigin::Hook(Rc::clone(&starting)));
-        ctx.run_final_operation(&warn, |ctx| {
-            ctx.retry_after_store_outage(|ctx| {
-                attach_requested_links(ctx, &starting, &labels, network)
-            })
-        })
+        run_attach_operation(host, interrupt, &starting, &labels, network, &warn)
     });
     let Err(error) = result else { return result };
 
@@ -104,6 +88,34 @@ pub fn connect_starting_container(
     Err(error.with_hint(format!(
         "the label {OPTIONAL_LABEL}=true starts the container without its links"
     )))
+}
+
+/// Builds the hook's context, and attaches the container in it.
+fn run_attach_operation(
+    host: &HostGlobalOptions,
+    interrupt: Interrupt,
+    starting: &StartingContainer,
+    labels: &OciHookLabels<'_>,
+    network: Option<&NetworkName>,
+    warn: WarningPrinter<'_>,
+) -> Result<Vec<AttachOutcome>> {
+    if starting.is_new {
+        labels.lists.clone().reject_misleading()?;
+    }
+
+    let mut settings = host.load_settings()?;
+    settings.engine = Some(starting.engine_url(settings.engine.take()));
+    let ctx = settings.build_context(StoreAccessMode::RESTORE, interrupt)?;
+
+    let mut starting = starting.clone();
+    // Ignore a store error here: the attach below fails too, and reports it.
+    let _ = recount_networks_without_own_links(&ctx, &mut starting);
+    let starting = Rc::new(starting);
+
+    let ctx = ctx.for_origin(RequestOrigin::Hook(Rc::clone(&starting)));
+    ctx.run_final_operation(warn, |ctx| {
+        ctx.retry_after_store_outage(|ctx| attach_requested_links(ctx, &starting, labels, network))
+    })
 }
 
 /// Runs the background process that the hook leaves behind to edit a container's resolv.conf.
@@ -154,6 +166,8 @@ fn recount_networks_without_own_links(
     Ok(())
 }
 
+/// Attaches the links that the container's labels and devices request, then sets up its DNS and its
+/// access to the discovery API.
 fn attach_requested_links(
     ctx: &Context,
     starting: &StartingContainer,
@@ -161,7 +175,9 @@ fn attach_requested_links(
     network: Option<&NetworkName>,
 ) -> Result<Vec<AttachOutcome>> {
     let mut networks = starting.devices.clone();
-    networks.extend(network.map(ToString::to_string));
+    if let Some(network) = network {
+        networks.push(network.to_string());
+    }
     networks.sort();
     networks.dedup();
 

@@ -40,14 +40,16 @@ pub fn pick_offered_or_free_ips_with_gc(
     let mut chosen = Vec::new();
     for offered_address in offered {
         let ip = offered_address.ip();
-        let mut subnets = spec.subnets.iter();
-        let containing = subnets.clone().find(|subnet| subnet.contains(ip));
-        let Some(subnet) = containing
-            .or_else(|| subnets.find(|subnet| subnet.is_ipv4() == offered_address.is_ipv4()))
-        else {
+        let containing = spec.subnets.iter().find(|subnet| subnet.contains(ip));
+        let same_family = spec
+            .subnets
+            .iter()
+            .find(|subnet| subnet.is_ipv4() == ip.is_ipv4());
+        let Some(subnet) = containing.or(same_family) else {
             continue;
         };
 
+        // Keep Docker's address if it is free. Never replace an address that the user requested.
         let is_excluded = pool::is_gateway_or_excluded(spec, ip);
         if containing.is_some() && !is_excluded && !registry.is_address_used(name, ip)? {
             chosen.extend(IpNetwork::new(ip, subnet.prefix()));
@@ -80,15 +82,18 @@ pub fn pick_offered_or_free_ips_with_gc(
 /// Returns one wildcard address per address family of the network. Used in place of Docker's
 /// offered addresses, they leave the choice to netpipe.
 pub fn wildcard_address_per_family(spec: &NetworkSpec) -> Vec<IpNetwork> {
-    [IpAddr::from([0; 4]), IpAddr::from([0; 16])]
-        .into_iter()
-        .filter(|ip| {
-            spec.subnets
-                .iter()
-                .any(|subnet| subnet.is_ipv4() == ip.is_ipv4())
-        })
-        .flat_map(|ip| IpNetwork::new(ip, 0))
-        .collect()
+    [
+        IpAddr::from(std::net::Ipv4Addr::UNSPECIFIED),
+        IpAddr::from(std::net::Ipv6Addr::UNSPECIFIED),
+    ]
+    .into_iter()
+    .filter(|ip| {
+        spec.subnets
+            .iter()
+            .any(|subnet| subnet.is_ipv4() == ip.is_ipv4())
+    })
+    .flat_map(|ip| IpNetwork::new(ip, 0))
+    .collect()
 }
 
 /// Returns whether a container has requested `ip` as its static address. Returns false while Docker
@@ -99,10 +104,13 @@ fn is_requested_static_ip(
     name: &NetworkName,
     ip: IpAddr,
 ) -> bool {
-    let engine = ctx.connect_engine().ok();
-    let engine = engine.filter(|_| driver.api_responds.load(Ordering::Relaxed));
-    let static_ips =
-        engine.and_then(|mut engine| engine.list_static_addresses(name, &ctx.interrupt));
+    if !driver.api_responds.load(Ordering::Relaxed) {
+        return false;
+    }
+    let Ok(mut engine) = ctx.connect_engine() else {
+        return false;
+    };
+    let static_ips = engine.list_static_addresses(name, &ctx.interrupt);
     static_ips.is_some_and(|ips| ips.contains(&ip))
 }
 
@@ -152,23 +160,24 @@ pub fn replace_docker_ips_with_recorded(
 
     let mut steps = Vec::new();
     let mut replacements = Vec::new();
-    for recorded_ip in record
-        .addresses
-        .iter()
-        .filter(|recorded_ip| !link_ips.contains(recorded_ip))
-    {
-        let docker_ip = link_ips
-            .iter()
-            .find(|ip| ip.is_ipv4() == recorded_ip.is_ipv4());
-        if let Some(docker_ip) = docker_ip {
-            steps.extend(address_swap_steps(
-                &dev,
-                *docker_ip,
-                *recorded_ip,
-                local_address == Some(*docker_ip),
-            ));
-            replacements.push((docker_ip.ip(), recorded_ip.ip()));
+    for recorded_ip in &record.addresses {
+        if link_ips.contains(recorded_ip) {
+            continue;
         }
+        let Some(&docker_ip) = link_ips
+            .iter()
+            .find(|ip| ip.is_ipv4() == recorded_ip.is_ipv4())
+        else {
+            continue;
+        };
+        let keep_docker_ip = local_address == Some(docker_ip);
+        steps.extend(address_swap_steps(
+            &dev,
+            docker_ip,
+            *recorded_ip,
+            keep_docker_ip,
+        ));
+        replacements.push((docker_ip.ip(), recorded_ip.ip()));
     }
     if steps.is_empty() {
         return Ok(());

@@ -23,6 +23,10 @@ const BUILTIN_IPV4_POOLS: [(&str, u8); 5] = [
     ("192.168.0.0/16", 20),
 ];
 
+/// The base-2 logarithm of the number of subnets that are examined per pool. No host has 4,096
+/// networks.
+const MAX_SUBNET_BITS: u8 = 12;
+
 /// Returns whether Docker, not the user, chose `subnet`. `other_pending` is the number of networks
 /// that Docker is creating concurrently, whose subnets are unknown.
 pub(super) fn is_subnet_chosen_by_docker(
@@ -34,6 +38,7 @@ pub(super) fn is_subnet_chosen_by_docker(
     let info = engine.query_info(&ctx.interrupt)?;
     let pools = pools_for_family(info.address_pools(), info.id(), subnet.is_ipv6());
 
+    // Docker skips subnets that overlap the host's addresses, routes or nameservers.
     let (addresses, routes) =
         links::list_addresses_and_routes(&mut ctx.open_host_netlink()?, subnet.is_ipv6())?;
     let mut used = Vec::from_iter(addresses.iter().map(|address| address.ip));
@@ -46,6 +51,7 @@ pub(super) fn is_subnet_chosen_by_docker(
             .map(IpNetwork::from),
     );
 
+    // It also skips the subnets of its other networks.
     let recorded = ctx.registry()?.docker_networks()?.into_iter();
     used.extend(
         recorded
@@ -65,27 +71,43 @@ pub(super) fn is_subnet_chosen_by_docker(
     ))
 }
 
-/// Returns Docker's default pools for one address family. The default IPv6 pool is derived from the
-/// engine's ID (`deriveULABaseNetwork` in moby's daemon).
+/// Returns Docker's default pools for one address family, each with the prefix length of its
+/// subnets. `pools` are the configured pools, and `id` is the engine's ID.
 fn pools_for_family(mut pools: Vec<(IpNetwork, u8)>, id: &str, ipv6: bool) -> Vec<(IpNetwork, u8)> {
     let is_configured = !pools.is_empty();
     pools.retain(|(pool, _)| pool.is_ipv6() == ipv6);
 
     if ipv6 && pools.is_empty() {
-        let mut octets = [0xfd, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
-        octets[1..6].copy_from_slice(&Sha256::digest(id)[3..8]);
-        pools.extend(IpNetwork::new(octets.into(), 48).map(|pool| (pool, 64)));
+        let pool = IpNetwork::new(derive_ula_prefix(id).into(), ULA_POOL_PREFIX_LEN);
+        if let Ok(pool) = pool {
+            pools.push((pool, ULA_SUBNET_PREFIX_LEN));
+        }
     } else if !is_configured {
-        pools.extend(
-            BUILTIN_IPV4_POOLS
-                .map(|(pool, size)| Some((pool.parse().ok()?, size)))
-                .into_iter()
-                .flatten(),
-        );
+        for (pool, size) in BUILTIN_IPV4_POOLS {
+            if let Ok(pool) = pool.parse() {
+                pools.push((pool, size));
+            }
+        }
     }
     pools
 }
 
+const ULA_POOL_PREFIX_LEN: u8 = 48;
+const ULA_SUBNET_PREFIX_LEN: u8 = 64;
+
+/// Derives Docker's default IPv6 pool from the engine's ID, as `deriveULABaseNetwork` in moby's
+/// daemon does. The pool is a unique local prefix (RFC 4193): `fd`, then a 40-bit global ID.
+fn derive_ula_prefix(engine_id: &str) -> std::net::Ipv6Addr {
+    let digest = Sha256::digest(engine_id);
+    let global_id = &digest[3..8];
+    let mut octets = [0_u8; 16];
+    octets[0] = 0xfd;
+    octets[1..=global_id.len()].copy_from_slice(global_id);
+    octets.into()
+}
+
+/// Returns whether `subnet` is one of the first `count` subnets of `pools` that overlap nothing in
+/// `used`.
 fn is_among_first_free_subnets(
     subnet: IpNetwork,
     pools: &[(IpNetwork, u8)],
@@ -102,18 +124,19 @@ fn is_among_first_free_subnets(
         .any(|candidate| candidate == subnet)
 }
 
-/// Returns the subnets with prefix length `size` in `pool`. Stops after 4,096, which is more than a
-/// host has networks.
+/// Returns the first subnets with prefix length `size` in `pool`.
 fn split_into_subnets(pool: IpNetwork, size: u8) -> impl Iterator<Item = IpNetwork> {
-    let count = 1_u32 << size.saturating_sub(pool.prefix()).min(12);
+    let count = 1_u32 << size.saturating_sub(pool.prefix()).min(MAX_SUBNET_BITS);
     (0..count).filter_map(move |index| {
         let first = match pool {
             IpNetwork::V4(pool) => {
-                let offset = index.checked_shl(32_u32.checked_sub(size.into())?)?;
+                let offset =
+                    index.checked_shl(std::net::Ipv4Addr::BITS.checked_sub(size.into())?)?;
                 std::net::Ipv4Addr::from_bits(pool.network().to_bits() | offset).into()
             }
             IpNetwork::V6(pool) => {
-                let offset = u128::from(index).checked_shl(128_u32.checked_sub(size.into())?)?;
+                let offset = u128::from(index)
+                    .checked_shl(std::net::Ipv6Addr::BITS.checked_sub(size.into())?)?;
                 std::net::Ipv6Addr::from_bits(pool.network().to_bits() | offset).into()
             }
         };

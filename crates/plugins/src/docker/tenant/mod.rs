@@ -30,48 +30,56 @@ pub(super) fn handle_create_network(
     request: &network::CreateNetworkRequest,
 ) -> Result<()> {
     let pending_count = driver.pending.expire_and_count();
-    let result = driver.run_with_store(|ctx| {
-        let options = network::parse_create_network_options(ctx, request)?;
-        let tenant = options.tenant.clone();
-        let tenant = tenant.ok_or_else(|| Error::usage("the option `tenant` has no value"))?;
-        // A creation that is not pending means that Docker is older than 28, and sent no
-        // `GwAllocCheck`. Those versions are unsupported, because they make no driver call between
-        // moving a link and starting the container.
-        let other_pending = pending_count.checked_sub(1).ok_or_else(|| {
-            Error::usage("the option `tenant` needs Docker 28 or later").with_hint(format!(
-                "instead, run: netpipe network add NAME --tenant {tenant}"
-            ))
-        })?;
-
-        // Validate the `exit` option only if it changes the tenant's exit. The current exit stays
-        // valid even while its link is down or missing.
-        if let Some(exit) = &options.exit
-            && exit::validate::read_tenant_exit(ctx, &tenant)?.as_ref() != Some(exit)
-        {
-            exit::validate::reject_conflicting_exit(ctx, &tenant, Some(exit))?;
-            exit::validate::require_host_has_exit_link_or_ip(ctx, exit)?;
-        }
-
-        let _lock = network::lock_networks_and_delete_unfinished(ctx)?;
-        let declaration = TenantNetworkDeclaration {
-            lists: options.lists.clone(),
-            exit: options.exit.clone(),
-            ..build_declaration_taking_pool_tokens(driver, ctx, tenant, request, other_pending)?
-        };
-        let network = DockerNetworkRecord {
-            declaration: Some(declaration),
-            attach_args: [
-                vec![format!("net:{PLACEHOLDER_NETWORK_NAME}")],
-                options.args.clone(),
-            ]
-            .concat(),
-            ..request.build_base_record(ctx, options)
-        };
-        records::write_network_record(ctx, &network)
-    });
-
+    let result =
+        driver.run_with_store(|ctx| record_declaration(driver, ctx, request, pending_count));
     driver.pending.mark_creation_finished();
     result
+}
+
+/// Validates a new tenant network's options, and writes its record. `pending_count` is the number
+/// of tenant networks that Docker is creating, including this one.
+fn record_declaration(
+    driver: &DockerDriver,
+    ctx: &Context,
+    request: &network::CreateNetworkRequest,
+    pending_count: usize,
+) -> Result<()> {
+    let options = network::parse_create_network_options(ctx, request)?;
+    let Some(tenant) = options.tenant.clone() else {
+        return Err(Error::usage("the option `tenant` has no value"));
+    };
+
+    // A creation that is not pending means that Docker is older than 28, and sent no
+    // `GwAllocCheck`. Those versions are unsupported, because they make no driver call between
+    // moving a link and starting the container.
+    let Some(other_pending) = pending_count.checked_sub(1) else {
+        let hint = format!("instead, run: netpipe network add NAME --tenant {tenant}");
+        return Err(Error::usage("the option `tenant` needs Docker 28 or later").with_hint(hint));
+    };
+
+    // Validate the `exit` option only if it changes the tenant's exit. The current exit stays valid
+    // even while its link is down or missing.
+    if let Some(exit) = &options.exit
+        && exit::validate::read_tenant_exit(ctx, &tenant)?.as_ref() != Some(exit)
+    {
+        exit::validate::reject_conflicting_exit(ctx, &tenant, Some(exit))?;
+        exit::validate::require_host_has_exit_link_or_ip(ctx, exit)?;
+    }
+
+    let _lock = network::lock_networks_and_delete_unfinished(ctx)?;
+    let declaration = TenantNetworkDeclaration {
+        lists: options.lists.clone(),
+        exit: options.exit.clone(),
+        ..build_declaration_taking_pool_tokens(driver, ctx, tenant, request, other_pending)?
+    };
+    let mut attach_args = vec![format!("net:{PLACEHOLDER_NETWORK_NAME}")];
+    attach_args.extend_from_slice(&options.args);
+    let network = DockerNetworkRecord {
+        declaration: Some(declaration),
+        attach_args,
+        ..request.build_base_record(ctx, options)
+    };
+    records::write_network_record(ctx, &network)
 }
 
 /// Builds the declaration of a tenant's network from the subnets in `CreateNetwork`.
@@ -100,8 +108,12 @@ fn build_declaration_taking_pool_tokens(
     for subnet in request.subnets() {
         let pool = subnet.pool_subnet();
         let gateway = subnet.gateway_ip()?;
-        declaration.ipv4 |= !subnet.is_ipv6();
-        declaration.ipv6 |= subnet.is_ipv6();
+        if subnet.is_ipv6() {
+            declaration.ipv6 = true;
+        } else {
+            declaration.ipv4 = true;
+        }
+
         if subnet.is_from_netpipe_ipam() {
             declaration
                 .tokens
@@ -113,9 +125,12 @@ fn build_declaration_taking_pool_tokens(
             }
         }
 
+        // Only a subnet that the user chose becomes part of the tenant's network.
         let Some(pool) = pool else { continue };
         declaration.subnets.push(pool);
-        declaration.gateways.extend(gateway);
+        if let Some(gateway) = gateway {
+            declaration.gateways.push(gateway);
+        }
         let auxiliary = subnet.parse_aux_addresses()?.into_iter();
         declaration
             .exclude
@@ -195,7 +210,8 @@ fn update_docker_network_record(
     let _lock = network::lock_networks_and_delete_unfinished(ctx)?;
     let mut network = records::load_network_record(ctx, id)?;
     change(&mut network);
-    records::write_network_record(ctx, &network).map(|()| network)
+    records::write_network_record(ctx, &network)?;
+    Ok(network)
 }
 
 /// Compares the network records with Docker's list: new networks join their tenants, and networks

@@ -73,6 +73,8 @@ impl PendingTenantNetworks {
         requested: Option<IpAddr>,
     ) -> Result<IpNetwork> {
         let mut gateways = lock_ignoring_poison(&self.gateways);
+        // The dummies are in 0.0.0.0/8 and in the discard prefix 100::/64, which no real network
+        // uses.
         let dummy_address = |number: u16| match pool.subnet {
             IpNetwork::V4(_) => IpAddr::from(Ipv4Addr::from_bits(number.into())),
             IpNetwork::V6(_) => IpAddr::from(Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, number)),
@@ -106,11 +108,14 @@ impl PendingTenantNetworks {
     /// Takes the token of the pool with this gateway.
     pub(super) fn take_pool_token(&self, gateway: Option<IpAddr>) -> Result<String> {
         let mut gateways = lock_ignoring_poison(&self.gateways);
-        let index = gateways.iter().position(|(ip, _)| Some(*ip) == gateway);
-        index.map(|index| gateways.remove(index).1).ok_or_else(|| {
-            Error::usage("a network with the option `tenant` accepts no IPAM options")
-                .with_hint("leave --ipam-opt out")
-        })
+        let Some(index) = gateways.iter().position(|(ip, _)| Some(*ip) == gateway) else {
+            return Err(
+                Error::usage("a network with the option `tenant` accepts no IPAM options")
+                    .with_hint("leave --ipam-opt out"),
+            );
+        };
+        let (_, token) = gateways.remove(index);
+        Ok(token)
     }
 
     /// Forgets a pending pool when Docker releases it, which happens if the network's creation

@@ -24,7 +24,7 @@ fn labels_parse_or_give_printable_error() {
             return;
         };
 
-        assert!(labels.lines.len() <= 64);
+        assert!(labels.lines.len() <= super::MAX_ATTACH_LINES);
         for (number, line) in labels.lines {
             assert_eq!(
                 label_map[ATTACH_LABEL]
