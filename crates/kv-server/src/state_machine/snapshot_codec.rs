@@ -140,7 +140,7 @@ impl<R: Read> SnapshotDecoder<R> {
         if magic != *MAGIC {
             return Err(KvError::from_storage_error(
                 Error::failed("this is not a netpipe snapshot")
-                    .with_hint("a snapshot is what `netpipe kv snapshot save` writes"),
+                    .with_hint("the member that sent it may run another release"),
             ));
         }
 
