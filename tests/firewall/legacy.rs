@@ -42,7 +42,7 @@ fn adds_once_at_the_end_and_removes_exactly_that() {
             assert_eq!(chain.lines().last(), Some(ours));
             assert_eq!(chain.matches("netpipe:br0").count(), 1);
         }
-        for rule in wanted.iter() {
+        for rule in &wanted {
             remove_rule(rule).unwrap();
         }
         assert_eq!(saved(), before);

@@ -127,7 +127,7 @@ fn ports_of_the_host_are_judged_by_all_spellings() {
             run_shell_script(&format!("{CLEAR}; {rules}"));
             let found = obstacles(&flow);
             assert_eq!(found.len(), usize::from(*stops), "{rules}: {found:?}");
-            for obstacle in found.iter() {
+            for obstacle in &found {
                 run_shell_script(&obstacle.fix);
             }
             assert_eq!(obstacles(&flow), [], "{rules}");

@@ -165,7 +165,7 @@ fn decompress_name(bytes: &[u8], start: usize) -> Option<Vec<u8>> {
     for _ in 0..MAX_NAME_BYTES {
         match usize::from(*bytes.get(offset)?) {
             MIN_POINTER_BYTE.. => {
-                offset = usize::from(read_u16(bytes, offset)? & POINTER_TARGET_MASK)
+                offset = usize::from(read_u16(bytes, offset)? & POINTER_TARGET_MASK);
             }
             length @ 0..=MAX_LABEL_BYTES if name.len() < MAX_NAME_BYTES => {
                 name.extend(bytes.get(offset..=offset + length)?.to_ascii_lowercase());

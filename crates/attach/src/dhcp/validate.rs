@@ -204,7 +204,7 @@ impl LeaseValidator<'_> {
             let is_usable = is_reachable && routes.len() < MAX_ROUTES;
             match parse_unicast_route_destination(destination, length) {
                 Some(destination) if is_usable && !self.has_route_to(&routes, destination) => {
-                    routes.push(RouteSpec::new(destination, via))
+                    routes.push(RouteSpec::new(destination, via));
                 }
                 _ => ignored_count += 1,
             }

@@ -232,7 +232,7 @@ impl MvccTables {
                     table,
                     key: key.to_vec(),
                     row: row.to_vec(),
-                })
+                });
             };
 
             for entry in rows.range((Bound::Unbounded, Bound::Unbounded))? {
