@@ -1,4 +1,5 @@
-//! Finds and repairs drift between attachment records and the kernel.
+//! Finds and repairs *drift*: differences between an attachment's record and the kernel, its
+//! network's current settings, or its DHCP renewer process.
 
 use std::collections::BTreeMap;
 
@@ -42,10 +43,13 @@ fn has_same_netns(a: &AttachmentRecord, b: &AttachmentRecord) -> bool {
     group_key_for_recorded_netns(a) == group_key_for_recorded_netns(b)
 }
 
+/// The state of one target that its attachments are compared with.
 struct TargetSnapshot {
     netns_state: NetnsSnapshot,
     dns_reject_table: DockerDnsRejectTableState,
+    /// The container's namespace inode and main process, if known.
     processes: Option<NetnsInodeAndMainPid>,
+    /// The target's attachments.
     records: Vec<AttachmentRecord>,
 }
 
@@ -82,8 +86,11 @@ pub struct DriftChecker<'a> {
     pub records: Option<Vec<AttachmentRecord>>,
     /// Whether to dump all host links at once, which is faster when many attachments are checked.
     dumps_all_links: bool,
+    /// The host's links, dumped on first use if `dumps_all_links` is set.
     host: Option<HostLinkSnapshot<'a>>,
+    /// The snapshot of the last target that was read, with a record that identifies its namespace.
     target: Option<(AttachmentRecord, TargetSnapshotResult)>,
+    /// The network records that were read so far. `None` if a record could not be found.
     networks: BTreeMap<NetworkName, Option<NetworkRecord>>,
     /// The container engines that could not be reached, each with its error message.
     unreachable_engines: Vec<(Option<String>, String)>,
@@ -112,7 +119,8 @@ impl<'a> DriftChecker<'a> {
         }
     }
 
-    /// Drops the cached state. Call this before changing the host.
+    /// Drops the cached kernel state and records. Call this before changing the host. Unreachable
+    /// engines are still remembered.
     pub fn clear_cache(&mut self) {
         (self.host, self.target, self.records) = (None, None, None);
         self.networks.clear();
@@ -137,8 +145,8 @@ impl<'a> DriftChecker<'a> {
         Ok(())
     }
 
-    /// Compares one attachment with the kernel. A target that cannot be read is reported as drift
-    /// instead of an error, so that the other attachments are still checked.
+    /// Compares one attachment with the kernel. Any error but an interruption is reported as
+    /// `Drift::TargetUnreadable`, so that the other attachments are still checked.
     pub fn find_drift(&mut self, record: &AttachmentRecord) -> Result<Vec<Drift>> {
         let drift = match self.compare_with_kernel(record) {
             Ok(drift) => drift,
@@ -146,7 +154,7 @@ impl<'a> DriftChecker<'a> {
             Err(error) => return Ok(vec![Drift::TargetUnreadable(error.to_string())]),
         };
 
-        // A missing DHCP renewer is reported only if the link and its lease are intact.
+        // A missing DHCP renewer is reported only if there is no other drift.
         if drift.is_empty() && renewer_process::is_renewer_missing(self.ctx, record) {
             return Ok(vec![Drift::NoRenewer]);
         }
@@ -172,6 +180,7 @@ impl<'a> DriftChecker<'a> {
             Err(reason) => return Ok(vec![reason.clone()]),
         };
 
+        // Read the host's side of the link.
         let host_side = match &mut self.host {
             Some(host) => host.read_host_side(record)?,
             None if self.dumps_all_links => self
@@ -190,6 +199,8 @@ impl<'a> DriftChecker<'a> {
             }
         };
 
+        // Compare the record with both sides, then with the block on Docker's DNS, and then with
+        // its network.
         let mut drift = self_managed::find_drift_unless_self_managed(
             self.ctx,
             processes.as_ref(),
@@ -199,14 +210,16 @@ impl<'a> DriftChecker<'a> {
             netns_state,
         )?;
         if drift.is_empty() {
-            let difference =
+            let block_drift =
                 bypass_guard::find_docker_dns_block_drift(self.ctx, record, dns_reject_table)?;
-            drift.extend(difference.map(|is_needed| Drift::DnsGuard { is_needed }));
+            drift.extend(block_drift.map(|is_needed| Drift::DnsGuard { is_needed }));
         }
         drift.extend(self.compare_with_network(record)?);
         Ok(drift)
     }
 
+    /// Returns the drift if the attachment's network has moved to another link or changed its
+    /// settings.
     fn compare_with_network(&mut self, record: &AttachmentRecord) -> Result<Option<Drift>> {
         let Some(name) = record.network.clone() else {
             return Ok(None);
@@ -227,6 +240,8 @@ impl<'a> DriftChecker<'a> {
         }))
     }
 
+    /// Resolves the record's target and reads its snapshot. The inner `Err` is the drift that says
+    /// why there is no snapshot.
     fn resolve_and_read_target(
         &mut self,
         record: &AttachmentRecord,
@@ -288,7 +303,8 @@ impl<'a> DriftChecker<'a> {
     }
 }
 
-/// Returns a target's attachments with their drift. Warns about unreadable records.
+/// Returns a target's attachments with their drift, or only the attachment `ifname`. Warns about
+/// unreadable records, and fails if there is no readable one.
 pub fn list_attachments_with_drift(
     ctx: &Context,
     target: &Target,
@@ -314,6 +330,7 @@ pub fn list_attachments_with_drift(
             .filter(has_selected_peer),
     );
 
+    // An unreadable record is an error only if there is nothing else to show.
     for broken in list.unreadable {
         match &broken.owner {
             Some(owner) if !is_selected(&owner.ifname) => {}
@@ -393,8 +410,9 @@ pub fn load_attachments_to_check(ctx: &Context, target: Option<&Target>) -> Resu
     Ok(list)
 }
 
-/// Makes the kernel match an attachment's record, and restarts its DHCP renewer if needed.
-/// `rebuild` says that the repair recreates the link, which ends the old link's renewer.
+/// Makes the kernel match an attachment's record, restarts its DHCP renewer if needed, and applies
+/// changes of its network. `rebuild` says that the repair recreates the link, which ends the old
+/// link's renewer.
 pub fn repair_attachment_and_renewer(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -427,6 +445,7 @@ fn lock_and_repair_attachment(ctx: &Context, unlocked_record: &AttachmentRecord)
         .into_resolved_or_error(&record.owner.target);
     let resolved_target = &*resolved_target.map_err(Error::into_generic_failure)?;
 
+    // First finish or undo an interrupted command.
     let record = if record.is_unfinished() {
         match recover::complete_or_roll_back(ctx, Some(resolved_target), record)?
             .into_remaining_record()

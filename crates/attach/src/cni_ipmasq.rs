@@ -28,7 +28,7 @@ pub fn is_ipmasq_network(ctx: &Context, name: &NetworkName) -> Result<bool> {
 ///
 /// # Errors
 /// A conflict if the network was not registered for `ipMasq` and lacks NAT for these subnets, or if
-/// a new network would reach other hosts through a shared store.
+/// the network is new and the store has records of other hosts.
 pub fn create_or_extend_network(
     ctx: &Context,
     name: &NetworkName,
@@ -46,6 +46,7 @@ pub fn create_or_extend_network(
     };
     add_missing_subnets(&mut spec, gateways);
 
+    // Register a new network.
     let Some(existing) = existing else {
         if ctx.records.has_other_hosts_records() {
             let message =
@@ -59,6 +60,7 @@ pub fn create_or_extend_network(
             .map(drop);
     };
 
+    // Extend an existing network, but only one that was registered for `ipMasq`.
     if spec == existing.spec && spec.has_outbound_nat() {
         return Ok(());
     }

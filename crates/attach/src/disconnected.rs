@@ -15,10 +15,12 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{NetworkName, Target};
 use netpipe_sys::netns::other_netns;
 
+/// The content of one marker file.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct TargetMissingItsNetwork {
     pub target: Target,
     pub network: NetworkName,
+    /// Why the target was evicted, as a message for the user.
     pub reason: String,
     netns_cookie: u64,
     /// The engine that connects the container at each start, such as `docker`, if any.
@@ -37,8 +39,8 @@ fn eviction_markers_dir_path(ctx: &Context) -> PathBuf {
     agent::per_boot_state_dir_path(&ctx.state_dir, "disconnected")
 }
 
-/// Writes the marker file for an evicted attachment. Call this before removing the attachment, so
-/// that a crash cannot lose the marker.
+/// Writes the marker file for an evicted attachment, unless it has no network. Call this before
+/// removing the attachment, so that a crash of netpipe cannot lose the marker.
 pub(crate) fn write_eviction_marker(
     ctx: &Context,
     record: &AttachmentRecord,

@@ -34,8 +34,8 @@ pub fn check_link_exists_or_is_creatable(ctx: &Context, request: &AttachRequest)
     nic::resolve_request_attach_point(ctx, &mut ctx.open_host_netlink()?, request, None).map(drop)
 }
 
-/// Returns the network that a request's addresses belong to, bound to the request's link. An
-/// unregistered network has no subnets.
+/// Returns the network that a request's addresses belong to. Unless the network is routed, its
+/// bridge and VLAN are set to the request's. An unregistered network has no subnets.
 pub fn load_ipam_network_for_request(
     ctx: &Context,
     request: &AttachRequest,
@@ -74,6 +74,7 @@ pub fn require_pool_not_full(ctx: &Context, name: &NetworkName, spec: &NetworkSp
         sibling_spaces: &other_spaces,
         ..AddressPool::new(name, spec, used)
     };
+    // 0 is the number of earlier attempts. The addresses are not reserved.
     pool.find_free_addresses(&registry, 0).map(drop)
 }
 

@@ -1,5 +1,10 @@
 //! Connects containers to an engine's networks and disconnects them, when the engine calls netpipe
 //! as a plugin.
+//!
+//! Records are keyed by the container's name, but engines rename containers and reuse names. So
+//! each record also stores the container's id, and this module moves a record to that id when
+//! another container needs the name. An *owner mark* is the text in a link's alias by which netpipe
+//! recognises the link.
 
 use ipnetwork::IpNetwork;
 
@@ -23,9 +28,9 @@ use netpipe_registry::record::{
 use netpipe_spec::{AddressSpec, AttachRequest, IfName, StaticAddress, Target};
 use netpipe_tenants::{ConvergeScope, converge};
 
-/// Fails if the container already has the interface. An unfinished record without a link does not
-/// count: a call that lost its store connection leaves such a record, and the call must be
-/// repeatable.
+/// Fails if the container's current network namespace already has a record for the interface. An
+/// unfinished record without a link does not count: a call that lost its store connection leaves
+/// such a record, and the call must be repeatable.
 fn check_not_connected(ctx: &Context, target: &Target, ifname: &IfName) -> Result<()> {
     let _lock = ctx.lock_target(target)?;
     let Some(record) = ctx
@@ -120,8 +125,8 @@ fn find_attachment_by_container_id(
     Ok(records.find(|record| record.owner.ifname == *ifname))
 }
 
-/// Connects the container of a plugin call. A container that was connected before a restart gets
-/// its previous addresses again.
+/// Connects the container of a plugin call. A container that still has a record from an earlier run
+/// gets its previous addresses again, if the request allows them and they are free.
 ///
 /// # Errors
 /// A conflict if the container already has the interface, or any error of `attach`.
@@ -141,8 +146,10 @@ pub fn attach_for_plugin_call(ctx: &Context, request: &AttachRequest) -> Result<
     attach::attach_target(ctx, request, None)
 }
 
-/// Returns the record that the plugin call's container succeeds, if any. If another container's
-/// record has the name `owner` and is still needed, moves that record to the other container's id.
+/// Returns the record of an earlier run that the plugin call's container takes over, if any: its
+/// own record, or else that of a container with the same name that no longer runs. If another
+/// container's record has the name `owner` and is still needed, moves that record to the other
+/// container's id.
 fn take_over_previous_record(
     ctx: &Context,
     owner: &AttachmentId,
@@ -206,8 +213,8 @@ fn find_record_of_renamed_container(
 }
 
 /// Frees a container name that another container's record uses. If that container is still running,
-/// renames its record to its id and returns `true`. Fails if the container is stopped, or if it is
-/// running and the record has no container id.
+/// renames its record to its id and returns `true`; returns `false` if it is gone. Fails if the
+/// container is stopped, or if it is running and the record has no container id.
 fn rename_record_to_id_if_running(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
     let resolved_target = match target_state::query_for_record(ctx, record)? {
         TargetState::Here(resolved_target) => resolved_target,
@@ -335,9 +342,10 @@ fn attach_with_previous_addresses(
     ctx: &Context,
     request: &AttachRequest,
     previous: &AttachmentRecord,
-    leases: PreviousLeases,
+    previous_leases: PreviousLeases,
 ) -> Result<AttachOutcome> {
     let mut request = request.clone();
+    // Turn `auto` into the previous addresses, if the container rejoins the same network.
     let network_name = |membership: &EngineNetworkMembership| membership.name.clone();
     let requested_network = ctx.origin.engine_network().map(network_name);
     let is_same_network = previous.link == request.link.name
@@ -358,13 +366,13 @@ fn attach_with_previous_addresses(
             .collect();
     }
 
-    let reuses_leases = leases == PreviousLeases::Reusable
+    let reuses_leases = previous_leases == PreviousLeases::Reusable
         && is_same_network
         && previous.vlan == request.port_vlan();
     let lease_source = reuses_leases.then_some(previous);
     match attach::attach_with_previous_leases(ctx, &request, lease_source) {
-        // Another container, starting concurrently, has taken the previous address. Retry with the
-        // addresses as requested.
+        // The conflict may be that another container, starting concurrently, has taken a previous
+        // address. Retry with the addresses as requested.
         Err(error) if keeps_addresses && error.kind() == ErrorKind::Conflict => {
             request.addresses = requested_addresses;
             attach::attach_with_previous_leases(ctx, &request, lease_source)
@@ -411,6 +419,7 @@ pub fn detach_for_plugin_call(ctx: &Context, target: &Target, ifname: &IfName) -
 /// Detaches a container under the name in its record.
 fn detach_by_record(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
     let AttachmentId { target, ifname, .. } = &record.owner;
+    // If the record has another name than the plugin call, act as a call for that name.
     let ctx = &match ctx
         .origin
         .driver_call()
@@ -480,8 +489,8 @@ pub fn check_link_matches_record(
     }
 }
 
-/// Disconnects a network's containers that the engine no longer knows. A failure for one container
-/// does not stop the remaining disconnects.
+/// Disconnects a network's containers that the engine no longer knows, which are those that
+/// `is_valid` rejects. A failure for one container does not stop the remaining disconnects.
 pub fn detach_containers_gone_from_engine(
     ctx: &Context,
     network: &EngineNetworkName,

@@ -12,7 +12,8 @@ use netpipe_registry::record::{AttachmentId, AttachmentRecord};
 use netpipe_spec::LinkKind;
 
 /// Returns the reason why an attachment with a disputed address must be removed, or `None` if it
-/// may stay.
+/// may stay. Also returns `None` outside a fabric, for another host's attachment, and while the
+/// store is unreachable.
 pub fn explain_lost_address_or_network(
     ctx: &Context,
     owner: &AttachmentId,
@@ -27,6 +28,8 @@ pub fn explain_lost_address_or_network(
     }
 }
 
+/// Returns the reason for an eviction if the attachment's tenant network was removed, or if another
+/// host now owns one of its addresses.
 fn explain_if_record_lost_ip_or_network(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -51,6 +54,7 @@ fn explain_if_record_lost_ip_or_network(
         return Ok(Some(reason));
     }
 
+    // An address that another host keeps only for a stopped container does not count.
     for address in &record.addresses {
         if let Some(address_record) = registry.address_record(name, address.ip())?
             && address_record
@@ -67,8 +71,7 @@ fn explain_if_record_lost_ip_or_network(
     Ok(None)
 }
 
-/// Locks the attachment, and removes it if [`explain_lost_address_or_network`] would still give a
-/// reason.
+/// Locks the attachment, and removes it if it has still lost its address or network.
 pub fn detach_if_evictable(ctx: &Context, owner: &AttachmentId) -> Result<()> {
     let Some(record) = ctx.registry()?.attachment(owner)? else {
         return Ok(());

@@ -1,5 +1,8 @@
 //! Validates fabric ports, which every host opens, and checks them for conflicts with ports
 //! published on single hosts. Conflicts among this host's own attachments are checked in `publish`.
+//!
+//! A *claim* is the entry in the store by which a service owns a fabric port. To *converge* is to
+//! bring the host's routers and firewall rules in line with the records.
 
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
@@ -37,9 +40,10 @@ pub fn validate_fabric_ports(ports: &[PortMapping], service: Option<&ServiceId>)
     }
 }
 
-/// Rejects ports that conflict with ports published on other hosts, or that netpipe itself uses.
-/// Returns `ports` without the fabric ports that the service has already claimed. Other hosts'
-/// attachments are read only for a new fabric port, or for a port that overlaps a claim.
+/// Rejects ports that conflict with ports published on other hosts, and fabric ports that netpipe
+/// itself uses. Returns `ports` without the fabric ports that the service has already claimed.
+/// Other hosts' attachments are read only for a new fabric port, or for a port that overlaps a
+/// claim.
 pub fn check_ports_against_other_hosts(
     ctx: &Context,
     ports: &[PortMapping],
@@ -49,6 +53,7 @@ pub fn check_ports_against_other_hosts(
         return Ok(Vec::new());
     }
 
+    // Drop the fabric ports that the service already owns.
     let claims = port_claims::read_fabric_port_claims(ctx)?;
     let missing_claims = |ports: &[PortMapping]| {
         let requested =
@@ -59,6 +64,7 @@ pub fn check_ports_against_other_hosts(
     new_ports.retain(|mapping| !mapping.fabric || !missing_claims(&[*mapping]).is_empty());
     reject_ports_used_by_netpipe(ctx, &new_ports)?;
 
+    // Compare the rest with the other hosts' ports, which needs a reachable store.
     let possible_conflicts = Vec::from_iter(
         new_ports
             .iter()
@@ -75,6 +81,7 @@ pub fn check_ports_against_other_hosts(
     }
     reject_ports_published_elsewhere(ctx, &possible_conflicts, service)?;
 
+    // Check the limit on fabric ports, counting the new claims.
     let mut all_claims = missing_claims(&new_ports);
     all_claims.add_unclaimed(claims);
     port_claims::check_fabric_port_limit(&all_claims)?;
@@ -217,15 +224,16 @@ pub fn restore_lost_port_claims(ctx: &Context) -> Result<()> {
     converge_affected_tenants(ctx, &lost).and(claimed)
 }
 
+/// Converges the host's NAT rules, and the routers of the tenants that own the `changed` claims.
 fn converge_affected_tenants(ctx: &Context, changed: &FabricPortClaims) -> Result<()> {
     let mut routers = lookup::list_tenants_with_router(ctx)?;
     routers.retain(|tenant| changed.has_tenant(tenant));
-    for part in routers
+    for component in routers
         .into_iter()
         .map(ConvergeComponentId::Router)
         .chain([ConvergeComponentId::Nat])
     {
-        converge(ctx, ConvergeScope::Component(&part))?;
+        converge(ctx, ConvergeScope::Component(&component))?;
     }
     Ok(())
 }

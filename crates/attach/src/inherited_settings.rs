@@ -1,4 +1,8 @@
 //! Compares an attachment's record with the current settings of its network.
+//!
+//! A *member* is an attachment in a network. Its record keeps the settings that it *inherited* from
+//! the network, such as subnets and gateways, so that a later change of the network can be
+//! detected.
 
 use std::net::IpAddr;
 
@@ -44,6 +48,7 @@ pub(crate) fn plan_record_matching_network(
     )
 }
 
+/// Returns the network's subnets in which the member has yet to get an address.
 pub(crate) fn list_subnets_needing_address(
     record: &AttachmentRecord,
     network: &NetworkRecord,
@@ -54,6 +59,9 @@ pub(crate) fn list_subnets_needing_address(
     })
 }
 
+/// Returns the record updated to the network's settings, with the addresses `added` for new
+/// subnets. Returns `None` if nothing changes for the member, or if the network has moved to
+/// another bridge or VLAN.
 fn plan_updated_record_with_new_ips(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -205,7 +213,8 @@ pub(crate) fn merge_network_for_link_rebuild(
     merge_network_into_record(ctx, record, &FormerIpsAndRetryCount::default())
 }
 
-/// Chooses a free address in each subnet of `network`.
+/// Chooses a free address in each subnet of `network`. On the first attempt, returns the member's
+/// former addresses in those subnets instead, if it has any, without checking that they are free.
 fn choose_free_ip_per_new_subnet(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -278,8 +287,8 @@ fn choose_free_ip_per_new_subnet(
     Ok(chosen)
 }
 
-/// Returns whether the network has moved to another bridge or VLAN without this member, as happens
-/// after a killed `apply`.
+/// Returns whether the network has moved to another bridge or VLAN without this member, as can
+/// happen after a killed `apply`.
 pub(crate) fn is_on_old_bridge_or_vlan(
     ctx: &Context,
     record: &AttachmentRecord,

@@ -57,9 +57,9 @@ pub fn update_network_and_members(
     Ok(())
 }
 
-/// Stores a network's access lists, exit and IPv6 setting, and returns whether the network changed.
-/// If `ipv6` is set, also gives the attached containers their IPv6 addresses. See
-/// [`network_defaults::store_network_access_lists_exit_ipv6`].
+/// Stores a network's access lists, exit (where its outbound traffic leaves) and IPv6 setting, and
+/// returns whether the network changed. If `ipv6` is set, also gives this host's attached
+/// containers their IPv6 addresses. See [`network_defaults::store_network_access_lists_exit_ipv6`].
 pub fn set_access_lists_exit_and_ipv6(
     ctx: &Context,
     name: &NetworkName,
@@ -85,8 +85,8 @@ pub fn set_access_lists_exit_and_ipv6(
     Ok(has_changed)
 }
 
-/// Returns one line of text for each attachment on this host that differs from `network`, or whose
-/// update is unfinished.
+/// Returns one line of text for each attachment on this host that would be updated in place to
+/// match `network`, or whose update is unfinished.
 pub fn describe_member_updates(
     ctx: &Context,
     name: &NetworkName,
@@ -156,6 +156,8 @@ fn update_members_restoring_former_ips(
     Ok(())
 }
 
+/// Updates one member in place to match `network`, or finishes its interrupted update.
+/// `former_addresses` are preferred if the member needs an address in a new subnet.
 fn apply_network_settings_to_member(
     ctx: &Context,
     member: &AttachmentRecord,
@@ -170,6 +172,7 @@ fn apply_network_settings_to_member(
         return Ok(());
     }
 
+    // Update the member, and choose again if another host takes a chosen address first.
     let mut choice = FormerIpsAndRetryCount {
         former_addresses,
         lost_races: 0,
@@ -217,7 +220,7 @@ fn is_any_ip_taken_by_other(
 }
 
 /// Rejects a new or enlarged subnet that the target already routes elsewhere, as `attach` would for
-/// a new attachment.
+/// a new attachment. Skips a target that is not running or manages its own routes.
 fn reject_subnets_routed_in_container(
     ctx: &Context,
     member: &AttachmentRecord,
@@ -259,7 +262,8 @@ fn reject_subnets_routed_in_container(
     Ok(())
 }
 
-/// Makes one attachment match its network.
+/// Makes one attachment match its network. Fails if the network has moved to another bridge or
+/// VLAN.
 pub(crate) fn sync_member_with_network(ctx: &Context, member: &AttachmentRecord) -> Result<()> {
     let network = inherited_settings::read_attachment_network_record(ctx, member);
     let Some((name, network)) = member.network.as_ref().zip(network) else {

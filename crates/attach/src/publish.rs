@@ -1,6 +1,7 @@
 //! Decides which attachment may publish a host port. The records of this host's attachments are the
-//! source of truth for port ownership, and are written under the NAT lock. The backends of one
-//! service share their ports.
+//! source of truth for port ownership, and new ports are checked and written under
+//! `Context::lock_routes`. The backends of one service share their ports. A *fabric port* is a
+//! service's port that every host of the fabric opens.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -271,7 +272,7 @@ fn allows_nonlocal_bind(ip: IpAddr) -> bool {
 }
 
 /// Rejects ports that a socket on the host already uses, and host addresses that the host does not
-/// have.
+/// have. If the calling engine binds the ports itself, sockets are checked only for fabric ports.
 pub fn check_host_ip_and_port_available(ctx: &Context, ports: &[PortMapping]) -> Result<()> {
     let engine_binds_ports = ctx
         .origin
@@ -293,7 +294,8 @@ pub fn check_host_ip_and_port_available(ctx: &Context, ports: &[PortMapping]) ->
     Ok(())
 }
 
-/// Rejects `ip` as the mapping's host address if the host does not have it, or has it in a tenant.
+/// Rejects `ip` as the mapping's host address if the host does not have it and `ip_nonlocal_bind`
+/// is off, or if the host has it in a tenant.
 fn check_can_publish_on_ip(
     ctx: &Context,
     host: &mut NetlinkSocket,
@@ -339,8 +341,9 @@ fn reject_port_bound_by_socket(ctx: &Context, mapping: &PortMapping) -> Result<(
     Err(port_in_use_error(port, mapping.protocol, &user))
 }
 
-/// Checks the ports of a record that is about to replace `existing` in the store. Returns the lock
-/// that keeps other processes from taking these ports, or `None` if the record has no ports.
+/// Checks the ports of a record that is about to replace `existing` in the store, and warns if a
+/// firewall blocks them. Returns the lock that keeps other processes from taking these ports, or
+/// `None` if the record has no ports.
 pub(super) fn lock_and_check_ports(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -416,8 +419,8 @@ pub fn dry_run_port_checks(ctx: &Context, request: &netpipe_spec::AttachRequest)
     check_new_ports_free(ctx, &placeholder_id, service.as_ref(), &ports, &[])
 }
 
-/// Returns the service that a request's ports will belong to. A request that names no service keeps
-/// the service of its existing record.
+/// Returns the service that a request's ports will belong to: its first service. A request that
+/// names no service keeps the service of its existing record, unless it has `--no-service`.
 pub fn choose_service_owning_ports(
     request: &netpipe_spec::AttachRequest,
     tenant: Option<TenantName>,
@@ -433,8 +436,10 @@ pub fn choose_service_owning_ports(
 
 /// Chooses host ports that are not in use. Successive choices are consecutive where possible.
 pub struct HostPortAllocator {
+    /// This host's attachments that publish ports.
     published: Vec<AttachmentRecord>,
     fabric_claims: FabricPortClaims,
+    /// The ports that sockets on the host have bound, read on first use for each protocol.
     sockets: BTreeMap<PortProtocol, BTreeSet<u16>>,
     /// The position in [`AUTO_PORT_RANGE`] of the next port to try.
     next: usize,
@@ -443,7 +448,8 @@ pub struct HostPortAllocator {
 impl HostPortAllocator {
     pub fn load(ctx: &Context) -> Result<Self> {
         // Start at a random port, so that concurrent callers that have not yet stored their choices
-        // pick different ports.
+        // are likely to pick different ports. The call below only hashes a random string to a
+        // number.
         let random = netpipe_spec::link_creation_group_for_owner_mark(
             &netpipe_spec::StoreId::random().to_string(),
         );
@@ -504,6 +510,7 @@ pub fn replace_published_ports(
     record: &AttachmentRecord,
     ports: Vec<PortMapping>,
 ) -> Result<AttachmentRecord> {
+    // Edit and check the record.
     let change = |before: &AttachmentRecord, after: &mut AttachmentRecord| {
         if before.publish == ports {
             return Ok(None);
@@ -515,6 +522,7 @@ pub fn replace_published_ports(
         lock_and_check_ports(ctx, after, Some(before))
     };
 
+    // Update the claims, the firewall rules and the hairpin flag. This also runs for a rollback.
     let apply_to_host = |ctx: &Context, before: &AttachmentRecord, after: &AttachmentRecord| {
         fabric_port::update_port_claims(ctx, before, after)?;
         netpipe_tenants::converge(ctx, ConvergeScope::Attachments(&[before, after]))?;

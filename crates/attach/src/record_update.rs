@@ -58,6 +58,7 @@ pub(super) fn update_attachment_and_host(
         return Ok(after);
     };
 
+    // Roll back the record and the host.
     let ctx = ctx.to_uninterruptible();
     let rollback = ctx.registry().and_then(|registry| {
         registry.update_attachment(&after, &before)?;

@@ -28,6 +28,8 @@ struct AttachmentEnd {
 }
 
 impl AttachmentEnd {
+    /// Returns the record as seen from this end: for the peer end, a copy with the two ends
+    /// swapped.
     fn to_record(&self) -> Result<AttachmentRecord> {
         let view = if self.is_peer {
             self.record.peer_view()
@@ -37,6 +39,7 @@ impl AttachmentEnd {
         view.ok_or_else(|| Error::failed("its record has no veth peer"))
     }
 
+    /// Returns a copy in which this end has `shape`.
     fn with_shape(&self, shape: Option<TrafficShape>) -> Self {
         let mut end = self.clone();
         match &mut end.record.peer {
@@ -83,7 +86,9 @@ fn find_attachment_or_veth_peer(
 /// The result of setting or clearing an attachment's traffic shaping.
 #[derive(Debug)]
 pub struct ShapingOutcome {
+    /// The new record, as seen from the end that was shaped.
     pub record: AttachmentRecord,
+    /// Whether the record or the kernel changed.
     pub changed: bool,
 }
 
@@ -171,6 +176,8 @@ fn missing_link_error(AttachmentId { target, ifname, .. }: &AttachmentId) -> Err
         .with_hint(format!("repair it: netpipe check {target} --repair"))
 }
 
+/// Opens the target and plans the step that gives `end` the qdiscs for `shape`. Plans no step if
+/// the link already has them.
 fn plan_qdisc_change<'p>(
     ctx: &Context,
     resolved_target: &'p ResolvedTarget,
@@ -180,8 +187,8 @@ fn plan_qdisc_change<'p>(
     let mut open_target = OpenTarget::open_for_record(ctx, resolved_target, &end.record)?;
     open_target.peer = OpenVethPeerTarget::open_for_record(ctx, &end.record)?;
     let after = end.with_shape(shape);
-    let view = after.to_record()?;
-    let desired = desired_qdiscs(&view)?;
+    let end_record = after.to_record()?;
+    let desired = desired_qdiscs(&end_record)?;
 
     // Find the link in the namespace of the end that is being shaped.
     let peer = if end.is_peer {
@@ -190,21 +197,22 @@ fn plan_qdisc_change<'p>(
         None
     };
     let netns_state = peer.map_or(&open_target.netns_state, |peer| &peer.netns_state);
-    let dev = &view.owner.ifname;
-    let is_same_netns = view.is_in_netns(ctx.boot_id()?, netns_state.cookie);
-    let link = match netns_state.link(dev) {
-        Some(link) if is_same_netns && inspect::is_attachment_link(&view, link) => link,
-        _ => return Err(missing_link_error(&view.owner)),
+    let ifname = &end_record.owner.ifname;
+    let is_same_netns = end_record.is_in_netns(ctx.boot_id()?, netns_state.cookie);
+    let link = match netns_state.link(ifname) {
+        Some(link) if is_same_netns && inspect::is_attachment_link(&end_record, link) => link,
+        _ => return Err(missing_link_error(&end_record.owner)),
     };
 
+    // Replace the root qdisc, unless another program installed it.
     let root = netns_state.root_qdisc(link.index);
     if matches!(root, RootQdiscOwnership::Foreign(..)) && !desired.is_empty() {
-        return Err(foreign_qdisc_error(dev, &root));
+        return Err(foreign_qdisc_error(ifname, &root));
     }
 
     let mut steps = Vec::new();
     if !desired.matches_within_rounding(&root.netpipe_shaping()) {
-        let step = set_qdiscs_step(dev, desired, root.netpipe_shaping());
+        let step = set_qdiscs_step(ifname, desired, root.netpipe_shaping());
         steps.push(match peer {
             Some(peer) => veth_step::step_in_peer_netns(&peer.exec_prefix, step),
             None => step,
@@ -239,6 +247,8 @@ fn write_record_and_set_qdiscs(
         registry.update_attachment(&before.record, &after.record)?;
     }
 
+    // Run the steps, and restore the old record if they fail. Tests can inject a fault here, after
+    // the record was written.
     let mut executor = open_target.executor(ctx);
     let outcome =
         fault_injection::inject_if_due("the record").and_then(|()| executor.run_steps(&steps));
@@ -316,28 +326,31 @@ pub fn list_shaped_interfaces(
 }
 
 /// Returns the record of one end of an attachment, and a description of how its shaping differs in
-/// the kernel, if it does.
+/// the kernel, or of why the link cannot be read. The description is `None` if the shaping matches.
 pub fn read_shaping_with_drift(
     ctx: &Context,
     target: &Target,
     ifname: &IfName,
 ) -> Result<(AttachmentRecord, Option<String>)> {
-    let view = find_attachment_or_veth_peer(ctx, target, ifname)?.to_record()?;
-    let resolved = match target_state::query_for_record(ctx, &view) {
+    let end_record = find_attachment_or_veth_peer(ctx, target, ifname)?.to_record()?;
+    let resolved = match target_state::query_for_record(ctx, &end_record) {
         Err(error) if matches!(error.kind(), ErrorKind::Interrupted(_)) => return Err(error),
         Err(error) => Err(error.to_string()),
-        Ok(target_state) => target_state.into_resolved_or_reason(&view.owner.target),
+        Ok(target_state) => target_state.into_resolved_or_reason(&end_record.owner.target),
     };
     let resolved_target = match resolved {
         Ok(resolved_target) => resolved_target,
-        Err(reason) => return Ok((view, Some(reason))),
+        Err(reason) => return Ok((end_record, Some(reason))),
     };
 
     let (netns_state, _) = NetnsSnapshot::read(&resolved_target.netns, |_| Vec::new())?;
-    let drift = match netns_state.link(&view.owner.ifname) {
-        Some(link) => find_qdisc_mismatch(&view, link, &netns_state)
-            .map(|mismatch| Drift::Shape(view.owner.ifname.clone(), mismatch).to_string()),
-        None => Some(format!("`{}` is missing in the target", view.owner.ifname)),
+    let drift = match netns_state.link(&end_record.owner.ifname) {
+        Some(link) => find_qdisc_mismatch(&end_record, link, &netns_state)
+            .map(|mismatch| Drift::Shape(end_record.owner.ifname.clone(), mismatch).to_string()),
+        None => Some(format!(
+            "`{}` is missing in the target",
+            end_record.owner.ifname
+        )),
     };
-    Ok((view, drift))
+    Ok((end_record, drift))
 }

@@ -1,5 +1,9 @@
 //! Finds and adopts stray links: links in live namespaces that carry the owner mark of this host
 //! and store, but have no record.
+//!
+//! An *owner mark* is the text in a link's alias that names the store, the host, the target and the
+//! interface. To *adopt* a link is to write a record for it. A namespace's *cookie* is the number
+//! by which the kernel identifies it during one boot.
 
 use std::collections::{BTreeMap, HashSet};
 use std::os::fd::AsFd;
@@ -35,6 +39,7 @@ use netpipe_tenants::{ConvergeScope, lookup};
 
 #[derive(Debug, Clone)]
 pub struct StrayLink {
+    /// The link's owner mark.
     pub mark: String,
     /// The attachment that the mark names, or `None` if the mark may have been truncated or cannot
     /// be parsed.
@@ -62,8 +67,9 @@ fn read_in_each_netns<T: Send>(
     other_netns::run_on_helper_thread(|| paths.iter().filter_map(enter).collect())
 }
 
-/// Returns whether the host or one of its containers has `ip` on this network. The same address in
-/// another tenant, or in a namespace without a link to the host, does not count.
+/// Returns whether the host or one of its containers has `ip` on this network. In another
+/// namespace, only an address on a real NIC, or on a link that leads to the namespace of the
+/// network's gateway, counts.
 pub fn is_address_in_use(
     ctx: &Context,
     network: &NetworkName,
@@ -124,6 +130,9 @@ pub fn reject_ip_in_use_by_engine(
     }
 }
 
+/// Returns the links that carry this host's and store's owner mark, with or without a record: those
+/// in the namespaces of `paths`, and the host's veth ends. Skips tunnels. If two links have one
+/// mark, the host's end is returned.
 fn find_links_with_our_owner_mark(ctx: &Context, paths: &[PathBuf]) -> Result<Vec<StrayLink>> {
     let mark_prefix = format_owner_mark(Some(ctx.store_id()?), &format!("{}/", ctx.host));
     let netns_links = read_in_each_netns(paths, |netlink| {
@@ -197,6 +206,7 @@ fn keep_links_without_record(ctx: &Context, mut links: Vec<StrayLink>) -> Result
         .filter_map(|broken| broken.owner)
         .collect();
 
+    // Collect what identifies each recorded link, including veth peers and links being replaced.
     let mut marks = HashSet::new();
     let mut names = HashSet::new();
     let mut macs = HashSet::new();
@@ -257,8 +267,9 @@ fn find_in_namespaces(ctx: &Context, paths: &[PathBuf]) -> Result<Vec<StrayLink>
     Ok(strays)
 }
 
-/// Deletes the host link `name` if it is an endpoint that Docker has moved back from a container,
-/// which can happen after the endpoint's record was pruned. Returns whether the link was deleted.
+/// Deletes the host link `name` if it is named like a Docker endpoint's link: `npi` and 12 hex
+/// digits. Docker moves such a link back from a container, which can happen after the endpoint's
+/// record was pruned. Returns whether the link was deleted.
 pub fn delete_link_returned_by_docker(ctx: &Context, name: IfName) -> Result<bool> {
     let mut host = ctx.open_host_netlink()?;
     let id = name.as_str().strip_prefix("npi").unwrap_or_default();
@@ -354,8 +365,8 @@ impl StrayLink {
     }
 
     /// Writes a record for this link, and returns the record. Uses the record from the host's
-    /// journal if there is one, and otherwise builds a record from the kernel's state. Writes
-    /// nothing if the link is no longer stray. The link itself is not changed.
+    /// journal of store changes if there is one, and otherwise builds a record from the kernel's
+    /// state. Writes nothing if the link is no longer stray. The link itself is not changed.
     pub fn adopt_into_registry(&self, ctx: &Context) -> Result<AttachmentRecord> {
         let boot_id = ctx.boot_id()?;
         let journal_record = ctx
@@ -392,6 +403,8 @@ impl StrayLink {
         ))
     }
 
+    /// Reconstructs the link's record from its owner mark, its addresses and routes, and what it is
+    /// plugged into.
     fn build_record_from_kernel(&self, ctx: &Context) -> Result<AttachmentRecord> {
         // Find the link in the target that its mark names.
         let owner = self.owner.as_ref();
@@ -434,6 +447,7 @@ impl StrayLink {
             }
         };
 
+        // Build the record.
         let host_end = self.cookie.is_none().then_some(&self.link);
         let mut record = AttachmentRecord {
             boot_id: ctx.boot_id()?.to_owned(),
@@ -459,6 +473,7 @@ impl StrayLink {
             )?
         };
 
+        // The link has port security if its host end has an nftables ingress table.
         let table = record.host_ifname.as_ref().map(PortIngressTable);
         record.port_security = table
             .is_some_and(|table| table.is_present())
@@ -513,6 +528,8 @@ impl StrayLink {
         Ok(None)
     }
 
+    /// Returns what a link outside a tenant's router is plugged into: a bridge, a parent NIC, or
+    /// nothing for a dummy.
     fn detect_attach_point(
         &self,
         ctx: &Context,

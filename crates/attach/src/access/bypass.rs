@@ -48,8 +48,9 @@ pub(super) fn network_has_default_lists(
     network.is_some_and(|network| !network.default_access_lists().is_empty())
 }
 
-/// Returns the bypass warnings for an attachment that a command has just given access lists. The
-/// caller must not hold the target's lock.
+/// Returns a warning for each of the container's networks on which the attachment's own access
+/// lists do not apply. Returns no warnings if the request comes from an engine. The caller must not
+/// hold the target's lock.
 pub fn find_bypass_warnings(ctx: &Context, record: &AttachmentRecord) -> Result<Vec<String>> {
     let Some(id) = &record.container else {
         return Ok(Vec::new());
@@ -65,6 +66,7 @@ pub fn find_bypass_warnings(ctx: &Context, record: &AttachmentRecord) -> Result<
     let container =
         EngineClient::from_url(socket.as_deref())?.find_container(id, &ctx.interrupt)?;
 
+    // Find the container's attachments, which are recorded under its id or an endpoint's id.
     let endpoint_ids = container
         .endpoints
         .iter()

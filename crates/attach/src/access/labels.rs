@@ -1,5 +1,8 @@
 //! Reads the access lists that a container's labels set for its links, and warns about labels that
 //! have no effect.
+//!
+//! An engine reports the image's labels as if they were the container's. This module tells the two
+//! apart by comparing them, so a label with the same value as the image's counts as the image's.
 
 use std::collections::BTreeMap;
 
@@ -52,6 +55,7 @@ pub fn merge_option_and_label_lists(
     let label_lists = read_access_lists(ctx, resolved_target)?;
     let lists = option_lists.with_defaults(label_lists.clone());
 
+    // Warn if an option overrides one of the container's own labels.
     let labels_first = label_lists
         .without_image_lists()
         .with_defaults(lists.clone());
@@ -67,8 +71,8 @@ pub fn merge_option_and_label_lists(
 }
 
 /// Updates the record of a recreated container with the access lists from the new container's
-/// labels. Returns the stored record, or `None` if the container was not recreated or has no such
-/// labels.
+/// labels; a list without a label is kept. Returns the stored record, or `None` if the container
+/// was not recreated or has no such labels.
 pub(crate) fn save_lists_of_recreated_container(
     ctx: &Context,
     resolved_target: &ResolvedTarget,
@@ -137,7 +141,8 @@ impl LabelFindings {
     }
 }
 
-/// Reads the attachments of a single container by its ids, or else all attachments of this host.
+/// Reads the attachments that may belong to `containers`: by its ids if there is only one
+/// container, and otherwise all attachments of this host.
 fn read_attachments_for_containers(
     ctx: &Context,
     containers: &[ListedContainer],
@@ -161,6 +166,7 @@ fn check_container(
     container: &ListedContainer,
     links: &[AttachmentRecord],
 ) -> Result<LabelFindings> {
+    // Check the labels themselves, and whether the links follow them.
     let mut findings = LabelFindings::default();
     let mut own_labels = container.labels.clone();
     if own_labels
@@ -174,6 +180,7 @@ fn check_container(
         findings.mistakes.extend(not_in_force);
     }
 
+    // Report the networks on which the access lists do not apply.
     let has_labelled_lists = own_labels
         .parse()
         .lists
@@ -227,6 +234,7 @@ fn find_label_mistakes(
         .iter()
         .filter(|(name, _)| is_netpipe_label_any_case(name))
     {
+        // Choose the severity: unknown labels, access lists, services and ports are mistakes.
         let definition = LabelDefinition::find(name);
         let is_service_or_port = definition.is_some_and(|definition| {
             matches!(
@@ -243,6 +251,8 @@ fn find_label_mistakes(
             &mut notices
         };
 
+        // Report an invalid label, one that the image has too, or one that does not apply to how
+        // the container was attached.
         let is_own_label = own_labels
             .keys()
             .any(|key| key == name || (is_marked_as_image_label(key) && key.ends_with(name)));
@@ -350,7 +360,8 @@ fn short_container_id(id: &str) -> &str {
     id.get(..12).unwrap_or(id)
 }
 
-/// Returns the filters that find the attachments in a container's network namespace.
+/// Returns the filters that find the attachments in a container's network namespace: by endpoint
+/// id, and by the id of the container that owns the namespace.
 fn container_to_record_id_filters(container: &ListedContainer) -> Vec<AttachmentFilter<'_>> {
     let owner = container.network_mode.strip_prefix("container:");
     let endpoints = container

@@ -1,5 +1,9 @@
 //! Changes an attachment's access lists and DNS names in place, and warns about list entries that
 //! match nothing.
+//!
+//! An *access list* says which clients may connect to an attachment (`in`), or which destinations
+//! it may connect to (`out`). The tenant's router enforces it. An attachment's *own* lists are
+//! those in its record, as opposed to its network's defaults.
 
 pub mod bypass;
 pub mod labels;
@@ -21,8 +25,9 @@ use netpipe_spec::{
 };
 use netpipe_tenants::{ConvergeScope, access};
 
-/// Sets an attachment's own access lists to exactly `lists`, and applies `edit_names` to its
-/// record, without recreating the link. Rolls back on failure. Returns the new record.
+/// Replaces an attachment's own access lists with `lists`, and applies `edit_names` to its record,
+/// without recreating the link. If the target is the host, an omitted inbound list becomes `none`.
+/// Rolls back on failure. Returns the new record.
 pub fn set_access_lists_and_names(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -39,6 +44,7 @@ pub fn set_access_lists_and_names(
         }
         (after.inbound, after.outbound) = (lists.inbound, lists.outbound);
         edit_names(after);
+        // No lock is needed while the record is written.
         Ok(None)
     };
 
@@ -137,8 +143,8 @@ pub struct LabelOrAccessListWarning {
 }
 
 /// Returns a warning for each name or network in an inbound list that does not exist in the list's
-/// tenant on any host. Checks the lists of `target`, or, if that is `None`, the lists of this
-/// host's attachments and of all networks.
+/// tenant on any host, and each list's lint warnings. Checks the lists of `target`, or, if that is
+/// `None`, the lists of this host's attachments and of all networks.
 pub fn unknown_client_warnings(
     ctx: &Context,
     target: Option<&Target>,
@@ -169,6 +175,7 @@ pub fn unknown_client_warnings(
         return Ok(Vec::new());
     }
 
+    // Check each list against the names in its tenants.
     let names = read_client_names_by_tenant(&registry)?;
     let mut warnings = Vec::new();
     for ((subject, list), tenants) in lists {
@@ -211,8 +218,9 @@ fn read_client_names_by_tenant(
     Ok(names)
 }
 
-/// Returns whether `name` is a stopped Docker container or Compose service. A stopped container has
-/// no attachment, but keeps the reservation of its address.
+/// Returns whether `name` is probably a stopped Docker container or Compose service. A stopped
+/// container has no attachment, but keeps the reservation of its address. A service is recognised
+/// by `-NAME-` in a container's name.
 fn is_stopped_container(registry: &Registry<'_>, name: &str) -> bool {
     let addresses = registry.used_addresses(None).unwrap_or_default();
     let service = format!("-{name}-");
@@ -228,6 +236,9 @@ fn is_stopped_container(registry: &Registry<'_>, name: &str) -> bool {
         })
 }
 
+/// Returns a warning for each client in `list` that none of `tenants` has. `names` holds the
+/// container names of each tenant. In each warning, `subject` is the client and `text` ends a
+/// sentence that the caller starts.
 fn unknown_client_warnings_for_list(
     list: &InboundList,
     tenants: &BTreeSet<&TenantName>,

@@ -1,4 +1,7 @@
 //! Chooses and validates an attachment's addresses, both static and allocated by `auto`.
+//!
+//! A *segment* is a layer 2 segment, on which each address has one owner. An *address space* is a
+//! network name under which the store records addresses; a segment can have several.
 
 use std::net::IpAddr;
 
@@ -72,7 +75,8 @@ fn check_gateway_is_reachable(record: &AttachmentRecord, gateway: IpAddr) -> Res
 
 /// Returns the requested addresses that the attachment still lacks, after checking them for
 /// conflicts on the segment and in the target. Addresses for `auto` come from the network's pool.
-/// `record` is the attachment without the new addresses.
+/// `record` is the attachment without the new addresses, and `missing` says which addresses it
+/// lacks.
 pub fn choose_and_validate_ips(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
@@ -156,14 +160,15 @@ pub fn choose_and_validate_ips(
     }
 
     // Check that the addresses do not overlap those of the target's other links.
-    let dev = request
+    // Without a requested name, use one that no link has, so that all links count as other links.
+    let ifname = request
         .ifname
         .clone()
         .unwrap_or_else(|| IfName::eth_numbered(u32::MAX));
     for address in &addresses {
         open_target
             .netns_state
-            .check_address_free(*address, &dev, request.same_subnet)?;
+            .check_address_free(*address, &ifname, request.same_subnet)?;
     }
     Ok(addresses)
 }
@@ -194,6 +199,7 @@ fn choose_auto_ips_from_pool(
     record: &AttachmentRecord,
     unprobed_segment: Option<Segment>,
 ) -> Result<Vec<IpNetwork>> {
+    // Keep the replaced attachment's addresses, and allocate only in the remaining subnets.
     let registry = ctx.registry()?;
     let spec = query
         .networks
@@ -241,6 +247,7 @@ fn choose_auto_ips_from_pool(
         ipam_warning::warn_if_tunnel_peers_may_reuse_ip(ctx, &segment, &network);
     }
 
+    // Put the kept and the new addresses in the order of the subnets.
     let mut addresses = [kept, allocated].concat();
     addresses.sort_by_key(|address| {
         subnets
@@ -278,6 +285,8 @@ fn take_previous_auto_ips(
 }
 
 /// Returns the address in `subnet` that satisfies `auto` for an existing attachment, if it has one.
+/// Skips reserved addresses and those that the request names, and prefers an allocated address to a
+/// static one.
 pub(super) fn find_previous_auto_ip(
     request: &AttachRequest,
     record: &AttachmentRecord,
@@ -308,7 +317,7 @@ pub(super) fn find_previous_auto_ip(
 }
 
 /// Returns the network that `auto` allocates from: the registered network, overridden by the
-/// request's subnets and ranges.
+/// request's subnets and ranges, plus the request's exclusions.
 pub(super) fn pool_spec_for_request(
     registered: Option<&NetworkSpec>,
     request: &AttachRequest,
@@ -395,7 +404,8 @@ pub fn outside_subnet_warnings(
         .collect()
 }
 
-/// Returns the addresses that are in use although no address space records them.
+/// Returns the addresses that `auto` must avoid even if no address space records them: those of the
+/// request, the target and the host, gateways, and addresses that answered a probe.
 fn list_unregistered_ips_in_use(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,

@@ -170,7 +170,8 @@ pub fn error_to_signal(error: &Error) -> Option<i32> {
     }
 }
 
-/// Combines the errors of many input lines, each with its line number.
+/// Combines the errors of many input lines, each with its line number, into one error. `total` is
+/// the number of requests that were run. Returns `Ok` if there are no errors.
 pub fn combine_line_errors(errors: Vec<(usize, Error)>, total: usize) -> Result<()> {
     if errors.is_empty() {
         return Ok(());

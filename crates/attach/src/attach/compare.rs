@@ -102,6 +102,7 @@ pub fn diff_request_against_record(
         .filter_map(LeaseKind::from_address_spec)
         .collect();
 
+    // Collect the conflicts, and the settings that only the attachment has.
     let mut diff = AttachmentDiff::default();
     let (recorded_link, requested_link) = format_old_and_new_link(request, record);
     diff.add_conflict_if_different("link", &Some(requested_link), &Some(recorded_link), "none");
@@ -116,6 +117,7 @@ pub fn diff_request_against_record(
     );
     diff.add_option_differences(request, &recorded_config);
 
+    // Collect what can be added or changed on the existing link.
     lease_kinds.retain(|kind| !record.leasing.requested_kinds.contains(kind));
     let lists = request
         .access_lists()
@@ -221,9 +223,9 @@ pub fn link_satisfies_request(request: &AttachRequest, record: &AttachmentRecord
 /// interface matches. Otherwise the first of these rules that matches wins:
 ///
 /// First, a record that satisfies the request. Second, a record that differs only in prefix lengths
-/// or in port security. Third, a record in the same network, if the request only adds ports,
-/// aliases, access lists or services. Last, with `--replace`, the only record whose subnet overlaps
-/// the request.
+/// or in port security. Third, a record in the same network, if the request has ports, aliases,
+/// access lists or services, and adds no static address. Last, with `--replace` and not at
+/// container start, the only record whose subnet overlaps the request.
 pub fn find_matching_attachment<'r>(
     request: &AttachRequest,
     records: &'r [AttachmentRecord],
@@ -273,8 +275,9 @@ fn satisfies_except_port_security(request: &AttachRequest, record: &AttachmentRe
     link_satisfies_request(&rest_of_request, record)
 }
 
-/// Returns whether the request adds ports, aliases, access lists or services, but no static
-/// address, to the record's network.
+/// Returns whether the request is for the record's network, has ports, aliases, access lists or
+/// services, and adds no static address. Always false with `--same-subnet`. Other options are not
+/// compared.
 fn only_adds_ports_or_names(
     request: &AttachRequest,
     record: &AttachmentRecord,
@@ -325,6 +328,7 @@ pub fn subnet_overlaps_attachment(request: &AttachRequest, record: &AttachmentRe
         return false;
     }
 
+    // Addresses that are not known yet overlap if they come from the same pool or DHCP server.
     let is_same_network = match &request.network {
         Some(_) => request.network == record.network,
         None => request.link.name == record.link && request.port_vlan() == record.vlan,
@@ -351,7 +355,7 @@ pub fn already_attached_error(record: &AttachmentRecord, difference: &AttachRequ
     error.with_hint("to add an interface, pass another --ifname")
 }
 
-/// Copies the replaced attachment's access lists into a request that has none, so that changing
+/// Copies each access list that the request omits from the replaced attachment, so that changing
 /// another option does not expose the container. A request at container start is left as it is,
 /// because it lists all wanted access lists.
 pub fn with_previous_access_lists(
@@ -367,9 +371,9 @@ pub fn with_previous_access_lists(
     request
 }
 
-/// Copies the replaced attachment's traffic shaping and port security into the request, because
-/// both persist until they are cleared or changed. Port security is not copied at container start,
-/// where the request always specifies it.
+/// Copies the replaced attachment's traffic shaping and port security into a request that omits
+/// them, because both persist until they are cleared or changed. Port security is not copied at
+/// container start, where the request always specifies it.
 pub fn with_previous_shape_and_security(
     request: &AttachRequest,
     previous: &AttachmentRecord,
@@ -388,6 +392,7 @@ pub fn with_previous_shape_and_security(
         request.no_port_security = previous.port_security == Some(false);
     }
 
+    // Keep the shaping of a veth pair's other end too, if that end stays the same.
     if let (Some(requested_peer), Some(previous_peer)) = (&mut request.peer, &previous.peer) {
         let requested_ifname = request.config.peer_ifname.as_ref();
         if canonicalize_netns_path(&requested_peer.target) == previous_peer.target

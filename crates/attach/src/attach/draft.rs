@@ -1,4 +1,12 @@
 //! Builds the record and the plan of a new attachment, before anything is reserved.
+//!
+//! The *attach point* is the object on this host that the link connects to, such as a bridge or a
+//! NIC. The *host end* is the end of a veth pair that stays outside the target. The *plan* is the
+//! list of `Step`s that change the kernel.
+//!
+//! A record has four MTU fields. `mtu` is the link's MTU, and `own_mtu` says whether the user chose
+//! it. `asked_mtu` keeps the requested MTU after a tunnel on the bridge has lowered `mtu`.
+//! `least_port_mtu` is a lower limit for the host end.
 
 use std::rc::Rc;
 
@@ -42,6 +50,7 @@ use netpipe_tenants::ipam::network;
 use netpipe_tenants::{access, services};
 
 /// Returns a new attachment's interface name: the requested name, or else the first free name.
+/// `veths` are the ends in this target of veth pairs that other attachments own.
 pub fn choose_ifname(
     request: &AttachRequest,
     resolved_target: &ResolvedTarget,
@@ -65,8 +74,11 @@ pub fn choose_ifname(
 pub struct AttachmentDraft {
     pub record: AttachmentRecord,
     pub attach_point: AttachPoint,
+    /// The firewall rules that the attachment adds to let its bridge's traffic pass.
     rules: Vec<BridgeAcceptRule>,
+    /// The registered network that the attachment joins, if any.
     network: Option<NetworkSpec>,
+    /// The registered networks.
     networks: Rc<NamedNetworkSpecs>,
     /// Whether the network's default routes get a higher metric, so that another interface's
     /// default route takes precedence.
@@ -151,11 +163,11 @@ impl AttachmentDraft {
         open_target: &mut OpenTarget<'_>,
         request: &AttachRequest,
         records: &[AttachmentRecord],
-        segment: AttachPointAndMissingRules,
+        attach_point_and_rules: AttachPointAndMissingRules,
         host_snapshot: &HostLinksAndNetworks,
     ) -> Result<Self> {
-        let mut attach_point = segment.attach_point;
-        let rules = segment.rules;
+        let mut attach_point = attach_point_and_rules.attach_point;
+        let rules = attach_point_and_rules.rules;
         let owner = choose_free_container_ifname_as_id(ctx, open_target, request, records)?;
         let subinterface = validate_link_options(request, &attach_point)?;
         reject_isolation_on_mesh(ctx, request)?;
@@ -172,12 +184,12 @@ impl AttachmentDraft {
             )?),
             None => None,
         };
-        let cookie = open_target.netns_state.cookie;
+        let netns_cookie = open_target.netns_state.cookie;
 
         let mut record = build_initial_attachment_record(
             request,
             owner,
-            cookie,
+            netns_cookie,
             &attach_point,
             subinterface,
             peer,
@@ -225,6 +237,7 @@ impl AttachmentDraft {
                 choose_default_mac(ctx, record.original_nic_state.as_deref(), &record.owner)?;
         }
 
+        // Check the parent NIC, and add the initial health status and the network's settings.
         nic::validate_parent_and_load_shim(
             ctx,
             &mut open_target.host_netlink,
@@ -246,7 +259,7 @@ impl AttachmentDraft {
     }
 
     /// Drafts the new record, including addresses, for an attachment whose link is kept while its
-    /// settings are replaced by the request's.
+    /// settings are replaced by the request's. `others` are the target's other attachments.
     pub(super) fn for_in_place_change(
         ctx: &Context,
         open_target: &mut OpenTarget<'_>,
@@ -258,6 +271,7 @@ impl AttachmentDraft {
     ) -> Result<Self> {
         validate_link_options(request, &attach_point)?;
 
+        // Take the request's settings. An omitted MTU returns to the default.
         let mut record = copy_record_with_new_settings(request, previous);
         if !matches!(ctx.origin, RequestOrigin::Typed(_)) {
             record.topology = ctx.origin.topology_name().cloned();
@@ -275,6 +289,8 @@ impl AttachmentDraft {
             health::set_initial_status(ctx, open_target.resolved_target, &mut record);
         }
 
+        // Set `replaces` only while the addresses are chosen, so that the current ones can be
+        // reused.
         record.replaces = Some(Box::new(previous.clone()));
         let mut draft = Self::with_network_settings(
             ctx,
@@ -304,6 +320,7 @@ impl AttachmentDraft {
         Ok(draft)
     }
 
+    /// Returns warnings about the added addresses, and about the link if the user changed its MTU.
     pub(super) fn in_place_change_warnings(&self, previous: &AttachmentRecord) -> Vec<String> {
         let mut added = self.record.addresses.clone();
         added.retain(|address| !previous.addresses.contains(address));
@@ -410,9 +427,9 @@ impl AttachmentDraft {
         })
     }
 
-    /// Returns the names and kinds of the host links that the first attachment on a bridge or NIC
-    /// creates. Empty for later attachments, which therefore skip the slow check for network
-    /// managers.
+    /// Returns the names (or name patterns) and kinds of the host links that the first attachment
+    /// on a bridge or NIC creates, or that an attachment of the host itself creates. Empty for
+    /// other attachments, which therefore skip the slow check for network managers.
     fn host_links_to_create(&self) -> Vec<(&str, &str)> {
         match &self.attach_point {
             AttachPoint::Bridge(ExistingOrMissingBridge::Missing(name)) => {
@@ -434,6 +451,8 @@ impl AttachmentDraft {
         }
     }
 
+    /// Returns warnings about a parent NIC that is down, a network manager that may take over new
+    /// host links, and an MTU that differs from the bridge's.
     fn link_warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
         if let AttachPoint::OnNic(nic) = &self.attach_point {
@@ -464,6 +483,7 @@ impl AttachmentDraft {
         open_target: &mut OpenTarget<'_>,
         request: &AttachRequest,
     ) -> Result<()> {
+        // Choose the addresses. A new record lacks all the requested ones.
         let record = &self.record;
         let attach_point = &self.attach_point;
         let networks = &self.networks;
@@ -483,6 +503,7 @@ impl AttachmentDraft {
             networks,
         )?;
 
+        // Add the network's routes, and a backend's routes for its service addresses.
         let default_route = if request.engine_sets_routes {
             NetworkDefaultRouteMode::Omit
         } else {
@@ -507,6 +528,7 @@ impl AttachmentDraft {
             );
         }
 
+        // Add the gateways of the default routes.
         let gateways = gateway::find_for_default_route(
             &mut open_target.host_netlink,
             &self.record,
@@ -521,7 +543,8 @@ impl AttachmentDraft {
         Ok(())
     }
 
-    /// Plans the steps, and saves the routes and sysctls that the steps displace in the record.
+    /// Plans the steps. Saves in the record the routes and sysctl values that the steps will
+    /// replace, so that a detach can restore them.
     fn plan_steps(&mut self, open_target: &OpenTarget<'_>) -> Result<Vec<Step>> {
         check_gateways_and_mtu(&self.record)?;
         policy_routing_step::reject_route_held_by_other_link(
@@ -656,6 +679,7 @@ pub(super) fn build_initial_attachment_record(
     peer: Option<VethPeerRecord>,
     networks: &NamedNetworkSpecs,
 ) -> Result<AttachmentRecord> {
+    // Derive the names, the MAC and the MTU.
     let kind = attach_point.kind();
     let link = match &peer {
         Some(peer) => veth::derive_network_name_for_pair(&owner, peer)?,
@@ -683,6 +707,7 @@ pub(super) fn build_initial_attachment_record(
         ..AttachmentRecord::new(request, owner, kind, mac, mtu)
     };
 
+    // Name the host end.
     if kind.has_host_end() {
         let derived = names::derive_host_ifname(&record.owner, netns_cookie)?;
         record.host_ifname = request.host_ifname.clone().or(Some(derived));
@@ -766,6 +791,8 @@ fn choose_host_ifname(
     Ok(record.host_ifname.clone())
 }
 
+/// If the attachment moves a physical NIC into the target, checks the NIC and returns its current
+/// state, which a detach restores.
 fn snapshot_nic_if_moved_to_target(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
@@ -793,7 +820,8 @@ fn snapshot_nic_if_moved_to_target(
 }
 
 /// Returns the MAC to use if none is requested: a moved NIC's original MAC, or else a MAC derived
-/// from the attachment's id.
+/// from the attachment's id. For an engine's plugin call, a MAC that is taken is replaced by one
+/// derived from the container's id.
 fn choose_default_mac(
     ctx: &Context,
     original_nic: Option<&OriginalNicState>,

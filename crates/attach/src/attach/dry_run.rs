@@ -53,7 +53,7 @@ pub fn dry_run_with_given_networks(
     ctx: &Context,
     request: &AttachRequest,
     wait: Option<Duration>,
-    existing: ExistingAttachmentPolicy,
+    policy: ExistingAttachmentPolicy,
     mut host_snapshot: HostLinksAndNetworks,
 ) -> Result<Vec<String>> {
     let (resolved_target, peer) = veth::resolve_target_and_peer(ctx, request, wait)?;
@@ -64,7 +64,7 @@ pub fn dry_run_with_given_networks(
     let mut open_target =
         open_target_for_requests(ctx, &resolved_target, peer, &[request], &records)?;
 
-    let recreate = existing == ExistingAttachmentPolicy::Recreate;
+    let recreate = policy == ExistingAttachmentPolicy::Recreate;
     let steps = match find_matching_attachment(request, &records) {
         Some((record, difference)) if difference.conflicts.is_empty() && !recreate => {
             check_list_and_service_changes(ctx, &host_snapshot, record, &difference)?;
@@ -131,11 +131,20 @@ fn plan_new_attachment(
     request: &AttachRequest,
     records: &[AttachmentRecord],
 ) -> Result<Vec<Step>> {
-    let segment = host_snapshot.resolve_link_cached(ctx, &mut open_target.host_netlink, request)?;
-    let draft = AttachmentDraft::new(ctx, open_target, request, records, segment, host_snapshot)?;
+    let attach_point_and_rules =
+        host_snapshot.resolve_link_cached(ctx, &mut open_target.host_netlink, request)?;
+    let draft = AttachmentDraft::new(
+        ctx,
+        open_target,
+        request,
+        records,
+        attach_point_and_rules,
+        host_snapshot,
+    )?;
     let planned = draft.choose_addresses_and_plan(ctx, open_target, request)?;
 
     let networks = &host_snapshot.networks;
+    // `|_| false`: no allocated address will be freed before the steps run.
     address::check_attachment_ips_for_dry_run(ctx, &planned.record, networks, |_| false)?;
     services::allocate::check_record_services_allocatable(ctx, &planned.record, networks)?;
 
@@ -183,6 +192,7 @@ fn plan_replacement(
         peer_target.netns_state.remove_link(&peer.ifname);
     }
 
+    // Prepare the request and the records as they will be after the teardown.
     let others: Vec<_> = records
         .iter()
         .filter(|other| *other != record)
@@ -203,7 +213,7 @@ fn plan_replacement(
     let is_same_nic =
         new_request.link.kind == Some(LinkKind::Phys) && new_request.link.name == record.link;
     let original_nic = record.original_nic_state.as_ref().filter(|_| is_same_nic);
-    let segment = match original_nic {
+    let attach_point_and_rules = match original_nic {
         Some(original_nic) => AttachPointAndMissingRules::without_firewall_rules(AttachPoint::Nic(
             record.kind,
             original_nic.to_link(&record.link),
@@ -219,7 +229,7 @@ fn plan_replacement(
         open_target,
         &new_request,
         &others,
-        segment,
+        attach_point_and_rules,
         host_snapshot,
     )?;
     draft.record.host_ifname = kept_host_ifname.or(draft.record.host_ifname);

@@ -36,18 +36,21 @@ use netpipe_tenants::services;
 #[derive(Clone, Copy)]
 struct ExactChangeInput<'a> {
     request: &'a AttachRequest,
+    /// The attachment's record before the change.
     before: &'a AttachmentRecord,
     /// All records of the target.
     records: &'a [AttachmentRecord],
 }
 
 /// Changes the attachment that the request refers to, and removes the settings that the request
-/// omits.
+/// omits. Creates the attachment if there is none.
 pub fn attach_dropping_omitted_settings(
     ctx: &Context,
     request: &AttachRequest,
     wait: Option<Duration>,
 ) -> Result<AttachOutcome> {
+    // `Break` holds the final outcome. `Continue` means that other attachments need a new MTU
+    // first.
     let result =
         with_locked_recovered_target(ctx, request, wait, |open_target, request, records| {
             if let Some(mtu_update) = plan_neighbour_mtu_update(ctx, request, records)? {
@@ -69,6 +72,8 @@ pub fn attach_dropping_omitted_settings(
     update_dns_and_restart_renewer(ctx, request, result)
 }
 
+/// Plans the MTU change that the request causes for the other attachments on the bridge. Returns
+/// `None` if there is none, or if the request matches no attachment that this caller may change.
 fn plan_neighbour_mtu_update(
     ctx: &Context,
     request: &AttachRequest,
@@ -82,6 +87,7 @@ fn plan_neighbour_mtu_update(
     }
 }
 
+/// Creates the attachment, changes it in place, or recreates its link, whichever the request needs.
 fn create_or_update_attachment(
     ctx: &Context,
     mut open_target: OpenTarget<'_>,
@@ -197,6 +203,8 @@ fn change_in_place(
     })
 }
 
+/// Returns how to report an in-place change: `Replaced` if it changes or drops a setting,
+/// `Extended` if it adds static addresses, and otherwise `Updated`.
 fn classify_in_place_change_for_report(
     ctx: &Context,
     request: &AttachRequest,
@@ -228,6 +236,7 @@ fn plan_in_place_change(
         before,
         records,
     } = input;
+    // Find the attach point. A NIC that was moved into the target is known only from the record.
     let attach_point = match &before.original_nic_state {
         Some(original_nic) => AttachPoint::Nic(before.kind, original_nic.to_link(&before.link)),
         None => {
@@ -256,6 +265,7 @@ fn plan_in_place_change(
     open_target.netns_state.is_self_managed = false;
     let draft = draft?;
 
+    // Give up on changes that the existing link cannot take.
     let is_renamed = open_target.netns_state.link(&before.owner.ifname).is_none();
     if needs_new_link(before, &draft.record)
         || is_renamed && update_steps::netns_config_differs(before, &draft.record)
@@ -290,6 +300,7 @@ fn plan_in_place_change(
     }))
 }
 
+/// Returns whether the change from `before` to `after` cannot be applied to the existing link.
 pub(super) fn needs_new_link(before: &AttachmentRecord, after: &AttachmentRecord) -> bool {
     // A lease stores its router only if the lease provides the default route, so changing the
     // default route needs a new lease.
@@ -323,13 +334,14 @@ fn must_reclaim_default_route(
             != default_routes::list_in_attachment_record(before)
 }
 
-/// Returns the steps of [`attach_dropping_omitted_settings`] as shell commands. `may_leave` selects
-/// the allocated addresses that will be free by the time the steps run.
+/// Returns the steps of [`attach_dropping_omitted_settings`] as shell commands. `will_be_freed`
+/// selects the allocated addresses that will be free by the time the steps run; it is used only for
+/// an in-place change.
 pub fn dry_run_exact_attach(
     ctx: &Context,
     request: &AttachRequest,
     mut host_snapshot: HostLinksAndNetworks,
-    may_leave: impl Fn(&AddressRecord) -> bool,
+    will_be_freed: impl Fn(&AddressRecord) -> bool,
 ) -> Result<Vec<String>> {
     let (resolved_target, peer) = veth::resolve_target_and_peer(ctx, request, None)?;
     let request = &veth::with_canonical_peer_name(request, peer.as_ref());
@@ -358,12 +370,13 @@ pub fn dry_run_exact_attach(
         return Ok(lines);
     };
 
+    // Check that the in-place change's addresses and services are available.
     let networks = &host_snapshot.networks;
     netpipe_host::address::check_attachment_ips_for_dry_run(
         ctx,
         &planned.record,
         networks,
-        may_leave,
+        will_be_freed,
     )?;
     services::allocate::check_record_services_allocatable(ctx, &planned.record, networks)?;
 

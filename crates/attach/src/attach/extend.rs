@@ -17,6 +17,7 @@ use netpipe_spec::{AttachRequest, LinkKind};
 
 /// The plan for adding a request's addresses and leases to an existing attachment.
 pub struct PlannedAddressAdditions {
+    /// The record with the additions, in the state `Pending`.
     pub pending: AttachmentRecord,
     pub steps: Vec<Step>,
     pub warnings: Vec<String>,
@@ -34,7 +35,8 @@ fn copy_record_with_added_addresses(
     pending.addresses.extend(added);
 
     if let Some(inherited) = &mut pending.inherited {
-        // Mark the added addresses as explicitly requested, so that `auto` does not claim them.
+        // If the attachment already has an `auto` address, mark the added addresses as explicitly
+        // requested, so that they are not mistaken for allocated ones.
         if record.auto {
             inherited
                 .own_addresses
@@ -62,7 +64,8 @@ fn copy_record_with_added_addresses(
     pending
 }
 
-/// Fails if an added address is outside the subnets that a routed attachment has routes for.
+/// Fails if an added address is outside the subnets of the record's addresses. A routed attachment
+/// has routes only for those subnets.
 fn reject_addresses_in_new_subnets(record: &AttachmentRecord, added: &[IpNetwork]) -> Result<()> {
     for ip in added {
         let is_in_known_subnet = record
@@ -115,12 +118,13 @@ pub fn plan_address_additions(
     )?;
     let mut pending = copy_record_with_added_addresses(record, request, difference, &added);
 
-    // Check the record as it will be with them.
+    // Check the record as it will be with the new addresses.
     check_gateways_and_mtu(&pending)?;
     let network = record.network.as_ref().zip(spec.as_ref());
     managed_network::check_addresses_fit_network(&pending, network)?;
     policy_routing_step::reject_route_held_by_other_link(&pending, &open_target.netns_state)?;
 
+    // Plan the steps. The empty list means that no default route is added.
     let mut steps =
         steps::plan_addresses_and_routes(&pending, &[], &added, &open_target.netns_state)?;
     // Skip the route steps: the attachment's routes already exist.
@@ -146,6 +150,7 @@ pub fn plan_address_additions(
         &open_target.netns_state,
     ));
 
+    // Save the routes and sysctl values that the steps replace, so that a detach can restore them.
     pending.saved = displaced_config::merge_saved_routes_and_sysctls(
         &record.saved,
         displaced_config::collect_from_steps(&pending, &steps),

@@ -19,7 +19,7 @@ use netpipe_sys::route;
 /// Returns the gateways that the link's default routes need in addition to those in the record.
 ///
 /// # Errors
-/// Fails if the default route needs a gateway and none is known.
+/// Fails if the default route needs a gateway and none is known for any IP family.
 pub fn find_for_default_route(
     host: &mut NetlinkSocket,
     record: &AttachmentRecord,
@@ -82,6 +82,8 @@ fn is_multi_access_link(record: &AttachmentRecord, attach_point: &AttachPoint) -
     }
 }
 
+/// Returns the host's addresses on the bridge, except link-scoped ones. Empty if the attach point
+/// is not an existing bridge, or if the host is not in the port's VLAN.
 fn list_bridge_addresses(
     host: &mut NetlinkSocket,
     attach_point: &AttachPoint,

@@ -1,6 +1,6 @@
 //! Creates new attachments for one target, or for several targets in one store transaction. Each
 //! target gets all of its attachments or none. Each target is locked, entered and read only once,
-//! and each plan accounts for the earlier plans.
+//! and each plan accounts for the target's earlier plans.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -34,6 +34,7 @@ use netpipe_tenants::services::allocate::CreatedServiceIds;
 /// The maximum number of operations in a store transaction (etcd's default for `--max-txn-ops`).
 pub const MAX_TXN_OPS: usize = 128;
 
+/// One target's part of a batch.
 #[derive(Debug)]
 pub struct TargetAttachJob<'a> {
     pub resolved_target: ResolvedTarget,
@@ -53,8 +54,9 @@ pub fn count_txn_ops(request: &AttachRequest) -> usize {
 }
 
 /// Attaches to several targets in one batch, and returns each target's outcome. Returns `None`,
-/// with nothing changed, if a request does more than create a new attachment, or if another process
-/// interfered.
+/// with no attachment created, if a request does more than create a new attachment, if another
+/// process interfered, or on any error before the steps run. The caller then runs the requests one
+/// by one.
 pub fn try_attach_targets(
     ctx: &Context,
     jobs: &[TargetAttachJob<'_>],
@@ -72,6 +74,8 @@ pub fn try_attach_targets(
     }
 }
 
+/// Makes one attempt at the batch. Errors are dropped: running the requests one by one reports
+/// them.
 fn lock_targets_and_attach_batch(
     ctx: &Context,
     jobs: &[TargetAttachJob<'_>],
@@ -85,6 +89,7 @@ fn lock_targets_and_attach_batch(
         return None;
     }
 
+    // Recover and open each target.
     let records: Vec<_> = jobs
         .iter()
         .map(|job| recover::recover_pending_records(ctx, &job.resolved_target))
@@ -110,6 +115,7 @@ fn lock_targets_and_attach_batch(
         })
         .collect();
 
+    // Create all attachments. An address conflict ends the batch.
     let outcome = create_attachments(ctx, targets, AttachBatchMode::Batched).ok()?;
     let ReservationOutcome::Reserved(results) = outcome else {
         return None;
@@ -146,6 +152,7 @@ pub struct OpenTargetWithRequests<'n, 'p> {
     pub requests: &'n [&'n AttachRequest],
     /// The existing records of the target.
     pub records: &'n [AttachmentRecord],
+    /// The attachment that the new one replaces, if any.
     pub replaced: Option<ReplacedRecord<'n>>,
 }
 
@@ -252,8 +259,8 @@ fn records_to_outcomes(
     records.into_iter().zip(warnings).map(outcome).collect()
 }
 
-/// Fails if a planned MAC is already in use on the segment, or if address probes are queued but not
-/// yet sent.
+/// Fails if a planned MAC is already in use on the segment. Also fails if planning has requested
+/// address probes, and schedules those for the caller to send.
 fn check_macs_and_schedule_probes(
     ctx: &Context,
     targets: &mut [OpenTargetWithRequests<'_, '_>],
@@ -306,11 +313,13 @@ fn lock_and_snapshot_host_links(
 #[derive(Default)]
 struct TargetAttachPlan {
     records: Vec<AttachmentRecord>,
+    /// The warnings for each of `records`.
     warnings: Vec<Vec<String>>,
     steps: Vec<Step>,
 }
 
 impl OpenTargetWithRequests<'_, '_> {
+    /// Drafts and plans the attachment of each request, in order.
     fn plan_attachments(
         &mut self,
         ctx: &Context,
@@ -322,18 +331,25 @@ impl OpenTargetWithRequests<'_, '_> {
         let mut records = Cow::Borrowed(self.records);
 
         for request in self.requests {
-            let segment =
+            let attach_point_and_rules =
                 host_snapshot.resolve_link_cached(ctx, &mut open_target.host_netlink, request)?;
             // Attachments on a NIC are not batched: whether two links can share a NIC is known only
             // once the first link exists.
             if batch_mode == AttachBatchMode::Batched
-                && (segment.is_on_nic() || find_matching_attachment(request, &records).is_some())
+                && (attach_point_and_rules.is_on_nic()
+                    || find_matching_attachment(request, &records).is_some())
             {
                 return Err(not_batchable_error());
             }
 
-            let mut draft =
-                AttachmentDraft::new(ctx, open_target, request, &records, segment, host_snapshot)?;
+            let mut draft = AttachmentDraft::new(
+                ctx,
+                open_target,
+                request,
+                &records,
+                attach_point_and_rules,
+                host_snapshot,
+            )?;
             let previous = self.replaced.map(|replaced| replaced.original);
             inherit_from_replaced_record(&mut draft.record, previous);
 
@@ -345,6 +361,8 @@ impl OpenTargetWithRequests<'_, '_> {
                 draft.record.leasing.keep_renewed = true;
             }
 
+            // Choose the addresses and plan the steps. If the engine moves the link, it also
+            // configures the target's side.
             let planned = draft.choose_addresses_and_plan(ctx, open_target, request);
             let mut planned =
                 planned.map_err(|error| add_extend_existing_link_hint(error, request, &records))?;
@@ -369,6 +387,7 @@ impl OpenTargetWithRequests<'_, '_> {
                 records.to_mut().push(planned.record.clone());
             }
 
+            // Add the attachment and its warnings to the target's plan.
             plan.records.push(planned.record);
             let mut warnings = planned.warnings;
             warnings.extend(multihomed::ports_lose_default_route_warning(
@@ -402,7 +421,8 @@ fn inherit_from_replaced_record(
     }
 }
 
-/// Returns a warning if a container in a VLAN is also on a network that netpipe does not manage.
+/// Returns a warning if a container in a VLAN also has an address on a link that is not one of its
+/// attachments.
 fn other_network_bypasses_vlan_warning(
     open_target: &OpenTarget<'_>,
     request: &AttachRequest,
@@ -461,13 +481,13 @@ pub fn add_planned_link_to_snapshot(
     record: &AttachmentRecord,
     steps: &[Step],
 ) {
-    let dev = &record.owner.ifname;
+    let ifname = &record.owner.ifname;
     // Use a fake interface index that cannot collide with a real one, because kernel indices have
     // only 31 bits.
     let index = u32::MAX - u32::try_from(netns_state.links.len()).unwrap_or_default();
     netns_state.links.push(Link {
         index,
-        name: dev.to_string(),
+        name: ifname.to_string(),
         mac: Some(record.mac),
         mtu: record.mtu,
         up: true,

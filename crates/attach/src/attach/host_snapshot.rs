@@ -1,5 +1,6 @@
 //! Caches the host state that several attachment drafts share: the resolved attach points and the
-//! registered networks.
+//! registered networks. An *attach point* is the object on this host that a request's link refers
+//! to, such as a bridge or a NIC.
 
 use std::rc::Rc;
 
@@ -68,7 +69,8 @@ impl AttachPointAndMissingRules {
 #[derive(Default)]
 pub struct HostLinksAndNetworks {
     pub networks: Rc<NamedNetworkSpecs>,
-    /// Networks whose records only a newer netpipe can read.
+    /// The networks whose records cannot be decoded, for example because a newer netpipe wrote
+    /// them.
     unreadable: Vec<NetworkName>,
     /// The host links that have already been looked up by name.
     links: HostLinksByName,
@@ -105,6 +107,8 @@ impl HostLinksAndNetworks {
         }
     }
 
+    /// Reads the registered networks from the store. `links` are the host links that the caller has
+    /// already looked up.
     pub fn read(ctx: &Context, links: HostLinksByName) -> Result<Self> {
         let mut snapshot = Self {
             links,
@@ -131,17 +135,18 @@ impl HostLinksAndNetworks {
         Ok(snapshot)
     }
 
-    /// Caches `segment` as the attach point of a request whose link does not exist yet.
+    /// Caches `resolved_link` as the attach point of a request whose link does not exist yet.
     pub fn insert_planned_link(
         &mut self,
         request: &AttachRequest,
-        segment: AttachPointAndMissingRules,
+        resolved_link: AttachPointAndMissingRules,
     ) {
         self.attach_points
-            .push((AttachPointKey::new(request), segment));
+            .push((AttachPointKey::new(request), resolved_link));
     }
 
     /// Resolves a request's link like `AttachPointAndMissingRules::resolve`, and caches the result.
+    /// On a cache miss, also warns if a firewall blocks the bridge.
     pub fn resolve_link_cached(
         &mut self,
         ctx: &Context,
@@ -150,36 +155,38 @@ impl HostLinksAndNetworks {
     ) -> Result<AttachPointAndMissingRules> {
         let cache_key = AttachPointKey::new(request);
         let cached = self.attach_points.iter().find(|(key, _)| *key == cache_key);
-        if let Some((_, segment)) = cached {
-            return Ok(segment.clone());
+        if let Some((_, resolved_link)) = cached {
+            return Ok(resolved_link.clone());
         }
 
         let cached_link = self.links.get(&request.link.name).cloned();
-        let segment = AttachPointAndMissingRules::resolve(ctx, host, request, cached_link)?;
-        self.warn_if_firewall_blocks(ctx, request, &segment);
-        self.attach_points.push((cache_key, segment.clone()));
-        Ok(segment)
+        let resolved_link = AttachPointAndMissingRules::resolve(ctx, host, request, cached_link)?;
+        self.warn_if_firewall_blocks(ctx, request, &resolved_link);
+        self.attach_points.push((cache_key, resolved_link.clone()));
+        Ok(resolved_link)
     }
 
     /// Warns about firewall rules that would block the bridge's traffic. The full check runs only
-    /// where blocking is likely: for a bridge's first port, after an iptables reload, with DHCP,
-    /// and if the host has another firewall. In other cases this costs one kernel query.
+    /// where blocking is likely: for a bridge without carrier, when netpipe's accept rules are
+    /// missing (as after an iptables reload), with DHCP, or if the host has another firewall. In
+    /// other cases this costs one kernel query.
     fn warn_if_firewall_blocks(
         &self,
         ctx: &Context,
         request: &AttachRequest,
-        segment: &AttachPointAndMissingRules,
+        resolved_link: &AttachPointAndMissingRules,
     ) {
-        let AttachPoint::Bridge(bridge) = &segment.attach_point else {
+        let AttachPoint::Bridge(bridge) = &resolved_link.attach_point else {
             return;
         };
 
         let name = bridge.name();
         let wants_dhcp = request.wants_ipv4_lease();
-        let is_used = matches!(bridge, ExistingOrMissingBridge::Existing(link) if link.carrier);
+        let has_carrier = matches!(bridge, ExistingOrMissingBridge::Existing(link) if link.carrier);
         let is_blocking_likely = || {
-            let is_settled = is_used && segment.rules.is_empty() && !wants_dhcp;
-            !is_settled || firewall::has_tables_besides_iptables_and_engines().unwrap_or(false)
+            let is_known_to_work = has_carrier && resolved_link.rules.is_empty() && !wants_dhcp;
+            !is_known_to_work
+                || firewall::has_tables_besides_iptables_and_engines().unwrap_or(false)
         };
         if request.no_firewall || !is_blocking_likely() {
             return;
@@ -206,6 +213,8 @@ impl HostLinksAndNetworks {
         });
     }
 
+    /// Returns the spec of the registered network `name`, or `None` if there is no such network.
+    /// Fails if the network's record cannot be read.
     pub fn network_by_name(&self, name: Option<&NetworkName>) -> Result<Option<NetworkSpec>> {
         if let Some(name) = name.filter(|name| self.unreadable.contains(name)) {
             return Err(Error::failed(format!(

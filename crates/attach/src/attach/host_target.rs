@@ -58,11 +58,15 @@ pub fn validate_and_adapt_request(request: &mut AttachRequest) -> Result<()> {
         return Err(unsupported_option_error(&option));
     }
 
-    let is_plain = |address: &AddressSpec| match address {
+    let is_auto_or_static_without_gateway = |address: &AddressSpec| match address {
         AddressSpec::Static(address) => address.gateway.is_none(),
         other => *other == AddressSpec::Auto,
     };
-    if !request.addresses.iter().all(is_plain) {
+    if !request
+        .addresses
+        .iter()
+        .all(is_auto_or_static_without_gateway)
+    {
         return Err(Error::usage(
             "the host needs an address of the network, without a gateway or DHCP",
         )
@@ -70,6 +74,7 @@ pub fn validate_and_adapt_request(request: &mut AttachRequest) -> Result<()> {
     }
 
     request.ifname = Some(name);
+    // Keep the network's default route off the host.
     request.engine_sets_routes = true;
     Ok(())
 }
@@ -168,6 +173,7 @@ pub(crate) fn check_subnets_against_host_routes(
         }
     }
 
+    // The link index 0 is a placeholder: only the routes' destinations are used.
     let routes = lookup::read_managed_networks(ctx)?.host_routes_to_tenant_subnets(record, 0);
     let warnings = routes.into_iter().filter_map(|route| {
         let destination = route.to;

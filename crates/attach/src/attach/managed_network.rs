@@ -1,6 +1,9 @@
 //! Applies a managed network's settings to an attachment: the tenant, the default route and
 //! published ports. The command line and all engines draft their records through this module, so
 //! they configure a container identically.
+//!
+//! A *managed network* is one whose gateway netpipe provides. In a *routed* network, each container
+//! has its own link to the tenant's router instead of a port on a shared bridge.
 
 use std::net::IpAddr;
 
@@ -38,6 +41,8 @@ impl<'a> HostSideLink<'a> {
         Self { kind, name, vlan }
     }
 
+    /// Returns whether the network's gateway is on this link: the network's bridge and VLAN, or any
+    /// routed link if the network has no bridge.
     fn has_gateway_of(&self, spec: &NetworkSpec) -> bool {
         match &spec.bridge {
             None => self.kind == LinkKind::Routed,
@@ -48,8 +53,8 @@ impl<'a> HostSideLink<'a> {
     }
 }
 
-/// Rejects a link that does not lead to the network's gateway, and a DHCP or SLAAC request on a
-/// routed network.
+/// Rejects a link that does not lead to a managed network's gateway, a routed link without a
+/// managed network, and a DHCP or SLAAC request on a routed network.
 fn check_link_fits_network(
     link: &HostSideLink<'_>,
     lease: Option<LeaseKind>,
@@ -146,8 +151,9 @@ pub fn check_request_fits_network(
     )
 }
 
-/// Rejects addresses that a routed network's router would not route, or that would divert packets
-/// meant for another container of the network.
+/// Checks a record on a routed network: it needs an address, all addresses must be in the network's
+/// subnets and differ from its gateways, and it may have no other gateway and no lease. Accepts any
+/// record on other networks.
 pub fn check_addresses_fit_network(
     record: &AttachmentRecord,
     network: NamedNetwork<'_>,
@@ -241,6 +247,7 @@ pub fn fill_routes_and_check_ports(
         record.metric.get_or_insert(INTERNAL_DEFAULT_ROUTE_METRIC);
     }
 
+    // Put the routes to the IPv6 subnets in which the link has an address before the user's routes.
     let has_address_in = |destination: IpNetwork| {
         record
             .addresses
@@ -256,7 +263,8 @@ pub fn fill_routes_and_check_ports(
     Ok(())
 }
 
-/// Adds the network's gateway for each address family that has no gateway yet.
+/// For each address whose IP family has no gateway in the record yet, adds the network's gateway
+/// for that address, if there is one.
 fn add_network_gateways_to_record(record: &mut AttachmentRecord, spec: &NetworkSpec) {
     for address in &record.addresses {
         let mut gateways = record.gateways.iter();
@@ -296,8 +304,9 @@ pub fn copy_without_network_defaults<'n>(
         .port_security
         .take_if(|enabled| *enabled && is_security_inherited);
 
-    // An explicit metric needs an explicit gateway next to it, so keep the gateway in that case,
-    // unless the link is specified by its network.
+    // The record's gateway counts as the network's default unless the user chose a metric, which
+    // needs an explicit gateway next to it. On a managed network's own link it always counts as the
+    // default.
     let inherits_default_route = |spec: &NetworkSpec| {
         spec.default_route
             && record

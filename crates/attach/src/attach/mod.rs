@@ -1,5 +1,9 @@
 //! The `attach` command: resolves the target, plans the kernel changes, reserves the addresses in
 //! the store, applies the plan and commits the record.
+//!
+//! The *target* is the container, process or namespace that gets the link. An *attachment* is one
+//! interface that netpipe gave to a target, and its *record* describes it in the store. A *renewer*
+//! is the background process that renews an attachment's DHCP leases.
 
 pub mod addresses;
 pub mod batch;
@@ -72,8 +76,11 @@ const SERVICE_LABEL_HINT: &str = "give the container the label netpipe.service";
 #[serde(rename_all = "lowercase")]
 pub enum AttachChangeKind {
     Attached,
+    /// Addresses or DHCP leases were added to the existing link.
     Extended,
+    /// The kernel state differed from the record, and was restored.
     Repaired,
+    /// The link was recreated with other settings, or its settings were replaced in place.
     Replaced,
     /// Only the attachment's traffic shaping changed.
     Reshaped,
@@ -120,7 +127,8 @@ impl AttachOutcome {
     }
 }
 
-/// Attaches a target to a link, atomically and idempotently.
+/// Attaches a target to a link, atomically and idempotently. `wait` is how long to wait for the
+/// target to appear.
 pub fn attach_target(
     ctx: &Context,
     request: &AttachRequest,
@@ -207,6 +215,8 @@ fn attach_or_update(
     })
 }
 
+/// Creates the attachment if no record matches the request. Otherwise updates the matching
+/// attachment, or replaces it if it conflicts with the request and `request.replace` is set.
 fn create_update_or_replace(
     ctx: &Context,
     mut open_target: OpenTarget<'_>,
@@ -349,7 +359,8 @@ fn add_was_repaired_hint(error: Error, was_repaired: bool, object: &str) -> Erro
     }
 }
 
-/// Runs `attempt`, and retries it when another process takes an address that `auto` chose.
+/// Runs `attempt`, and retries it when another process takes an address that `auto` chose, after
+/// sending the address probes that it queued, or after freeing abandoned addresses.
 fn retry_on_address_conflict<T>(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
@@ -404,8 +415,9 @@ fn create_attachment(
     })
 }
 
-/// Returns `Ok` if an address conflict is worth a retry: `auto` chose the address, or a crashed
-/// netpipe process on this host left it behind and it has now been freed.
+/// Returns `Ok` if an address conflict is worth a retry: `auto` chose the address, a crashed
+/// netpipe process on this host left it behind and it has now been freed, or the reservation that
+/// `--reserved` claims changed concurrently.
 fn free_conflicting_ip_or_fail(
     ctx: &Context,
     request: &AttachRequest,
@@ -446,6 +458,7 @@ fn write_request_flags_to_store(
     record: &AttachmentRecord,
 ) -> Result<Option<AttachmentRecord>> {
     let mut updated = record.clone();
+    // Mark the name as chosen by the user only if the record is from an earlier namespace or boot.
     if request.ifname.is_some()
         && !record.is_in_netns(ctx.boot_id()?, open_target.netns_state.cookie)
     {
@@ -488,6 +501,7 @@ fn update_and_repair_in_place(
     services::allocate::check_named_network_allows_backends(ctx, service_names, network)?;
     let new_services = services::allocate::find_missing_services(ctx, network, service_names)?;
 
+    // Apply the changes. `updated` tracks how far they got, for the rollback.
     let mut updated = record.clone();
     let update = || {
         if let Some(lists) = lists {
@@ -565,6 +579,7 @@ fn repair_and_add_addresses(
     let updated = write_request_flags_to_store(ctx, open_target, request, record)?;
     let record = updated.as_ref().unwrap_or(record);
 
+    // Repair first, so that the additions are planned for an intact link.
     let repaired = repair::repair_attachment(
         ctx,
         open_target,
@@ -582,6 +597,7 @@ fn repair_and_add_addresses(
         return Ok(AttachOutcome::new(change, record.clone()));
     }
 
+    // Add the missing addresses and leases.
     retry_on_address_conflict(ctx, open_target, request, |open_target| {
         let extension = plan_address_additions(ctx, open_target, request, record, difference)?;
         ctx.probes.fail_and_schedule_if_pending()?;
@@ -612,9 +628,9 @@ fn repair_and_add_addresses(
     })
 }
 
-/// Tears down the old attachment and creates the new one; restores the old attachment on failure.
-/// The store always has a record of one of the two, and the old addresses stay reserved until the
-/// new attachment is complete.
+/// Tears down the old attachment and creates the new one; tries to restore the old attachment on
+/// failure. The store always has a record of one of the two, and the old addresses stay reserved
+/// until the new attachment is complete.
 fn replace_attachment(
     ctx: &Context,
     open_target: OpenTarget<'_>,
@@ -623,7 +639,8 @@ fn replace_attachment(
 ) -> Result<AttachOutcome> {
     validate_replacement_request(ctx, request, record)?;
 
-    let keeps_own_default = has_container_moved_default_route(ctx, &open_target, record)?;
+    let keeps_container_default_route =
+        has_container_moved_default_route(ctx, &open_target, record)?;
     let resolved_target = open_target.resolved_target;
     let peer = open_target.peer.map(|peer| peer.resolved_target);
     // Lock the old attachment's veth peer too, because it may be in a third target.
@@ -644,22 +661,23 @@ fn replace_attachment(
     };
 
     // Create the new attachment in the target as the teardown left it.
-    let replaced = teardown.and_then(|leaving| {
+    let result = teardown.and_then(|torn_down| {
         let mut others = ctx
             .registry()?
             .attachments_of_target(&resolved_target.target)?;
         others.retain(|other| other.owner != record.owner);
         let mut reopened_target =
             open_target_for_requests(ctx, resolved_target, peer, &[request], &others)?;
-        reopened_target.netns_state.is_self_managed = keeps_own_default;
+        reopened_target.netns_state.is_self_managed = keeps_container_default_route;
         let replaced = ReplacedRecord {
             original: record,
-            torn_down: &leaving,
+            torn_down: &torn_down,
         };
         create_attachment(ctx, &mut reopened_target, request, &others, Some(replaced))
     });
 
-    match replaced {
+    // Report the freed addresses, or restore the old attachment.
+    match result {
         Ok(outcome) => {
             crate::change::resolv_conf::remove_netpipe_dns_if_unreachable(ctx, record);
             Ok(AttachOutcome {

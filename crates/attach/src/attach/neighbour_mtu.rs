@@ -1,5 +1,5 @@
 //! Updates the attachments that inherited their MTU from a neighbour's `--mtu`, when that
-//! neighbour's MTU changes.
+//! neighbour's MTU changes. A *neighbour* is another attachment on the same bridge.
 //!
 //! A bridge without an explicit MTU takes the lowest MTU of its ports, and each new attachment
 //! inherits that MTU.
@@ -15,6 +15,7 @@ use netpipe_spec::{AttachRequest, IPV6_MIN_MTU, LinkKind};
 /// A planned MTU change for the attachments that inherited a bridge's MTU.
 pub struct NeighbourMtuUpdate {
     neighbours: Vec<AttachmentRecord>,
+    /// The neighbours' new MTU.
     mtu: u32,
 }
 
@@ -40,6 +41,8 @@ impl NeighbourMtuUpdate {
         Self::plan_for_mtu(ctx, None, record)
     }
 
+    /// Plans the update for when `record`, whose MTU the user chose, gets the MTU `requested`.
+    /// `None` means that the attachment returns to the default MTU or leaves the bridge.
     fn plan_for_mtu(
         ctx: &Context,
         requested: Option<u32>,
@@ -52,9 +55,9 @@ impl NeighbourMtuUpdate {
             return Ok(None);
         }
 
-        let inherited = record.port_mtu();
-        let Some(default) =
-            find_default_attachment_mtu(ctx, &record.link)?.filter(|mtu| *mtu != inherited)
+        let inherited_mtu = record.port_mtu();
+        let Some(default_mtu) =
+            find_default_attachment_mtu(ctx, &record.link)?.filter(|mtu| *mtu != inherited_mtu)
         else {
             return Ok(None);
         };
@@ -71,7 +74,7 @@ impl NeighbourMtuUpdate {
         neighbours.retain(|attachment| {
             attachment.kind == LinkKind::Bridge
                 && attachment.own_mtu == Some(false)
-                && attachment.port_mtu() == inherited
+                && attachment.port_mtu() == inherited_mtu
         });
 
         // The bridge's remaining ports keep their MTUs, and so limit the new one.
@@ -83,13 +86,14 @@ impl NeighbourMtuUpdate {
         let mut other_ports = bridge.ports;
         other_ports.retain(|port| changing_ports.iter().all(|name| name.as_str() != port.name));
         let other_mtus = other_ports.iter().map(|port| port.mtu);
-        let mtu = choose_inherited_mtu(inherited, requested.unwrap_or(default), other_mtus);
-        Ok((mtu != inherited && !neighbours.is_empty()).then_some(Self { neighbours, mtu }))
+        let mtu = choose_inherited_mtu(inherited_mtu, requested.unwrap_or(default_mtu), other_mtus);
+        Ok((mtu != inherited_mtu && !neighbours.is_empty()).then_some(Self { neighbours, mtu }))
     }
 
     /// Sets the neighbours' MTU and then runs `change`; restores the old MTUs if either fails. The
-    /// neighbours go first so that a killed command, when repeated, still finds the old MTU in its
-    /// record. The caller must not hold a target lock.
+    /// neighbours go first so that a killed command, when repeated, still finds the old MTU in the
+    /// changed attachment's record and plans the update again. The caller must not hold a target
+    /// lock.
     pub fn apply_then_run<T>(
         &self,
         ctx: &Context,
@@ -150,8 +154,9 @@ fn update_inherited_mtu(ctx: &Context, owner: &AttachmentId, old: u32, new: u32)
     lock_and_update_attachment(ctx, owner, edit).map(drop)
 }
 
-/// Returns the bridge's MTU after one port changes from `old` to `new`. The result never drops
-/// below 1280 if `old` did not, because the neighbours would lose IPv6.
+/// Returns the neighbours' MTU after one port changes from `old` to `new`: the lowest of `new` and
+/// the other ports' MTUs. The result never drops below 1280 if `old` did not, because the
+/// neighbours would lose IPv6.
 fn choose_inherited_mtu(old: u32, new: u32, other_ports: impl IntoIterator<Item = u32>) -> u32 {
     let lowest = other_ports.into_iter().fold(new, u32::min);
     if old >= IPV6_MIN_MTU {

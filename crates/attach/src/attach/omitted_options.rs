@@ -1,4 +1,7 @@
 //! Compares an attachment with the defaults of the options that a request omits.
+//!
+//! An *extra* is a setting that the attachment has and the request omits. A *conflict* is a setting
+//! that does not match the request. Both are collected as sentences for the user.
 
 use std::net::IpAddr;
 
@@ -28,6 +31,7 @@ pub fn describe_unrequested_settings(
     record: &AttachmentRecord,
     networks: &NamedNetworkSpecs,
 ) -> Vec<String> {
+    // Compare the request with the record, without what the network added to the record.
     let network = networks
         .iter()
         .find(|(name, _)| Some(name) == record.network.as_ref())
@@ -57,6 +61,7 @@ pub fn describe_unrequested_settings(
         diff.extras.push(format!("it has the MTU {}", record.mtu));
     }
 
+    // Add the options that the ordinary comparison ignores.
     let recorded_config = record.to_link_config();
     diff.add_extra_if(
         recorded_config.same_subnet && !request.same_subnet,
@@ -161,6 +166,7 @@ pub fn describe_unmet_minor_options(
         "it lacks --reserved",
     );
 
+    // Add the requested settings that the attachment only inherits from its network.
     if let Some(inherited) = &record.inherited {
         diff.add_conflict_if(
             request.port_security
@@ -179,6 +185,7 @@ pub fn describe_unmet_minor_options(
         );
     }
 
+    // Add each requested subnet in which an `auto` attachment has no address.
     let auto_subnets = if record.auto {
         request.subnets.as_slice()
     } else {
@@ -196,8 +203,8 @@ pub fn describe_unmet_minor_options(
     diff.conflicts
 }
 
-/// Describes the settings that have the requested value but a different origin: set explicitly, or
-/// inherited from the bridge or the network.
+/// Describes the settings whose origin differs from the request's: set explicitly, or else
+/// allocated or inherited from the bridge or the network. Their values are not compared.
 pub fn describe_setting_origin_mismatches(
     request: &AttachRequest,
     record: &AttachmentRecord,
@@ -263,6 +270,7 @@ fn describe_extras_needing_new_link(
 
     let network = find_non_default_network(request, record, networks);
 
+    // Describe those that the request omits.
     let descriptions = [
         describe_if_unrequested(
             "MAC",
@@ -358,6 +366,8 @@ pub fn can_change_in_place(
     let mut diff = AttachmentDiff::default();
     diff.add_option_differences(request, &changed.to_link_config());
 
+    // Check what the option comparison does not cover: the link, the leases, the network and the
+    // firewall.
     let (recorded_link, requested_link) = format_old_and_new_link(request, record);
     let keeps_link =
         recorded_link == requested_link && request.link.kind.is_none_or(|kind| kind == record.kind);
@@ -387,7 +397,8 @@ pub fn can_change_in_place(
         && describe_extras_needing_new_link(request, record, networks).is_empty()
 }
 
-/// Returns the MTU that an attachment would have without `--mtu`.
+/// Returns the MTU that an attachment would have without `--mtu`: its current MTU, unless the user
+/// chose that MTU.
 pub(super) fn find_default_mtu(ctx: &Context, record: &AttachmentRecord) -> Result<u32> {
     let may_be_explicit = record.mtu != DEFAULT_MTU && record.asked_mtu.is_none();
     if !record.own_mtu.unwrap_or(may_be_explicit) {

@@ -1,4 +1,5 @@
-//! Opens a target for requests, and reads the sysctls that their plans need.
+//! Opens a target for requests: takes a snapshot of its network namespace, including the sysctls
+//! that the requests' plans need.
 
 use std::collections::BTreeSet;
 
@@ -78,24 +79,24 @@ fn list_needed_sysctl_keys(
     let families =
         IpFamilySet::from_addresses(request.static_addresses().map(|address| address.ip))
             | dynamic_families;
-    let keys_for = |dev: &IfName, presence| {
-        addressing::sysctl_keys_to_read(dev, families, &request.sysctls, netns_state, presence)
+    let keys_for = |ifname: &IfName, presence| {
+        addressing::sysctl_keys_to_read(ifname, families, &request.sysctls, netns_state, presence)
     };
 
     let Some((record, _)) = find_matching_attachment(request, records) else {
-        let dev = choose_ifname(request, resolved_target, netns_state, records, veths);
-        return keys_for(&dev, TargetLinkPresence::in_netns(&dev, netns_state));
+        let ifname = choose_ifname(request, resolved_target, netns_state, records, veths);
+        return keys_for(&ifname, TargetLinkPresence::in_netns(&ifname, netns_state));
     };
 
-    let dev = &record.owner.ifname;
+    let ifname = &record.owner.ifname;
     let mut keys = addressing::sysctl_keys_to_read_for_attachment(record, netns_state);
     keys.extend(keys_for(
-        dev,
-        TargetLinkPresence::in_netns(dev, netns_state),
+        ifname,
+        TargetLinkPresence::in_netns(ifname, netns_state),
     ));
     if request.replace {
         // A recreated interface starts with the namespace's default sysctls, so read those too.
-        keys.extend(keys_for(dev, TargetLinkPresence::ToBeCreated));
+        keys.extend(keys_for(ifname, TargetLinkPresence::ToBeCreated));
     }
     keys.extend(displaced_config::list_saved_sysctl_keys(record));
     keys

@@ -1,4 +1,5 @@
-//! Resolves pipework's arguments on this host: the link and the container.
+//! Resolves the link and the container that the arguments of `pipework`, the shell script that
+//! netpipe can stand in for, refer to on this host.
 
 use std::time::Duration;
 
@@ -43,10 +44,10 @@ fn classify_host_link(ctx: &Context, name: &IfName) -> Result<ExistingLinkKind> 
     })
 }
 
-/// Resolves a container as pipework does, and calls `run` on it. The container engine is queried
-/// first, as the script does on a kernel with cgroup v2. If there is no engine or it does not know
-/// the name, a cgroup with that name is used, such as an LXC container's. Waits for a container
-/// that is not running yet.
+/// Resolves a container as pipework does, and calls `run` with it and the time to wait for it. The
+/// container engine is queried first, as the script does on a kernel with cgroup v2. If there is no
+/// engine or it does not know the name, a cgroup with that name is used, such as an LXC
+/// container's. Waits for a container that is not running yet. `run` may be called twice.
 pub fn with_container_or_cgroup<T>(
     ctx: &Context,
     guest: &Target,

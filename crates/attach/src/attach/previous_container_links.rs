@@ -12,8 +12,9 @@ use netpipe_lookup::ResolvedTarget;
 use netpipe_registry::record::{AttachmentRecord, RecordState};
 use netpipe_spec::AttachRequest;
 
-/// Removes the links inherited from an earlier container, and runs `work` with the target's
-/// remaining records. Restores the removed links if `work` fails.
+/// For a pipework request, removes the links inherited from an earlier container. Then runs `work`
+/// with the target's remaining records. Tries to restore the removed links if the removal or `work`
+/// fails.
 pub(super) fn run_with_inherited_links_removed<T>(
     ctx: &Context,
     resolved_target: &ResolvedTarget,
@@ -43,6 +44,7 @@ pub(super) fn run_with_inherited_links_removed<T>(
     Err(error)
 }
 
+/// Writes the removed record back to the store with its addresses, and recreates its link.
 fn restore_removed_link(
     ctx: &Context,
     resolved_target: &ResolvedTarget,
@@ -86,6 +88,7 @@ fn remove_inherited_pipework_links(
     });
     let unchanged = unchanged.map(|(record, _)| &record.owner);
 
+    // `pipework_for` holds the ID of the container for which `pipework` was called.
     for record in &records {
         let is_inherited = record
             .pipework_for

@@ -27,6 +27,7 @@ pub(super) fn build_for_resolved_link(
     let mut request = AttachRequest::new(target, resolved_link.link, args.addresses);
     request.config = args.options;
     request.peer = resolved_link.peer;
+    // `net:NAME` without addresses implies `auto`.
     if let Some(network) = resolved_link.network {
         request.network.get_or_insert(network);
         if request.addresses.is_empty() {
@@ -63,8 +64,9 @@ fn reject_peer_options_without_peer(request: &AttachRequest) -> Result<()> {
     Err(Error::usage(message).with_hint("specify the other target as the link: `veth:TARGET`"))
 }
 
-/// Reinterprets a bare `LINK` argument as `net:NAME` if it cannot be used as a link name and a
-/// network has that name. The store is read only in that case.
+/// Reinterprets a bare `LINK` argument as `net:NAME` if a bridged or routed network has that name,
+/// and either the request has no addresses or the host neither has nor would create such a link.
+/// The store is read only if the second condition holds.
 pub fn resolve_link_arg_as_network(
     ctx: &Context,
     mut args: AttachLinkArgs,

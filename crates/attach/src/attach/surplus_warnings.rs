@@ -34,8 +34,8 @@ pub(super) fn omitted_settings_kept_warning(
     })
 }
 
-/// Returns whether a request has the documented form of a command that changes only access lists or
-/// services.
+/// Returns whether a request looks like a command that changes only access lists or services: it
+/// sets one of them, and has no ports, aliases, routes or `--replace`.
 fn is_lists_or_services_only(request: &AttachRequest) -> bool {
     let sets_lists_or_services =
         !request.access_lists().is_empty() || !request.services.is_empty() || request.no_service;
@@ -55,13 +55,13 @@ fn old_interface_stays_warning(
         return None;
     }
 
-    let is_segment = !matches!(new.kind, LinkKind::Routed | LinkKind::Dummy);
+    let is_on_shared_segment = !matches!(new.kind, LinkKind::Routed | LinkKind::Dummy);
     let mut candidates = previous_records
         .iter()
         .filter(|old| old.engine_network.is_none());
     let on_same_link = candidates
         .clone()
-        .find(|old| is_segment && old.link == new.link);
+        .find(|old| is_on_shared_segment && old.link == new.link);
     let old = match on_same_link {
         Some(old) => old,
         None if request.replace => candidates.next()?,

@@ -78,6 +78,7 @@ fn draft_record(line: &str) -> Result<AttachmentRecord> {
         ifname: ifname_or_default(&request.ifname),
     };
 
+    // Build the peer end's record for a veth pair.
     let peer = request.peer.as_ref().map(|peer| {
         let mac = request
             .peer_mac

@@ -1,4 +1,7 @@
 //! Crash recovery: completes or rolls back the records of operations whose process has died.
+//!
+//! Each operation marks the record as *unfinished* before it changes the kernel, and makes it
+//! *active* afterwards. `LifecyclePhase` says which operation an unfinished record was in.
 
 use super::{remove, transaction, update};
 use crate::inspect::{self, find_attachment_drift, list_sysctl_keys};
@@ -22,7 +25,8 @@ use netpipe_tenants::ConvergeScope;
 /// What crash recovery did with an unfinished record.
 #[derive(Debug)]
 pub enum AttachmentRecoveryOutcome {
-    /// The kernel had the whole attachment, so the record is now active.
+    /// The kernel had the whole attachment, or an interrupted update was finished. The record is
+    /// now active.
     Completed(AttachmentRecord),
     /// The record is from an earlier boot, and is kept so that a repair can recreate its link.
     KeptAfterReboot(AttachmentRecord),
@@ -34,7 +38,9 @@ pub enum AttachmentRecoveryOutcome {
     /// An unfinished replacement was rolled back to this record. A repair must still create its
     /// link.
     ReplacementRolledBack(AttachmentRecord),
+    /// An unfinished new attachment was removed, with its record.
     RolledBack,
+    /// An interrupted detach was finished.
     Detached,
 }
 
@@ -83,8 +89,9 @@ impl std::fmt::Display for AttachmentRecoveryOutcome {
 }
 
 /// Recovers a target's unfinished records, and removes the records of a deleted container that had
-/// the same name or of an exited process that had the same PID. Returns the remaining records. The
-/// caller holds the target's lock, so no other process is changing these records.
+/// the same name or of an exited process that had the same PID. Returns the remaining records,
+/// except those of another namespace that are left to an engine or to the user. The caller holds
+/// the target's lock, so no other process is changing these records.
 ///
 /// # Errors
 /// Fails if a leftover cannot be removed. Fails with a conflict if the earlier container still
@@ -94,7 +101,7 @@ pub fn recover_pending_records(
     resolved_target: &ResolvedTarget,
 ) -> Result<Vec<AttachmentRecord>> {
     let registry = ctx.registry()?;
-    let mut active = Vec::new();
+    let mut remaining = Vec::new();
     for record in registry.attachments_of_target(&resolved_target.target)? {
         target_state::reject_other_host_netns(ctx, &record)?;
         let is_in_target_netns = || -> Result<bool> {
@@ -105,7 +112,7 @@ pub fn recover_pending_records(
             // Either the record comes from an engine and this command from the user, or the other
             // way round, so do not recover or remove the record.
             if is_in_target_netns()? {
-                active.push(record);
+                remaining.push(record);
             }
         } else if record.container != resolved_target.container {
             // The record belongs to an earlier container with this name.
@@ -117,17 +124,19 @@ pub fn recover_pending_records(
         } else if record.is_unfinished() {
             let outcome = complete_or_roll_back(ctx, Some(resolved_target), &record)?;
             if let Some(recovered) = outcome.into_remaining_record() {
-                active.push(recovered);
+                remaining.push(recovered);
             }
         } else {
-            active.push(record);
+            remaining.push(record);
         }
     }
-    Ok(active)
+    Ok(remaining)
 }
 
 /// Completes a pending record if the kernel already matches it, and otherwise rolls it back.
-/// Finishes an interrupted detach. The caller holds the target's lock.
+/// Finishes an interrupted detach or in-place update, and keeps a record from an earlier boot.
+/// `resolved_target` is `None` if the target is stopped or gone. The caller holds the target's
+/// lock.
 pub fn complete_or_roll_back(
     ctx: &Context,
     resolved_target: Option<&ResolvedTarget>,
@@ -154,6 +163,7 @@ pub fn complete_or_roll_back(
             .map(AttachmentRecoveryOutcome::Completed);
     }
 
+    // Complete the record only if the kernel has everything that it describes.
     let Some(resolved_target) = resolved_target else {
         return roll_back_pending_record(ctx, None, record);
     };
@@ -193,6 +203,8 @@ fn optional_target_to_here_or_gone(resolved_target: Option<&ResolvedTarget>) -> 
     resolved_target.map_or(TargetPresence::Gone, TargetPresence::Here)
 }
 
+/// Undoes the operation that a pending record was in: a replacement, a repair, an addition of
+/// addresses, or a new attachment. `open_target` is `None` if the target is stopped or gone.
 fn roll_back_pending_record(
     ctx: &Context,
     open_target: Option<OpenTarget<'_>>,
@@ -236,6 +248,8 @@ fn roll_back_pending_record(
     }
 }
 
+/// Returns the active record as it was before the addresses and leases in its `adding` fields were
+/// added.
 fn copy_record_without_added_ips(record: &AttachmentRecord) -> AttachmentRecord {
     let mut before = record.to_active();
     before.addresses.retain(|ip| !record.adding.contains(ip));
@@ -270,6 +284,7 @@ fn run_rollback_and_restore_record(
     before: &AttachmentRecord,
     steps: &[Step],
 ) -> Result<()> {
+    // Run the steps where the link still is.
     let restoring = record.phase() == LifecyclePhase::Restoring;
     let resolved_target = open_target
         .as_ref()
@@ -359,6 +374,7 @@ pub fn try_free_abandoned_address(ctx: &Context, conflict: &AddressConflict) -> 
     }
 }
 
+/// Does the work of `try_free_abandoned_address`, but returns all errors.
 fn free_address_if_abandoned(ctx: &Context, conflict: &AddressConflict) -> Result<bool> {
     if let Some(entry) = conflict.as_host_address() {
         let free_if_stale = true;
@@ -400,6 +416,7 @@ fn free_address_if_abandoned(ctx: &Context, conflict: &AddressConflict) -> Resul
         None => None,
     };
 
+    // Remove the attachment of an ended target, or recover one whose command crashed.
     let was_interrupted = record.is_unfinished()
         && !is_locked_by_this_process
         && !matches!(target_state, TargetState::Gone(_));
@@ -414,7 +431,8 @@ fn free_address_if_abandoned(ctx: &Context, conflict: &AddressConflict) -> Resul
 }
 
 /// Frees the request's ports if they are published by another target's attachment that is
-/// unfinished or whose target no longer exists. The caller must not hold a link lock.
+/// unfinished or whose target no longer exists. An attachment without a network or a static address
+/// is skipped. The caller must not hold a link lock.
 pub fn reclaim_abandoned_published_ports(
     ctx: &Context,
     target: &Target,

@@ -1,5 +1,10 @@
 //! Removes an attachment from the kernel: its link, and the host objects that no other attachment
-//! needs. Also restores the routes and sysctls that the attachment displaced in the target.
+//! needs. Also restores the routes and sysctls that the attachment *displaced*, which are those
+//! that it replaced in the target.
+//!
+//! An *owner mark* is the text by which netpipe recognises its own kernel objects. A *host shim* is
+//! an extra macvlan or ipvlan through which the host reaches the containers on a NIC. *Fault
+//! injection* makes steps fail on purpose, in tests.
 
 use crate::link::{displaced_config, nic_side, physical_nic, veth};
 use crate::publish;
@@ -24,7 +29,8 @@ use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::{addr, firewall};
 use netpipe_tenants::{ConvergeScope, converge};
 
-/// Removes the attachment's link from whichever namespace it is in. Returns the failed steps.
+/// Removes the attachment's link from whichever namespace it is in. If that namespace is gone,
+/// restores a moved NIC on the host, or deletes a remaining veth peer. Returns the failed steps.
 fn remove_link(
     ctx: &Context,
     host: &mut NetlinkSocket,
@@ -61,8 +67,9 @@ pub fn tear_down_kernel_state(
     let mut host = ctx.open_host_netlink()?;
     let mut link_netns = find_link_netns(ctx, presence, record)?;
 
-    // Ignore errors, so that they cannot prevent the link's removal.
-    // `withdraw_ports_and_access_lists` later converges again and reports any error.
+    // Withdraw the attachment from its router and firewall first. Ignore errors, so that they
+    // cannot prevent the link's removal: `withdraw_ports_and_access_lists` later converges again
+    // and reports any error.
     let _ = converge(ctx, ConvergeScope::Leaving(record));
     let lease_failures =
         release_dhcp_leases_best_effort(ctx, presence, record, &record.leasing.requested_kinds);
@@ -191,6 +198,7 @@ fn delete_unused_host_links_and_rules(
     record: &AttachmentRecord,
 ) -> Result<FailedSteps> {
     let registry = ctx.registry()?;
+    // Delete the port security table, and turn VLAN filtering off if no attachment needs it.
     let table_step = port_security::delete_nft_table_step(record);
     let mut failed =
         Executor::new(host, None, &ctx.interrupt).run_steps_best_effort(table_step.as_slice());
@@ -296,8 +304,8 @@ fn run_steps_if_netns_unchanged(
     Ok(Executor::new(&mut host, target, &ctx.interrupt).run_steps_best_effort(steps))
 }
 
-/// Returns the steps that release DHCP leases. Returns no steps if the container will request the
-/// same leases again.
+/// Returns the steps that release DHCP leases. Returns no steps if the container is likely to
+/// request the same leases again.
 pub fn plan_lease_release(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -368,6 +376,7 @@ enum LinkNetns {
     Gone,
 }
 
+/// Finds the namespace in which the record's link must be deleted.
 fn find_link_netns(
     ctx: &Context,
     presence: TargetPresence<'_>,
@@ -504,8 +513,9 @@ pub fn roll_back_replacement(
 }
 
 /// Returns whether a request may name a NIC that is still held by an attachment whose target no
-/// longer exists. `host_link` is the result of looking up that name on the host, if it was looked
-/// up.
+/// longer exists: the host lacks the link, or the link still has the mark of a moved NIC.
+/// `host_link` is the result of looking up that name on the host; if there was no lookup, the
+/// result is `false`.
 pub fn may_gone_target_hold_nic(request: &AttachRequest, host_link: Option<&Option<Link>>) -> bool {
     let is_marked_as_moved = |link: &Link| {
         link.alias
@@ -533,6 +543,8 @@ pub fn free_nic_if_gone_target_holds_it(
 }
 
 /// Moves a requested NIC back to the host if it was attached to a target that no longer exists.
+/// Fails with a conflict if another target that still exists has the NIC. `target` is the
+/// requesting target, whose own attachments are skipped.
 pub fn free_nic_held_by_gone_target(
     ctx: &Context,
     request: &AttachRequest,

@@ -18,10 +18,12 @@ use netpipe_spec::LinkKind;
 use netpipe_tenants::{ConvergeScope, converge};
 
 /// Makes netpipe the first name server of a running container on a managed network, and stores the
-/// path of its `resolv.conf` in the record. A failure only causes a warning.
+/// path of its `resolv.conf` in the record. Skips a container that an engine connected, and one for
+/// which netpipe's DNS is disabled. A failure only causes a warning.
 ///
 /// In a container with custom DNS servers, netpipe only replaces Docker's embedded server. If the
-/// outbound access list needs netpipe's DNS, netpipe always becomes the only server.
+/// outbound access list needs netpipe's DNS, netpipe becomes the only server, even if its DNS is
+/// disabled.
 pub fn add_netpipe_nameserver(ctx: &Context, record: &mut AttachmentRecord) {
     // Engines and the OCI hook configure DNS themselves for the containers that they connect.
     let is_connected_by_engine = record.engine_network.is_some() || record.at_start.is_some();
@@ -51,6 +53,9 @@ pub fn add_netpipe_nameserver(ctx: &Context, record: &mut AttachmentRecord) {
     }
 }
 
+/// Makes netpipe's DNS server answer the container's queries, by editing its `resolv.conf` or by
+/// replacing Docker's embedded server. `is_only_server` says that the container must use no other
+/// server.
 fn point_container_at_netpipe_dns(
     ctx: &Context,
     record: &mut AttachmentRecord,
@@ -80,6 +85,7 @@ fn point_container_at_netpipe_dns(
         }
     }
 
+    // Add netpipe's server to the file.
     let Some(server) = find_usable_netpipe_nameserver(ctx, record) else {
         return Ok(());
     };
@@ -237,6 +243,8 @@ fn edit_or_warn(ctx: &Context, file: &Path, edit: impl FnOnce(&mut ResolvConf)) 
     }
 }
 
+/// Returns the path of the container's `resolv.conf` on the host, or `None` if it is unknown or
+/// this module must not edit it for this attachment.
 fn find_resolv_conf_path(ctx: &Context, record: &AttachmentRecord) -> Option<PathBuf> {
     let leads_to_agent = record.kind == LinkKind::Bridge || record.tenant.is_some();
     // On an engine's network, the engine or the agent chooses the replacement name server.

@@ -1,5 +1,9 @@
 //! Reserves records and addresses, runs the steps and commits, or rolls everything back. Handles a
 //! single attachment as well as many links in several targets.
+//!
+//! To *reserve* is to write a record as `Pending`, together with its addresses. To *activate* is to
+//! mark it as complete. To *converge* is to bring the host's routers and firewall rules in line
+//! with the records. `inject_if_due` marks the points at which tests can inject a failure.
 
 use std::net::IpAddr;
 
@@ -27,8 +31,7 @@ use netpipe_tenants::{ConvergeScope, services};
 
 /// The results of a batch, in which each target succeeds or fails independently.
 pub struct PerTargetResults<T> {
-    /// For each target, in order: one value per attachment, or the error after which the target was
-    /// rolled back.
+    /// For each target, in order: one value per attachment, or the target's error.
     pub targets: Vec<Result<Vec<T>>>,
 }
 
@@ -71,8 +74,9 @@ pub struct TargetStepsAndReservations<'a, 'p> {
 }
 
 /// Reserves the records of all targets in one store transaction, runs each target's steps, and
-/// activates the finished records in a second transaction. Returns each target's active records, or
-/// its error after a rollback.
+/// activates the finished records in a second transaction. Returns each target's records, or its
+/// error. A target whose steps fail is rolled back. If the activation fails, the returned records
+/// may still be pending.
 ///
 /// On a bridge with spanning tree, a port takes up to a minute to start forwarding, and address
 /// announcements sent earlier are lost. That wait happens after the commit and after `bridge_locks`
@@ -99,6 +103,7 @@ pub fn reserve_apply_and_commit(
             OpenTransaction::begin_and_run_steps(ctx, target_plan, &mut bridge_locks)
         })
         .collect();
+    // Activate the records. Only a single target is rolled back if that fails.
     if let Err(error) = mark_pending_records_active(ctx, &mut transactions)
         && let [Ok(transaction)] = transactions.as_mut_slice()
     {
@@ -241,10 +246,12 @@ struct LeasedRecord {
 struct OpenTransaction<'a> {
     executor: Executor<'a>,
     reservations: Vec<PendingRecordAndNewIps<'a>>,
+    /// The records after their leases were added, in the order of `reservations`. Empty until then.
     leased: Vec<LeasedRecord>,
     /// The steps that run after the commit: waiting for the bridge port to forward, and announcing
     /// addresses.
     steps_after_commit: &'a [Step],
+    /// The target's network namespace.
     netns: &'a Netns,
     /// Whether a new link needs netpipe's DNS server, because of its outbound access list or
     /// because its network uses an exit.
@@ -261,11 +268,13 @@ impl<'a> OpenTransaction<'a> {
         self.executor.run_steps(steps)
     }
 
+    /// Runs one target's steps up to the commit. Rolls the target back on failure.
     fn begin_and_run_steps(
         ctx: &'a Context,
         target_plan: TargetStepsAndReservations<'a, '_>,
         bridge_locks: &mut Vec<FileLock>,
     ) -> Result<Self> {
+        // Borrow the namespaces and sockets of the target and of its veth peer.
         let OpenTarget {
             resolved_target,
             netns_state,
@@ -349,6 +358,7 @@ impl<'a> OpenTransaction<'a> {
         bypass_guard::block_docker_dns_for_new_link(record, network.as_ref(), self.netns)
     }
 
+    /// Reserves and configures the addresses that DHCP or SLAAC provided, and fills `leased`.
     fn apply_leases(&mut self, ctx: &Context, netns_state: &NetnsSnapshot) -> Result<()> {
         for reservation in &mut self.reservations {
             let executor = &mut self.executor;
@@ -367,6 +377,8 @@ impl<'a> OpenTransaction<'a> {
         Ok(())
     }
 
+    /// Undoes the steps, the reservations and the published ports. Returns `error`, with a hint for
+    /// each part that could not be undone.
     fn roll_back(&mut self, ctx: &Context, error: Error) -> Error {
         let failed_undo_steps = self.executor.roll_back();
         for reservation in &self.reservations {
@@ -426,9 +438,9 @@ impl<'a> OpenTransaction<'a> {
     }
 }
 
-/// Fails if the attachment's managed network was removed or changed after planning. Once the
-/// addresses are reserved, they keep the network from being removed. Returns the network if the
-/// attachment has a tenant or published ports.
+/// For an attachment with a tenant or published ports, fails if its network was removed or no
+/// longer fits it, and otherwise returns the network. Returns `None` for other attachments. Once
+/// the addresses are reserved, they keep the network from being removed.
 pub(super) fn check_network_unchanged(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -475,8 +487,9 @@ fn split_steps_before(steps: &[Step], predicate: impl Fn(&Step) -> bool) -> (&[S
     steps.split_at(steps.iter().position(predicate).unwrap_or(steps.len()))
 }
 
-/// Activates a pending record. If it replaces an attachment, the routes and sysctls that the
-/// replaced attachment displaced are first passed on to the target's other attachments.
+/// Activates a pending record. If it replaces an attachment, first passes the routes and sysctls
+/// that the replaced attachment displaced on to the target's other attachments, and turns off VLAN
+/// filtering that is no longer needed.
 pub fn activate_record(ctx: &Context, pending: &AttachmentRecord) -> Result<AttachmentRecord> {
     if let Some(before) = &pending.replaces {
         displaced_config::transfer_to_other_attachments(ctx, before)?;
@@ -496,7 +509,8 @@ pub fn activate_record(ctx: &Context, pending: &AttachmentRecord) -> Result<Atta
     ctx.registry()?.activate_attachment(pending)
 }
 
-/// Undoes a reservation: restores the previous record and frees the newly reserved addresses.
+/// Undoes a reservation: restores the previous record and frees the newly reserved addresses, or
+/// deletes the record of a new attachment.
 fn undo_record_and_ip_reservation(
     ctx: &Context,
     reservation: &PendingRecordAndNewIps<'_>,

@@ -31,7 +31,7 @@ use netpipe_tenants::{ConvergeScope, converge, lookup, services};
 
 /// Locks the target, edits its current record, and changes the link to match. Rolls back on
 /// failure. If the link does not exist, as in a stopped container, the settings apply when the link
-/// is created. Returns `None` if the attachment no longer exists.
+/// is created. Returns `None` if the attachment no longer exists or is being detached.
 ///
 /// The caller must not hold a link lock.
 pub fn lock_and_update_attachment(
@@ -68,8 +68,8 @@ pub fn lock_and_update_attachment(
         .map(Some)
 }
 
-/// Changes an active attachment whose target is locked. Returns the new record, or the conflict if
-/// a new address is in use.
+/// Changes an active attachment whose target is locked. `resolved_target` is `None` if the target
+/// is not running. Returns the new record, or the conflict if a new address is in use.
 pub fn update_attachment(
     ctx: &Context,
     resolved_target: Option<&ResolvedTarget>,
@@ -95,6 +95,7 @@ pub fn update_attachment(
         .retain(|sysctl| after.required_sysctl_value(&sysctl.key).is_some());
     after.saved = displaced_config::merge_saved_routes_and_sysctls(&after.saved, displaced);
 
+    // Create the missing services, and remove them again if the update fails.
     ctx.interrupt.fail_if_interrupted()?;
     let created_services = services::allocate::ensure_backend_services(ctx, &mut after)?;
     after.replaces = Some(Box::new(before.clone()));
@@ -105,6 +106,7 @@ pub fn update_attachment(
     result
 }
 
+/// Writes `pending` with its new addresses, and applies it. Changes back to `before` on failure.
 fn reserve_and_apply_update(
     ctx: &Context,
     resolved_target: Option<&ResolvedTarget>,
@@ -182,6 +184,8 @@ pub(super) fn resume_interrupted_update(
     Ok(restored)
 }
 
+/// Rolls an update back by running the update from `pending` to `before`. Returns the restored
+/// record.
 fn undo_update(
     ctx: &Context,
     resolved_target: Option<&ResolvedTarget>,
@@ -198,6 +202,7 @@ fn undo_update(
         .apply_and_activate(ctx, &failed, &reverting)
 }
 
+/// The planned steps of an in-place update, and the target in which they run.
 struct PreparedUpdate<'p> {
     /// The open target, or `None` if the link is not in the target.
     open_target: Option<OpenTarget<'p>>,
@@ -297,6 +302,7 @@ impl<'p> PreparedUpdate<'p> {
         })
     }
 
+    /// Changes the host and the link from `before` to `pending`, and returns the activated record.
     fn apply_and_activate(
         mut self,
         ctx: &Context,
@@ -309,6 +315,7 @@ impl<'p> PreparedUpdate<'p> {
             .run_steps(&self.plan.before_tables)?;
         update_lists_services_and_ports(ctx, before, pending, self.open_target.is_some())?;
 
+        // Change the link in the target. A failure of the optional steps only causes a warning.
         if let Some(open_target) = &mut self.open_target {
             let mut executor = open_target.executor(ctx);
             let outcome = executor.run_steps(&self.plan.steps);
@@ -322,12 +329,14 @@ impl<'p> PreparedUpdate<'p> {
             converge(ctx, ConvergeScope::Linked(&[pending]))?;
         }
 
+        // Update what depends on the link's MTU, addresses and gateway.
         if before.mtu != pending.mtu && pending.kind == LinkKind::Bridge {
             recompute_and_set_kernel_bridge_mtu(ctx, &pending.link)?;
         }
         delete_flows_of_freed_ips(ctx, before, pending)?;
         resolv_conf::update_nameserver_to_new_gateway(ctx, before, pending);
 
+        // Store the changes to the target's other records, and activate this one.
         let registry = ctx.registry()?;
         for (other, updated) in &self.plan.sibling_updates {
             registry.update_attachment(other, updated)?;
@@ -366,6 +375,7 @@ pub(crate) fn is_link_in_target(
 }
 
 /// Applies the updated record's access lists, DNS names, services and published ports on the host.
+/// `has_link` says whether the link is in the target.
 fn update_lists_services_and_ports(
     ctx: &Context,
     before: &AttachmentRecord,
@@ -387,8 +397,8 @@ fn update_lists_services_and_ports(
     bypass_guard::apply_attachment_acl_and_dns_block(ctx, pending, update_router)
 }
 
-/// Deletes the conntrack entries of the freed addresses, so that their next owner does not receive
-/// replies to this container's connections.
+/// Deletes the tenant router's conntrack entries of the freed addresses, so that their next owner
+/// does not receive replies to this container's connections.
 fn delete_flows_of_freed_ips(
     ctx: &Context,
     before: &AttachmentRecord,

@@ -1,5 +1,9 @@
 //! Plans the steps that change an existing link from one record to another, given the current state
 //! of its target.
+//!
+//! A record's `saved` field holds the routes and sysctls that the link *displaced* (replaced) in
+//! the target, which a detach restores. A *self-managed* container has `NET_ADMIN` and may change
+//! its own network configuration, as a VPN client does.
 
 use ipnetwork::IpNetwork;
 
@@ -27,6 +31,7 @@ const DEFAULT_DISABLE_IPV6_SYSCTL: &str = "net/ipv6/conf/default/disable_ipv6";
 pub struct LinkUpdatePlan {
     /// The steps that run before the access lists and published ports are changed.
     pub before_tables: Vec<Step>,
+    /// The main steps, which run after the access lists and published ports are changed.
     pub steps: Vec<Step>,
     /// The steps that apply a changed network's settings inside a container with `NET_ADMIN`. Their
     /// failure is only a warning, because the container could otherwise block a security change on
@@ -80,6 +85,8 @@ fn reject_securing_tc_filtered_port(
     Ok(())
 }
 
+/// Plans the change of a link from `before` to `after`: on the host, in the tenant's router and
+/// inside the target.
 pub fn plan_in_place_link_update(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
@@ -92,6 +99,7 @@ pub fn plan_in_place_link_update(
     }
     reject_securing_tc_filtered_port(open_target, before, after)?;
 
+    // Plan the host's and the router's side.
     let router_steps = match (attach_point, &after.router_port) {
         (AttachPoint::Router(router), Some(port)) => {
             update::router_port_update_steps(before, after, port, router)
@@ -108,6 +116,7 @@ pub fn plan_in_place_link_update(
         ..LinkUpdatePlan::default()
     };
 
+    // Plan the target's side.
     if !is_target_self_managed(ctx, open_target, before)? {
         let netns_plan = plan_netns_changes(ctx, before, after, &open_target.netns_state)?;
         plan.steps.extend(netns_plan.steps);
@@ -156,8 +165,8 @@ fn add_self_managed_netns_changes(
 }
 
 /// Returns whether a step could route the traffic of a container with `NET_ADMIN` around its VPN.
-/// Only an explicit request for this container may replace a default route, and only to give the
-/// link its first default route.
+/// Another link's default route may be replaced only if the user or a topology requested the change
+/// (`is_requested`), and only to give this link its first default route.
 fn step_would_bypass_vpn(
     step: &Step,
     before: &AttachmentRecord,
@@ -217,8 +226,8 @@ pub fn warn_settings_need_container_restart(
     ));
 }
 
-/// Plans the steps inside the target. Also updates the saved routes and sysctls that the target's
-/// other attachments restore when they are detached.
+/// Plans the steps inside the target. Also plans the updates to the saved routes and sysctls that
+/// the target's other attachments restore when they are detached.
 fn plan_netns_changes(
     ctx: &Context,
     before: &AttachmentRecord,
@@ -228,7 +237,8 @@ fn plan_netns_changes(
     policy_routing_step::reject_route_held_by_other_link(after, netns_state)?;
     let mut plan = LinkUpdatePlan::default();
 
-    // Work out what a detach would restore for the settings that this update removes.
+    // Work out what a detach would restore for the settings that this update removes. `released` is
+    // the old record with only the saved entries that the new record no longer keeps.
     let mut released = before.clone();
     released.routes.clear();
     released
@@ -243,6 +253,7 @@ fn plan_netns_changes(
     let restore_steps =
         teardown::restore_routes_and_sysctls_steps(&released, &shared_sysctls, netns_state);
 
+    // Update what the target's other attachments will restore.
     let mut others = ctx
         .registry()?
         .attachment_list_of_target(&after.owner.target)?
@@ -256,6 +267,7 @@ fn plan_netns_changes(
         }
     }
 
+    // Plan the link's own changes.
     plan.steps
         .extend(plan_mtu_and_shaping(before, after, netns_state)?);
     plan.steps.extend(plan_address_and_route_changes(
@@ -316,16 +328,16 @@ fn plan_mtu_and_shaping(
     after: &AttachmentRecord,
     netns_state: &NetnsSnapshot,
 ) -> Result<Vec<Step>> {
-    let dev = &after.owner.ifname;
+    let ifname = &after.owner.ifname;
     let mut steps = Vec::new();
-    let Some(link) = netns_state.link(dev) else {
+    let Some(link) = netns_state.link(ifname) else {
         return Ok(steps);
     };
 
     if before.mtu != after.mtu && link.mtu != after.target_side_mtu() {
         steps.push(Step::new_set_mtu(
             NetnsSide::Target,
-            dev,
+            ifname,
             after.target_side_mtu(),
             link.mtu,
         ));
@@ -334,7 +346,7 @@ fn plan_mtu_and_shaping(
     // net/ipv6/addrconf.c).
     let regains_ipv6 = link.mtu < IPV6_MIN_MTU && after.target_side_mtu() >= IPV6_MIN_MTU;
     if regains_ipv6 && before.mtu < IPV6_MIN_MTU && netns_state.has_ipv6() && !after.accepts_ra() {
-        let key = format!("net/ipv6/conf/{dev}/accept_ra");
+        let key = format!("net/ipv6/conf/{ifname}/accept_ra");
         steps.push(Step::new_set_sysctl(
             NetnsSide::Target,
             Sysctl::new(key, "0"),
@@ -342,16 +354,20 @@ fn plan_mtu_and_shaping(
         ));
     }
 
+    // Plan the qdiscs, which depend on the MTU too.
     let desired = shaping::desired_qdiscs(after)?;
     let current = netns_state.root_qdisc(link.index).netpipe_shaping();
     if (before.shape != after.shape || before.mtu != after.mtu)
         && !desired.matches_within_rounding(&current)
     {
-        steps.push(shaping::set_qdiscs_step(dev, desired, current));
+        steps.push(shaping::set_qdiscs_step(ifname, desired, current));
     }
     Ok(steps)
 }
 
+/// Plans the steps that move the link to the addresses, routes and policy rules of `after`.
+/// `others` are the target's other attachments, and `restore_steps` restore what the link no longer
+/// displaces.
 fn plan_address_and_route_changes(
     before: &AttachmentRecord,
     after: &AttachmentRecord,
@@ -361,8 +377,8 @@ fn plan_address_and_route_changes(
 ) -> Result<Vec<Step>> {
     let dev = &after.owner.ifname;
     let index = netns_state.link(dev).map(|link| link.index);
-    let mut missing = after.addresses.clone();
-    missing.retain(|ip| {
+    let mut missing_addresses = after.addresses.clone();
+    missing_addresses.retain(|ip| {
         !netns_state
             .addresses
             .iter()
@@ -396,7 +412,9 @@ fn plan_address_and_route_changes(
     // Plan the link as if it were new, and leave out what is already there. Addresses are planned
     // below.
     let mut routing_steps = Vec::new();
-    for step in steps::plan_addresses_and_routes(after, &defaults, &missing, &simulated_state)? {
+    for step in
+        steps::plan_addresses_and_routes(after, &defaults, &missing_addresses, &simulated_state)?
+    {
         match &step {
             Step::AddAddress { .. } => {}
             Step::AddRoute(new) if simulated_state.has_route(dev, &new.route) => {}
@@ -406,7 +424,8 @@ fn plan_address_and_route_changes(
         }
     }
 
-    let addresses = update::address_update_steps(before, after, &missing, &simulated_state);
+    let addresses =
+        update::address_update_steps(before, after, &missing_addresses, &simulated_state);
     Ok([
         addresses.add_placeholders,
         steps,

@@ -89,7 +89,9 @@ struct DetachSimulation<'a> {
     remaining: Vec<AttachmentRecord>,
     /// The Open vSwitch bridges and ports of the attachments.
     ovs_state: AttachmentOvsBridgesSnapshot,
+    /// The host's links, without those that the simulated steps have deleted.
     links: Vec<Link>,
+    /// The attachments to detach, in order.
     records: &'a [AttachmentRecord],
     /// How many of `records` have been processed.
     detached_count: usize,
@@ -134,6 +136,7 @@ impl<'a> DetachSimulation<'a> {
                 .flat_map(displaced_config::list_saved_sysctl_keys)
         };
 
+        // Take the target's snapshot, as it will be without the links.
         let mut links_to_delete = Vec::new();
         let netns_state = match presence {
             TargetPresence::Here(resolved_target) => {
@@ -167,10 +170,12 @@ impl<'a> DetachSimulation<'a> {
         })
     }
 
+    /// Returns the steps that release the leases and delete the links of all attachments.
     fn simulate_link_removal(&mut self, ctx: &Context) -> Result<Vec<Step>> {
         let mut steps = Vec::new();
         for record in self.records {
             steps.extend(self.orphaned_link_steps(ctx, record)?);
+            // Check which parts of the attachment still exist.
             let (side, name, mac) = record.primary_link();
             let is_attachment_link = |link: &Link| {
                 link_has_name(link, name)
@@ -323,7 +328,7 @@ impl<'a> DetachSimulation<'a> {
         Ok(steps)
     }
 
-    /// Removes the links that `steps` delete from the simulated state.
+    /// Removes the links that `steps` delete from the simulated host.
     fn drop_deleted_links(&mut self, steps: &[Step]) {
         for step in steps {
             let (Step::DelLink { name, .. }
@@ -383,6 +388,8 @@ impl<'a> DetachSimulation<'a> {
         Ok(steps)
     }
 
+    /// Returns netpipe's accept rules for the record's bridge, or no rules if the bridge still has
+    /// an attachment's port.
     fn removable_firewall_rules(
         &self,
         record: &AttachmentRecord,

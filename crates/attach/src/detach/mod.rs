@@ -1,5 +1,5 @@
-//! The `detach` command: removes links, firewall rules, addresses and records, and restores
-//! displaced routes.
+//! The `detach` command: removes links, firewall rules, addresses and records, and restores the
+//! routes and sysctls that the links displaced in the target.
 
 pub mod dry_run;
 pub mod select;
@@ -43,8 +43,9 @@ pub enum InterfaceSelector {
 /// from the records, so the target need not exist any more.
 ///
 /// # Errors
-/// Fails with a usage error if `InterfaceSelector::Only` finds several interfaces. Otherwise one
-/// error lists every failure.
+/// Fails with a usage error if `InterfaceSelector::Only` finds several interfaces, and with "not
+/// found" if nothing is attached and a name looks mistyped. If several of the target's own links
+/// fail, one error lists them all.
 pub fn detach_interfaces(
     ctx: &Context,
     target: &Target,
@@ -209,6 +210,7 @@ fn lock_target_and_peers(
     ctx.lock_targets(&targets)
 }
 
+/// Detaches the selected links that are recorded under `target`, and returns their records.
 fn lock_target_and_detach_links(
     ctx: &Context,
     target: &Target,
@@ -344,7 +346,8 @@ fn load_selected_interface_records(
     Ok(records)
 }
 
-/// Plans the steps that remove an attachment from a target whose state is `netns_state`.
+/// Plans the steps that release an attachment's leases, delete its link, and restore what it
+/// displaced in a target whose state is `netns_state`.
 pub fn plan_teardown(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -369,9 +372,10 @@ fn remove_attachments(
     records: Vec<AttachmentRecord>,
 ) -> Result<Vec<AttachmentRecord>> {
     let mut errors: Vec<Error> = Vec::new();
-    // This is the last check for a signal: once the records are marked as detaching, the detach
-    // runs to completion.
+    // Check for a signal now: once the records are marked as detaching, the detach runs to
+    // completion.
     ctx.interrupt.fail_if_interrupted()?;
+    // Delete several links at once, to save time. The loop below does the rest for each of them.
     let records = if records.len() > 1 {
         let owners: Vec<_> = records.iter().map(|record| &record.owner).collect();
         let marked = ctx.registry()?.mark_detaching(&owners)?;

@@ -14,7 +14,7 @@ const MAX_ATTACHMENTS_IN_ERROR: usize = 5;
 
 /// Returns the target's interface that matches `name` as an interface name, link, network or
 /// address. If nothing matches, returns `name` itself, or `None` if it is not a valid interface
-/// name.
+/// name. Fails if several interfaces match.
 pub fn resolve_search_term_to_ifname(
     ctx: &Context,
     target: &Target,
@@ -55,8 +55,8 @@ fn is_eth_or_np_numbered_name(name: &AttachmentSearchTerm) -> bool {
 /// `narrowing` is a second search term that the attachment must match.
 ///
 /// # Errors
-/// Fails if `name` refers to something else, such as a host link: detaching all containers on that
-/// link is not what the user meant.
+/// Fails if `name` belongs to another host, or refers to something else, such as a host link:
+/// detaching all containers on that link is not what the user meant.
 pub fn select_by_address_or_host_ifname(
     ctx: &Context,
     name: &AttachmentSearchTerm,
@@ -98,8 +98,8 @@ pub fn select_by_address_or_host_ifname(
 /// Returns whether `name` is the record's network, tenant, name or alias. Containers often have
 /// such names.
 fn may_have_named_a_container(record: &AttachmentRecord, name: &AttachmentSearchTerm) -> bool {
-    // Ignore a network that is named after the link: an attachment without a registered network
-    // gets such a name.
+    // Ignore a network whose name starts with the link's: an attachment without a registered
+    // network gets such a name.
     let is_network = record.network.as_ref().is_some_and(|network| {
         network.as_str() == name.as_str() && !network.as_str().starts_with(record.link.as_str())
     });

@@ -21,6 +21,7 @@ pub struct DeclineReason {
 }
 
 /// Probes the leased DHCPv4 address, and returns a reason to decline it if another machine answers.
+/// Does nothing with `--no-probe`.
 pub fn probe_leased_ipv4_for_conflict(
     ctx: &Context,
     executor: &mut Executor<'_>,
@@ -38,6 +39,7 @@ pub fn probe_leased_ipv4_for_conflict(
         return Ok(None);
     };
 
+    // Name the address's owner in the error, if the store knows it.
     let owner_on_segment = match &record.network {
         Some(network) => ctx.registry()?.find_owner_on_segment(network, ip)?,
         None => None,

@@ -48,6 +48,7 @@ pub(super) fn backdate_reused_leases(
     new: &mut [AddressLease],
     reused: &[AddressLease],
 ) {
+    // A lease that was rebuilt from the record, instead of sent by a server, has `rebind` set to 0.
     for lease in new.iter_mut().filter(|lease| lease.rebind == 0) {
         if let Some(original) = reused
             .iter()

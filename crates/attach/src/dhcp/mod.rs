@@ -1,4 +1,8 @@
 //! Requests, renews and releases an attachment's DHCP and SLAAC addresses.
+//!
+//! A *lease* is one such address with its lifetime, and its *kind* is DHCPv4, DHCPv6 or SLAAC. A
+//! *renewer* is a process, or a thread of the agent, that renews an attachment's leases in the
+//! background.
 
 mod decline;
 pub mod lease_fallback;
@@ -61,6 +65,7 @@ fn responses_to_validated_leases(
 
 /// The changes to an attachment when its leases of some kinds are replaced.
 struct LeaseUpdate {
+    /// The record with the new leases.
     after: AttachmentRecord,
     steps: Vec<Step>,
     /// The addresses that must be reserved.
@@ -73,6 +78,7 @@ struct LeaseUpdate {
 }
 
 impl LeaseUpdate {
+    /// Plans the replacement of the record's leases of `kinds` by the leases `new`.
     fn plan(
         record: &AttachmentRecord,
         kinds: &[LeaseKind],
@@ -84,8 +90,8 @@ impl LeaseUpdate {
             leases.partition(|lease| kinds.contains(&lease.kind));
         let on_link =
             |lease: &AddressLease| plan::is_leased_address_on_link(record, lease, netns_state);
-        // Only leases whose address is on the link count as old: a recreated link has none of them
-        // yet.
+        // Plan the steps only from the old leases whose address is on the link: a recreated link
+        // has none of them yet.
         let configured: Vec<AddressLease> =
             old.iter().filter(|lease| on_link(lease)).cloned().collect();
         let change = plan::OldAndNewLeases {
@@ -105,6 +111,7 @@ impl LeaseUpdate {
             change.plan_steps(unix_now_secs())?
         };
 
+        // Build the new record, and find the addresses to reserve and to free.
         let mut after = record.clone();
         after.leasing.leases = kept;
         after.leasing.leases.extend(new);
@@ -124,8 +131,8 @@ impl LeaseUpdate {
         })
     }
 
-    /// Runs the steps once the addresses are reserved. Returns the updated record and the addresses
-    /// to free.
+    /// Runs the steps once the addresses are reserved, and announces the leased addresses. Returns
+    /// the updated record and the addresses to free.
     fn apply(
         self,
         executor: &mut Executor<'_>,
@@ -172,8 +179,8 @@ fn list_unreserved_ips(before: &AttachmentRecord, after: &AttachmentRecord) -> V
         .collect()
 }
 
-/// Returns whether the server now names a different router while the link's default route still
-/// uses the old router.
+/// Returns whether the new leases name a different router than the old ones, while the link's
+/// default route still uses the old router.
 fn has_new_router(
     record: &AttachmentRecord,
     old: &[AddressLease],
@@ -203,7 +210,8 @@ fn renews_same_unexpired_addresses(old: &[AddressLease], new: &[AddressLease]) -
 
 /// Reserves and configures the leases that the executor has obtained. If a DHCPv4 address is in
 /// use, declines it and requests another. Adds the reserved addresses to `new_ips`. Returns the
-/// updated record, and the addresses to free after the commit.
+/// updated record, and the addresses to free after the commit. Returns the record unchanged if the
+/// executor has no lease.
 ///
 /// # Errors
 /// A conflict if an address is in use, or the error of a failed step. The caller must roll back.
@@ -274,9 +282,9 @@ fn plan_lease_update(
     }
 
     let mut change = LeaseUpdate::plan(record, &kinds, new, netns_state)?;
-    let added: Vec<IpNetwork> = change.after.leasing.addresses().copied().collect();
+    let leased_addresses: Vec<IpNetwork> = change.after.leasing.addresses().copied().collect();
     let host_route_steps =
-        nic_side::plan_shim_routes(executor.host_netlink(), &change.after, &added)?;
+        nic_side::plan_shim_routes(executor.host_netlink(), &change.after, &leased_addresses)?;
     let displaced = displaced_config::collect_from_steps(record, &change.steps);
     change.after.saved = displaced_config::merge_saved_routes_and_sysctls(&record.saved, displaced);
     Ok((change, host_route_steps))
@@ -325,6 +333,7 @@ pub fn obtain_and_apply_leases(
         )
     });
 
+    // Commit, or undo the steps and restore the record.
     match result {
         Ok((after, freed)) => {
             executor.commit();
@@ -392,8 +401,9 @@ fn remove_leases_from_link_and_record(
     Ok(change.after)
 }
 
-/// Returns the kinds of the replaced attachment's leases that the new attachment does not keep. A
-/// different link has a different server, and a different client id gets a different lease.
+/// Returns the kinds of the replaced attachment's leases that the new attachment does not keep. No
+/// lease is kept if the link or VLAN changes, which may mean another server, or if the client id
+/// changes.
 pub fn find_leases_to_release(
     record: &AttachmentRecord,
     request: &AttachRequest,
@@ -529,11 +539,13 @@ pub fn renew_leases(ctx: &Context, owner: &AttachmentId) -> Result<AttachmentRec
     })
 }
 
-/// Releases an attachment's leases. The attachment stays, without those addresses.
+/// Releases an attachment's DHCP leases, and stops their background renewal. The attachment stays,
+/// without those addresses. SLAAC addresses are kept.
 ///
 /// # Errors
-/// Fails if the attachment is not found, if a DHCP renewer is running (it would request the leases
-/// again), or if the store or the kernel fails.
+/// Fails if the attachment is not found, if a dedicated renewer process is running (it would
+/// request the leases again), or if the store fails. A step that fails in the kernel only causes a
+/// warning.
 pub fn release_leases(ctx: &Context, owner: &AttachmentId) -> Result<AttachmentRecord> {
     let context = format!("cannot release the leases of `{}`", owner.target);
     with_error_context(&context, || {

@@ -41,14 +41,15 @@ const STORE_RETRY_DELAY: Duration = Duration::from_secs(5);
 pub enum RenewerExitReason {
     /// The target's network namespace no longer exists.
     Gone,
-    /// The attachment was detached, or its link deleted.
+    /// The attachment was detached or replaced, or its link was deleted.
     Detached,
     /// The renewer was stopped by a signal or by the agent.
     Stopped,
 }
 
 pub enum RenewerMode {
-    /// A dedicated process for this attachment. It releases the leases when a signal stops it.
+    /// A dedicated process for this attachment. It releases the leases when a signal or an error
+    /// stops it.
     Process,
     /// A thread of the agent. The thread exits when the other end of this nonblocking socket is
     /// closed, and keeps the leases for the next agent.
@@ -151,7 +152,9 @@ pub struct LeaseRenewer {
     /// The interface index of the attachment's link in the target.
     link_index: u32,
     dhcp_client: DhcpRenewalClient,
+    /// Becomes readable when the target may have ended.
     exit_watch: TargetExitWatch,
+    /// Becomes readable when a link in the target changes.
     link_monitor: LinkMonitor,
 }
 
@@ -188,7 +191,8 @@ impl LeaseRenewer {
     }
 
     /// Renews the leases until the target ends, the link is deleted, or the renewer is stopped.
-    /// Calls `log` with one line for each event.
+    /// Then releases them, depending on the mode and on why it ended. Calls `log` with one line for
+    /// each event.
     pub fn run_renewal_loop(
         mut self,
         ctx: &Context,
@@ -363,7 +367,7 @@ impl LeaseRenewer {
     }
 
     /// Applies and records new leases. Waits for the store if it is unreachable, because no other
-    /// process renews these leases.
+    /// process renews these leases. Returns a reason to exit if the attachment no longer exists.
     fn apply_lease(
         &mut self,
         ctx: &Context,
@@ -405,6 +409,8 @@ impl LeaseRenewer {
         })
     }
 
+    /// Removes a lease that has expired or been refused from the link and the record, unless
+    /// another process has meanwhile leased a different address.
     fn drop_lost_lease(&mut self, ctx: &Context, kind: LeaseKind) -> Result<()> {
         let _lock = ctx.lock_target(&self.record.owner.target)?;
         let lost_binding = self

@@ -100,8 +100,8 @@ pub fn run_in_foreground(
     })
 }
 
-/// Starts a background renewer, and records that the attachment needs one after restarts too.
-/// Returns the renewer's PID once it is running.
+/// Starts a background renewer, unless one is already running for this purpose, and records that
+/// the attachment needs one after restarts too. Returns the renewer's PID.
 pub fn start_in_background(ctx: &Context, owner: &AttachmentId) -> Result<u32> {
     let registry = ctx.registry()?;
     let keep_renewed = registry
@@ -128,8 +128,8 @@ pub fn is_renewer_missing(ctx: &Context, record: &AttachmentRecord) -> bool {
             .is_none()
 }
 
-/// Restarts the renewer of a repaired attachment if it has exited and no agent is running. If
-/// `is_new_link` is set, first waits for the old link's renewer to exit.
+/// Starts a renewer if the attachment has `keep_renewed`, and neither a renewer nor the agent is
+/// running. If `is_new_link` is set, first waits for the old link's renewer to exit.
 pub fn restart_if_needed(ctx: &Context, owner: &AttachmentId, is_new_link: bool) -> Result<()> {
     let record = ctx.registry()?.attachment(owner)?;
     let keep_renewed = record.is_some_and(|record| record.leasing.keep_renewed);
@@ -177,6 +177,8 @@ pub fn restart_after_failed_replace(ctx: &Context, request: &AttachRequest) {
     }
 }
 
+/// Runs `netpipe dhcp hold` as a detached process, and returns its PID. Waits until the renewer is
+/// running, unless the engine is waiting for this process.
 fn spawn_renewer(ctx: &Context, owner: &AttachmentId) -> Result<u32> {
     let args = build_dhcp_hold_args(ctx, owner)?;
     let error_message = || "cannot start a process in the background".to_owned();
@@ -257,8 +259,8 @@ fn build_dhcp_hold_args(ctx: &Context, owner: &AttachmentId) -> Result<Vec<OsStr
     Ok(args)
 }
 
-/// Waits for the renewer of a deleted link to exit, as it does after a replacement or a restart.
-/// Returns whether no renewer is running now.
+/// Waits up to `EXIT_TIMEOUT` for the renewer of a deleted link to exit, as it does after a
+/// replacement or a restart. Returns whether no renewer is running now.
 pub fn wait_for_exit(ctx: &Context, owner: &AttachmentId) -> Result<bool> {
     let deadline = (ctx.interrupt).retry_timer(EXIT_TIMEOUT, Duration::from_millis(20));
     while find_renewer_pid(ctx, owner).is_some() {

@@ -1,5 +1,6 @@
 //! Validates DHCP and SLAAC leases, because servers may be misconfigured or hostile. An invalid
-//! host address is an error; other unusable values are ignored with a warning.
+//! host address or DHCPv6 server id is an error; other unusable values are ignored, most of them
+//! with a warning.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -40,7 +41,7 @@ pub struct LeaseValidator<'a> {
 }
 
 /// Converts a server's response into validated leases. Also returns warnings about the values that
-/// were ignored.
+/// were ignored. Fails if a leased address or its subnet conflicts with another link of the target.
 pub fn response_to_valid_leases(
     validator: &LeaseValidator<'_>,
     response: &DhcpOrSlaacResult,
@@ -109,8 +110,8 @@ fn parse_unicast_route_destination(destination: Ipv4Addr, length: u8) -> Option<
         .ok()
 }
 
-/// Returns whether a router is on-link: in the subnet of `address`, or covered by one of the
-/// `routes` that have no gateway.
+/// Returns whether a router is on-link: another valid host address in the subnet of `address`, or
+/// covered by one of the `routes` that have no gateway.
 fn is_router_on_link(address: IpNetwork, routes: &[RouteSpec], router: IpAddr) -> bool {
     let mut direct = routes.iter().filter(|route| route.via.is_none());
     check_gateway_in_subnet(address, router).is_ok()
@@ -140,6 +141,7 @@ impl LeaseValidator<'_> {
                 .collect(),
         };
 
+        // Use the first on-link router as the gateway, if the attachment takes a default route.
         let on_link = |router: &Ipv4Addr| is_router_on_link(address, &routes, IpAddr::V4(*router));
         let usable_router = routers.iter().copied().find(on_link);
         if let (None, Some(first)) = (usable_router, routers.first()) {
@@ -223,8 +225,8 @@ impl LeaseValidator<'_> {
         (routes, gateway)
     }
 
-    /// Returns whether another link in the target, the record or `routes` already has a route to
-    /// `destination`.
+    /// Returns whether the record or `routes` already has a route to `destination`, or another link
+    /// in the target has one with metric 0.
     fn has_route_to(&self, routes: &[RouteSpec], destination: IpNetwork) -> bool {
         let own_link = self.netns_state.link(&self.record.owner.ifname);
         let is_on_other_link = self.netns_state.routes.iter().any(|route| {
@@ -238,6 +240,7 @@ impl LeaseValidator<'_> {
             || self.record.routes.iter().any(has_destination)
     }
 
+    /// Returns the offered MTU, or `None` if there is none or it does not suit the link.
     fn usable_mtu(&self, offered_mtu: Option<u16>, warn: &mut dyn FnMut(String)) -> Option<u32> {
         let mtu = offered_mtu?;
         let has_ipv6 = self.record.all_addresses().any(IpNetwork::is_ipv6)

@@ -83,8 +83,8 @@ fn find_subnet_route_table(
 }
 
 /// Returns the record adjusted for what later CNI plugins did to the link: with the link's current
-/// MAC, without the routes that they moved, and with missing routes placed in the table that they
-/// chose.
+/// MAC unless it has port security, without the routes that they moved, and with missing routes
+/// placed in the table that they chose.
 pub fn copy_record_with_plugin_changes<'r>(
     record: &'r AttachmentRecord,
     netns_state: &NetnsSnapshot,

@@ -14,8 +14,9 @@ use netpipe_sys::qdisc::{RootQdiscOwnership, ShapingQdiscs};
 /// One difference between an attachment's record and the kernel.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Drift {
+    /// The target no longer exists. Holds the reason.
     TargetGone(String),
-    /// The target's state could not be read. Holds the reason.
+    /// The target or the attachment's host side could not be read. Holds the reason.
     TargetUnreadable(String),
     /// The container exists but is not running. Holds its name, or `None` until Docker has reported
     /// its start.
@@ -26,16 +27,22 @@ pub enum Drift {
     NetworkChanged(String),
     /// The attachment's network has moved to another bridge or VLAN.
     NetworkMoved,
+    /// The veth end on the host is missing.
     NoHostLink(IfName),
+    /// The interface in the target is missing.
     NoLink(IfName),
     NoBridge(IfName),
+    /// The NIC or VLAN link that the interface is stacked on is missing.
     NoParent(IfName),
     /// The interface's parent is not the named host link.
     WrongParent(IfName),
+    /// The host end is not a port of the named bridge.
     NotInBridge(IfName),
     /// This tenant's router is missing, or lacks the router end of the veth pair.
     NoRouterPort(TenantName),
+    /// The named bridge has VLAN filtering off.
     NoFiltering(IfName),
+    /// The port security rules of the named host end are missing or outdated.
     Unsecured(IfName),
     /// A flag of the bridge or of the host end is off.
     NoFlag(IfName, BridgeOrPortFlag),
@@ -47,7 +54,10 @@ pub enum Drift {
     Mac(IfName),
     /// The macvlan or ipvlan mode or the source MACs differ: interface, actual, expected.
     SubinterfaceMode(IfName, MacvlanOrIpvlanMode, MacvlanOrIpvlanMode),
+    /// The host shim, through which the host reaches the containers on a NIC, is missing, down or
+    /// not fully configured.
     NoShim(IfName),
+    /// The host has no route to this address through its shim.
     NoHostRoute(IpAddr),
     NoAddress(ipnetwork::IpNetwork),
     /// The interface has the address but cannot use it, because duplicate address detection failed.
@@ -56,8 +66,9 @@ pub enum Drift {
     Lease(LeaseKind, String),
     /// No process renews the attachment's DHCP leases.
     NoRenewer,
-    /// The nftables table that blocks Docker's DNS server in the target is missing although the
-    /// outbound list needs it, or is present although it is not needed.
+    /// The nftables table that blocks Docker's DNS server in the target is missing or changed
+    /// although the outbound list or the network's exit needs it, or is present although it is not
+    /// needed.
     DnsGuard {
         is_needed: bool,
     },
@@ -72,6 +83,7 @@ pub enum Drift {
     Shape(IfName, Box<(RootQdiscOwnership, ShapingQdiscs)>),
     /// A requested sysctl differs: expected, actual.
     Sysctl(Sysctl, String),
+    /// A firewall rule that accepts the bridge's traffic is missing.
     NoRule(Box<BridgeAcceptRule>),
     Ovs(OvsDrift),
     /// Drift at the peer end of a veth pair.

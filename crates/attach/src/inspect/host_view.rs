@@ -53,6 +53,8 @@ impl<'a> HostLinkSnapshot<'a> {
         self.links.get(name.as_str()).or_else(by_altname)
     }
 
+    /// Returns the host side of an attachment. Only attachments to a Linux bridge are served from
+    /// the dump; the others are read from the kernel.
     pub fn read_host_side(&mut self, record: &AttachmentRecord) -> Result<HostSideState> {
         if record.kind != LinkKind::Bridge {
             return inspect::read_host_side(self.ctx, &mut self.netlink, record);

@@ -24,7 +24,8 @@ fn describe_if_expired(lease: &AddressLease) -> Option<String> {
     })
 }
 
-/// Describes how a lease has expired, or which of its address and routes the link has lost.
+/// Describes how a lease has expired, or the first of its address and routes that the link has
+/// lost. Returns `None` if the lease is intact.
 fn describe_lease_drift(
     record: &AttachmentRecord,
     others: &[AttachmentRecord],
@@ -94,6 +95,8 @@ pub fn find_missing_or_expired(record: &AttachmentRecord) -> Vec<Drift> {
     collect_lease_drift(record, describe_if_expired)
 }
 
+/// Returns drift for each requested kind without a lease, and for each lease that `describe_loss`
+/// describes.
 fn collect_lease_drift(
     record: &AttachmentRecord,
     describe_loss: impl Fn(&AddressLease) -> Option<String>,
@@ -111,7 +114,8 @@ fn collect_lease_drift(
     drifts
 }
 
-/// Returns whether a default route exists, or was displaced by another attachment of the target.
+/// Returns whether the link has the default route, with any metric, or another attachment of the
+/// target has displaced that route.
 pub fn is_default_route_satisfied(
     record: &AttachmentRecord,
     others: &[AttachmentRecord],

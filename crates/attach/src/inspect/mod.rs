@@ -1,4 +1,9 @@
-//! Compares attachment records with the kernel.
+//! Compares attachment records with the kernel. Each difference is a `Drift`.
+//!
+//! An attachment's *host side* is everything outside its target, such as its bridge or NIC. The
+//! *host end* is its veth end on the host. An *owner mark* is the text in a link's alias by which
+//! netpipe recognises the link. A *self-managed* container has `NET_ADMIN` and may change its own
+//! network configuration, so only its host side and leases are compared.
 
 pub mod cni_chain;
 pub mod drift;
@@ -28,6 +33,7 @@ use netpipe_sys::link::{self, BridgeNfCallFlags, Link};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::route::{self, Route};
 
+/// Reads the current state of an attachment's host side.
 pub fn read_host_side(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -111,12 +117,12 @@ pub fn find_attachment_drift(
         return vec![Drift::NewNamespace];
     }
 
-    let dev = &record.owner.ifname;
+    let ifname = &record.owner.ifname;
     let link = if netns_state.is_self_managed {
         find_attachment_link(record, netns_state)
     } else {
         netns_state
-            .link(dev)
+            .link(ifname)
             .filter(|link| is_attachment_link(record, link))
     };
 
@@ -126,14 +132,14 @@ pub fn find_attachment_drift(
         // Do not report a link with a host end as missing: both ends of a veth pair exist together,
         // whatever the container has done to its end.
         if link.is_none() && !record.kind.has_host_end() && record.kind != LinkKind::Routed {
-            drifts.push(Drift::NoLink(dev.clone()));
+            drifts.push(Drift::NoLink(ifname.clone()));
         }
         drifts.extend(leases::find_missing_or_expired(record));
         return drifts;
     }
 
     match link {
-        None => drifts.push(Drift::NoLink(dev.clone())),
+        None => drifts.push(Drift::NoLink(ifname.clone())),
         Some(link) => drifts.extend(find_target_side_drift(record, others, link, netns_state)),
     }
     drifts.retain(|item| !cni_chain::may_be_plugin_change(record, netns_state, item));
@@ -167,8 +173,9 @@ fn find_host_side_drift(
     }
 }
 
-/// Returns whether a link in the target is the attachment's link. If the attachment has a host end,
-/// any link counts; otherwise the link must have the recorded MAC or owner mark.
+/// Returns whether a link in the target, found by its name, is the attachment's link. If the
+/// attachment has a host end, any link counts; otherwise the link must have the recorded MAC or
+/// owner mark.
 pub fn is_attachment_link(record: &AttachmentRecord, link: &Link) -> bool {
     match record.primary_link() {
         (NetnsSide::Host, ..) => true,
@@ -223,6 +230,7 @@ pub fn find_link_ignoring_name<'i>(
         return Ok(Some(link));
     }
 
+    // Otherwise look for the veth peer of the host end.
     let Some(name) = &record.host_ifname else {
         return Ok(None);
     };
@@ -270,6 +278,7 @@ fn find_macvlan_or_ipvlan_drift(
         drifts.push(Drift::Down(record.parent_link().clone()));
     }
 
+    // Compare the mode, and a macvlan's source MACs.
     if let (Some(subinterface), Some(link)) = (&record.nic, link) {
         let expected = MacvlanOrIpvlanMode {
             mode: subinterface.mode,
@@ -288,6 +297,7 @@ fn find_macvlan_or_ipvlan_drift(
         }
     }
 
+    // Check the shim, the link through which the host reaches the containers on the NIC.
     if let Some(shim_state) = &side.shim {
         let is_up = shim_state
             .existing_link
@@ -326,6 +336,8 @@ fn find_bridge_port_and_rule_drift(
     drifts.extend(find_vlan_drift(record, host));
     drifts.extend(find_host_end_drift(record, host.link.as_ref()));
 
+    // Check the port's and the bridge's flags and the firewall rules, but only if the host end
+    // exists.
     let (Some(port), Some(_)) = (&record.host_ifname, &host.link) else {
         return drifts;
     };
@@ -388,26 +400,30 @@ fn find_host_end_drift(record: &AttachmentRecord, link: Option<&Link>) -> Vec<Dr
 /// Returns the drift of the link's up state, MTU and MAC.
 fn find_link_attribute_drift(record: &AttachmentRecord, link: &Link) -> Vec<Drift> {
     let mut drifts = Vec::new();
-    let dev = &record.owner.ifname;
+    let ifname = &record.owner.ifname;
     if !link.up {
-        drifts.push(Drift::Down(dev.clone()));
+        drifts.push(Drift::Down(ifname.clone()));
     }
     if link.mtu != record.target_side_mtu() {
-        drifts.push(Drift::Mtu(dev.clone(), link.mtu, record.target_side_mtu()));
+        drifts.push(Drift::Mtu(
+            ifname.clone(),
+            link.mtu,
+            record.target_side_mtu(),
+        ));
     }
 
     // Do not compare the MAC of a link that shares its NIC's MAC, or of an IPoIB child, whose
     // 20-byte address the NIC assigns.
     let has_own_mac = !record.shares_parent_mac() && record.kind != LinkKind::Ipoib;
     if has_own_mac && link.mac != Some(record.mac) {
-        drifts.push(Drift::Mac(dev.clone()));
+        drifts.push(Drift::Mac(ifname.clone()));
     }
     drifts
 }
 
 /// Returns the connected routes that the kernel created for the link's addresses and that have
-/// since been deleted. Empty in a CNI chain, where a later plugin may have moved them to another
-/// table.
+/// since been deleted. Empty if the link does not use the main table, and in a CNI chain, where a
+/// later plugin may have moved them to another table.
 pub fn find_missing_connected_routes(
     record: &AttachmentRecord,
     netns_state: &NetnsSnapshot,
@@ -577,6 +593,7 @@ pub fn list_sysctl_keys(record: &AttachmentRecord) -> Vec<String> {
 #[derive(Debug)]
 pub enum HostSideState {
     Bridge(BridgeSideState),
+    /// A macvlan or ipvlan.
     OnNic(Box<NicSideState>),
     /// The parent NIC of a link in the target, or `None` if that NIC is missing.
     Nic(Option<Link>),
@@ -592,7 +609,9 @@ pub enum HostSideState {
 /// The observed host side of an attachment to a bridge.
 #[derive(Debug, Default)]
 pub struct BridgeSideState {
+    /// The host end, or `None` if it is missing.
     pub link: Option<Link>,
+    /// The bridge, or `None` if it is missing.
     pub bridge: Option<Link>,
     /// The host end's master, if that is not the recorded bridge.
     pub other_master: Option<IfName>,

@@ -2,7 +2,8 @@
 //!
 //! A container with `NET_ADMIN` may change its interfaces and routes, as on Docker's macvlan
 //! networks. netpipe configures a link in such a container once, and afterwards compares and
-//! repairs only the host side. All isolation is enforced on the host side.
+//! repairs only the host side, the leases and the link's existence. All isolation is enforced on
+//! the host side.
 
 use super::drift::Drift;
 use super::{HostSideState, find_attachment_drift, find_attachment_link};
@@ -15,7 +16,8 @@ use netpipe_plan::update::default_routes_from_record;
 use netpipe_registry::record::AttachmentRecord;
 
 /// Returns whether the container manages the record's link itself: it has `NET_ADMIN`, and netpipe
-/// has finished configuring the link.
+/// has finished configuring the link in this namespace. Always `false` if the request forces a
+/// repair inside the container.
 pub fn is_self_managed(
     ctx: &Context,
     processes: Option<&NetnsInodeAndMainPid>,
@@ -58,8 +60,8 @@ pub fn has_container_moved_default_route(
 }
 
 /// Compares a record with the kernel. If there is drift and the container is self-managed, sets
-/// [`NetnsSnapshot::is_self_managed`] and compares only the host side. The container's capabilities
-/// are read only if there is drift.
+/// [`NetnsSnapshot::is_self_managed`] and ignores the container's own changes. The container's
+/// capabilities are read only if there is drift.
 pub fn find_drift_unless_self_managed(
     ctx: &Context,
     processes: Option<&NetnsInodeAndMainPid>,

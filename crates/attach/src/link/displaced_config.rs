@@ -1,6 +1,6 @@
-//! Tracks the default routes and sysctls that attachments displace in their targets. The original
-//! values are saved in the records, passed on when an attachment is detached, and restored by the
-//! last detach.
+//! Tracks the default routes and sysctls that attachments *displace* in their targets, by deleting
+//! a route or overwriting a value. The original values are saved in the records, passed on when an
+//! attachment is detached, and restored by the last detach.
 
 use netpipe_base::Result;
 use netpipe_context::Context;
@@ -130,7 +130,8 @@ pub fn has_routes_or_sysctls_to_restore(record: &AttachmentRecord) -> bool {
 }
 
 /// Restores the routes and sysctls that an attachment displaced, if the target is still in the
-/// recorded namespace.
+/// recorded namespace. During an interrupted update, does so for the old record too. Returns the
+/// failed steps.
 pub fn restore_routes_and_sysctls(
     ctx: &Context,
     resolved_target: &ResolvedTarget,
@@ -226,7 +227,8 @@ pub fn compute_inherited_routes_and_sysctls(
     detached: &AttachmentRecord,
 ) -> SavedRoutesAndSysctls {
     let mut saved = sibling.saved.clone();
-    // In each IP family, replace the saved routes of the detached link by those that it had saved.
+    // In each IP family in which `sibling` displaced a route of the detached link, replace that
+    // saved route by the routes that the detached link had displaced.
     for is_ipv4 in [true, false] {
         let is_of_family = |route: &RouteWithIfName| route.route.destination.is_ipv4() == is_ipv4;
         let count_before = saved.routes.len();
@@ -245,6 +247,7 @@ pub fn compute_inherited_routes_and_sysctls(
         }
     }
 
+    // Take over the original value of each sysctl that `sibling` also sets.
     for setting in &detached.saved.sysctls {
         if sibling.required_sysctl_value(&setting.key).is_some() {
             saved

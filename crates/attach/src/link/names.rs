@@ -1,6 +1,7 @@
 //! Derives the interface names and MACs that netpipe chooses. They are computed from the
 //! attachment's id, so a container keeps its MAC across restarts, and links left by a crash can be
-//! identified.
+//! identified. The *host end* is the end of an attachment's veth pair that stays outside the
+//! target.
 
 use netpipe_base::Result;
 use netpipe_registry::record::{AttachmentId, EngineNetworkMembership};

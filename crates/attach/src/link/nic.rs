@@ -1,5 +1,5 @@
-//! Macvlans and ipvlans on a NIC: resolves a request's parent link, and checks that the NIC can
-//! carry the new link.
+//! Resolves a request's link to its *attach point*, the bridge, NIC or router on this host that it
+//! refers to. For macvlans and ipvlans, also checks that the NIC can carry the new link.
 
 use super::ovs_side;
 use netpipe_base::{Error, Result, ResultExt as _};
@@ -52,6 +52,7 @@ pub fn resolve_request_attach_point(
     .map_err(|error| not_found::add_missing_link_hint(ctx, netlink, request, error))
 }
 
+/// Resolves the attach point of an existing attachment from its record.
 pub fn resolve_recorded_attach_point(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -85,6 +86,9 @@ pub fn resolve_recorded_attach_point(
     )
 }
 
+/// For an attach point on a NIC, looks up the VLAN links between the NIC and the new link: first
+/// for `svlan`, the outer 802.1ad tag, then for `vlan`. Rejects VLAN options that the attach point
+/// cannot have. `name` is used in errors.
 fn load_vlan_links_into_attach_point(
     netlink: &mut NetlinkSocket,
     mut attach_point: AttachPoint,
@@ -225,6 +229,8 @@ pub fn validate_parent_and_load_shim(
     Ok(())
 }
 
+/// Fails if the NIC is not Ethernet, is down although the link needs a VLAN on it, or has a lower
+/// MTU than `mtu`.
 pub(crate) fn check_nic_type_state_and_mtu(nic: &ParentNic, mtu: u32) -> Result<()> {
     let name = &nic.link.name;
     let topmost = nic.topmost_existing_link();
@@ -385,8 +391,9 @@ fn check_macvlan_ipvlan_coexistence(
     Ok(())
 }
 
-/// Returns the other macvlans and ipvlans on the same parent. The host's own links come from the
-/// kernel. netpipe's links come from the records, because they are inside containers.
+/// Returns the other macvlans and ipvlans on the same parent that may conflict with `record`. The
+/// host's own links come from the kernel. netpipe's links come from the records, because they are
+/// inside containers.
 fn find_other_links_on_parent(
     ctx: &Context,
     netlink: &mut NetlinkSocket,

@@ -1,4 +1,5 @@
-//! Detects and repairs drift in the Open vSwitch part of an attachment.
+//! Detects and repairs drift, which is a difference from the record, in the Open vSwitch part of an
+//! attachment. The *host end* is the veth end that is a port of the Open vSwitch bridge.
 
 use std::fmt;
 
@@ -19,6 +20,7 @@ use netpipe_sys::ovsdb::{self, OvsPortRow, OvsdbClient};
 /// An attachment's host end and its state in Open vSwitch.
 #[derive(Debug)]
 pub struct OvsSideState {
+    /// The host end, or `None` if it is missing.
     pub link: Option<Link>,
     /// The host end's name, if its port security rules are missing or outdated.
     pub unsecured_port: Option<netpipe_spec::IfName>,
@@ -27,6 +29,7 @@ pub struct OvsSideState {
 
 #[derive(Debug)]
 enum OvsdbState {
+    /// The query failed, usually because Open vSwitch is not running. Holds the error message.
     Unreachable(String),
     /// Open vSwitch answered. Holds the recorded bridge, which may not exist yet, and the port, if
     /// it exists, with the name of the bridge that contains it.
@@ -40,7 +43,9 @@ pub enum OvsDrift {
     NoBridge(IfName),
     /// The host end is not a port of the bridge, or the port lacks the attachment's owner mark.
     NoPort(IfName),
+    /// The named port's VLANs differ from the recorded ones.
     Vlans(IfName),
+    /// Open vSwitch cannot use the named port as recorded. Holds the reason.
     Unusable(IfName, String),
 }
 
@@ -67,8 +72,8 @@ impl fmt::Display for OvsDrift {
 /// Reads an attachment's host end and its state in Open vSwitch.
 ///
 /// # Errors
-/// Fails if a netlink request fails or a signal arrives. An unreachable Open vSwitch is not an
-/// error, but part of the result.
+/// Fails if the host end or its port security cannot be read, or if a signal arrives. A failed
+/// query of Open vSwitch is not an error, but part of the result.
 pub fn read_host_end_and_ovs_port(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -115,6 +120,8 @@ fn query_ovs_bridge_and_port(
     Ok(OvsdbState::Reachable(Box::new(bridge), port))
 }
 
+/// Returns the options for connecting to the record's Open vSwitch database, or else to the
+/// configured one.
 pub fn build_connect_options<'a>(
     ctx: &'a Context,
     record: &'a AttachmentRecord,
@@ -195,8 +202,8 @@ pub fn plan_port_repair(record: &AttachmentRecord, side: &OvsSideState) -> Resul
     Ok(steps)
 }
 
-/// Removes the Open vSwitch port of a stopped container, and returns whether there was a port.
-/// Unlike a Linux bridge, Open vSwitch keeps a port after its link is deleted.
+/// Removes the Open vSwitch port of a stopped container if its link is gone, and returns whether a
+/// port was removed. Unlike a Linux bridge, Open vSwitch keeps a port after its link is deleted.
 pub fn remove_dead_port(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
     let Some(step) = plan::delete_port_step(record) else {
         return Ok(false);

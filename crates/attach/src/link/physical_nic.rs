@@ -60,6 +60,7 @@ pub fn validate_and_snapshot_nic(
         check_no_default_route(nic, &all_routes)?;
     }
 
+    // Save the addresses, except those that the kernel generates again by itself.
     let addresses: Vec<_> = raw_ip_config::list_addresses_of_all_links(netlink)
         .or_fail_with(error_message)?
         .into_iter()
@@ -158,7 +159,7 @@ fn select_routes_to_restore(
     restorable.into_iter().partition(is_unique)
 }
 
-/// Rejects a NIC that other links or attachments depend on.
+/// Rejects a bridge, a port of another link, and a NIC that other links or attachments depend on.
 fn check_nic_unused_by_other_links(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -241,6 +242,7 @@ fn find_movable_wiphy(
         return Ok(None);
     };
 
+    // Find the radio's other interfaces.
     let mut siblings = Vec::new();
     for interface in &interfaces {
         if interface.radio != nic_interface.radio || interface.index == nic.index {
@@ -377,7 +379,7 @@ fn missing_nic_message(record: &AttachmentRecord) -> String {
 }
 
 /// Waits for a physical NIC to return to the host after its target has ended. Fails if it does not
-/// return in time.
+/// return in time. Does nothing for a virtual NIC or another kind of attachment.
 pub fn wait_for_nic_return_or_fail(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
     let can_return = record
         .original_nic_state
@@ -446,7 +448,8 @@ pub fn filter_failures_to_retry(
     Ok(to_retry)
 }
 
-/// Restores a stopped container's NIC on the host. Returns whether there was a NIC to restore.
+/// Restores a stopped container's NIC on the host. Returns whether there was a NIC to restore,
+/// which is one on the host that still has the attachment's owner mark.
 pub fn restore_nic_after_stop(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
     if record.kind != LinkKind::Phys {
         return Ok(false);

@@ -22,9 +22,9 @@ use netpipe_sys::link::Link;
 use netpipe_sys::route::Route;
 use netpipe_sys::sysctl;
 
-/// Returns the current `accept_ra` sysctl of a half-created bridge, or the default value for a
-/// bridge that is about to be created. Returns `None` for any other bridge, whose setting is left
-/// alone.
+/// Returns the current `accept_ra` sysctl of a bridge whose creation was interrupted, or the
+/// default value for a bridge that is about to be created. Returns `None` for any other bridge,
+/// whose setting is left alone.
 fn read_accept_ra_if_bridge_is_new(
     record: &AttachmentRecord,
     attach_point: &AttachPoint,
@@ -43,8 +43,9 @@ fn read_accept_ra_if_bridge_is_new(
     }
 }
 
-/// Makes the address announcement wait until the bridge port is forwarding. An earlier announcement
-/// would be lost.
+/// Makes the address announcement wait until the bridge port `name` is forwarding, because an
+/// earlier announcement would be lost. A separate waiting step is added only if the bridge runs
+/// spanning tree.
 fn insert_forwarding_wait_step(
     name: &IfName,
     bridge: &ExistingOrMissingBridge,
@@ -63,6 +64,8 @@ fn insert_forwarding_wait_step(
 }
 
 /// Plans the steps that create an attachment from scratch, with the default routes in `defaults`.
+/// `rules` are the firewall rules to add for its bridge, and `peer` is the other target of a veth
+/// pair.
 pub fn plan_attachment(
     record: &AttachmentRecord,
     defaults: &[DefaultRouteNextHop],
@@ -123,7 +126,8 @@ fn find_announce_step_index(steps: &[Step]) -> Option<usize> {
 }
 
 /// Plans the steps that give the record's interface `addresses`, the default routes in `defaults`,
-/// and all other routes of the record.
+/// and the record's sysctls and other routes. Routes whose gateway needs a lease that is still
+/// missing are left out.
 pub fn plan_addresses_and_routes(
     record: &AttachmentRecord,
     defaults: &[DefaultRouteNextHop],
@@ -158,6 +162,7 @@ pub fn plan_addresses_and_routes(
             .with_hint("specify only an IPv4 address, or the network's IPv4 subnet as --subnet"));
     }
 
+    // Add the policy routes and rules before the address announcement.
     let announce_index = find_announce_step_index(&steps).unwrap_or(steps.len());
     let policy =
         policy_routing_step::plan_route_and_rule_additions(record, netns_state).into_iter();
@@ -165,7 +170,8 @@ pub fn plan_addresses_and_routes(
     Ok(steps)
 }
 
-/// Simulates the effect of `steps` on a target's snapshot.
+/// Applies to a target's snapshot the `steps` that add addresses, add or delete routes, or set
+/// sysctls. Other steps are ignored.
 pub fn simulate_steps_on_snapshot(netns_state: &mut NetnsSnapshot, steps: &[Step]) {
     for step in steps {
         match step {

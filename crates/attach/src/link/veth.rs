@@ -1,4 +1,5 @@
-//! Handles the peer end of a veth pair between two targets.
+//! Handles the peer end of a veth pair between two targets. The pair has one record, under the
+//! target that was attached; the *peer* is the end in the other target.
 
 use std::iter;
 use std::time::Duration;
@@ -96,6 +97,7 @@ pub fn build_peer_end_record(
         return Err(Error::failed("the other end is not known"));
     };
 
+    // Choose the peer end's name.
     let peer = &peer_target.resolved_target;
     let target = &peer.target;
     let taken_names = list_ifnames_taken_in_peer_target(ctx, peer_target, pair_owner)?;
@@ -114,6 +116,7 @@ pub fn build_peer_end_record(
         Some(name) => name.clone(),
     };
 
+    // Check its addresses against the peer target's other links.
     let owner = ctx.attachment_id(target, &ifname);
     let addresses: Vec<_> = request
         .peer_addresses
@@ -228,8 +231,8 @@ pub fn restore_peer_sysctls(ctx: &Context, record: &AttachmentRecord) -> Result<
 }
 
 /// Returns the step that deletes a leftover peer end, whatever its name, before the pair is
-/// recreated. The end may still exist because the kernel deletes a dead namespace's links only
-/// after a delay.
+/// recreated, and removes that end from the peer's snapshot. The end may still exist because the
+/// kernel deletes a dead namespace's links only after a delay.
 pub fn plan_stale_peer_deletion(
     record: &AttachmentRecord,
     peer_target: &mut OpenVethPeerTarget,

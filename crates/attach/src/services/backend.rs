@@ -1,4 +1,5 @@
-//! Changes the services and the health of an attachment in place.
+//! Changes the services and the health of an attachment in place. An attachment that receives a
+//! service's connections is a *backend* of that service.
 
 use crate::{fabric_port, publish, record_update};
 use netpipe_base::Result;
@@ -74,7 +75,7 @@ pub fn edit_record_and_sync_router(
 }
 
 /// Records a backend's health, and updates this host's router. Returns the record, or `None` if the
-/// attachment is not a backend.
+/// attachment no longer exists or is not a backend.
 ///
 /// The health is an observation and not a request, so it is not rolled back if updating the router
 /// fails.

@@ -2,7 +2,8 @@
 //!
 //! Engines connect a container's networks one at a time. The container must be a backend only once
 //! in each tenant, and only one link publishes the ports. A backend's ports belong to its service,
-//! so services and ports go on the same link.
+//! so services and ports go on the same link. *Labelled* services and ports are those that the
+//! container's labels ask for.
 
 use std::net::IpAddr;
 
@@ -25,6 +26,7 @@ pub struct OtherContainerLink {
     /// The tenant in which the link is a backend, or `None` if it is not a backend.
     backend_in: Option<TenantName>,
     has_outbound_nat: bool,
+    /// The ports that the link publishes or has taken from the label.
     ports: Vec<PortMapping>,
 }
 
@@ -113,7 +115,8 @@ pub fn select_for_link(
     }
 }
 
-/// Returns the labelled services and ports that none of `links` has.
+/// Returns the labelled ports that none of `links` has, and the labelled services unless one of
+/// `links` is a backend.
 pub fn find_unassigned_services_and_ports(
     labelled: &ServicesAndPorts,
     links: &[OtherContainerLink],
@@ -157,8 +160,9 @@ pub fn list_engine_attachments_in_netns(
     Ok(links)
 }
 
-/// Adds this link's share of the labelled services and ports to a plugin's request. Returns the
-/// container's other links, for [`deregister_other_links_as_backends`].
+/// Adds this link's share of the labelled services and ports to a plugin's request. `is_last` says
+/// that the engine connects no further network. Returns the container's other links, for
+/// [`deregister_other_links_as_backends`], or no links if the labels ask for nothing.
 pub fn add_services_and_ports_to_request(
     ctx: &Context,
     labelled: &ServicesAndPorts,
@@ -228,8 +232,9 @@ pub fn connect_or_retry_without_ports<T>(
     Ok(value)
 }
 
-/// Removes the services from a container's other links in the same tenant as the new backend. A
-/// failure is only a warning, because the container is then merely counted twice.
+/// Removes the services from a container's other links that an engine created in the same tenant,
+/// with the same services, as the new backend. A failure is only a warning, because the container
+/// is then merely counted twice.
 pub fn deregister_other_links_as_backends(
     ctx: &Context,
     new: &AttachmentRecord,
@@ -268,8 +273,8 @@ pub fn list_service_addresses(
     Ok(addresses)
 }
 
-/// Sets an attachment's services. If the target has other links, also adds the reply routes for the
-/// services to the record; the following repair installs them.
+/// Sets an attachment's services. If the target has routes on other links, also adds the reply
+/// routes for the services to the record; the following repair installs them.
 pub(crate) fn set_services_and_reply_routes(
     ctx: &Context,
     open_target: &OpenTarget<'_>,

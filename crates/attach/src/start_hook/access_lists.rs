@@ -36,7 +36,8 @@ pub(super) fn apply_to_attachments(
 }
 
 /// Rejects the access lists of a container that gets no link from the hook, unless another link
-/// enforces them. A container without any network is allowed, because it may be attached later.
+/// enforces them or Docker may still connect it to a netpipe network. A container without any
+/// network is allowed, because it may be attached later.
 pub(super) fn check_enforceable(
     ctx: &Context,
     resolved_target: &ResolvedTarget,

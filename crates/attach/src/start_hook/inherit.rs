@@ -18,10 +18,10 @@ pub(super) struct InheritedRecord {
     after: AttachmentRecord,
 }
 
-/// Returns the records under the container's name. The records of an earlier container with that
-/// name are transferred to the new container and added to `inherited`. The earlier container has
-/// been deleted, or was renamed and may be removed once the new container runs. Its links are
-/// deleted when the new links are created.
+/// Returns the records under the container's name, except those of a plugin or of another engine.
+/// The records of an earlier container with that name are transferred to the new container and
+/// added to `inherited`. The earlier container has been deleted, or was renamed and may be removed
+/// once the new container runs. Its links are deleted when the new links are created.
 pub(super) fn take_over_same_name_attachments(
     ctx: &Context,
     resolved_target: &ResolvedTarget,
@@ -102,7 +102,8 @@ fn reject_container_name_in_two_engines(
     .with_hint("give this container another name; if the other one was deleted: netpipe gc"))
 }
 
-/// Moves a renamed container's records to its new name.
+/// Moves a renamed container's records to its new name, unless that name already has records. Skips
+/// a record whose old name is locked.
 fn move_records_after_rename(ctx: &Context, resolved_target: &ResolvedTarget) -> Result<()> {
     // Postpone the rename while the shared store is unreachable.
     let Some(registry) = ctx.records.up_to_date_registry()? else {
@@ -154,7 +155,7 @@ fn copy_record_with_target(record: &AttachmentRecord, target: &Target) -> Result
     Ok(renamed)
 }
 
-/// Returns the inherited records to the previous container, after the new container failed to
+/// Gives the inherited records back to the previous container, after the new container failed to
 /// start. The previous container may still be running under another name.
 pub(super) fn return_records_to_old_container(
     ctx: &Context,

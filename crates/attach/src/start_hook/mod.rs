@@ -1,5 +1,9 @@
 //! Attaches a container from an OCI hook while its engine starts it, before the container runs its
 //! first instruction.
+//!
+//! Each request, and each record that the hook created, holds the arguments that asked for it in
+//! `at_start`. Equal `at_start` values pair a request with the record of an earlier start. A
+//! *manual* attachment was created in another way, and has no `at_start`.
 
 mod access_lists;
 mod inherit;
@@ -34,6 +38,7 @@ pub fn attach_starting_container(
     with_error_context(&format!("cannot connect `{target}`"), || {
         let resolved_target = ctx.resolve_target(target, None)?;
         let _lock = ctx.lock_target(&resolved_target.target)?;
+        // Complete each request's access lists from the container's labels.
         let label_lists = labels::read_access_lists(ctx, &resolved_target)?;
         for request in &mut requests {
             let lists = request
@@ -54,6 +59,7 @@ pub fn attach_starting_container(
             &mut inherited,
         );
 
+        // After a failure, give the records back to the earlier container with this name.
         if result.is_err()
             && let Err(error) = inherit::return_records_to_old_container(ctx, &inherited)
         {
@@ -157,6 +163,8 @@ fn is_obsolete(record: &AttachmentRecord, requests: &[AttachRequest]) -> bool {
     !is_requested || has_moved_port
 }
 
+/// Attaches the requests in order. If one fails, removes the attachments and services that this
+/// start has created.
 fn attach_all_or_roll_back(
     ctx: &Context,
     resolved_target: &ResolvedTarget,
@@ -231,8 +239,9 @@ fn differs_from_request(record: &AttachmentRecord, request: &AttachRequest) -> b
         || record.service_names() != request.services
 }
 
-/// Pins a request to the interface that an earlier start created from the same options, even if the
-/// network has changed since.
+/// Pins a request to the interface that an earlier start created from the same arguments, and
+/// allows replacing it, if the request no longer matches that record, as after a change of the
+/// network.
 fn with_recorded_ifname(mut request: AttachRequest, records: &[AttachmentRecord]) -> AttachRequest {
     if request.ifname.is_some() {
         return request;
@@ -272,8 +281,8 @@ fn roll_back_new_attachments(
     error
 }
 
-/// Restores the container's other recorded attachments. A failure is only a warning, and
-/// `netpipe check` reports it later.
+/// Restores the container's other recorded attachments that are not yet in its new namespace. A
+/// failure of one is only a warning, and `netpipe check` reports it later.
 fn restore_manual_attachments(ctx: &Context, resolved_target: &ResolvedTarget) -> Result<()> {
     let cookie = resolved_target.netns.cookie()?;
     let registry = ctx.registry()?;
@@ -300,6 +309,7 @@ fn restore_manual_attachments(ctx: &Context, resolved_target: &ResolvedTarget) -
         if is_present {
             continue;
         }
+        // `true`: the repair recreates the link.
         if let Err(error) = check::repair_attachment_and_renewer(ctx, &record, true) {
             let ifname = &record.owner.ifname;
             let target = &record.owner.target;

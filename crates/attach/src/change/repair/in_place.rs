@@ -28,20 +28,20 @@ fn build_set_master_step(record: &AttachmentRecord, host: &HostSideState) -> Opt
     })
 }
 
-/// Returns the steps that repair one kind of drift. Returns no steps for drift that is repaired
-/// elsewhere, such as by `plan_ip_config_steps`.
+/// Returns the steps that repair one item of drift. Returns no steps for drift that is repaired
+/// elsewhere, such as by `plan_ip_config_steps`, or that cannot be repaired in place.
 fn drift_to_repair_steps(
     record: &AttachmentRecord,
     host: &HostSideState,
     netns_state: &NetnsSnapshot,
     drift: &Drift,
 ) -> Vec<Step> {
-    let dev = &record.owner.ifname;
+    let ifname = &record.owner.ifname;
     match drift {
-        Drift::Down(name) if name != dev => vec![Step::new_link_up(NetnsSide::Host, name)],
+        Drift::Down(name) if name != ifname => vec![Step::new_link_up(NetnsSide::Host, name)],
         Drift::NotInBridge(_) => Vec::from_iter(build_set_master_step(record, host)),
         Drift::Mtu(name, actual, expected) => vec![Step::SetMtu {
-            side: if name == dev {
+            side: if name == ifname {
                 NetnsSide::Target
             } else {
                 NetnsSide::Host
@@ -51,8 +51,8 @@ fn drift_to_repair_steps(
             before: *actual,
         }],
         Drift::Duplicate(ip) => vec![
-            Step::new_delete_address(NetnsSide::Target, dev, *ip),
-            Step::new_add_address(NetnsSide::Target, dev, *ip),
+            Step::new_delete_address(NetnsSide::Target, ifname, *ip),
+            Step::new_add_address(NetnsSide::Target, ifname, *ip),
         ],
         Drift::Mac(name) => {
             let before = netns_state.link(name).and_then(|link| link.mac);
@@ -139,6 +139,7 @@ pub(crate) fn plan_repair_steps(
     netns_state: &NetnsSnapshot,
 ) -> Result<Vec<Step>> {
     let to_steps = |item| drift_to_repair_steps(record, host, netns_state, item);
+    // With `None` as the old record, the host end's port security is set up from scratch.
     let is_port_as_recorded = !drift.iter().any(|item| matches!(item, Drift::Unsecured(_)));
     let mut steps = update::host_side_update_steps(is_port_as_recorded.then_some(record), record)?;
     steps.extend(drift.iter().flat_map(to_steps));
@@ -197,7 +198,7 @@ fn plan_ip_config_steps(
     drift: &[Drift],
     netns_state: &NetnsSnapshot,
 ) -> Result<Vec<Step>> {
-    let dev = &record.owner.ifname;
+    let ifname = &record.owner.ifname;
     let addresses: Vec<_> = drift
         .iter()
         .filter_map(|item| match item {
@@ -207,7 +208,7 @@ fn plan_ip_config_steps(
         .collect();
     // A link loses its routes when it goes down.
     let needs_routes = drift.iter().any(|item| match item {
-        Drift::Down(name) => name == dev,
+        Drift::Down(name) => name == ifname,
         item => matches!(item, Drift::NoRoute(..) | Drift::DefaultRouteOverridden(_)),
     });
 
@@ -218,8 +219,8 @@ fn plan_ip_config_steps(
     let all_steps =
         steps::plan_addresses_and_routes(&adjusted_record, &defaults, &addresses, netns_state)?;
     let is_needed = |step: &Step| match step {
-        Step::AddRoute(new) => needs_routes && !netns_state.has_route(dev, &new.route),
-        Step::DelRoute(displaced) => needs_routes && displaced.dev != *dev,
+        Step::AddRoute(new) => needs_routes && !netns_state.has_route(ifname, &new.route),
+        Step::DelRoute(displaced) => needs_routes && displaced.dev != *ifname,
         // Leave sysctls alone, because a chained CNI plugin may have set them. The exception is
         // `disable_ipv6`: no IPv6 address can be added while IPv6 is off.
         Step::SetSysctl { setting, .. } if cni_chain::allows_chained_plugins(record) => {
@@ -235,28 +236,28 @@ fn plan_ip_config_steps(
 
     // Add the connected subnet routes first, because gateways are reached through them.
     let on_link = |route| RouteWithIfName {
-        dev: dev.clone(),
+        dev: ifname.clone(),
         route,
     };
     let subnets = find_missing_connected_routes(record, netns_state).into_iter();
     let mut steps: Vec<_> = subnets.map(on_link).map(Step::AddRoute).collect();
     for step in all_steps.into_iter().filter(is_needed) {
         if let Step::AddRoute(new) = &step {
-            steps.extend(plan_deleting_changed_routes(dev, new, netns_state));
+            steps.extend(plan_deleting_changed_routes(ifname, new, netns_state));
         }
         steps.push(step);
     }
     Ok(steps)
 }
 
-/// Returns the steps that delete the routes on `dev` with the destination and metric of `new`. Such
-/// a route has another gateway than the recorded one.
+/// Returns the steps that delete the routes on `ifname` with the destination and metric of `new`.
+/// Such a route differs from the recorded one, usually in its gateway.
 fn plan_deleting_changed_routes(
-    dev: &IfName,
+    ifname: &IfName,
     new: &RouteWithIfName,
     netns_state: &NetnsSnapshot,
 ) -> Vec<Step> {
-    let index = netns_state.link(dev).map(|link| link.index);
+    let index = netns_state.link(ifname).map(|link| link.index);
     netns_state
         .routes
         .iter()
@@ -267,7 +268,7 @@ fn plan_deleting_changed_routes(
         })
         .map(|old| {
             Step::DelRoute(RouteWithIfName {
-                dev: dev.clone(),
+                dev: ifname.clone(),
                 route: old.clone(),
             })
         })

@@ -1,4 +1,9 @@
 //! Repairs an attachment: restores the recorded state that the kernel has lost.
+//!
+//! *Drift* is a difference between the record and the kernel. A *self-managed* container has
+//! `NET_ADMIN` and may change its own network configuration, as a VPN client does. *Displaced*
+//! routes and sysctls are those that the link replaced in the target; the record saves them, and a
+//! detach restores them.
 
 mod in_place;
 mod name_clash;
@@ -50,8 +55,8 @@ fn warn_if_firewall_blocks(ctx: &Context, drift: &[Drift]) {
 /// restores everything.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NetAdminRepairMode {
-    /// Only recreate a missing link: netpipe has already configured the link once, and the
-    /// container may have changed it since.
+    /// Leave the container's configuration alone, apart from recreating a missing link: netpipe has
+    /// already configured the link once, and the container may have changed it since.
     Skip,
     /// Add the routes and settings that the engine does not apply. The container's programs are
     /// already running.
@@ -61,6 +66,8 @@ pub enum NetAdminRepairMode {
 }
 
 impl NetAdminRepairMode {
+    /// Returns the drift that a repair in this mode should fix. Also updates `is_self_managed` in
+    /// the target's snapshot.
     fn find_drift(
         self,
         ctx: &Context,
@@ -121,10 +128,12 @@ impl NetAdminRepairMode {
 }
 
 /// Makes the kernel match `record`. `records` are all attachments of the target. Returns the
-/// updated record, or `None` if there was no drift.
+/// updated record, or `None` if the link had no drift. Shared objects on the host, such as the
+/// tenant's router, are repaired in either case.
 ///
 /// # Errors
-/// Fails if a step fails, after rolling the repair's steps back.
+/// Fails if a step fails, after rolling the repair's steps back. Also fails, with the repair kept,
+/// if another link has one of the record's routes.
 pub fn repair_attachment(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
@@ -154,6 +163,7 @@ pub fn repair_attachment(
         }
     }
 
+    // Repair the link itself.
     let repaired = loop {
         let outcome = try_repair_once(ctx, open_target, record, records, net_admin_mode);
         // Reset `is_self_managed` for the caller: its next steps are a user's request, which
@@ -220,6 +230,7 @@ fn try_repair_once(
         return recreate_link(ctx, open_target, record, records).map(Some);
     }
 
+    // Repair the existing link. Leases are slow, so request them after the lock is released.
     check_can_restore_vlan_filtering(ctx, open_target, record, &drift)?;
     check_lost_addresses_free(ctx, open_target, record, &drift)?;
 
@@ -256,8 +267,8 @@ fn check_can_restore_vlan_filtering(
     Ok(())
 }
 
-/// Fails if a neighbour has meanwhile taken an address that the repair would restore. Skipped for a
-/// moved NIC, which is not on the host and so cannot send probes.
+/// Fails if a neighbour has meanwhile taken an address that the repair would restore. Skipped if
+/// the bridge is missing, and for a moved NIC, which is not on the host and so cannot send probes.
 fn check_lost_addresses_free(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
@@ -296,7 +307,8 @@ fn apply_repair_steps(
     steps: &[Step],
 ) -> Result<AttachmentRecord> {
     let mut displaced = displaced_config::collect_from_steps(record, steps);
-    // Do not save the link's own changed routes: a detach must not restore them.
+    // Save only other links' routes for the detach to restore. A route of this link that the repair
+    // replaces is drift, and must not come back.
     displaced
         .routes
         .retain(|route| route.dev != record.owner.ifname);
@@ -443,7 +455,7 @@ fn plan_teardown_and_return_nic(
     Ok(steps)
 }
 
-/// Recreates a record's link, keeping its addresses.
+/// Recreates a record's link. The link keeps its addresses, unless its network has changed.
 fn recreate_link(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
@@ -510,6 +522,7 @@ fn recreate_link(
     )?
     .into_result()?;
 
+    // Free the addresses that a change of the network has dropped.
     let freed = find_freed_addresses(record, &pending);
     if !freed.is_empty() {
         ctx.registry()?.free_addresses(&active, &freed)?;
@@ -606,6 +619,7 @@ fn build_record_for_current_netns(
     record: &AttachmentRecord,
 ) -> Result<AttachmentRecord> {
     let mut pending = record.clone();
+    // The host end's derived name and MAC depend on the namespace's cookie.
     let cookie = open_target.netns_state.cookie;
     if record.kind.has_host_end() {
         let derived_name = names::derive_host_ifname(&record.owner, record.netns_cookie)?;
@@ -653,8 +667,8 @@ fn build_record_for_current_netns(
         // The process that the DNS settings refer to has exited. The DNS servers are recorded again
         // for the container's next process.
         pending.dns.take_if(|dns| dns.process.is_some());
-        // The record's `listing` describes an earlier run or another container. The agent writes a
-        // new `listing`.
+        // The record's `listing`, which the discovery API shows, describes an earlier run or
+        // another container. The agent writes a new `listing`.
         pending.listing = None;
         health::set_initial_status(ctx, open_target.resolved_target, &mut pending);
     }

@@ -17,7 +17,7 @@ use netpipe_spec::{IfName, LinkKind};
 use netpipe_tenants::{ConvergeScope, converge};
 
 /// Renames the attachment to a free interface name if its name is taken in the target's new
-/// namespace and was not requested explicitly. Also removes the remains of its link in the old
+/// namespace and `can_rename_interface` allows it. Also removes the remains of its link in the old
 /// namespace. Returns the renamed record, or `None` if nothing was renamed.
 pub fn rename_if_ifname_taken(
     ctx: &Context,
@@ -33,6 +33,7 @@ pub fn rename_if_ifname_taken(
         return Ok(None);
     }
 
+    // Choose a name that no link or record of the target has.
     let registry = ctx.registry()?;
     let veths = registry
         .attachments_with_peer_in(&record.owner.target)?
@@ -45,6 +46,7 @@ pub fn rename_if_ifname_taken(
         .netns_state
         .first_free_ifname(open_target.resolved_target, &taken_names);
 
+    // Delete the old link. A derived host end name follows the new interface name.
     if record.host_end().is_ok() {
         let cookie = record.netns_cookie;
         if record.host_ifname == Some(names::derive_host_ifname(&record.owner, cookie)?) {
@@ -68,7 +70,8 @@ pub fn rename_if_ifname_taken(
     Ok(Some(renamed))
 }
 
-/// Returns whether the interface can be renamed because nothing but the record depends on its name.
+/// Returns whether the interface can be renamed, because netpipe chose its `ethN` name and nothing
+/// but the record depends on that name.
 fn can_rename_interface(record: &AttachmentRecord) -> bool {
     let ifname = &record.owner.ifname;
     let number = ifname.as_str().strip_prefix("eth");
