@@ -19,7 +19,8 @@ pub enum ErrorKind {
     Unreachable,
     /// A program could not be run. Exit with this status, which follows the shell's convention.
     NotRun(i32),
-    /// A signal arrived and everything was undone. Exit 128 + the signal's number.
+    /// A signal arrived; everything was undone unless a hint says otherwise. Exit 128 + the
+    /// signal's number.
     Interrupted(i32),
 }
 
@@ -71,8 +72,7 @@ impl Error {
         Self::new(ErrorKind::NotRun(status), message)
     }
 
-    /// Creates the error for a signal that stopped the operation, after all changes were rolled
-    /// back.
+    /// Creates the error for a signal that stopped the operation.
     pub fn interrupted(signal: i32) -> Self {
         Self::new(ErrorKind::Interrupted(signal), "interrupted")
     }

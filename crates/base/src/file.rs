@@ -14,9 +14,11 @@ use crate::error::{Result, ResultExt as _};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FileMode {
+    /// Only the owner may read and write the file.
     Private,
     /// Everyone may read the file, unless the umask forbids it.
     Public,
+    /// The file gets exactly these permission bits, whatever the umask.
     Exact(u32),
 }
 
@@ -127,6 +129,7 @@ impl AtomicFile {
         })
     }
 
+    /// Renames the temporary file to the final path.
     pub fn commit(mut self, durability: Durability) -> io::Result<()> {
         if durability == Durability::Synced {
             self.file.sync_all()?;
@@ -148,7 +151,7 @@ impl AtomicFile {
 }
 
 /// Creates or replaces a file atomically. A symbolic link at `path` is replaced instead of
-/// followed.
+/// followed. Fails if `path` leads to something other than a regular file.
 pub fn write_atomically(
     path: &Path,
     bytes: &[u8],

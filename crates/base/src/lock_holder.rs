@@ -6,7 +6,8 @@ use std::io::{self, BufRead, BufReader};
 /// How often `/proc/locks` is read before giving up.
 const MAX_READS: usize = 3;
 
-/// Returns the PID that holds a flock(2) lock on the file with `inode`, if `/proc/locks` shows it.
+/// Returns the PID that holds a flock(2) lock on a file with the number `inode`, if `/proc/locks`
+/// shows it. The file system is not compared, so the result is only a hint.
 pub fn find_lock_holder_pid(inode: u64) -> Option<u32> {
     // Each read of `/proc/locks` resumes at a line number, so a lock that is released between two
     // reads hides another lock (`locks_start` in fs/locks.c). The buffer reads a whole page at a

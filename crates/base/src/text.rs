@@ -1,7 +1,7 @@
 //! Helpers for untrusted or user-supplied text.
 
-/// Makes untrusted text safe for a message: escapes control characters, and truncates it to 64
-/// characters.
+/// Makes untrusted text safe for a message: keeps its first 64 characters, escapes control
+/// characters, quotes and backslashes, and appends `…` if it was cut.
 pub fn escape_and_truncate(text: &str) -> String {
     const MAX_SHOWN_CHARS: usize = 64;
     let mut out: String = text
@@ -24,8 +24,8 @@ pub fn strip_bom(mut bytes: Vec<u8>) -> Vec<u8> {
     bytes
 }
 
-/// Returns the lines of a text with their line numbers, skipping empty lines and comments. A line
-/// may end with LF, CR LF or CR.
+/// Returns the trimmed lines of a text with their line numbers, from 1, skipping empty lines and
+/// lines that start with `#`. A line may end with LF, CR LF or CR.
 pub fn non_comment_lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
     let lines = text.trim_start_matches('\u{feff}').lines();
     let lines = (1..).zip(lines.flat_map(|line| line.split('\r')).map(str::trim));
