@@ -95,7 +95,7 @@ fn module_to_log_target(module: &str) -> String {
     }
 }
 
-/// Builds the log filter for a `TARGET=LEVEL,…` string.
+/// Builds the log filter for a `TARGET=LEVEL,…` string. An invalid string enables nothing.
 pub(super) fn build_target_filter(
     filter: &str,
 ) -> FilterFn<impl Fn(&Metadata<'_>) -> bool + use<>> {

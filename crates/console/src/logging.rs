@@ -24,7 +24,7 @@ pub fn init_cli_log(verbose: u8) {
 }
 
 /// Starts a server's log at `level`, unless [`init_cli_log`] has already started logging. With
-/// `NETPIPE_LOG_FORMAT=json`, uses [`init_json_log`].
+/// `NETPIPE_LOG_FORMAT=json`, uses [`init_json_log`], which passes each event to `write`.
 pub fn init_server_log(level: &str, write: fn(&Value)) {
     match std::env::var("NETPIPE_LOG_FORMAT").as_deref() {
         Ok("json") => init_json_log(level, write),

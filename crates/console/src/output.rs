@@ -27,6 +27,8 @@ const DEFAULT_TERMINAL_WIDTH: usize = 80;
 /// A column is truncated only if it is wider than this many characters.
 const MIN_TRUNCATED_WIDTH: usize = 15;
 
+/// The printer of one command. With `--json`, the methods for text and tables print nothing;
+/// without it, the methods for JSON print nothing.
 #[derive(Debug)]
 pub struct ConsolePrinter {
     json: bool,
@@ -135,7 +137,7 @@ impl Peaker for WidestColumnPicker {
 }
 
 /// Returns the width that tables must fit: `COLUMNS`, or else the terminal's width. Returns `None`
-/// if `COLUMNS` is unset and stdout is not a terminal.
+/// if `COLUMNS` has no valid width and stdout is not a terminal.
 fn terminal_width() -> Option<usize> {
     if let Ok(text) = std::env::var("COLUMNS")
         && let Ok(width) = text.parse::<usize>()
@@ -209,6 +211,7 @@ impl ConsolePrinter {
         self.json
     }
 
+    /// Writes bytes to stdout unchanged. A failure is kept for `take_write_error`.
     pub fn write_raw(&self, bytes: &[u8]) {
         let written = io::stdout().lock().write_all(bytes);
         if let Err(error) = written {
@@ -309,8 +312,9 @@ impl ConsolePrinter {
         self.print_line(line);
     }
 
-    /// Prints whether an object was `made`, `added` or `removed`. With `--json`, adds a boolean
-    /// field named `verb` to `object`. Otherwise prints a status word followed by `description`.
+    /// Prints whether an object was created, added or removed; `verb` is `made`, `added` or
+    /// `removed`. With `--json`, prints `object` with `changed` in a field of that name. Otherwise
+    /// prints a status word followed by `description`.
     pub fn print_change(
         &self,
         verb: &str,
@@ -336,7 +340,8 @@ impl ConsolePrinter {
         self.print_change(verb, changed, object, &format!("{kind} {name}"));
     }
 
-    /// Prints `values` as JSON with `--json`, and otherwise as a table.
+    /// Prints `values` as JSON with `--json`, and otherwise as a table. `header` has the column
+    /// names, separated by spaces.
     pub fn print_json_or_table<T: Serialize>(
         &self,
         header: &str,
@@ -357,9 +362,9 @@ impl ConsolePrinter {
         self.print_table_to_fit(header, &[], rows);
     }
 
-    /// Prints a table that fits `COLUMNS` or the terminal, dropping the `optional_columns` if
-    /// necessary. A pipe gets all columns and one line per row, because scripts split the lines
-    /// into fields.
+    /// Prints a table that fits `COLUMNS` or the terminal, dropping empty columns and the
+    /// `optional_columns` if necessary. Without `COLUMNS`, a pipe gets all columns and one line per
+    /// row, because scripts split the lines into fields.
     pub fn print_table_to_fit(
         &self,
         header: &[&str],
@@ -464,8 +469,8 @@ impl ConsolePrinter {
         format!("{style}{text}{style:#}")
     }
 
-    /// Creates a progress bar on stderr. It is hidden unless stderr is a terminal and there are at
-    /// least 8 items.
+    /// Creates a progress bar on stderr. It is hidden with `--json`, if stderr is not a terminal,
+    /// or if there are fewer than 8 items.
     pub fn progress_bar(&self, total: usize, message: &'static str) -> ProgressBar {
         if total < 8 || self.json || !io::stderr().is_terminal() {
             return ProgressBar::hidden();

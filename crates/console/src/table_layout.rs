@@ -34,7 +34,8 @@ impl HeaderAndRowCells {
         &self.rows[0]
     }
 
-    /// Drops empty columns, and then the `optional_columns` in order, while the table is too wide.
+    /// Drops empty columns other than the first, and then the `optional_columns` in order, while
+    /// the table is too wide. A cell with only `-` counts as empty.
     pub fn drop_columns_to_fit(&mut self, optional_columns: &[&str], max_width: usize) {
         let header = self.header().to_vec();
         let is_empty = |column: &usize| {
