@@ -39,8 +39,9 @@ pub fn matches_name_or_alias(record: &AttachmentRecord, target: &Target) -> bool
 
 impl Context {
     /// Returns the attachments on all hosts that a name refers to, this host's first. Returns
-    /// nothing if this host has a target with exactly that name. Reading all records is slow, so it
-    /// is done only for a name that would otherwise be an error.
+    /// nothing if this host has a target with exactly that name, or if its lookup fails for a
+    /// reason other than "not found" or "unreachable". Reading all records is slow, so it is done
+    /// only for a name that would otherwise be an error.
     pub fn find_by_alias_if_no_target(&self, target: &Target) -> Result<Vec<AttachmentRecord>> {
         let is_absent =
             |error: Error| matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Unreachable);
@@ -101,8 +102,8 @@ impl Context {
     /// Resolves a name to one local target, for a command that can use any replica of a service.
     pub fn resolve_any_local_replica(&self, target: &Target) -> Result<Target> {
         let records = self.find_by_alias_if_no_target(target).unwrap_or_default();
-        // Group the local containers by Compose service, or else by tenant. A single group counts
-        // as replicas.
+        // Group the local containers by Compose service, or else by tenant. If they form a single
+        // group, they are replicas and the first will do.
         let local_services: BTreeSet<_> = records
             .iter()
             .filter(|record| record.owner.host == self.host)

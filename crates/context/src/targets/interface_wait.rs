@@ -48,6 +48,7 @@ pub fn wait_until_any_ready<'n>(
 
     loop {
         interrupt.fail_if_interrupted()?;
+        // A timeout error names the interface that is closest to being ready.
         let mut most_advanced = None;
         for name in names {
             let link = link::find(&mut netlink, name.as_str()).or_fail_with(error_message)?;

@@ -6,8 +6,8 @@ use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{AttachmentSearchTerm, Target};
 
-/// Returns whether `name` is the attachment's IP address, MAC or host end. Each of these identifies
-/// one interface, whereas a link or a network matches everything connected to it.
+/// Returns whether `name` is the attachment's IP address, MAC, host end or router port. Each of
+/// these identifies one interface, whereas a link or a network matches everything connected to it.
 pub fn matches_ip_mac_or_host_ifname(
     record: &AttachmentRecord,
     name: &AttachmentSearchTerm,
@@ -41,7 +41,8 @@ fn matches_ip_network_or_tenant(record: &AttachmentRecord, name: &AttachmentSear
         || record.tenant.iter().any(|tenant| tenant.as_str() == text)
 }
 
-/// Returns whether `name` matches the attachment by anything other than its target's name.
+/// Returns whether `name` is the attachment's interface name, link, address, network, tenant,
+/// published port or alias. The target's own name does not count as an alias.
 fn matches_link_address_network_or_alias(
     record: &AttachmentRecord,
     name: &AttachmentSearchTerm,
@@ -69,7 +70,7 @@ fn record_to_both_end_views(record: AttachmentRecord) -> impl Iterator<Item = At
 
 impl Context {
     /// Reinterprets a target as a search term, such as a network or an alias, if it is a bare name
-    /// that no container has.
+    /// without attachments, and no container with that name is found.
     pub fn unknown_target_as_listed_name(
         &self,
         target: &Target,

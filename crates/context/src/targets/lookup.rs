@@ -1,4 +1,6 @@
-//! Finds a target: its engine, its namespace, and the name under which it is recorded.
+//! Finds a *target*, the container, process or namespace that netpipe attaches to: its engine, its
+//! namespace, and the name under which it is recorded. A *sandbox* is the namespace path or PID
+//! that an engine passed for a container.
 
 use std::path::Path;
 use std::time::Duration;
@@ -112,7 +114,8 @@ impl Context {
         }
     }
 
-    /// Finds a target's namespace, waiting at most `timeout` for the target to start.
+    /// Finds a target's namespace. Waits at most `timeout` for a container to start. If no engine
+    /// knows the container, falls back on the namespace in its records.
     pub fn resolve_target(
         &self,
         target: &Target,
@@ -122,6 +125,8 @@ impl Context {
             timeout,
             interrupt: self.interrupt.clone(),
         };
+        // In a plugin call, the engine has passed the namespace. Without one, the link stays on the
+        // host for the engine to move.
         if let Some(call) = self
             .origin
             .driver_call()
@@ -197,7 +202,8 @@ impl Context {
         Ok(target.clone())
     }
 
-    /// Returns the name under which the container with this ID or ID prefix is recorded.
+    /// Returns the name under which the container with this ID or ID prefix is recorded. Fails if
+    /// the prefix matches several containers.
     fn find_target_by_container_id(&self, prefix: &str) -> Result<Option<Target>> {
         let filters = [AttachmentFilter::ContainerId(prefix)];
         let mut matching: Option<AttachmentRecord> = None;

@@ -15,6 +15,8 @@ use netpipe_sys::process;
 /// warnings.
 pub fn enter_target_netns(ctx: &Context, target: &Target) -> Result<Vec<String>> {
     with_error_context(&format!("cannot run a program in `{target}`"), || {
+        // If the name is no target itself, it may stand for a single container on this host, such
+        // as a Compose service's replica.
         let resolved_target = ctx.resolve_target(target, None).or_else(|error| {
             match ctx.resolve_single_local_target(target)? {
                 replica if replica != *target => ctx.resolve_target(&replica, None),

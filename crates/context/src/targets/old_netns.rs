@@ -27,6 +27,8 @@ pub fn find_netns_with_stale_link(
     record: &AttachmentRecord,
 ) -> Result<Option<OldNetns>> {
     let is_removed_elsewhere = matches!(record.kind, LinkKind::Phys | LinkKind::Veth);
+    // Passing the record's own cookie only checks that the record is from this boot and has a
+    // cookie.
     let cookie = record.netns_cookie;
     if is_removed_elsewhere
         || record.host_end().is_ok()

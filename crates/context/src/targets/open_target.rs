@@ -20,11 +20,13 @@ pub struct OpenTarget<'a> {
     pub netns_state: NetnsSnapshot,
     pub target_netlink: NetlinkSocket,
     pub host_netlink: NetlinkSocket,
+    /// The other target of a veth pair. The caller opens it if it is needed.
     pub peer: Option<OpenVethPeerTarget>,
     /// The interfaces in this target that are peer ends of veth pairs, each with the ID of the
     /// pair's recorded end. This field is filled only when creating attachments.
     pub peer_veth_ends: Vec<(IfName, AttachmentId)>,
-    /// The number of times that another process took the chosen `auto` address first.
+    /// The number of earlier attempts that hit an address conflict, usually because another process
+    /// took the chosen `auto` address first.
     pub auto_address_retries: u32,
     /// The networks in which `auto` found no free address.
     pub exhausted_networks: Vec<NetworkName>,
@@ -34,7 +36,9 @@ pub struct OpenTarget<'a> {
 }
 
 impl<'a> OpenTarget<'a> {
-    /// Opens a target and reads its state, including the sysctls that `sysctl_keys` names.
+    /// Opens a target and reads its state, including the sysctls that `sysctl_keys` names. If the
+    /// engine will move the link into the container later, uses a placeholder snapshot and the
+    /// host's namespace.
     pub fn open(
         ctx: &Context,
         resolved_target: &'a ResolvedTarget,

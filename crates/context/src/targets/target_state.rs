@@ -13,14 +13,16 @@ use netpipe_sys::netns::Netns;
 /// The current state of a record's target.
 #[derive(Debug)]
 pub enum TargetState {
-    /// The target exists, and is the same container or namespace that was recorded.
+    /// The target exists, and is the same container or namespace that was recorded. A container may
+    /// have a new namespace after a restart.
     Here(Box<ResolvedTarget>),
     /// The target's name or path now refers to another namespace.
     Renewed(Box<ResolvedTarget>),
     /// The container was removed, and a new container runs under its name, perhaps from another
     /// image. A repair attaches the new container.
     Recreated(Box<ResolvedTarget>),
-    /// The container is not running. Its attachments are restored when it starts.
+    /// The container is not running, or its engine has not moved the link into it yet. Its
+    /// attachments are restored when it starts.
     Stopped,
     /// The target no longer exists and will not return. The string gives the reason.
     Gone(String),
@@ -124,8 +126,8 @@ pub fn query_both_ends_before_locking(
     query_for_record(ctx, record)
 }
 
-/// Queries the target's state and locks the record's ends, retrying if the record changed
-/// meanwhile. Returns `None` if the record was deleted.
+/// Queries the target's state and locks the record's ends, retrying if the target's namespace or
+/// the record's ends changed meanwhile. Returns `None` if the record was deleted.
 pub fn query_and_lock_attachment(
     ctx: &Context,
     expected: &AttachmentRecord,
@@ -239,6 +241,7 @@ fn inspect_container_cached(
     Ok(container)
 }
 
+/// Queries the state of a container through its engine, by its recorded ID if there is one.
 fn query_container_state(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -311,8 +314,9 @@ fn reject_if_engine_lost_data(
     )))
 }
 
-/// Returns whether the attachment's link still exists, and a process in its namespace is in a
-/// cgroup named after the container.
+/// Returns whether the attachment's namespace still has a process in a cgroup named after the
+/// container, and its host end, if it has one, still exists. Only the first process found in the
+/// namespace is examined, so the result is `false` for a namespace that is found by its name.
 fn has_link_and_container_process(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
     let Some(id) = record.container.as_deref() else {
         return Ok(false);
@@ -323,7 +327,7 @@ fn has_link_and_container_process(ctx: &Context, record: &AttachmentRecord) -> R
     }
 
     let netns_path = ctx.find_netns_path(record.netns_cookie);
-    // The path has the form /proc/PID/ns/net, so its grandparent is the process's directory.
+    // For a path of the form /proc/PID/ns/net, the grandparent is the process's directory.
     let process = netns_path
         .as_ref()
         .and_then(|netns_path| netns_path.ancestors().nth(2));
@@ -484,6 +488,8 @@ enum ReclaimRequester {
     Other,
 }
 
+/// Returns whether a target in the state `Gone` has certainly lost its namespace. See
+/// `may_reclaim_addresses_and_ports`.
 fn is_target_provably_gone(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -522,6 +528,7 @@ pub fn may_plugin_reuse_gone_targets_ips(ctx: &Context, record: &AttachmentRecor
     )
 }
 
+/// Queries the state of a target that is a namespace name, a path, a PID or a cgroup.
 fn query_netns_target_state(ctx: &Context, record: &AttachmentRecord) -> Result<TargetState> {
     match ctx.resolve_target(&record.owner.target, None) {
         Ok(resolved_target) => {
