@@ -31,6 +31,7 @@ pub(super) fn patch_nft_table_and_purge_old_ips(
         stale.pair_timeout,
     );
 
+    // Delete the addresses that former containers have resolved. A recreated table starts empty.
     if !patch.recreates_table {
         delete_set_elements_for_ips(
             patch.table_name(),
@@ -70,7 +71,8 @@ pub fn delete_conntrack_flows_of_ips(vacated: &BTreeSet<IpAddr>) -> Result<()> {
         .or_fail_with(|| "cannot delete stale conntrack entries".into())
 }
 
-/// Deletes the elements of the timeout sets `sets` whose key contains one of `addresses`.
+/// Deletes the elements of the timeout sets `sets` whose key contains one of `addresses`. Does
+/// nothing if the table is missing.
 fn delete_set_elements_for_ips(
     table: &'static str,
     sets: &[NftSet],

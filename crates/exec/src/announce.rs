@@ -29,7 +29,7 @@ impl Executor<'_> {
     }
 
     /// Waits for link events until a bridge port is forwarding, and returns whether that happened
-    /// before `deadline`. Returns true at once for a link that is not a bridge port.
+    /// before `deadline`. Returns true at once for a link that is missing or not a bridge port.
     pub(super) fn wait_for_forwarding_until(
         &mut self,
         port: &IfName,
@@ -96,6 +96,8 @@ impl Executor<'_> {
         }
     }
 
+    /// Sends a gratuitous ARP or an unsolicited neighbour advertisement for each address from
+    /// `dev`, once the link or its bridge `port` can send. Always returns `true`.
     pub(super) fn announce_addresses(
         &mut self,
         dev: &IfName,

@@ -1,7 +1,7 @@
 //! Runs the DHCP and SLAAC steps, whose results come from servers and routers.
 //!
-//! A method that runs a step returns whether it changed anything, so that a rollback undoes only
-//! real changes.
+//! A method that runs a step returns `false` if the step changed nothing, so that a rollback does
+//! not undo it.
 
 use std::cmp::Reverse;
 use std::net::{IpAddr, Ipv4Addr};
@@ -74,6 +74,7 @@ impl Executor<'_> {
         self.acquired_leases.clone()
     }
 
+    /// Takes the results of the requests that got no reply but were allowed to continue.
     pub fn take_unanswered_requests(&mut self) -> Vec<KeptLeaseOrNoReplyError> {
         std::mem::take(&mut self.unanswered)
     }
@@ -92,8 +93,8 @@ impl Executor<'_> {
             .or_fail_with(|| format!("cannot look up the link `{dev}`"))
     }
 
-    /// Requests a lease. Returns whether a server or router answered, in which case a rollback must
-    /// release the lease.
+    /// Requests a lease, and adds it to the acquired leases. Returns whether a server or router
+    /// answered, in which case a rollback must release the lease.
     fn request_lease(&mut self, request: &DhcpOrSlaacRequest) -> Result<bool> {
         let deadline = self.wait_for_port_and_get_deadline(request)?;
         self.dhcp_deadline = Some(deadline);
@@ -118,6 +119,8 @@ impl Executor<'_> {
                 .map(Some),
         };
 
+        // Without a reply, reuse the recorded lease, or go on without an address if the request is
+        // optional.
         match (response, fallback) {
             (Ok(None), Some((lease, response))) => {
                 self.acquired_leases.push(response);
@@ -160,6 +163,7 @@ impl Executor<'_> {
                 .with_hint("pass a longer --dhcp-timeout, or none"));
         }
 
+        // A timeout that the user chose includes the wait for the port. The default one starts now.
         let timeout_start = if request.is_user_timeout {
             start
         } else {
@@ -168,6 +172,9 @@ impl Executor<'_> {
         Ok(timeout_start + timeout)
     }
 
+    /// Renews the previous lease if the link still has its address, and otherwise requests a lease.
+    /// Returns `None` if no server answers and `has_fallback` says that the caller can reuse the
+    /// previous lease.
     fn request_dhcp4_lease(
         &mut self,
         request: &DhcpOrSlaacRequest,
@@ -294,6 +301,8 @@ impl Executor<'_> {
         Ok(())
     }
 
+    /// Requests a DHCPv6 lease. Returns `None` if no server answers and `has_fallback` says that
+    /// the caller can reuse the previous lease.
     fn request_dhcp6_lease(
         &mut self,
         request: &DhcpOrSlaacRequest,
@@ -302,15 +311,15 @@ impl Executor<'_> {
     ) -> Result<Option<DhcpOrSlaacResult>> {
         let client = &request.client;
         let interrupt = self.interrupt;
-        let link = self.require_ifindex(NetnsSide::Target, &client.dev)?;
+        let link_index = self.require_ifindex(NetnsSide::Target, &client.dev)?;
 
         self.target_netns()?.run_inside(|| {
-            let source = slaac::wait_for_link_local_address(link, deadline, interrupt)?;
+            let source = slaac::wait_for_link_local_address(link_index, deadline, interrupt)?;
             // Solicit a router advertisement too: a DHCPv6 server provides neither the link's
             // subnet nor its routers.
-            slaac::solicit_routers_best_effort(link, source);
+            slaac::solicit_routers_best_effort(link_index, source);
 
-            let client_config = build_dhcp6_client_config(client, link, source);
+            let client_config = build_dhcp6_client_config(client, link_index, source);
             let timeout = duration_until(deadline).max(Duration::from_secs(1));
             Ok(
                 dhcp6::request_lease(&client_config, timeout, has_fallback, interrupt)?
@@ -326,11 +335,11 @@ impl Executor<'_> {
     ) -> Result<Vec<SlaacAddress>> {
         let dev = &request.client.dev;
         let interrupt = self.interrupt;
-        let link = self.require_ifindex(NetnsSide::Target, dev)?;
+        let link_index = self.require_ifindex(NetnsSide::Target, dev)?;
 
         let addresses = self.target_netns()?.run_inside(|| {
-            let source = slaac::wait_for_link_local_address(link, deadline, interrupt)?;
-            slaac::solicit_and_await_addresses(link, source, deadline, interrupt)
+            let source = slaac::wait_for_link_local_address(link_index, deadline, interrupt)?;
+            slaac::solicit_and_await_addresses(link_index, source, deadline, interrupt)
         })??;
         if !addresses.is_empty() {
             return Ok(addresses);
@@ -344,6 +353,7 @@ impl Executor<'_> {
         ))
     }
 
+    /// Releases the lease that this executor acquired for `request`. This undoes the request.
     fn release_acquired_lease(&mut self, request: &DhcpOrSlaacRequest) -> Result<bool> {
         let lease = self
             .acquired_leases
@@ -352,13 +362,14 @@ impl Executor<'_> {
         self.send_lease_release(&request.client, lease)
     }
 
+    /// Sends a release for `lease`. Returns `false` if there is no lease, or the link is gone.
     fn send_lease_release(
         &mut self,
         client: &DhcpClientIdentity,
         lease: Option<LeaseToRelease>,
     ) -> Result<bool> {
         let Some(lease) = lease else { return Ok(false) };
-        let Ok(link) = self.cached_ifindex(NetnsSide::Target, &client.dev)? else {
+        let Ok(link_index) = self.cached_ifindex(NetnsSide::Target, &client.dev)? else {
             // The link no longer exists, so no release can be sent. The lease will expire on the
             // server.
             return Ok(false);
@@ -366,22 +377,26 @@ impl Executor<'_> {
 
         let next_hop = match &lease {
             LeaseToRelease::V4(binding, router) => {
-                self.find_next_hop_to_server(link, binding.server, *router)?
+                self.find_next_hop_to_server(link_index, binding.server, *router)?
             }
             LeaseToRelease::V6(_) => Ipv4Addr::UNSPECIFIED,
         };
 
         self.target_netns()?.run_inside(|| match &lease {
             LeaseToRelease::V4(binding, _) => dhcp::send_release(
-                &build_dhcp4_client_config(client, &client.dev, link),
+                &build_dhcp4_client_config(client, &client.dev, link_index),
                 binding,
                 next_hop,
             ),
             LeaseToRelease::V6(binding) => {
                 let deadline = Instant::now() + RELEASE_LINK_LOCAL_TIMEOUT;
                 let uninterrupted = Interrupt::default();
-                let source = slaac::wait_for_link_local_address(link, deadline, &uninterrupted)?;
-                dhcp6::send_release(&build_dhcp6_client_config(client, link, source), binding)
+                let source =
+                    slaac::wait_for_link_local_address(link_index, deadline, &uninterrupted)?;
+                dhcp6::send_release(
+                    &build_dhcp6_client_config(client, link_index, source),
+                    binding,
+                )
             }
         })??;
         Ok(true)
@@ -392,7 +407,7 @@ impl Executor<'_> {
     /// `router` from the lease.
     fn find_next_hop_to_server(
         &mut self,
-        link: u32,
+        link_index: u32,
         server: Ipv4Addr,
         router: Option<Ipv4Addr>,
     ) -> Result<Ipv4Addr> {
@@ -402,7 +417,7 @@ impl Executor<'_> {
 
         let matching_routes = routes
             .iter()
-            .filter(|route| route.link == link && route.destination.contains(server.into()));
+            .filter(|route| route.link == link_index && route.destination.contains(server.into()));
         let best =
             matching_routes.max_by_key(|route| (route.destination.prefix(), Reverse(route.metric)));
         Ok(match best.map(|route| route.gateway) {
@@ -424,8 +439,8 @@ impl Executor<'_> {
         })?
     }
 
-    /// Disables router advertisements on the link, and then deletes the addresses and routes that
-    /// it learned from them.
+    /// Stops the link from accepting router advertisements, and then deletes the addresses and
+    /// routes that it learned from them.
     fn disable_ra_and_flush_slaac(&mut self, dev: &IfName) -> Result<bool> {
         let key = format!("net/ipv6/conf/{dev}/accept_ra");
         let outcome = self
@@ -547,11 +562,11 @@ fn duration_until(deadline: Instant) -> Duration {
 pub fn build_dhcp4_client_config(
     client: &DhcpClientIdentity,
     dev: &IfName,
-    link: u32,
+    link_index: u32,
 ) -> Dhcp4ClientConfig {
     Dhcp4ClientConfig {
         dev: dev.clone(),
-        link,
+        link: link_index,
         mac: client.mac,
         id: client.id.clone(),
         hostname: client.hostname.as_ref().map(ToString::to_string),
@@ -560,12 +575,12 @@ pub fn build_dhcp4_client_config(
 
 pub fn build_dhcp6_client_config(
     client: &DhcpClientIdentity,
-    link: u32,
+    link_index: u32,
     source: std::net::Ipv6Addr,
 ) -> Dhcp6ClientConfig<'_> {
     Dhcp6ClientConfig {
         dev: &client.dev,
-        link,
+        link: link_index,
         source,
         duid: u128::from_be_bytes(client.duid),
         iaid: client.iaid,

@@ -1,7 +1,8 @@
 //! Runs steps, and rolls them back.
 //!
-//! A step is one planned change to the kernel. The target is the network namespace that an
-//! attachment is for. Each step that changes something pushes its inverse onto an undo stack.
+//! A *step* is one planned change to the kernel. The *target* is the network namespace that an
+//! attachment is for. When `run_steps` runs a step that changes something, it pushes the step's
+//! inverse, if there is one, onto an undo stack.
 
 use std::os::fd::OwnedFd;
 use std::time::Instant;
@@ -44,6 +45,7 @@ pub struct Executor<'a> {
     pub(super) router: Option<(String, RouterNetnsHandle)>,
     /// The leases and SLAAC addresses acquired so far.
     pub(super) acquired_leases: Vec<DhcpOrSlaacResult>,
+    /// The results of the DHCP requests that got no reply but were allowed to continue.
     pub(super) unanswered: Vec<KeptLeaseOrNoReplyError>,
     /// The deadline for replies to the most recent DHCP request. A retry after a declined lease
     /// keeps this deadline.
@@ -99,8 +101,8 @@ impl<'a> Executor<'a> {
         self.interrupt.fail_if_interrupted()
     }
 
-    /// Runs every step even if earlier steps fail, as needed for a teardown. Returns the failed
-    /// steps.
+    /// Runs every step even if earlier steps fail, as needed for a teardown. Records no undo steps,
+    /// and does not stop for a signal between steps. Returns the failed steps.
     pub fn run_steps_best_effort(&mut self, steps: &[Step]) -> FailedSteps {
         let mut failed = FailedSteps::new();
         for step in steps {
@@ -191,8 +193,8 @@ impl<'a> Executor<'a> {
             .map_err(|error| error.with_hint("it needs a kernel with CONFIG_NF_TABLES_NETDEV"))
     }
 
-    /// Runs one step. Returns whether it changed anything, so that a rollback undoes only real
-    /// changes.
+    /// Runs one step. Returns `false` if it is known to have changed nothing, so that a rollback
+    /// does not undo it. In a dry run, most steps are skipped and return `true`.
     pub(super) fn apply_step(&mut self, step: &Step) -> Result<bool> {
         if dry_run::is_enabled() && !step_checks_dry_run_itself(step) {
             return Ok(true);
@@ -226,8 +228,8 @@ impl<'a> Executor<'a> {
                 .delete()
                 .map(|()| true)
                 .or_fail_with(|| format!("cannot remove the port security of `{}`", port.name)),
-            // Report a change even if there was no table, because this step's undo is always
-            // needed.
+            // Report a change even if there was no table: this step's undo deletes the table that
+            // later steps create for the port.
             Step::DelUnusedPortTable(port) => PortIngressTable(port)
                 .delete_if_port_gone(self.host)
                 .map(|()| true)
@@ -268,7 +270,7 @@ impl<'a> Executor<'a> {
     }
 
     /// Returns a link's interface index. Indices are cached until a step deletes or moves a link.
-    /// The outer error means that the namespace no longer exists, and the inner error is the
+    /// The outer error means that the executor has no target namespace, and the inner error is the
     /// lookup's.
     pub(super) fn cached_ifindex(
         &mut self,

@@ -1,8 +1,8 @@
 //! Injects faults on demand, so that tests can prove that an operation is all or nothing.
 //!
-//! `NETPIPE_FAULT` is `fail:N`, `kill:N`, `int:N` or `stop:N`. It makes the process's Nth fault
-//! point fail, or raise SIGKILL, SIGINT or SIGSTOP. Outside tests the variable is unset, and a
-//! fault point costs one load.
+//! `NETPIPE_FAULT` is `fail:N`, `kill:N`, `int:N` or `stop:N`. It makes the process's Nth *fault
+//! point*, which is a call of `inject_if_due`, fail, or raise SIGKILL, SIGINT or SIGSTOP. Outside
+//! tests the variable is unset, and a fault point costs one load.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU32, Ordering};

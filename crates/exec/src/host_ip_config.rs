@@ -21,8 +21,8 @@ use netpipe_sys::signal::Interrupt;
 use netpipe_sys::{addr, announce, firewall, link};
 
 impl Executor<'_> {
-    /// Runs one step, and returns whether it changed anything. Adding an existing address or route,
-    /// or deleting a missing one, is no change, so a rollback leaves it alone.
+    /// Runs one step, and returns `false` if it changed nothing. Adding an existing address or
+    /// route, or deleting a missing one, is no change, so a rollback leaves it alone.
     pub(super) fn apply_host_ip_config_step(&mut self, step: &HostIpConfigStep) -> Result<bool> {
         let result = match step {
             HostIpConfigStep::AddAddress { dev, address } => {
@@ -187,7 +187,7 @@ fn delete_address_and_prefix_route(
 }
 
 /// Changes an IPv6 address's prefix length. The kernel cannot do that in place, so the address is
-/// deleted and added again.
+/// deleted and added again, and the routes that had it as their preferred source get it back.
 fn set_ipv6_prefix_length(
     netlink: &mut NetlinkSocket,
     link: u32,
@@ -198,7 +198,8 @@ fn set_ipv6_prefix_length(
     let mut replace_address = |old, new| -> KernelResult<()> {
         addr::delete(netlink, link, old)?;
         addr::add(netlink, link, new)?;
-        // Even with `nodad`, a new address is tentative until `addrconf_dad_work` has run.
+        // Retry on `EINVAL`: even with `nodad`, a new address is tentative until
+        // `addrconf_dad_work` has run.
         for route in &routes {
             retry_on_errno(&Interrupt::default(), libc::EINVAL, || {
                 route_prefsrc::restore_preferred_source(netlink, route)

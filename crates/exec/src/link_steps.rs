@@ -1,4 +1,5 @@
-//! Runs the basic link, address and route steps in the kernel.
+//! Runs the basic link, address and route steps in the kernel. A method that runs a step returns
+//! `false` if the step changed nothing, so that a rollback does not undo it.
 
 use std::os::fd::AsFd;
 
@@ -16,6 +17,8 @@ use netpipe_sys::netns::other_netns;
 use netpipe_sys::route;
 
 impl Executor<'_> {
+    /// Runs a step that needs only one kernel request. Steps that `apply_step` does not send here
+    /// are ignored.
     pub(super) fn apply_link_step(&mut self, step: &Step) -> Result<bool> {
         let result = match step {
             Step::AddBridge {
@@ -41,6 +44,8 @@ impl Executor<'_> {
                 side: NetnsSide::Target,
                 name,
             } => {
+                // Retry while the MAC is in use: a dead namespace's macvlan keeps it until the
+                // kernel deletes that link.
                 let interrupt = self.interrupt;
                 let netlink = self.netlink_for_side(NetnsSide::Target)?;
                 retry_on_errno(interrupt, libc::EADDRINUSE, || link::set_up(netlink, name))
@@ -83,6 +88,7 @@ impl Executor<'_> {
             .map_err(|error| link_step_error(step, error))
     }
 
+    /// Creates a veth pair from the host into the target, with its host end in the planned bridge.
     pub(super) fn create_host_veth_pair(&mut self, pair: &HostToTargetVeth) -> Result<bool> {
         let mut result = match (pair.master, &pair.bridge) {
             (None, Some(_)) => {
@@ -147,8 +153,8 @@ impl Executor<'_> {
     }
 
     /// Deletes a link if it has the MAC or the owner mark that it was created with. Any other link
-    /// with that name belongs to someone else and is left alone. Returns whether a link was
-    /// deleted.
+    /// with that name belongs to someone else and is left alone. In the target, also finds a
+    /// renamed link by its mark. Returns whether a link was deleted, or would be in a dry run.
     pub(super) fn delete_link_if_owned(
         &mut self,
         side: NetnsSide,
@@ -179,6 +185,8 @@ impl Executor<'_> {
         result
     }
 
+    /// Deletes several host links in one kernel operation, by first putting them into an unused
+    /// link group.
     pub(super) fn delete_host_links(&mut self, names: &[IfName]) -> Result<bool> {
         self.ifindex_cache.clear();
         let error_message = || format!("cannot delete {} links", names.len());
@@ -187,8 +195,8 @@ impl Executor<'_> {
         Ok(true)
     }
 
-    /// Deletes a link that netpipe created, if `is_unused` returns true for the link and the host's
-    /// links and addresses.
+    /// Deletes the host link `name` if `is_unused` returns true for the link and the host's links
+    /// and addresses. `description` names the kind of link in errors.
     pub(super) fn delete_link_if_unused(
         &mut self,
         description: &str,
@@ -226,6 +234,7 @@ impl Executor<'_> {
             Some(master) => format!("cannot add `{name}` to `{master}`"),
             None => format!("cannot remove `{name}` from its bridge"),
         };
+        // The master index 0 removes the link from its bridge.
         let index = match master {
             Some(master) => self.cached_ifindex(NetnsSide::Host, master)?,
             None => Ok(0),
@@ -240,14 +249,14 @@ impl Executor<'_> {
     pub(super) fn add_route(&mut self, new: &RouteWithIfName) -> Result<bool> {
         let interrupt = self.interrupt;
         let outcome =
-            self.with_netlink_and_ifindex(NetnsSide::Target, &new.dev, |netlink, link| {
+            self.with_netlink_and_ifindex(NetnsSide::Target, &new.dev, |netlink, link_index| {
                 let route = route::Route {
-                    link,
+                    link: link_index,
                     ..new.route.clone()
                 };
                 if route.source.is_some_and(|ip| ip.is_ipv6()) {
-                    // Even with `nodad`, a new address is tentative until `addrconf_dad_work` has
-                    // run.
+                    // Retry, because the source address is tentative until `addrconf_dad_work` has
+                    // run, even with `nodad`.
                     retry_on_errno(interrupt, libc::EINVAL, || route::add(netlink, &route))
                 } else {
                     route::add(netlink, &route)
@@ -260,9 +269,9 @@ impl Executor<'_> {
     /// Deletes a route in the target, and returns whether it existed.
     pub(super) fn delete_route(&mut self, old: &RouteWithIfName) -> Result<bool> {
         let outcome =
-            self.with_netlink_and_ifindex(NetnsSide::Target, &old.dev, |netlink, link| {
+            self.with_netlink_and_ifindex(NetnsSide::Target, &old.dev, |netlink, link_index| {
                 let route = route::Route {
-                    link,
+                    link: link_index,
                     ..old.route.clone()
                 };
                 route::delete(netlink, &route)

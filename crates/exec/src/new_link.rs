@@ -38,11 +38,13 @@ pub(super) fn retry_on_errno(
 
 impl Executor<'_> {
     pub(super) fn create_link_in_target(&mut self, spec: &NewTargetLink) -> Result<bool> {
-        let parent = match &spec.spec {
+        // A dummy has no parent, so its index is never used.
+        let parent_index = match &spec.spec {
             DummyOrSubinterfaceSpec::Dummy => Ok(0),
-            DummyOrSubinterfaceSpec::OnNic { parent, .. } => {
-                self.cached_ifindex(NetnsSide::Host, parent)?
-            }
+            DummyOrSubinterfaceSpec::OnNic {
+                parent: parent_index,
+                ..
+            } => self.cached_ifindex(NetnsSide::Host, parent_index)?,
         };
         let link = NewLinkParams {
             netns: Some(self.target_netns()?.as_fd()),
@@ -52,11 +54,11 @@ impl Executor<'_> {
             future_owner_mark: spec.creation_mark.as_deref(),
         };
 
-        let result = parent.and_then(|parent| match &spec.spec {
+        let result = parent_index.and_then(|parent_index| match &spec.spec {
             DummyOrSubinterfaceSpec::Dummy => new_link::add_dummy(self.host, &link),
             DummyOrSubinterfaceSpec::OnNic { mode, sources, .. } => {
                 retry_on_errno(self.interrupt, libc::EBUSY, || {
-                    new_link::add_macvlan_or_ipvlan(self.host, &link, parent, *mode, sources)
+                    new_link::add_macvlan_or_ipvlan(self.host, &link, parent_index, *mode, sources)
                 })
             }
         });
@@ -90,6 +92,7 @@ impl Executor<'_> {
             .map_err(|error| ipoib_creation_error(child, error))
     }
 
+    /// Deletes an IPoIB child in the target, unless the link with its name belongs to someone else.
     fn delete_ipoib_child(&mut self, child: &IpoibChild) -> Result<bool> {
         let name = &child.ifname;
         let error_message = || format!("cannot delete link `{name}`");

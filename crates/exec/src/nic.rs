@@ -1,4 +1,6 @@
 //! Runs the steps for links on a host NIC: VLAN links, the host shim, and routes through the shim.
+//! The *host shim* is the host's own macvlan or ipvlan, through which it reaches the containers on
+//! that NIC.
 
 use crate::Executor;
 use crate::kernel_error::wrap_kernel_error;
@@ -93,8 +95,8 @@ fn build_host_link_params<'a>(
     }
 }
 
-/// Adds the host route and its neighbour entry. If adding the route fails, removes the neighbour
-/// entry again.
+/// Adds the host route and, if `host_route` has a MAC, a permanent neighbour entry. If adding the
+/// route fails, removes the neighbour entry again.
 fn add_host_route_for_container(
     host: &mut NetlinkSocket,
     index: u32,

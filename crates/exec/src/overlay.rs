@@ -1,7 +1,8 @@
 //! Creates a fabric's tunnel links, and updates the routes to containers on other hosts.
 //!
-//! A fabric is a group of hosts that share tenants. The underlay is the namespace from which a
-//! tunnel sends its outer packets.
+//! A *fabric* is a group of hosts that share tenants. The *underlay* is the namespace from which a
+//! tunnel sends its outer packets. The *hub* is the namespace with the GRE or WireGuard links that
+//! carry a fabric's VXLAN traffic.
 
 use std::net::IpAddr;
 use std::os::fd::AsFd;
@@ -37,6 +38,8 @@ pub(super) fn create_tunnel_from_host_or_hub(
         .map_err(|error| tunnel_creation_error(desired, error))
 }
 
+/// Creates the link in `netns`, through a socket in the underlay. A link without `encap` is a
+/// WireGuard link.
 fn create_tunnel_or_wireguard_link(
     underlay: &mut NetlinkSocket,
     desired: &DesiredOverlayLink,
@@ -147,8 +150,9 @@ pub fn try_tunnel_in_scratch_netns(
         .public_key)
 }
 
-/// Sets a router's route to an address on another host, or deletes it if `route` is `None`. Reads
-/// nothing but one interface index, and uses a netlink port id whose events the agent ignores.
+/// Sets the route of the router namespace `netns` to an address on another host, or deletes it if
+/// `route` is `None`. Does nothing if the router or its VXLAN link is missing. Reads nothing but
+/// one interface index, and uses a netlink port id whose events the agent ignores.
 pub fn set_or_delete_remote_container_route(
     netns: &str,
     ip: IpAddr,

@@ -10,7 +10,7 @@ use netpipe_sys::{addr, ethtool, link};
 
 impl Executor<'_> {
     pub(super) fn apply_ovs_step(&mut self, step: &OvsStep) -> Result<bool> {
-        // Only the steps that add something can be interrupted: the other steps may be part of a
+        // Only adding a bridge or a port can be interrupted: the other steps may be part of a
         // rollback.
         let interruptible = self.interrupt;
         let uninterrupted = Interrupt::default();
@@ -106,6 +106,7 @@ impl Executor<'_> {
         Ok(value)
     }
 
+    /// Returns whether the host link exists and has an address other than an IPv6 link-local one.
     fn host_link_has_address(&mut self, name: &IfName) -> Result<bool> {
         let error_message = || format!("cannot read the addresses of `{name}`");
         let Some(host_link) = link::find(self.host, name.as_str()).or_fail_with(error_message)?

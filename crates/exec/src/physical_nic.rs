@@ -1,5 +1,5 @@
-//! Moves host NICs into a target and back. In any namespace, a NIC is identified by its owner mark,
-//! never by its name.
+//! Moves host NICs into a target and back. In any namespace, a NIC is found by its *owner mark*,
+//! the text that netpipe has put in its alias, because its name can change.
 
 use std::os::fd::AsFd;
 
@@ -57,6 +57,7 @@ impl Executor<'_> {
                 .with_hint("specify another name with --ifname"));
         }
 
+        // Move the NIC. A wireless NIC can only move together with its radio.
         let netns = netns
             .as_fd()
             .try_clone_to_owned()
@@ -104,6 +105,8 @@ impl Executor<'_> {
         result
     }
 
+    /// Moves the NIC back from the target if it is there, and restores its name and configuration
+    /// on the host. Returns `false` if the NIC is not found.
     fn return_nic_to_host(&mut self, nic: &NicMovedIntoTarget) -> Result<bool> {
         let error_message = || format!("cannot return `{}` to the host", nic.name);
         self.ifindex_cache.clear();
@@ -117,6 +120,7 @@ impl Executor<'_> {
             return Ok(false);
         };
 
+        // Rename the NIC, which must be down for that.
         if nic_link.name != nic.name.as_str() {
             if nic_link.up {
                 link::set_down_by_index(self.host, nic_link.index).or_fail_with(error_message)?;
@@ -156,6 +160,7 @@ impl Executor<'_> {
             .map_err(|error| nic_return_error(nic, error))
     }
 
+    /// Replaces the owner mark of a NIC that is back on the host with its original alias.
     fn restore_nic_alias(&mut self, nic: &NicMovedIntoTarget) -> Result<bool> {
         let Some(nic_link) = self.find_nic_by_owner_mark(NetnsSide::Host, nic)? else {
             return Ok(false);

@@ -8,8 +8,8 @@ use netpipe_registry::lease::AddressLease;
 use netpipe_sys::dhcp::{Dhcp4Lease, DhcpOrSlaacResult};
 use netpipe_sys::dhcp6::Dhcp6Lease;
 
-/// Rebuilds the reply that granted a lease. Its renew and rebind times are zero, so that the DHCP
-/// renewer immediately keeps trying any server.
+/// Rebuilds the reply that granted a lease, or returns `None` for a SLAAC address. Its renew and
+/// rebind times are zero, so that the DHCP renewer at once starts asking any server.
 pub(super) fn lease_to_server_reply(lease: &AddressLease) -> Option<DhcpOrSlaacResult> {
     lease_to_dhcp4_reply(lease)
         .map(DhcpOrSlaacResult::V4)

@@ -1,4 +1,5 @@
-//! Runs the steps that change a tenant's router or the host's NAT.
+//! Runs the steps that change a tenant's router or the host's NAT. A *router* is the named network
+//! namespace that connects a tenant's networks, and a *port* is its end of a veth pair.
 
 use std::io::ErrorKind;
 use std::os::fd::AsFd;
@@ -22,6 +23,8 @@ use netpipe_sys::route::{fwmark_route, static_route};
 use netpipe_sys::{addr, ethtool, fdb, neigh, sysctl};
 
 impl Executor<'_> {
+    /// Runs a step in the namespace `location`. Returns `false` if it is known to have changed
+    /// nothing.
     pub(super) fn apply_router_step(
         &mut self,
         location: &HostOrRouterNetns,
@@ -74,6 +77,8 @@ impl Executor<'_> {
     }
 }
 
+/// Runs a step in this thread's namespace, and then deletes the conntrack entries that it has made
+/// stale.
 fn run_step_and_delete_stale_flows(
     netlink: &mut NetlinkSocket,
     netns: &HostOrRouterNetns,
@@ -91,7 +96,8 @@ fn run_step_and_delete_stale_flows(
     Ok(changed)
 }
 
-/// Runs a step in this thread's network namespace, which `netlink` must belong to.
+/// Runs a step in this thread's network namespace, which `netlink` must belong to. `peer` is the
+/// namespace for the other end of a new port.
 fn apply_step_in_current_netns(
     netlink: &mut NetlinkSocket,
     step: &RouterStep,
@@ -214,14 +220,15 @@ fn nft_table_error(name: &str, error: KernelError) -> Error {
     }
 }
 
-/// Derives an interface index that the veth peer will not have. If both ends have the same index,
-/// the kernel takes up to a second to notice the carrier, and drops all packets meanwhile
-/// (`linkwatch_urgent_event` in net/core/link_watch.c).
+/// Derives an interface index that the veth peer is unlikely to have, by hashing the port's name to
+/// 31 bits. If both ends have the same index, the kernel takes up to a second to notice the
+/// carrier, and drops all packets meanwhile (`linkwatch_urgent_event` in net/core/link_watch.c).
 fn derive_ifindex_from_name(port: &IfName) -> u32 {
     link_creation_group_for_owner_mark(port.as_str()) >> 1
 }
 
-/// Applies one link, address, route or sysctl setting. Returns whether anything changed.
+/// Applies one link, address, route or sysctl setting. Returns `false` if the kernel reports that
+/// the object already exists, or if an optional sysctl is missing.
 fn apply_link_route_or_sysctl_setting(
     netlink: &mut NetlinkSocket,
     item: &NetnsConfigObject,
@@ -286,6 +293,8 @@ fn resolve_route_link(
     Ok(route.with_link(index))
 }
 
+/// Deletes an address, route, FDB entry or neighbour entry, or takes a link out of its bridge.
+/// Returns `false` for other settings, which are left as they are.
 fn delete_address_route_or_l2_entry(
     netlink: &mut NetlinkSocket,
     item: &NetnsConfigObject,

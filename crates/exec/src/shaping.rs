@@ -9,6 +9,8 @@ use netpipe_sys::netlink::{KernelError, KernelResult, NetlinkSocket};
 use netpipe_sys::qdisc::{self, NETEM_HANDLE, RootQdiscOwnership, ShapingQdiscs, TBF_HANDLE};
 
 impl Executor<'_> {
+    /// Sets a link's qdiscs. A root qdisc that another program installed is left alone: clearing
+    /// succeeds without a change, and setting fails.
     pub(super) fn apply_shaping_step(&mut self, step: &ShapingStep) -> Result<bool> {
         let ShapingStep { dev, desired, .. } = step;
         let error_message = || format!("cannot shape `{dev}`");
@@ -60,7 +62,7 @@ type QdiscResult = std::result::Result<(), (&'static str, KernelError)>;
 /// so that its queued packets are not lost.
 fn update_qdiscs(
     netlink: &mut NetlinkSocket,
-    link: u32,
+    link_index: u32,
     desired: &ShapingQdiscs,
     current: &ShapingQdiscs,
 ) -> QdiscResult {
@@ -74,46 +76,50 @@ fn update_qdiscs(
     let existing = if keeps_root {
         *current
     } else {
-        delete_root_qdisc(netlink, link, current).map_err(tag_error("qdisc"))?;
+        delete_root_qdisc(netlink, link_index, current).map_err(tag_error("qdisc"))?;
         ShapingQdiscs::default()
     };
 
+    // Set or delete the qdiscs that differ.
     if let Some(netem) = desired.netem
         && desired.netem != existing.netem
     {
-        qdisc::set_netem(netlink, link, &netem).map_err(tag_error("netem"))?;
+        qdisc::set_netem(netlink, link_index, &netem).map_err(tag_error("netem"))?;
     }
     match &desired.tbf {
-        Some(tbf) => {
-            qdisc::set_tbf(netlink, link, desired.netem.is_some(), tbf).map_err(tag_error("tbf"))
-        }
+        Some(tbf) => qdisc::set_tbf(netlink, link_index, desired.netem.is_some(), tbf)
+            .map_err(tag_error("tbf")),
         None if existing.netem.is_some() && existing.tbf.is_some() => {
-            let deleted = qdisc::delete_child_tbf(netlink, link);
+            let deleted = qdisc::delete_child_tbf(netlink, link_index);
             deleted.map(drop).map_err(tag_error("tbf"))
         }
         None => Ok(()),
     }
 }
 
-fn restore_qdiscs(netlink: &mut NetlinkSocket, link: u32, before: &ShapingQdiscs) -> QdiscResult {
+fn restore_qdiscs(
+    netlink: &mut NetlinkSocket,
+    link_index: u32,
+    before: &ShapingQdiscs,
+) -> QdiscResult {
     let tag_error = |error| ("qdisc", error);
     let qdiscs = qdisc::list(netlink).map_err(tag_error)?;
     update_qdiscs(
         netlink,
-        link,
+        link_index,
         before,
-        &qdisc::classify_root_qdisc_ownership(&qdiscs, link).netpipe_shaping(),
+        &qdisc::classify_root_qdisc_ownership(&qdiscs, link_index).netpipe_shaping(),
     )
 }
 
 fn delete_root_qdisc(
     netlink: &mut NetlinkSocket,
-    link: u32,
+    link_index: u32,
     current: &ShapingQdiscs,
 ) -> KernelResult<bool> {
     match (current.netem, current.tbf) {
-        (Some(_), _) => qdisc::delete_root(netlink, link, NETEM_HANDLE),
-        (None, Some(_)) => qdisc::delete_root(netlink, link, TBF_HANDLE),
+        (Some(_), _) => qdisc::delete_root(netlink, link_index, NETEM_HANDLE),
+        (None, Some(_)) => qdisc::delete_root(netlink, link_index, TBF_HANDLE),
         (None, None) => Ok(false),
     }
 }

@@ -58,9 +58,12 @@ impl ConntrackCleanup {
     }
 }
 
+/// Selects the conntrack flows that a step makes stale.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum StaleFlowFilter {
+    /// The flows of published ports or masqueraded subnets that have changed.
     Ports(PublishedPortChange),
+    /// The UDP flows and unanswered TCP flows to services whose backends have changed.
     Services(StaleServiceFlows),
     /// The outbound UDP flows to a subnet that was just added to the tenant.
     Rerouted(IpNetwork),
@@ -161,12 +164,15 @@ pub(super) struct PublishedPortChange {
     /// Each removed port: protocol, host port, and the destination that it was forwarded to.
     #[serde(rename = "gone")]
     removed_ports: BTreeSet<(L4Protocol, u16, SocketAddr)>,
+    /// The newly published UDP ports.
     new_udp: Vec<PortForward>,
     /// The subnets that are newly masqueraded.
     translated: Vec<IpNetwork>,
 }
 
 impl PublishedPortChange {
+    /// Builds the change from the set elements that a step removes and adds. Returns `None` if no
+    /// flow can become stale.
     fn from_element_changes<'e>(
         removed: impl IntoIterator<Item = &'e SetElement>,
         added: impl IntoIterator<Item = &'e SetElement>,
@@ -215,6 +221,7 @@ impl PublishedPortChange {
             return false;
         }
 
+        // A flow to a new UDP port is stale if it was not forwarded to that port's destination.
         let is_to_local = destination.ip().is_loopback() || local_ips.contains(&destination.ip());
         let should_be_forwarded = |forward: &PortForward| {
             let matches_port =
@@ -231,6 +238,7 @@ impl PublishedPortChange {
             return true;
         }
 
+        // A flow that leaves a newly masqueraded subnet is stale if its source was not translated.
         let is_masqueraded = |ip: IpAddr| self.translated.iter().any(|subnet| subnet.contains(ip));
         let is_outbound = is_masqueraded(flow.source.ip())
             && !is_masqueraded(flow.reply_source.ip())

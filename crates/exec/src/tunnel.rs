@@ -1,4 +1,5 @@
-//! Runs the tunnel steps in the kernel.
+//! Runs the tunnel steps in the kernel. A VXLAN link's *flood entry* is the FDB entry that sends
+//! broadcasts and frames for unknown MACs to one peer.
 
 use std::net::IpAddr;
 
@@ -98,6 +99,8 @@ impl Executor<'_> {
         tunnel::add(self.host, &params).map_err(|error| tunnel_creation_error(new, error))
     }
 
+    /// Deletes the tunnel if it has the owner mark `mark`, or has no mark yet and is in the link
+    /// group `group`.
     fn delete_tunnel_if_owned(
         &mut self,
         name: &IfName,
@@ -163,7 +166,8 @@ impl Executor<'_> {
     }
 
     /// Changes the MTU of one of netpipe's bridges from `before` to `mtu`, for the sake of its port
-    /// `tunnel`. Never raises it above the MTU of another port. Returns whether the MTU changed.
+    /// `tunnel`. Does nothing if its MTU is no longer `before`. When raising the MTU, stops at the
+    /// lowest MTU of the other ports. Returns whether the MTU changed.
     fn adjust_bridge_mtu(
         &mut self,
         name: &IfName,

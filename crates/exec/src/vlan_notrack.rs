@@ -61,7 +61,8 @@ fn write_nft_table_changes(snapshot: &VlanBridgeNotrackSnapshot) -> Option<Kerne
 }
 
 /// Creates, changes or deletes the notrack table to match the bridges. Each process checks the
-/// table again after writing, so the last of several concurrent writers leaves it correct.
+/// table again after writing, so the last of several concurrent writers leaves it correct. Succeeds
+/// without a table if the kernel does not support one.
 pub fn sync_nft_table_with_bridges(host: &mut NetlinkSocket) -> Result<()> {
     if dry_run::is_enabled() {
         return Ok(());

@@ -1,9 +1,10 @@
 //! Diverts a container's queries for Docker's DNS server to netpipe's sockets in that container's
 //! namespace.
 //!
-//! The packets bypass connection tracking, so Docker's DNAT skips them. As in
-//! [`crate::dns::port_redirect`], the container's own firewall sees only port 53, and cannot flush
-//! the table.
+//! Where the kernel allows rewriting ports, the packets bypass connection tracking, so Docker's
+//! DNAT skips them. Otherwise a DNAT rule runs before Docker's. As in
+//! [`crate::dns::port_redirect`], the container cannot flush the table, and with rewritten ports
+//! its own firewall sees only port 53.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::OwnedFd;
@@ -51,6 +52,7 @@ pub(super) fn delete_dns_conntrack_flows() {
     });
 }
 
+/// Builds the rule that exempts netpipe's own queries to Docker's DNS server.
 pub(super) fn build_forwarder_accept_rule() -> Vec<NftExpr> {
     vec![
         NftExpr::Within(PacketSide::Source, FORWARDER_SOURCE_IP.into()),
@@ -79,6 +81,7 @@ pub(super) fn build_query_nat_chain(priority: i32, action: &NftExpr) -> NftChain
     }
 }
 
+/// Builds the chains that divert queries by rewriting their port, without NAT.
 fn build_port_rewrite_chains() -> [NftChain; 4] {
     let mut sent = vec![build_forwarder_accept_rule()];
     let mut received = vec![build_forwarder_accept_rule()];

@@ -53,8 +53,8 @@ pub fn unblock_embedded_dns() -> Result<()> {
 }
 
 /// Returns the UDP and TCP ports at which netpipe must query Docker's DNS server. First restores
-/// Docker's NAT rules if they were removed but are needed. `None` means port 53, which the
-/// container's own rules may redirect elsewhere.
+/// Docker's NAT rules if they were removed but are needed. `None` means that netpipe must use port
+/// 53, which Docker's or the container's own rules translate.
 pub fn restore_nat_or_find_dns_ports() -> Option<[u16; 2]> {
     match docker_dns::read_nat_removal_state().ok()? {
         DockerDnsNatRemovalState::Unknown => return None,

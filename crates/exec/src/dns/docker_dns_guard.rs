@@ -1,6 +1,6 @@
-//! Blocks Docker's DNS server in a container whose outbound list restricts names, or whose tenant
-//! has an exit. That server queries a resolver on the host's loopback from the host's namespace,
-//! which would bypass both the list and the exit.
+//! Blocks Docker's DNS server in a container whose outbound access list restricts names, or whose
+//! tenant has an *exit*, a chosen path for its outbound traffic. That server queries a resolver on
+//! the host's loopback from the host's namespace, which would bypass both the list and the exit.
 //!
 //! Docker's server listens on 127.0.0.11, on a random UDP port and a random TCP port, to which
 //! Docker translates port 53. So a packet that still has port 53 at the input hook is one that
@@ -49,8 +49,8 @@ fn build_server_rule(
     NftRule { description, terms }
 }
 
-/// Builds the table: it accepts packets for netpipe's ports, and rejects all others to that
-/// address.
+/// Builds the table: it accepts packets for netpipe's ports on the address of Docker's DNS server,
+/// and rejects all other UDP and TCP packets to that address.
 fn build_docker_dns_reject_table(elements: BTreeSet<SetElement>) -> NftTable {
     let mut rules = Vec::new();
     for (transport, refusal) in [
@@ -122,7 +122,8 @@ impl DockerDnsRejectTableState {
         })
     }
 
-    /// Returns whether the table is in the state that the link with `port` needs.
+    /// Returns whether the table is in the state that the link with `port` needs: intact and
+    /// listing the link if `is_needed`, and otherwise not listing it.
     pub fn is_correct_for_link(&self, port: &IfName, is_needed: bool) -> bool {
         self.links.contains(&link_to_set_element(port)) == is_needed
             && (!is_needed || self.is_intact == Some(true))

@@ -8,7 +8,8 @@ use std::path::Path;
 use crate::dns::resolv_conf;
 use crate::dry_run;
 
-/// Replaces the first address of each pair with the second address, keeping the names.
+/// Replaces the first address of each pair with the second address, keeping the names. Only lines
+/// with a tab after the address, as engines write them, are changed.
 pub fn rewrite_addresses(path: &Path, pairs: &[(IpAddr, IpAddr)]) -> io::Result<()> {
     let (file, before) = resolv_conf::open_and_read(path, true)?;
     let after = replace_addresses_in_text(&before, pairs);

@@ -43,8 +43,10 @@ pub struct RedirectedServerAndClientIps {
 }
 
 pub struct DnsRedirectTable {
+    /// Keeps the table's socket in the file descriptor store, for the next DNS server process.
     _kept: StoredFdGuard,
     table: SocketOwnedTable,
+    /// The addresses that this process last wrote to the table.
     current: RedirectedServerAndClientIps,
 }
 
@@ -60,6 +62,7 @@ impl DnsRedirectTable {
                 &build_redirect_nft_chains(probe),
             )
         };
+        // "h" is the socket's name in the file descriptor store.
         let (socket, stored_fd) =
             fd_store::claim_or_create_fd("h", create).or_fail_with(error_message)?;
         Ok(Self {
@@ -69,6 +72,7 @@ impl DnsRedirectTable {
         })
     }
 
+    /// Replaces the addresses in the table's sets, unless they are unchanged.
     pub fn write_addresses(&mut self, desired: RedirectedServerAndClientIps) -> Result<()> {
         if desired == self.current {
             return Ok(());
@@ -203,8 +207,8 @@ fn build_redirect_nft_chains(probe: &[u8]) -> [NftChain; 4] {
     ]
 }
 
-/// Builds the rules that rewrite a port. `matches` must test that same port, so that only one of
-/// the rules applies to a packet.
+/// Builds the rules that rewrite a port. UDP gets an extra first rule, for packets without a
+/// checksum. `matches` must test that same port, so that only one of the rules applies to a packet.
 pub(super) fn build_port_rewrite_nft_rules(
     matches: &[NftExpr],
     transport: L4Protocol,

@@ -93,8 +93,8 @@ impl ResolvConf {
                 continue;
             };
 
-            // The marker is followed by netpipe's `nameserver` or `search` line. The first server
-            // counts.
+            // The marker is followed by netpipe's `nameserver` or `search` line. Only the first
+            // marked server is kept.
             let process = marker_suffix.strip_prefix(PID_COMMENT_PREFIX);
             let process = process.and_then(|number| number.trim().parse().ok());
             let is_netpipe_line =
@@ -156,8 +156,8 @@ fn strip_trailing_newline(text: &str) -> &str {
     text.strip_suffix('\n').unwrap_or(text)
 }
 
-/// Opens and reads a regular file without following symlinks. Opens it nonblocking, so that a file
-/// lease held by the container cannot stall netpipe.
+/// Opens and reads a regular file smaller than `MAX_FILE_BYTES`, unless `path` itself is a symlink.
+/// Opens it nonblocking, so that a file lease held by the container cannot stall netpipe.
 pub(super) fn open_and_read(path: &Path, writable: bool) -> io::Result<(File, String)> {
     let mut options = File::options();
     options.custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK);
