@@ -1,5 +1,6 @@
 //! `netpipe fabric leave`: removes this host from its fabric. Its containers keep running, and
-//! their records move to the local store.
+//! their records move to the local store. Before that, the host is *drained*: its service backends
+//! get no new connections.
 //!
 //! The local membership ends before the fabric removes the host. In between, a file records what
 //! remains to be done, in case the command is interrupted.
@@ -65,6 +66,7 @@ pub fn leave(
     let was_in_fabric =
         host.membership.is_some() || FabricFileName::Leaving.path(state_dir).exists();
 
+    // Leave, and note whether the fabric is known to no longer list this host.
     let is_removed = match &host.membership {
         Some(membership) => {
             let ctx = options.build_context(StoreAccessMode::Claim, interrupt.clone())?;
@@ -129,8 +131,8 @@ fn add_force_hint(error: Error, is_voter: bool) -> Error {
     }
 }
 
-/// Moves the records of the local copy into the embedded store. An earlier, failed `leave` may
-/// already have done so and deleted the copy.
+/// Moves the records of this host's local copy of the fabric's store into the embedded store. An
+/// earlier, failed `leave` may already have done so and deleted the copy.
 fn save_local_copy_to_embedded_store(host: &LockedLocalHost<'_>, ctx: &Context) -> Result<()> {
     let pairs = match ctx.records.open_local_copy() {
         Some(kv) => kv.get_prefix(&keys::root_prefix())?,
@@ -189,6 +191,7 @@ fn drain_and_leave(
         return Ok(false);
     }
 
+    // Read the fabric's hosts. If that fails, the reason may be that this host was removed.
     controller_process::start(state_dir)?;
     let hosts_and_ctx =
         wait_for_store(ctx).and_then(|ctx| Ok((FabricHosts::read(ctx.records.kv()?)?, ctx)));
@@ -205,6 +208,7 @@ fn drain_and_leave(
         }
     };
 
+    // The last host has nobody to hand over to (`true` is `is_last`).
     if hosts.0.len() == 1 {
         switch_store_and_deregister(host, &ctx, membership, true)?;
         return Ok(true);
@@ -342,7 +346,9 @@ pub(super) fn finish_interrupted_leave(host: &LockedLocalHost<'_>) -> Result<boo
     removed.map(|()| true).map_err(explain)
 }
 
-/// Removes this host from the fabric's store, and then deletes its key.
+/// Removes this host from the fabric's store, and then deletes its key. The last host instead
+/// deletes the fabric's records from an external etcd; a store that the fabric runs itself ends
+/// with that host.
 fn deregister_and_delete_key(
     host: &LockedLocalHost<'_>,
     PendingLeave {
@@ -395,8 +401,8 @@ fn write_leaving_flag(ctx: &Context, is_leaving: bool) -> Result<()> {
     update_record_with_cas(ctx.records.kv()?, &keys::vtep_key(&ctx.host), change)
 }
 
-/// Waits until this host is no longer a manager and has no store member. Returns its new context
-/// and membership.
+/// Marks this host as leaving, and waits until it is no longer a manager and has no store member.
+/// Returns its new context and membership.
 fn hand_over_manager_role(
     host: &LockedLocalHost<'_>,
     ctx: &Context,
@@ -443,7 +449,8 @@ fn has_given_up_manager_role(
 }
 
 /// Replaces the local store's contents with this host's part of `pairs`: its own records, the
-/// services of its backends, and the networks that it uses or had before it joined.
+/// services of its backends, and the networks that it uses or had before it joined. With
+/// `all_networks`, keeps all networks and services.
 fn replace_embedded_store_records(
     host: &LockedLocalHost<'_>,
     mut pairs: KeyValueMap,

@@ -1,9 +1,10 @@
 //! Finds a store that was recovered or restored elsewhere, by asking other hosts where the managers
 //! are.
 //!
-//! Any host asks while it cannot reach the store. A voter also asks before its store member starts,
-//! and asks the hosts that seem unreachable. Otherwise the former voters might keep a quorum of
-//! their own, and never notice that the real store has moved.
+//! Any host asks while it cannot reach the store. A voter (a host that runs a voting member of the
+//! store) also asks before its store member starts, and asks the hosts that seem unreachable.
+//! Otherwise the former voters might keep a quorum of their own, and never notice that the real
+//! store has moved.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
@@ -34,7 +35,8 @@ pub struct MovedStoreAddressPoller {
 impl MovedStoreAddressPoller {
     /// Queries some of `hosts` for the managers' addresses, and waits at most `wait` for the
     /// responses. A later response still takes effect: it changes the membership file, which wakes
-    /// the controller. `is_refused` means that this host cannot use the store.
+    /// the controller. Does nothing within `QUERY_INTERVAL` of the last round. `is_refused` means
+    /// that this host cannot use the store.
     pub fn poll_hosts_and_update_managers(
         &mut self,
         state_dir: &Path,
@@ -65,6 +67,7 @@ impl MovedStoreAddressPoller {
             });
         }
 
+        // A restored store may not know this host, so also ask to be readmitted.
         if is_refused
             && membership.fabric.epoch() > 0
             && !removed_hosts::is_this_host_removed(state_dir)
@@ -130,7 +133,8 @@ fn adopt_newer_fabric_record(
     Ok(())
 }
 
-/// Returns the fabric record of the host at `ip`, and whether that host is a manager.
+/// Returns the fabric record of the host at `ip`, and whether that host is a manager that has not
+/// been removed.
 fn sync_ca_and_ask_peer_for_fabric_record(
     state_dir: &Path,
     membership: &FabricMembership,

@@ -1,4 +1,5 @@
-//! A voter's store member: `netpipe kv serve`, run as a child process that exits with its parent.
+//! A host's member of the fabric's Raft store: `netpipe kv serve`, run as a child process that
+//! exits with its parent.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -43,8 +44,9 @@ pub fn read_member_id(state_dir: &Path) -> Option<u64> {
     serde_json::from_slice::<serde_json::Value>(&text).ok()?["member"].as_u64()
 }
 
-/// Moves the store member's data out of the fabric's directory, and returns its new path. The data
-/// may be the last copy of the store, so only the administrator deletes it.
+/// Moves the store member's data out of the fabric's directory, and returns its new path, or `None`
+/// if there is no data. The data may be the last copy of the store, so only the administrator
+/// deletes it.
 pub fn archive_data_dir(state_dir: &Path) -> Result<Option<PathBuf>> {
     let from = FabricFileName::Member.path(state_dir);
     if !has_raft_member_data(state_dir) {
@@ -85,6 +87,7 @@ fn build_member_flags(
     let fabric = &membership.fabric;
     let wildcard = default_route_prefix(membership.local).ip();
     let own_url = raft_peer_url(fabric, membership.address);
+    // Only the peers' URLs are known, so their names are placeholders.
     let peers = peer_urls
         .iter()
         .enumerate()
@@ -152,6 +155,7 @@ impl MemberProcess {
                 .or_fail_with(context)?;
         command.args(["kv", "serve"]).args(flags);
         command.stdout(Stdio::null()).stderr(log);
+        // `kv serve` also reads settings from these variables, which are meant for another etcd.
         for (name, _) in std::env::vars_os() {
             if name.as_encoded_bytes().starts_with(b"ETCD_") {
                 command.env_remove(name);

@@ -1,5 +1,5 @@
-//! Asks the managers whether this host was removed, or the CA was rotated. These are the two
-//! reasons why the store may refuse the host.
+//! Asks the managers whether this host was removed, or the CA was rotated. Either makes the store
+//! refuse the host.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -78,6 +78,8 @@ pub(super) fn sync_ca_and_match_token(state_dir: &Path, token: &JoinToken) -> Re
     is_known()
 }
 
+/// Asks one manager. Saves a removal in the file of removed hosts, or installs the new CA and
+/// certificate.
 fn sync_ca_and_removal_from_one_manager(state_dir: &Path, manager: SocketAddr) -> Result<()> {
     let identity = protocol::read_tls_identity(state_dir)?;
     let trusted = ca::read_trusted_digest(state_dir)?;
@@ -136,6 +138,8 @@ impl RemovalAndCaPoller {
     }
 }
 
+/// Polls the managers last received on `managers_rx`, with a growing delay. `None` pauses the
+/// polling.
 fn run_ca_and_removal_sync_loop(state_dir: &Path, managers_rx: &Receiver<Option<Vec<SocketAddr>>>) {
     let mut managers = None;
     let mut delay = MIN_QUERY_DELAY;

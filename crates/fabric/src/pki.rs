@@ -37,6 +37,7 @@ fn certificate_creation_error(cause: rcgen::Error) -> Error {
     Error::failed("cannot create a certificate").with_cause(cause)
 }
 
+/// Returns `N` random bytes. Panics if `N` is above 32.
 pub fn random_bytes<const N: usize>() -> Result<[u8; N]> {
     let bytes = ring::rand::generate::<[u8; 32]>(&ring::rand::SystemRandom::new());
     let bytes = bytes
@@ -59,7 +60,7 @@ pub fn pem_to_der(pem: &str) -> Result<CertificateDer<'static>> {
         .or_fail_with(|| "a certificate is damaged".into())
 }
 
-/// A host's public key.
+/// A P-256 public key, as an uncompressed point.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PublicKey(Vec<u8>);
 
@@ -117,7 +118,9 @@ pub fn self_signed_cert_for_joining_host(key: &KeyPair) -> Result<CertificateDer
     Ok(certificate.der().clone())
 }
 
+/// The fabric's certificate authority (CA), with its private key.
 pub struct CaSigner {
+    /// The CA's certificate, in PEM.
     pub certificate: String,
     issuer: Issuer<'static, KeyPair>,
 }
@@ -249,8 +252,8 @@ pub fn was_issued_since(
     ca: &CertificateDer<'_>,
     since: u64,
 ) -> bool {
-    // A certificate records no issue time, so test whether it was already valid just before
-    // `since`.
+    // A certificate records no issue time, but it is valid from `CERT_BACKDATE_SECS` before it. So
+    // test that it was not yet valid just before `since` minus that margin.
     let is_valid_at = |at| verify_certificate(certificate, &[], ca, at, None).is_ok();
     let just_before = since.saturating_sub(CERT_BACKDATE_SECS + 1);
     is_valid_at(unix_now_secs()) && !is_valid_at(just_before)

@@ -1,5 +1,6 @@
 //! The messages between fabric controllers (length-prefixed JSON), and a connection with limits on
-//! size and time.
+//! size and time. A *controller* is the process that keeps a host in its fabric, and a *manager* is
+//! a host that admits other hosts.
 
 use std::io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
 use std::io::{self, Read, Write};
@@ -82,7 +83,9 @@ pub enum RemovalOrCaChangeReply {
 
 #[derive(Serialize, Deserialize)]
 pub struct JoinHello {
+    /// The secret from the join token.
     pub secret: [u8; 16],
+    /// The token's expiry, in seconds since the Unix epoch.
     pub expires: u64,
     pub name: String,
     /// The joining host's current time, in seconds since the Unix epoch.
@@ -92,6 +95,7 @@ pub struct JoinHello {
 #[derive(Serialize, Deserialize)]
 pub struct JoinOffer {
     pub fabric: FabricRecord,
+    /// The CA's certificate, in PEM.
     pub ca: String,
     #[serde(default)]
     pub ca_history: CaRotationHistory,
@@ -127,8 +131,10 @@ pub struct JoinRequest {
 
 #[derive(Serialize, Deserialize)]
 pub struct JoinResponse {
+    /// The joining host's number in the fabric.
     pub number: u16,
     pub certificate: String,
+    /// The credentials of the external etcd, or `None` if the fabric runs its own store.
     pub etcd: Option<EtcdCredentials>,
 }
 
@@ -246,6 +252,7 @@ trait ReadWrite: Read + Write {}
 
 impl<T: Read + Write> ReadWrite for T {}
 
+/// A TLS connection to another controller. It starts with the limits for an unauthenticated peer.
 pub struct ControlChannel {
     tls: Connection,
     socket: LimitedTcpStream,
@@ -395,8 +402,8 @@ pub fn read_tls_identity(state_dir: &Path) -> Result<HostTlsIdentity> {
     })
 }
 
-/// Sends a request to the first manager that responds. Nothing is sent before the manager is
-/// authenticated.
+/// Sends a request to the first manager that responds. The request is not sent before the manager
+/// is authenticated against the CA with the digest `trusted`.
 pub fn call_first_reachable_manager<T: DeserializeOwned>(
     managers: &[SocketAddr],
     identity: &HostTlsIdentity,

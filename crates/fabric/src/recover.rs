@@ -51,6 +51,8 @@ pub(super) fn start_controller_and_probe_store(host: &LockedLocalHost<'_>) -> Re
     }
 }
 
+/// Asks the controller to restart this host's store member as the only voter, and waits for that.
+/// Fails if the store still works, or if this host has no copy of it.
 pub(super) fn recover_as_sole_voter(
     host: &LockedLocalHost<'_>,
     membership: &FabricMembership,

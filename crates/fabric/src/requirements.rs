@@ -71,6 +71,7 @@ impl FabricPreflightConfig {
         let hint = format!("first run: netpipe fabric init --advertise ADDRESS{option}");
         let address = address.map_err(|error| error.replace_hints(hint))?;
 
+        // The fabric's id is a placeholder: the real one is chosen when the fabric is created.
         let fabric =
             default_fabric_options(transport).build_fabric_record(HexBytes32([0; 32]), address)?;
         let planned = Self { fabric, etcd: None };

@@ -1,6 +1,6 @@
 //! TLS between controllers. The handshake only proves that each side has the key of its
-//! certificate. The peer is authenticated right afterwards, before any message is sent, so that a
-//! rejection can name its cause.
+//! certificate. The code that uses the connection authenticates the peer afterwards, where the
+//! request needs it, so that a rejection can name its cause.
 
 use std::sync::Arc;
 
@@ -29,6 +29,7 @@ pub struct HostTlsIdentity {
     pub key: KeyPair,
 }
 
+/// Accepts every certificate, but still verifies the handshake's signature.
 #[derive(Debug)]
 struct AcceptAnyCertVerifier(Arc<CryptoProvider>);
 

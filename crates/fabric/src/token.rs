@@ -26,6 +26,7 @@ pub struct JoinToken {
     /// The expiry time, in seconds since the Unix epoch. Only used to report "expired" after the
     /// manager has deleted the token.
     pub expires: u64,
+    /// The managers' control port.
     pub port: u16,
     pub managers: Vec<IpAddr>,
 }

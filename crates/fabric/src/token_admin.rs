@@ -11,7 +11,8 @@ use netpipe_spec::HexBytes32;
 use netpipe_store::{Kv as _, Op, Txn};
 
 impl FabricAdminClient {
-    /// Creates a join token that is valid for `seconds`, and deletes the expired tokens.
+    /// Creates a join token that is valid for `seconds`, and deletes the expired tokens. `uses`
+    /// limits how many hosts it admits; `None` means no limit.
     pub fn create_token(&self, seconds: u64, uses: Option<u32>) -> Result<JoinToken> {
         for (digest, token) in fabric::list_join_tokens(&self.kv)? {
             if token.expires < unix_now_secs() {

@@ -1,5 +1,6 @@
-//! This host in the underlay network: chooses its address and its path MTU, and publishes them in
-//! the store.
+//! This host in the *underlay*, the existing network that carries the fabric's tunnels: chooses its
+//! address and its path MTU, and publishes them in the store. They go into the host's *VTEP*
+//! (tunnel endpoint) record.
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -196,16 +197,17 @@ fn find_link_by_address(local: IpAddr) -> Result<Option<Link>> {
     }))
 }
 
-/// Returns the MTU of the interface that has the address `local`. Returns `None` for loopback,
-/// whose addresses are reached through other interfaces.
+/// Returns the MTU of the interface that has the address `local`. Returns `None` if no interface
+/// has it, and for loopback, whose addresses are reached through other interfaces.
 pub fn mtu_of_link_with_address(local: IpAddr) -> Result<Option<u32>> {
     let link = find_link_by_address(local)?;
     Ok(link.filter(|link| !link.is_loopback()).map(|link| link.mtu))
 }
 
-/// Chooses the interface to which the host's unencrypted fabric packets are pinned. It must lead to
-/// all other hosts, and either be a VPN interface or not carry the default route. An earlier choice
-/// is kept while the address or its routes are missing.
+/// Chooses the interface to which the host's unencrypted fabric packets are pinned, or `None` for
+/// no pinning, as with WireGuard. It must have the host's address, lead to all other hosts, and
+/// either be a VPN interface or not carry the default route. An earlier choice is kept while the
+/// address or its routes are missing.
 pub fn choose_pinned_vpn_or_secondary_link(
     membership: &FabricMembership,
     hosts: &FabricHosts,
@@ -254,6 +256,7 @@ pub fn choose_pinned_vpn_or_secondary_link(
         }
     }
 
+    // Pin the link only if the routes to all other hosts use it.
     let mut peers = membership.overlay_config().peer_hosts(hosts).peekable();
     let has_peers = peers.peek().is_some();
     let leads_to_all =
@@ -266,7 +269,8 @@ pub fn choose_pinned_vpn_or_secondary_link(
 }
 
 /// Chooses a new host's WireGuard port: the `requested` port, or else the first free port starting
-/// at the fabric's port. Returns `None` if the fabric's port is chosen.
+/// at the fabric's port. Returns `None` if the fabric's port is chosen, or if the fabric does not
+/// use WireGuard.
 pub fn choose_wireguard_port(
     ctx: &Context,
     fabric: &FabricRecord,
@@ -335,7 +339,8 @@ pub fn wireguard_port(membership: &FabricMembership) -> Option<u16> {
     port.filter(|_| membership.fabric.transport == FabricTransport::Wireguard)
 }
 
-/// Returns the host's LAN address, if the other hosts see a different address.
+/// Returns the host's LAN address, if the host is behind NAT or the other hosts see a different
+/// address.
 pub fn local_address_behind_nat(membership: &FabricMembership) -> Option<IpAddr> {
     (membership.behind_nat || membership.local != membership.address).then_some(membership.local)
 }
@@ -345,7 +350,7 @@ pub fn link_mtu_or_default(local: IpAddr) -> Result<u32> {
 }
 
 /// Returns the path MTU: the interface's MTU, unless pings show that the path to a peer has a lower
-/// MTU than both of its ends.
+/// MTU than both of its ends. `peers` holds each peer's address and MTU.
 pub fn probe_path_mtu(local: IpAddr, peers: &[(IpAddr, u32)]) -> Result<u32> {
     let link_mtu = link_mtu_or_default(local)?;
     let probe_narrower_path = |&(peer_ip, peer_mtu): &(IpAddr, u32)| {
@@ -374,9 +379,9 @@ pub fn probe_path_mtu(local: IpAddr, peers: &[(IpAddr, u32)]) -> Result<u32> {
 /// it is a clone of the other machine that writes the record.
 const MAX_ADDRESS_OVERWRITES: usize = 5;
 
-/// Returns the underlay address and MTU to use: the configured values if the host has that address,
-/// and otherwise the values for the route to the other hosts. Returns `None` if there is no such
-/// route, or if the host must wait for its pinned address.
+/// Returns the underlay address and MTU to use: the originally chosen or else the current ones, if
+/// the host has that address, and otherwise the values for the route to the other hosts. Returns
+/// `None` if there is no usable route, or if the host must wait for its pinned address.
 pub fn desired_address_and_mtu(
     membership: &FabricMembership,
     hosts: &FabricHosts,
@@ -458,6 +463,7 @@ impl VtepPublisher {
             return Ok(());
         }
 
+        // Stop competing with another machine that keeps writing its own address into this record.
         let previous = self.0.filter(|(ip, _)| *ip == membership.address);
         let overwrites = previous.map_or(0, |(_, overwrites)| overwrites);
         let is_overwrite = stored.address != membership.address;

@@ -28,7 +28,8 @@ pub struct DailyBackupScheduler {
 }
 
 impl DailyBackupScheduler {
-    /// Creates today's backup unless it exists, and deletes outdated backups.
+    /// Creates today's backup unless it exists or the last attempt was too recent, and then deletes
+    /// outdated backups.
     pub fn back_up_and_prune(
         &mut self,
         admin: &FabricAdminClient,
@@ -37,6 +38,7 @@ impl DailyBackupScheduler {
         membership: &FabricMembership,
         hosts: &FabricHosts,
     ) -> Result<()> {
+        // Name the file after the day, the fabric, and a digest of the hosts' keys and the CA.
         let keys: Vec<_> = hosts.0.values().map(|(node, _)| node.key).collect();
         let state =
             HexBytes32::sha256(&encode(&(keys, ca::read_trusted_digest(state_dir)?))?).to_string();
@@ -105,8 +107,8 @@ fn list_backups(state_dir: &Path, membership: &FabricMembership) -> Vec<PathBuf>
     backups
 }
 
-/// Returns the backups that `latest` makes obsolete: other backups of the same day, and the oldest
-/// backups beyond the `RETENTION_DAYS` that are kept.
+/// Returns the backups that `latest` makes obsolete: other backups of the same day, and all but the
+/// newest `RETENTION_DAYS - 1` of the rest. `backups` must be sorted oldest first.
 fn select_outdated(backups: Vec<PathBuf>, latest: &Path) -> Vec<PathBuf> {
     let day = |path: &Path| {
         file_name_str(path)

@@ -50,6 +50,8 @@ pub struct HostListSnapshot {
 }
 
 impl HostListSnapshot {
+    /// Reads this host's own list from its state directory. A file that cannot be read counts as
+    /// empty.
     pub fn read(state_dir: &Path, membership: &FabricMembership) -> Self {
         let saved = MeshStateFileContents::read(state_dir).unwrap_or_default();
         Self {
@@ -66,7 +68,8 @@ impl HostListSnapshot {
 pub type HostListsByRespondingHost = BTreeMap<HexBytes32, HostListSnapshot>;
 
 /// Fetches the host list of every host that the backup or another response names, except hosts
-/// behind NAT. The directory `stage` has a manager certificate issued by `ca`.
+/// behind NAT. `responses` holds the lists that are already known. The directory `stage` has a
+/// manager certificate issued by `ca`. The result leaves out the responses of removed hosts.
 pub fn fetch_all_host_lists(
     stage: &Path,
     ca: &FabricCa,
@@ -113,8 +116,9 @@ pub fn fetch_all_host_lists(
     filter_out_removed_responders(backup, responses)
 }
 
-/// Fetches the host list from the host at `ip`. Returns `None` if no host of this fabric responds
-/// there, and an error if that host would reject the restored manager.
+/// Fetches the host list from the host at `ip`, and returns it with the digest of that host's key.
+/// Returns `None` if no host of this fabric gives a plausible answer there, and an error if that
+/// host would reject the restored manager.
 fn fetch_host_list_from_host(
     stage: &Path,
     ca: &FabricCa,
@@ -126,6 +130,8 @@ fn fetch_host_list_from_host(
         ControlChannel::connect_unverified(address, &protocol::read_tls_identity(stage).ok()?)
             .ok()?;
 
+    // Check that the host's certificate chains to `ca`, and that `ca` itself issued it. Another
+    // issuer means that the CA was replaced.
     let chain = channel.peer_certificate_chain();
     let trusted = pki::pem_to_der(&ca.certificate).ok()?;
     let (certificate, issuers) = chain.split_first()?;

@@ -32,7 +32,7 @@ pub struct BackupWithCurrentHostsAndCa<'b> {
 impl FabricAdminClient {
     /// Writes the backup into this store, with the host of `membership` as its manager. An etcd
     /// that still has the fabric keeps its records, which are newer than the backup's. The fabric's
-    /// settings are written after the other records, so that a repeated call finishes an
+    /// settings are written after the backup's records, so that a repeated call finishes an
     /// interrupted import.
     pub(super) fn import_backup(
         &self,
@@ -45,11 +45,13 @@ impl FabricAdminClient {
             removed,
             ..
         } = contents;
+        // Only a store without the fabric's record needs the backup's keys.
         let is_lost = fabric::read_fabric_record(&self.kv)?.is_none();
         if is_lost {
             self.put_missing_keys(backup)?;
         }
 
+        // Register this host, with its own records if it is new to the fabric.
         let own_key = self.register_restoring_host(hosts, &membership.name)?;
 
         if let Some((join_request, key)) = contents.newcomer.as_ref().zip(own_key) {
@@ -65,6 +67,7 @@ impl FabricAdminClient {
             self.add_joining_host(&joining_host, join_request)?;
         }
 
+        // Record the removed hosts, and then the other hosts.
         for (key, record) in &removed.0 {
             self.kv
                 .put(&keys::removed_host_key(*key), &encode(record)?)?;
@@ -128,6 +131,7 @@ impl FabricAdminClient {
             self.add_host_if_missing(name, records)?;
         }
 
+        // The host name is empty, because each deletion names its host itself.
         let registry = Registry::new(&self.kv, "");
         for (name, (node, _)) in &contents.backup.hosts().0 {
             let is_taken_over = name == local_host && contents.newcomer.is_some();
@@ -139,9 +143,9 @@ impl FabricAdminClient {
         Ok(())
     }
 
-    /// Writes the backup's keys that the store lacks, except the fabric's settings and host
-    /// records. Existing keys are kept, because running hosts may have republished records to an
-    /// etcd that lost its data.
+    /// Writes the backup's keys, except the fabric's settings and host records. Keys that already
+    /// exist below netpipe's prefix are kept, because running hosts may have republished records to
+    /// an etcd that lost its data.
     fn put_missing_keys(&self, backup: &FabricBackup) -> Result<()> {
         let response = self.kv.range(&RangeRequest {
             keys_only: true,

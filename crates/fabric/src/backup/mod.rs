@@ -81,8 +81,9 @@ fn should_back_up_key(key: &[u8]) -> bool {
         && !key.starts_with(&keys::all_hosts_marks_and_queries_prefix())
 }
 
-/// Reads the store at a single revision: every key of the fabric's own store, or only netpipe's
-/// keys of an external etcd, which others may share.
+/// Reads the store at a single revision: all of the fabric's own store, or only netpipe's prefixes
+/// of an external etcd, which others may share. Skips keys with a lease, and those that
+/// `should_back_up_key` rejects.
 fn read_store_into_backup(
     admin: &FabricAdminClient,
     state_dir: &Path,
@@ -117,6 +118,7 @@ fn read_store_into_backup(
                 revision = page.revision;
             }
 
+            // The next page starts at the last key plus a zero byte, its immediate successor.
             let next_key = match page.kvs.last() {
                 Some(last) if page.more => Some([&last.key[..], b"\0"].concat()),
                 _ => None,

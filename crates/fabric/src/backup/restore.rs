@@ -1,8 +1,13 @@
 //! `netpipe fabric restore`: creates a new store from a backup, with this host as its manager.
 //!
 //! The store is built in a staging directory and on separate ports, so that no host sees it half
-//! built and a failure changes nothing. The other hosts learn of it from this host's controller,
-//! and then republish the records that they have created since the backup.
+//! built and a failure changes nothing. Only an external etcd cannot be staged. The other hosts
+//! learn of the new store from this host's controller, and then republish the records that they
+//! have created since the backup.
+//!
+//! An *epoch* is one incarnation of the fabric's store; hosts follow the one with the latest
+//! generation. A host's *membership* is its local file that describes its place in the fabric. Its
+//! *VTEP* record has the address of its tunnel endpoint.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -52,6 +57,7 @@ pub struct FabricRestoreOutcome {
     pub missing: Vec<String>,
 }
 
+/// Restores the fabric from the backup at `path`, and waits for the other hosts to reconnect.
 pub fn restore(
     options: &HostGlobalOptions,
     path: &Path,
@@ -114,7 +120,9 @@ struct StagedStore {
     membership: FabricMembership,
     /// The WireGuard private key, if this host is new to the fabric.
     wireguard: Option<HexBytes32>,
+    /// The number of attachments and networks that a host new to the fabric brought along.
     imported_count: usize,
+    /// The names of the hosts that answered the query for their host lists.
     responding_hosts: BTreeSet<String>,
 }
 
@@ -193,6 +201,7 @@ impl<'a> RestoreStagingDir<'a> {
         let responding_hosts: BTreeSet<_> =
             responding_hosts.map(|(name, _)| name.to_owned()).collect();
 
+        // Work out this host's membership, and check that the old store is really down.
         let mut membership = match &host.membership {
             Some(membership) => self.stage_updated_membership(membership, underlay_options)?,
             None => self.build_new_host_membership(&hosts, underlay_options)?,
@@ -212,6 +221,7 @@ impl<'a> RestoreStagingDir<'a> {
             .begin_epoch(membership.address, unix_now_secs());
         membership.votes = membership.etcd.is_none();
 
+        // Write the backup, with the current hosts and this host as a manager, into the new store.
         let mut contents = BackupWithCurrentHostsAndCa {
             backup,
             hosts,
@@ -369,6 +379,7 @@ impl<'a> RestoreStagingDir<'a> {
             return Err(removed_hosts::host_removed_error());
         }
 
+        // A host that is already in the fabric keeps its record, with its current address.
         let previous = contents.hosts.0.remove(name);
         if self.host.membership.is_some() {
             let (_, vtep) = previous
@@ -383,6 +394,7 @@ impl<'a> RestoreStagingDir<'a> {
             return Ok(None);
         }
 
+        // A new host replaces a host with its name, unless that host is running.
         if let Some((previous, vtep)) = previous.filter(|(previous, _)| previous.key != key) {
             if responding_hosts.contains(name) {
                 return Err(Error::conflict(format!(
@@ -433,6 +445,8 @@ impl<'a> RestoreStagingDir<'a> {
         admin.import_backup(contents, membership)
     }
 
+    /// Imports `contents` into the external etcd, unless it holds another fabric, a manager still
+    /// uses it, or its CA is unknown.
     fn import_into_external_etcd(
         &self,
         membership: &FabricMembership,
@@ -578,7 +592,8 @@ fn store_still_works_error() -> Error {
     )
 }
 
-/// Returns the CA that the other hosts trust: the backup's, or this manager's own if that is newer.
+/// Returns the CA to restore with: the backup's, unless this host trusts a newer one. In that case
+/// returns this host's own CA, and fails if this host lacks its key.
 fn choose_backup_or_newer_local_ca(
     host: &LockedLocalHost<'_>,
     backup: &FabricBackup,
@@ -622,8 +637,8 @@ fn find_free_port_range(local: IpAddr) -> Result<u16> {
     port.ok_or_else(|| Error::failed("no TCP port is free"))
 }
 
-/// Waits for the agents of the `running` hosts to reconnect, and returns all hosts that are still
-/// missing.
+/// Waits up to `HOST_RECONNECT_TIMEOUT` for the agents of the `running` hosts to reconnect, and
+/// returns all other hosts whose agent is still missing.
 fn wait_for_hosts_to_reconnect(
     EnrolmentOutcome { ctx, .. }: &EnrolmentOutcome,
     running: &BTreeSet<String>,

@@ -1,5 +1,5 @@
-//! The acting manager's work: it runs the steps from `role_planner`, and announces the managers'
-//! addresses.
+//! The work of the *acting manager*, the one manager that assigns the roles: it runs the steps from
+//! `role_planner`, and announces the managers' addresses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -28,17 +28,19 @@ const NOTIFY_INTERVAL: Duration = Duration::from_secs(5);
 
 const MAX_NOTIFIED_HOSTS_PER_ROUND: usize = 16;
 
-/// The acting manager's timers. They start from zero when another manager takes over.
+/// The acting manager's timers. They are kept in memory, so a manager that takes over has its own.
 #[derive(Default)]
 pub struct HostOutageAndStartupTimers {
+    /// For each host whose agent is not running, when that was first noticed.
     unreachable_since: BTreeMap<String, Instant>,
+    /// When each unreachable host was last sent the managers' addresses.
     notified: BTreeMap<String, Instant>,
     member_startups: MemberStartupTimers,
     skipped_candidates: UnreachableCandidates,
 }
 
 /// Returns whether `local_host` is the acting manager: the lowest-numbered manager whose agent
-/// runs, or the lowest-numbered of all if no agent does.
+/// runs, or the lowest-numbered manager if no manager's agent does.
 pub fn is_acting_manager(local_host: &str, hosts: &FabricHosts, live: &BTreeSet<String>) -> bool {
     let managers = hosts.0.iter().filter(|(_, (node, _))| node.manager);
     let first = managers.min_by_key(|(name, (node, _))| (!live.contains(*name), node.number));
@@ -52,7 +54,8 @@ impl HostOutageAndStartupTimers {
         self.unreachable_since.clear();
     }
 
-    /// Performs one change of the managers or voters. Returns whether more may follow soon.
+    /// Performs at most one change of the managers, the voters or the CA. `live` are the hosts
+    /// whose agents are running. Returns whether more may follow soon.
     pub fn run_next_step(
         &mut self,
         admin: &FabricAdminClient,
@@ -84,6 +87,7 @@ impl HostOutageAndStartupTimers {
         }
         self.notify_unreachable_hosts(state_dir, &fabric, &records);
 
+        // Plan the next step, but let a pending change of the CA go first.
         let step = role_planner::plan_next_manager_or_voter_change(&hosts, members.as_deref());
         let may_replace = !matches!(step, Some(RoleStep::RemoveMember(_)));
         if admin.reconcile_ca(state_dir, local_host, &records, may_replace)? {
@@ -164,7 +168,7 @@ impl HostOutageAndStartupTimers {
     }
 
     /// Sends the managers' addresses to unreachable hosts, because every manager that they knew may
-    /// have moved or been replaced.
+    /// have moved or been replaced. Skips hosts behind NAT, and does not wait for the answers.
     fn notify_unreachable_hosts(
         &mut self,
         state_dir: &Path,
@@ -202,7 +206,8 @@ impl HostOutageAndStartupTimers {
     }
 }
 
-/// Reads the state of each Raft member of the fabric's own store.
+/// Reads the state of each Raft member of the fabric's own store. A learner counts as started only
+/// once its host also accepts connections.
 fn read_member_statuses(
     admin: &FabricAdminClient,
     fabric: &FabricRecord,

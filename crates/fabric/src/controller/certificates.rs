@@ -15,6 +15,8 @@ use netpipe_registry::trust::{CaRecord, RemovedHosts};
 use netpipe_store::KvCache;
 
 impl Controller {
+    /// Renews this host's certificates if they are due: with the CA's key on a manager, and
+    /// otherwise by asking a manager.
     pub(super) fn renew_certificates_if_due(&self, membership: &FabricMembership) -> Result<()> {
         let state_dir = &self.state_dir;
         let files = LockedCaFiles::lock_and_recover(state_dir)?;

@@ -16,7 +16,9 @@ use netpipe_registry::fabric;
 const RETRY_AFTER: Duration = Duration::from_secs(30);
 
 pub(super) struct RejectedTlsFiles {
+    /// Each copy that would have changed, with its new content.
     changes: Vec<(FabricFileName, String)>,
+    /// When etcd rejected the files.
     at: Instant,
 }
 
@@ -30,6 +32,7 @@ pub(super) fn copy_renewed_client_certs_if_accepted(
     let Some(etcd) = &membership.etcd else {
         return Ok(());
     };
+    // Collect the changed files, and a client configuration that uses the originals.
     let mut renewed = membership.shared_store_config(state_dir, FabricFileName::Certificate)?;
     let tls = &mut renewed.access.tls;
     let mut changes = Vec::new();
@@ -42,8 +45,8 @@ pub(super) fn copy_renewed_client_certs_if_accepted(
             &mut tls.cert,
         ),
     ] {
-        // Copy only a newer original: the administrator may have edited the copy instead, for
-        // example to add the next CA.
+        // Copy only an original that is at least as new: the administrator may have edited the copy
+        // instead, for example to add the next CA.
         let is_newer =
             |path: &&Path| read_file_ctime(path) >= read_file_ctime(&copy.path(state_dir));
         if let Some(text) = source
@@ -57,6 +60,7 @@ pub(super) fn copy_renewed_client_certs_if_accepted(
         }
     }
 
+    // Try the files against etcd before copying them.
     let was_just_rejected = |previous: &RejectedTlsFiles| {
         previous.changes == changes && previous.at.elapsed() < RETRY_AFTER
     };

@@ -1,4 +1,5 @@
-//! Finds the hosts that cannot be managers because they accept no incoming connections.
+//! Finds the hosts that cannot be managers because they accept no incoming connections. A *manager*
+//! is a host of the fabric that keeps a copy of the store and admits hosts.
 //!
 //! A host cannot detect this problem itself: its router may forward only the transport's port, or a
 //! firewall on the path may block the other ports.
@@ -29,7 +30,7 @@ impl UnreachableCandidates {
     }
 
     /// Returns whether all hosts in `names` accept a connection on the control port. A host that
-    /// does not is skipped as a candidate for a while.
+    /// does not is skipped as a candidate for a while. Names that are not in `hosts` are ignored.
     pub fn probe_and_mark_unreachable(
         &mut self,
         names: &[String],

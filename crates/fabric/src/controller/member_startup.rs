@@ -1,5 +1,6 @@
-//! Tracks how long new store members take to start, for the manager that assigns the roles. Does no
-//! I/O.
+//! Tracks how long new store members take to start, for the manager that assigns the roles. A
+//! *manager* is a host that runs a *member* of the fabric's store; a *dismissed* manager has lost
+//! that role. Does no I/O.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -10,8 +11,8 @@ use netpipe_spec::HexBytes32;
 /// How long a new store member may take to start, from when it was first seen.
 const START_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// When a host whose member did not start may be a manager again. This time also counts from when
-/// the member was first seen.
+/// How long a host whose member did not start may not be a manager again. This time also counts
+/// from when the member was first seen.
 const COOLDOWN: Duration = Duration::from_mins(10);
 
 /// How often the time until `Overdue` may double. It doubles after each overdue member of a host,
@@ -43,6 +44,8 @@ impl MemberStartupTimers {
         self.overdue_counts.retain(|host, _| exists(*host));
     }
 
+    /// Updates the host's timer, and returns how late its member is. `member` is `None` if the host
+    /// has no member in the store's cluster.
     pub fn update_and_classify(
         &mut self,
         host: HexBytes32,
@@ -90,7 +93,7 @@ mod tests {
     use super::*;
 
     /// Each row has the time in seconds, the host's key, whether it is a manager, whether its
-    /// member has started, and the expected state.
+    /// member has started (`None` if it has no member), and the expected state.
     fn assert_startup_states(rows: &[(u64, u8, bool, Option<bool>, NewRaftMemberStartupLateness)]) {
         let mut timers = MemberStartupTimers::default();
         let begin = Instant::now();

@@ -1,5 +1,9 @@
 //! Keeps this host's store member running, and stops a member that lags or belongs to a superseded
 //! store.
+//!
+//! The *store member* is the Raft server process that this host runs for the fabric's store, and a
+//! *voter* is a member with a vote. An *epoch* is one incarnation of the store: a recovery or a
+//! restore begins a new one, which *supersedes* the old store.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -33,7 +37,9 @@ pub(super) struct LocalMemberHealth {
     exits: Option<(usize, Instant)>,
     /// When the member last exited with a failure.
     crashed: Option<Instant>,
+    /// When the wait for the next read probe began, or `None` right after a probe.
     checked: Option<Instant>,
+    /// Since when only other voters have answered the read probes.
     lags_since: Option<Instant>,
     /// Whether the member was stopped because it lags. Its clients then move to the other voters.
     is_stopped_for_lag: bool,
@@ -44,6 +50,7 @@ pub(super) struct LocalMemberHealth {
 /// Which voters respond to a linearizable read.
 #[derive(Debug, Clone, Copy)]
 enum RespondingVoters {
+    /// This host's member responds.
     Own,
     OnlyOthers,
     Nobody,
@@ -96,12 +103,14 @@ fn probe_own_then_other_voters(
 
 impl Controller {
     /// Keeps the store member running as long as it has data, because the quorum needs the member
-    /// until it is removed from the cluster.
+    /// until it is removed from the cluster. Stops it, and fails, while it lags.
     pub(super) fn supervise_member(&mut self, membership: &mut FabricMembership) -> Result<()> {
         if membership.is_member_superseded {
             self.replace_superseded_member(membership)?;
         }
 
+        // Restart the member when a recovery is requested. Dropping `self.member` stops its
+        // process.
         let is_recovery_requested = FabricFileName::Recover.path(&self.state_dir).exists();
         if is_recovery_requested && !self.health.is_recovering {
             self.member = None;
@@ -120,6 +129,8 @@ impl Controller {
             ));
         }
 
+        // Check on the running process. After an exit, wait `FAILURE_RETRY_INTERVAL` from its start
+        // before restarting it.
         if let Some((member, started)) = &mut self.member {
             let exit_status = member
                 .0
@@ -153,6 +164,7 @@ impl Controller {
             }
         }
 
+        // A member with data knows its peers, so it needs no peer URLs.
         if member_process::has_raft_member_data(&self.state_dir) {
             self.start_member(membership, &[])
         } else {
@@ -160,6 +172,8 @@ impl Controller {
         }
     }
 
+    /// Probes the voters at most once per `MANAGER_ROUND_INTERVAL`, and records whether this member
+    /// lags. A non-voter or the only manager never lags.
     fn update_lag_state(&mut self, membership: &FabricMembership) {
         let health = &mut self.health;
         let is_voter_among_others =
@@ -264,6 +278,7 @@ impl Controller {
         let pid = member.0.id();
         let pidfd = watch::open_pidfd(pid);
 
+        // Watch the process in a thread, and wake the controller once a restart is due.
         let wake = self.wake.clone();
         std::thread::spawn(move || {
             let _ = pidfd.map(|pidfd| watchdog::watch_process_and_kill_if_hung(pid, &pidfd));
@@ -275,8 +290,8 @@ impl Controller {
         Ok(())
     }
 
-    /// Starts a newly added store member. A member that has lost its data is removed instead, and
-    /// added again later.
+    /// Starts the newly added store member `id`. A member that already has a name in the cluster
+    /// has run before and lost its data, so it is removed instead, and added again later.
     pub(super) fn join_or_remove_empty_member(
         &mut self,
         admin: &FabricAdminClient,

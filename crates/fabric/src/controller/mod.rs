@@ -1,8 +1,14 @@
 //! The controller: the process that keeps a host in its fabric by maintaining its address,
 //! certificates, role and store member.
 //!
-//! It is level-triggered: changes in the store or the kernel, and the exit of the store member,
-//! only wake it up.
+//! It works in *reconcile rounds*, each of which compares the whole current state with the desired
+//! one. Events, such as a change in the store or the kernel or the exit of the store member, carry
+//! no data and only start the next round early.
+//!
+//! A *manager* is a host that has the CA's key and, unless the store is an external etcd, runs a
+//! *store member*, a Raft server. One manager, the *acting manager*, assigns these roles. The
+//! *membership* is this host's local file that describes its place in the fabric. In the store, a
+//! host has a *node* record with its role, and a *VTEP* record with its tunnel address.
 
 mod acting_manager;
 mod address;
@@ -58,7 +64,9 @@ struct StoreWatchCaches {
     /// The certificate that the watches connected with. They must reconnect when it is renewed.
     certificate: String,
     started: Instant,
+    /// The cache of the fabric's records, including those of its hosts.
     hosts: KvCache,
+    /// The cache of the running agents. `None` until a manager first needs it.
     agents: Option<KvCache>,
 }
 
@@ -66,13 +74,17 @@ struct Controller {
     state_dir: PathBuf,
     /// The external etcd from the host's settings, if the fabric uses one.
     etcd: Option<SharedStoreConfig>,
+    /// The renewed TLS files that the external etcd rejected last.
     rejected_tls_files: Option<etcd_tls_files::RejectedTlsFiles>,
+    /// Starts the next round early.
     wake: SyncSender<()>,
     caches: Option<StoreWatchCaches>,
     /// The fabric's hosts, as last read from the store or the saved mesh.
     hosts: FabricHosts,
+    /// The running store member, and when it was started.
     member: Option<(MemberProcess, Instant)>,
     health: member_supervisor::LocalMemberHealth,
+    /// The manager's connection to the store, kept between rounds.
     admin: Option<FabricAdminClient>,
     publisher: VtepPublisher,
     store_locator: MovedStoreAddressPoller,
@@ -82,7 +94,8 @@ struct Controller {
     timers: acting_manager::HostOutageAndStartupTimers,
 }
 
-/// Runs the controller until a signal arrives, or the host is no longer in a fabric.
+/// Runs the controller until a signal arrives, or the host is no longer in a fabric. Returns at
+/// once if another controller is running.
 pub fn run(options: &HostGlobalOptions, interrupt: &Interrupt) -> Result<()> {
     let settings = options.load_settings()?;
     let state_dir = settings.state_dir;
@@ -98,6 +111,7 @@ pub fn run(options: &HostGlobalOptions, interrupt: &Interrupt) -> Result<()> {
         None
     };
 
+    // Start the threads that serve other hosts and that wake the controller.
     let (wake, wake_rx) = mpsc::sync_channel(1);
     let listener = listener::bind_control_port(membership.local, membership.fabric.control_port)?;
     let waker = wake.clone();
@@ -129,10 +143,12 @@ pub fn run(options: &HostGlobalOptions, interrupt: &Interrupt) -> Result<()> {
         nat_prober: nat_reachability::NatPeerProber::default(),
         timers: acting_manager::HostOutageAndStartupTimers::default(),
     };
+    // Before starting a store member, check whether the fabric has moved on to a newer store.
     if member_process::has_raft_member_data(&controller.state_dir) {
         controller.discover_newer_store(&membership, &BTreeSet::new(), FAILURE_RETRY_INTERVAL);
     }
 
+    // Run the rounds. An error that repeats in consecutive rounds is logged only once.
     let mut logged = Vec::new();
     while interrupt.fail_if_interrupted().is_ok()
         && let Some(membership) = FabricMembership::read(&controller.state_dir)?
@@ -209,6 +225,7 @@ fn spawn_route_file_and_clock_watchers(
         {
             let events = files.read_events().unwrap_or_default();
             let mut names = events.into_iter().filter_map(|event| event.name);
+            // Ignore changes of the saved mesh, and of hidden temporary files.
             let is_irrelevant = |name: &[u8]| name.starts_with(b"mesh") || name.starts_with(b".");
             let has_relevant_file_change =
                 names.any(|name| !is_irrelevant(name.as_encoded_bytes()));
@@ -285,7 +302,8 @@ impl Controller {
     }
 
     /// Queries the hosts that are not in `live`, and so may be using another store, to find out
-    /// whether the fabric has a newer store.
+    /// whether the fabric has a newer store. With an empty `live`, the known managers are queried
+    /// too. `wait` is how long to wait for the answers.
     fn discover_newer_store(
         &mut self,
         membership: &FabricMembership,
@@ -316,6 +334,8 @@ impl Controller {
         );
     }
 
+    /// Starts a cache of the keys below `prefix`, which wakes the controller on each change. `name`
+    /// is this host's name.
     fn start_prefix_watch(
         &self,
         remote: &SharedStoreConfig,
@@ -398,6 +418,7 @@ impl Controller {
     fn reconcile_with_store(&mut self, membership: &mut FabricMembership) -> Result<Duration> {
         let cache = self.watch_fabric_records(membership)?;
 
+        // Handle removals, and a store that cannot be reached.
         self.sync_removals_and_ca(membership, &cache)?;
         if removed_hosts::is_this_host_removed(&self.state_dir) {
             // The next round handles the removal.
@@ -411,6 +432,7 @@ impl Controller {
             return Ok(MANAGER_ROUND_INTERVAL);
         }
 
+        // Read the fabric's records, and find this host among them.
         let key = keys::fabric_settings_key();
         let fabric =
             cache.read_contents(|contents| decode::<FabricRecord>(&key, &contents.get(&key)?).ok());
@@ -430,6 +452,7 @@ impl Controller {
             return Ok(BUSY_ROUND_INTERVAL);
         }
 
+        // Publish this host's state, and take on its role.
         let member_fails = self.health.needs_replacement();
         let reachable_peers = self.nat_prober.refresh_reachable_hosts(
             &self.state_dir,
@@ -488,6 +511,7 @@ impl Controller {
         FabricFileName::CaKey.remove(&self.state_dir)
     }
 
+    /// Takes the cached connection to the store, or opens a new one as a manager.
     fn open_admin(&mut self, membership: &FabricMembership) -> Result<FabricAdminClient> {
         let open = || {
             let remote = admin::store_client_config_as_manager(
@@ -533,6 +557,7 @@ impl Controller {
     ) -> Result<Duration> {
         let state_dir = self.state_dir.clone();
         let has_ca_key = FabricFileName::CaKey.path(&state_dir).exists();
+        // This host's member or CA key is obsolete if its record no longer assigns them.
         let is_obsolete = match node.member {
             None => {
                 FabricFileName::Member.path(&state_dir).exists() || (has_ca_key && !node.manager)
@@ -599,6 +624,7 @@ impl Controller {
             self.join_or_remove_empty_member(&admin, membership, id)?;
         }
 
+        // Only the acting manager changes the roles.
         let live = self.hosts_with_live_agents(&membership.name)?;
         if let Some(live) = &live {
             self.discover_newer_store(membership, live, Duration::ZERO);
@@ -635,7 +661,8 @@ impl Controller {
         })
     }
 
-    /// Returns the hosts whose agents are running, or `None` while that is unknown.
+    /// Returns the hosts whose agents are running, or `None` while that is unknown. `name` is this
+    /// host's name.
     fn hosts_with_live_agents(&mut self, name: &str) -> Result<Option<BTreeSet<String>>> {
         let Some(mut caches) = self.caches.take() else {
             return Ok(None);

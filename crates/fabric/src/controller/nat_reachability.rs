@@ -1,5 +1,6 @@
-//! Probes which relays, and which hosts in its own LAN, a host behind NAT can reach. The kernel
-//! sends no event when reachability changes.
+//! Probes which relays, and which hosts in its own LAN, a host behind NAT can reach. A *relay* is a
+//! host that forwards traffic for hosts that cannot reach each other directly. The kernel sends no
+//! event when reachability changes.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -26,8 +27,9 @@ pub struct NatPeerProber {
 }
 
 impl NatPeerProber {
-    /// Returns the numbers of the hosts that this host can reach. Each change reroutes traffic, so
-    /// a host is dropped only after it misses two rounds.
+    /// Returns the numbers of the watched hosts that this host can reach, or none if it is not
+    /// behind NAT. `stored` is this host's record, with the hosts that it reached before. Each
+    /// change reroutes traffic, so a host is dropped only after it misses two rounds.
     pub fn refresh_reachable_hosts(
         &mut self,
         state_dir: &Path,
@@ -51,6 +53,7 @@ impl NatPeerProber {
         );
         watched.retain(|_, peer| peer.is_watched);
 
+        // Ping them from the hub, the namespace that holds the WireGuard link.
         let id = store_id::read(state_dir).or_fail_with(|| "cannot read the store's id".into())?;
         let hub = match id {
             Some(id) => router::open_named_netns_if_exists(&names::fabric_hub_netns_name(id))?,

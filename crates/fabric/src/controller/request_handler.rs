@@ -1,4 +1,5 @@
-//! The controller's handlers for requests from other hosts.
+//! The controller's handlers for requests from other hosts. The *controller* is the process that
+//! keeps a host in its fabric. A *manager* is a host that has the CA's key and admits other hosts.
 
 use std::net::{IpAddr, TcpStream};
 use std::path::PathBuf;
@@ -36,7 +37,9 @@ pub struct ControlRequestHandler {
 /// What a manager needs to serve one request: its own credentials, and the caller's public key.
 struct ManagerSession {
     authority: CaSigner,
+    /// The earlier rotations of the CA.
     history: CaRotationHistory,
+    /// The settings with which this manager connects to the store.
     remote: SharedStoreConfig,
     admin: FabricAdminClient,
     caller: PublicKey,
@@ -50,6 +53,7 @@ impl ControlRequestHandler {
         }
     }
 
+    /// Reads one request from a new connection, and answers it.
     fn handle_request(&self, tcp: TcpStream) -> Result<()> {
         let membership =
             FabricMembership::read(&self.state_dir)?.ok_or_else(crate::not_in_fabric_error)?;
@@ -87,6 +91,8 @@ impl ControlRequestHandler {
             (Some(_), _) => return channel.reply(Err(removed_hosts::host_removed_error())),
         }
 
+        // Serve the requests that only a manager may send: a new list of managers, or a query for
+        // the hosts that this host knows.
         let verify_caller_is_manager = |channel: &ControlChannel| -> Result<_> {
             Ok(tls::verify_manager_chain(
                 &channel.peer_certificate_chain(),
@@ -112,6 +118,7 @@ impl ControlRequestHandler {
                 .map(drop);
         }
 
+        // The remaining requests need this host to be a manager.
         let manager = match self.open_manager_session(&membership, caller) {
             Ok(manager) => manager,
             Err(error) => return channel.reply(Err(error)),
@@ -148,7 +155,7 @@ impl ControlRequestHandler {
     }
 
     /// Answers a caller that has not been removed and trusts the CA `caller_ca`. If that CA was
-    /// replaced, returns the new CA and a new certificate.
+    /// replaced and this host has the new CA's key, returns the new CA and a new certificate.
     fn reissue_certificate_if_ca_rotated(
         &self,
         membership: &FabricMembership,
@@ -173,6 +180,8 @@ impl ControlRequestHandler {
         Ok(RemovalOrCaChangeReply::Replaced { ca, certificate })
     }
 
+    /// Connects to the store as a manager. Fails if this host lacks the CA's key or has been
+    /// removed.
     fn open_manager_session(
         &self,
         membership: &FabricMembership,
@@ -224,6 +233,8 @@ impl ManagerSession {
         }
     }
 
+    /// Removes the calling host from the fabric, with its records. `keeps_records` keeps them, but
+    /// only in an external etcd.
     fn handle_leave(&self, keeps_records: bool) -> Result<()> {
         let (name, _) = self.find_calling_host()?;
         let delete_records = |registry: &Registry<'_>| {
@@ -259,6 +270,8 @@ impl ManagerSession {
         })
     }
 
+    /// Runs the manager's side of a join: sends an offer, admits the host, and undoes that if the
+    /// host asks for a rollback.
     fn handle_join(&self, channel: &mut ControlChannel, hello: &JoinHello) -> Result<()> {
         let offer = self.build_join_offer(hello, channel.remote.ip());
         channel.reply(offer)?;

@@ -1,4 +1,8 @@
 //! Decides which hosts manage a fabric and vote in its store, one step at a time. Does no I/O.
+//!
+//! A *manager* is a host that admits other hosts and, unless the store is an external etcd, runs a
+//! Raft *member* of it. A new member starts as a *learner*, without a vote, and is then promoted to
+//! a *voter*.
 
 /// The number of managers in a fabric with at least that many eligible hosts. A smaller fabric has
 /// one manager, because two voters would both be needed for every write.
@@ -20,6 +24,7 @@ pub struct HostRoleState {
     pub member_fails: bool,
     /// Whether the host's agent runs, but its new store member has exceeded its time to start.
     pub is_overdue: bool,
+    /// The Raft ID of the host's store member, according to the host's record.
     pub member: Option<u64>,
     /// The peer URL that the host's store member must have.
     pub url: String,
@@ -35,11 +40,15 @@ pub struct RaftMemberStatus {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RoleStep {
+    /// Makes the named hosts managers.
     Appoint(Vec<String>),
+    /// Ends the named host's role as a manager.
     Dismiss(String),
     /// Clears the ID of a store member that no longer exists from the named host's record.
     Forget(String),
+    /// Adds a learner for the named host, at the given peer URL.
     AddMember(String, String),
+    /// Changes a member's peer URL.
     MoveMember(u64, String),
     Promote(u64),
     RemoveMember(u64),
@@ -59,6 +68,7 @@ pub fn plan_next_manager_or_voter_change(
         return Some(step);
     }
 
+    // Decide how many managers the fabric needs, which stay, and which hosts could be added.
     let eligible = hosts.iter().filter(|host| host.is_eligible);
     let desired_count = if eligible.clone().count() >= DESIRED_MANAGER_COUNT {
         DESIRED_MANAGER_COUNT
@@ -108,6 +118,7 @@ pub fn plan_next_manager_or_voter_change(
         return Some(RoleStep::RemoveMember(id));
     }
 
+    // Give each live manager a store member.
     if let Some(host) = kept
         .iter()
         .find(|host| host.member.is_none() && host.is_live)
@@ -164,8 +175,8 @@ fn choose_managers_to_keep<'a>(
     kept
 }
 
-/// Returns whether the fabric can do without the manager `host`: either it does not vote, or
-/// enough of the other voters are live.
+/// Returns whether the fabric can do without the manager `host`: either it does not vote, or a
+/// majority of the other voters are live. With an external etcd, one other live manager is enough.
 fn can_spare_manager(
     host: &HostRoleState,
     managers: &[&HostRoleState],
