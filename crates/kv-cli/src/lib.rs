@@ -59,8 +59,8 @@ enum KvSubcommand {
     Own(member::KvServerSubcommand),
 }
 
-/// Defines the `netpipe kv` subcommands. `serve` hides the global client options, except those that
-/// it defines itself.
+/// Defines the `netpipe kv` subcommands. `serve` gets a hidden copy of each global client option
+/// that it does not define itself, which keeps those options out of its help.
 fn add_kv_subcommands_to_clap(command: clap::Command) -> clap::Command {
     let command = KvArgs::augment_args(command);
     let globals: Vec<_> = command

@@ -24,6 +24,7 @@ impl AlarmSubcommand {
             Self::Disarm => AlarmAction::Deactivate,
         };
 
+        // A default request lists the alarms. To disarm, deactivate each of them.
         let mut response =
             call_rpc!(remote.call_at_most_once(maintenance.alarm(pb::AlarmRequest::default())))?;
         if action == AlarmAction::Deactivate {

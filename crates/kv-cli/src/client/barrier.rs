@@ -91,6 +91,7 @@ impl BarrierSubcommand {
                     if response.kvs.is_empty() {
                         return print_barrier_state("open", printer);
                     }
+                    // An empty range end selects the key alone.
                     let range = (key.clone(), Vec::new());
                     store.wait_for_change("barrier wait", range, response.revision)?;
                 }
@@ -140,6 +141,7 @@ async fn join_rendezvous_and_wait(
 
     let wait = async {
         call_rpc!(remote.call_with_failover(kv.put(request)))?;
+        // One range covers the release key and all waiters, because `gone` sorts before `here`.
         let range = (
             barrier.released_key.clone(),
             prefix_range_end(&barrier.waiters_prefix),
@@ -175,8 +177,10 @@ async fn release_group(remote: &KvServerConnection, release_txn: &pb::TxnRequest
     Ok(())
 }
 
+/// The keys of a `barrier meet`.
 struct RendezvousBarrier {
     waiters_prefix: Vec<u8>,
+    /// The key that holds the creation revision of the last waiter that was released.
     released_key: Vec<u8>,
     count: usize,
 }
@@ -185,7 +189,7 @@ type KeyValueSlice = [netpipe_store::proto::mvccpb::KeyValue];
 
 impl RendezvousBarrier {
     /// Returns the revision up to which waiters have been released, and the revision at which that
-    /// value was written.
+    /// value was written. Both are 0 if no group has been released.
     fn last_release_revisions(&self, kvs: &KeyValueSlice) -> (i64, i64) {
         let released = kvs.iter().find(|kv| kv.key == self.released_key);
         let revision = |value: &[u8]| std::str::from_utf8(value).ok()?.parse().ok();

@@ -151,8 +151,8 @@ impl CheckPerfArgs {
     ) {
         let value = vec![0; VALUE_BYTES];
         while let Some(number) = limiter.wait_for_next_slot().await {
-            // Scatter the keys over the prefix: each has 16 hex digits, padded with zeros to its
-            // length.
+            // Scatter the keys over the prefix: each starts with 16 hex digits, and is padded to
+            // `KEY_BYTES`.
             let scattered = number.wrapping_mul(GOLDEN_RATIO_STEP);
             let key = format!("{}{scattered:016x}{:0>1$}", self.prefix, KEY_BYTES - 16);
             let request = pb::PutRequest {
@@ -253,6 +253,8 @@ impl PutResults {
         }
     }
 
+    /// Prints a PASS or FAIL line for each criterion, worded as in etcdctl, and sets the exit
+    /// status to 1 on failure.
     fn print_report(
         self,
         rate: u32,

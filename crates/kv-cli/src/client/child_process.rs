@@ -95,7 +95,8 @@ impl SignalableChild {
         })
     }
 
-    /// Forwards a signal that this process has received to the child.
+    /// Forwards a signal that this process has received to the child, except the first SIGINT on a
+    /// terminal.
     pub fn forward_signal(&self, signal: Signal) {
         let is_sigint = signal == Signal::SIGINT;
         let is_first_sigint = is_sigint && !self.got_sigint.get();

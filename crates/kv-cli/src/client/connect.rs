@@ -76,8 +76,8 @@ pub struct KvConnectionArgs {
     pub hex: bool,
 }
 
-/// Returns the server that this host is set up to use, or else the default endpoint. Returns `None`
-/// if this host has an embedded store instead.
+/// Returns the server that this host is set up to use. Without one, returns `None` if this host has
+/// an embedded store, and otherwise the default endpoint.
 fn config_from_host_settings(settings: ResolvedHostOptions) -> Result<Option<KvClientConfig>> {
     let state_dir = &settings.state_dir;
     // On a manager, use the manager certificate, which has full access to the fabric's built-in
@@ -101,8 +101,8 @@ fn config_from_host_settings(settings: ResolvedHostOptions) -> Result<Option<KvC
 }
 
 impl KvConnectionArgs {
-    /// Returns the endpoints and credentials to use. Returns `None` if the options name no server
-    /// and this host has an embedded store.
+    /// Returns the endpoints and credentials to use. Returns `None` if neither the options nor the
+    /// host's settings name a server, and this host has an embedded store.
     pub fn resolve_client_config(&self, global: &GlobalOptions) -> Result<Option<KvClientConfig>> {
         let mut config = match self.config_from_endpoint_flags()? {
             Some(config) => config,

@@ -33,6 +33,7 @@ impl ClusterDiscoverySubcommand {
             .map(|url| url.format_url(server.client_config().tls.is_configured()))
             .collect();
 
+        // Each `RandomState` has new keys, so the hashes serve as random numbers.
         let random = || RandomState::new().hash_one(size);
         let token = format!("{:016x}{:016x}", random(), random());
         let request = pb::PutRequest {

@@ -64,7 +64,8 @@ impl ElectArgs {
     }
 }
 
-/// Stays the leader until a signal, then resigns.
+/// Prints the leader's key, stays the leader until a signal, and then resigns. Fails if the lease
+/// is lost.
 async fn lead_until_signal_then_resign(
     remote: &KvServerConnection,
     session: &mut LeaseSession<'_>,

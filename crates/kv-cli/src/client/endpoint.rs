@@ -81,7 +81,8 @@ impl EndpointSubcommand {
     }
 }
 
-/// Queries each endpoint, and prints all answers together.
+/// Queries each endpoint, and prints all answers together. Warns about each endpoint that fails,
+/// and then returns an error. `subject` names the query in those warnings.
 async fn query_and_print_endpoints<T>(
     endpoints: Vec<EndpointConnectResult>,
     subject: &str,

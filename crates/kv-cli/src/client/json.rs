@@ -64,8 +64,8 @@ impl OrderedJson {
         self
     }
 
-    /// Removes the fields that are false, zero, empty or null. etcd's JSON omits these defaults, as
-    /// protobuf does.
+    /// Removes the object's own fields that are false, zero, null, or an empty text or list. etcd's
+    /// JSON omits these defaults, as protobuf does.
     #[must_use]
     pub fn without_default_fields(mut self) -> Self {
         if let Self::Object(fields) = &mut self {
@@ -178,8 +178,8 @@ pub fn kv_to_netpipe_json(kv: &KeyValue) -> OrderedJson {
     })
 }
 
-/// Converts a lease id to a hexadecimal string, or to null for no lease. Most JSON parsers cannot
-/// represent 64-bit numbers.
+/// Converts a lease id to a hexadecimal string, or to null for no lease. A string is used because
+/// many JSON parsers cannot represent 64-bit integers exactly.
 pub fn lease_id_to_hex_or_null_json(id: i64) -> OrderedJson {
     (id != 0).then(|| format!("{id:016x}")).into()
 }

@@ -31,8 +31,8 @@ impl<'a> KeyRangeWatcher<'a> {
         }
     }
 
-    /// Returns the range's keys: immediately on the first call, and after the next change on later
-    /// calls. Only the first call fails if no server answers.
+    /// Returns the range's keys: immediately on the first call, and on later calls once they may
+    /// have changed. Only the first call fails if no server answers.
     pub async fn next_snapshot(&mut self) -> Result<pb::RangeResponse> {
         if !self.has_read {
             let remote = self.remote;
@@ -85,6 +85,7 @@ const WRITE_MARKER_PREFIX: &[u8] = b"netpipe/changes/";
 /// even if a cluster member fails meanwhile.
 pub struct ExactlyOnceWriteStore {
     pub kv: Arc<dyn Kv>,
+    /// The same store as `kv` if it is a server, or `None` for the embedded store.
     server: Option<Arc<EtcdKv>>,
 }
 
@@ -105,7 +106,8 @@ impl ExactlyOnceWriteStore {
     }
 
     /// Blocks until a key in the range has changed after `revision`. May also return without a
-    /// change.
+    /// change. Fails for the embedded store, which cannot be watched; `command` is named in that
+    /// error.
     pub fn wait_for_change(
         &self,
         command: &str,

@@ -76,6 +76,7 @@ impl LeaseSubcommand {
     pub fn run(self, store: LocalOrRemoteStore, printer: ResponsePrinter<'_>) -> Result<()> {
         match self {
             Self::Grant { ttl } => {
+                // The id 0 lets the server choose one.
                 let response = store.lease_grant(pb::LeaseGrantRequest { ttl, id: 0 })?;
                 printer.print(&response)
             }
@@ -125,8 +126,8 @@ async fn renew_and_print_until_expiry(
 }
 
 /// Renews a lease three times per TTL, and passes each response to `on_renewal`. Returns once the
-/// lease has expired or been revoked. An unreachable server is retried for as long as the lease can
-/// still be alive.
+/// lease has expired or been revoked. After the first success, a failed renewal is retried for as
+/// long as the lease can still be alive.
 pub async fn run_keep_alive_loop(
     remote: &KvServerConnection,
     lease: i64,

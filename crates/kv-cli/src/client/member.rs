@@ -222,6 +222,7 @@ fn member_to_netpipe_json(member: &pb::Member) -> OrderedJson {
 /// A changed member, and the current list of members.
 struct MemberChangeOutput {
     id: u64,
+    /// The words between the member and the cluster in the message, such as `removed from`.
     action: &'static str,
     list: pb::MemberListResponse,
 }

@@ -1,5 +1,6 @@
-//! The client subcommands, compatible with etcdctl. They work with any etcd v3 server and with this
-//! host's embedded store.
+//! The client subcommands, compatible with etcdctl. They work with any etcd v3 server, and those
+//! that only read and write keys also work with this host's *embedded store*, a database file that
+//! needs no server.
 
 mod alarm;
 mod auth;
@@ -157,6 +158,8 @@ impl KvClientCommand {
             reject_kv_prefix_option(global)?;
         }
 
+        // Run the subcommand with a store, which may be embedded, or with a server. The name is for
+        // error messages.
         let store = |mode| LocalOrRemoteStore::open(connect, global, mode);
         let server = |name| KvServerConnector::from_options(connect, global, name);
         match self {
@@ -227,9 +230,10 @@ impl KvClientCommand {
     }
 }
 
-/// Fills in the endpoint if the options name no server. Uses the local server that has taken over
-/// this host's store, or the other cluster members while that server is down. A maintenance command
-/// may use any server that runs on this host.
+/// Fills in the endpoint if neither the options nor the host's settings name a server. Uses the
+/// local server that has taken over this host's store, or the other cluster members while that
+/// server is down. A maintenance command may also use a local server that has its own data
+/// directory.
 fn args_with_local_member_endpoint(
     connect: &KvConnectionArgs,
     global: &GlobalOptions,
@@ -244,6 +248,7 @@ fn args_with_local_member_endpoint(
         return Ok(connect);
     }
 
+    // Find the local server's socket and its client settings.
     let is_taken_over = is_taken_over_by_member(&settings.state_dir);
     let socket = if is_taken_over {
         local_member::host_store_socket_path(&settings.state_dir)
@@ -260,8 +265,8 @@ fn args_with_local_member_endpoint(
         return Ok(connect);
     }
 
-    // The first endpoint is the local server. If it is up, keep only that endpoint; if it is down,
-    // drop it, because some subcommands act on every endpoint.
+    // The first endpoint is the local server. If it is up or has no peers, keep only that endpoint.
+    // Otherwise drop it, because some subcommands act on every endpoint.
     if is_running || client_config.endpoints.len() == 1 {
         client_config.endpoints.truncate(1);
     } else {

@@ -9,7 +9,7 @@ use netpipe_base::{Error, Result, ResultExt as _};
 /// The maximum number of bytes that are read as a password.
 const MAX_PASSWORD_BYTES: u64 = 4096;
 
-/// Reads the first line of stdin.
+/// Reads the first line of stdin. Fails if it is empty.
 pub fn read_from_stdin() -> Result<String> {
     let mut line = String::new();
     io::stdin()

@@ -68,8 +68,8 @@ pub struct QueuePopArgs {
     no_wait: bool,
 }
 
-/// Builds the request for a queue's entries. The range covers only keys whose suffix starts with a
-/// digit, so that other queues' names may begin with `name/`.
+/// Builds the request for a queue's entries: the keys below `name/` that continue with a digit (`:`
+/// follows `9` in ASCII). That leaves out the entries of a queue such as `name/urgent`.
 fn all_entries_range_request(name: &[u8]) -> RangeRequest {
     RangeRequest::for_range([name, b"/0"].concat(), [name, b"/:"].concat())
 }
@@ -108,7 +108,8 @@ impl QueueSubcommand {
     }
 }
 
-/// Adds an entry under a new, unused key, and returns the revision of the write.
+/// Adds an entry under a new key, made from the current time, and returns the revision of the
+/// write.
 fn push_entry(store: &ExactlyOnceWriteStore, name: &[u8], value: &[u8]) -> Result<i64> {
     loop {
         let nanos = since_epoch().as_nanos().to_string();
@@ -122,6 +123,7 @@ fn push_entry(store: &ExactlyOnceWriteStore, name: &[u8], value: &[u8]) -> Resul
 }
 
 impl QueuePopArgs {
+    /// Removes and returns the oldest `when_size` entries, waiting until the queue has that many.
     fn pop_entries(self, store: &ExactlyOnceWriteStore, name: &[u8]) -> Result<Vec<KeyValue>> {
         if let Some(key) = self.when_key.clone() {
             self.wait_for_key(store, &os_string_into_bytes(key))?;

@@ -196,7 +196,7 @@ impl KvServerConnection {
     }
 
     /// Sends a request that must not be applied twice. It is retried only if it cannot have reached
-    /// a server.
+    /// a server, or if the server rejected its auth token.
     pub async fn call_at_most_once<T, F>(&self, call: impl Fn() -> F) -> Result<T>
     where
         F: Future<Output = Result<Response<T>, Status>>,
@@ -217,6 +217,7 @@ impl KvServerConnection {
         self.call_and_retry_if(call, should_retry).await
     }
 
+    /// Sends a request, with up to one attempt per member while `should_retry` accepts the failure.
     async fn call_and_retry_if<T, F>(
         &self,
         call: impl Fn() -> F,
@@ -277,7 +278,8 @@ impl KvServerConnection {
         }
     }
 
-    /// Converts a gRPC status to an error, keeping the server's message.
+    /// Converts a gRPC status to an error with the server's message, escaped and truncated. An
+    /// empty message is replaced by the description of the status code.
     pub fn status_to_error(&self, status: &Status) -> Error {
         let text = match status.message() {
             "" => status.code().description().to_owned(),

@@ -160,6 +160,7 @@ async fn revoke_permission(
 ) -> Result<()> {
     let (key, range_end) = keys_to_permission_range(keys);
     let key_text = String::from_utf8_lossy(&key).into_owned();
+    // As in etcd, an empty range end means a single key, and a zero byte means no upper bound.
     let description = match range_end.as_slice() {
         [] => format!("key {key_text}"),
         [0] => format!("range [{key_text}, <open ended>"),

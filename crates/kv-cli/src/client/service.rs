@@ -1,4 +1,7 @@
 //! `netpipe service`: lists the tenants' services, and announces and discovers addresses by name.
+//!
+//! These are two separate things. A *tenant's service* is a load-balanced address for containers.
+//! An *announced address* is a key with a lease, which any program can write under a name.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -177,7 +180,8 @@ fn validate_host_and_port(text: &str) -> Result<String, String> {
     validate_address_chars(if has_port { text } else { "" })
 }
 
-/// Returns the announced addresses in the watcher's next snapshot.
+/// Returns the announced addresses in the watcher's next snapshot. Skips keys with an invalid name
+/// or address.
 async fn next_announced_address_set(
     changes: &mut KeyRangeWatcher<'_>,
 ) -> Result<BTreeSet<AnnouncedAddress>> {
@@ -265,8 +269,8 @@ impl ServiceSubcommand {
 }
 
 impl ServiceListArgs {
-    /// Fetches the announced addresses. The embedded store has none, because announcements need
-    /// leases.
+    /// Fetches the announced addresses. The embedded store has none, because announcing needs a
+    /// server.
     fn fetch_announced_addresses(
         &self,
         connect: &KvConnectionArgs,
@@ -381,6 +385,8 @@ fn print_combined_list(
 }
 
 impl ServiceRegisterArgs {
+    /// Keeps the address announced until the command exits or, without a command, until a signal
+    /// arrives. The command starts after the first announcement.
     async fn run(self, remote: &KvServerConnection, printer: ResponsePrinter<'_>) -> Result<()> {
         // `lease` is 0 until the first announcement.
         let lease = Cell::new(0);
@@ -406,6 +412,7 @@ impl ServiceRegisterArgs {
             }
         };
 
+        // Withdraw the address.
         if lease.get() != 0 {
             let request = pb::LeaseRevokeRequest { id: lease.get() };
             if let Err(error) = call_rpc!(remote.call_at_most_once(lease.lease_revoke(request))) {
@@ -438,7 +445,8 @@ impl ServiceRegisterArgs {
     }
 
     /// Announces the address under a lease, and announces it again under a new lease whenever the
-    /// lease is lost. Fails only if the first announcement fails.
+    /// lease is lost. Stores the current lease's id in `lease`, and notifies `announced` after the
+    /// first announcement. Returns only if the first announcement fails.
     async fn keep_address_announced(
         &self,
         remote: &KvServerConnection,
@@ -535,6 +543,7 @@ async fn pick_address_and_print_or_run(
         return Err(Error::not_found(text).with_hint("see `netpipe service list`"));
     }
 
+    // Start at a random address, which also breaks ties between equally used addresses.
     let random_index = RandomState::new().hash_one(name) % addresses.len() as u64;
     addresses.rotate_left(usize::try_from(random_index).unwrap_or(0));
     let Some(command) = command.split_first() else {
@@ -584,6 +593,7 @@ async fn claim_least_used_address(
 ) -> Result<String> {
     let shared_key = format!("{USAGE_KEY_PREFIX}{name}");
     loop {
+        // Read the shared key and all uses in one request.
         let key = shared_key.clone().into_bytes();
         let (_, range_end) = prefix_to_key_range(format!("{shared_key}/"));
         let request = pb::RangeRequest::from(RangeRequest::for_range(key, range_end));
@@ -600,6 +610,7 @@ async fn claim_least_used_address(
             .map(|announced| announced.address.clone())
             .unwrap_or_default();
 
+        // Record this use, unless another client has chosen meanwhile.
         let last_write = uses.iter().find(|kv| kv.key == shared_key.as_bytes());
         let is_unchanged = Compare::mod_revision_equals(
             shared_key.clone(),

@@ -1,4 +1,5 @@
-//! A session: a lease that is kept alive while a lock or an election's leadership is held.
+//! A *session*: a lease that is kept alive while something is held with it, such as a lock or an
+//! election's leadership.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -50,7 +51,8 @@ pub struct LeaseSession<'a> {
 #[derive(Debug)]
 pub enum SessionStopReason {
     Signal(Signal),
-    /// The lease has expired, and everything that was held with it is lost.
+    /// The lease has expired or could not be renewed, so everything that was held with it must be
+    /// treated as lost.
     Lost(Error),
 }
 
@@ -107,6 +109,7 @@ impl<'a> LeaseSession<'a> {
                 Err(error) => error,
             };
 
+            // Before a retry, pause while still reacting to signals.
             let should_retry = error.kind() == ErrorKind::Unreachable;
             if should_retry {
                 let pause = session.run_with_keep_alive(async {

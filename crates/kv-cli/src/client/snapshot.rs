@@ -82,6 +82,7 @@ impl SnapshotSubcommand {
 struct SnapshotSaveOutput {
     file: PathBuf,
     size: u64,
+    /// The server's version.
     version: String,
 }
 
@@ -127,7 +128,8 @@ async fn save_to_file(remote: &KvServerConnection, path: &Path) -> Result<Snapsh
     })
 }
 
-/// Saves a snapshot into `directory`, and deletes the oldest snapshots so that `count` remain.
+/// Saves a snapshot into `directory`, and deletes the oldest snapshots so that at most `count`
+/// remain.
 async fn save_and_rotate(
     remote: &KvServerConnection,
     directory: &Path,
@@ -154,8 +156,8 @@ async fn save_and_rotate(
     Ok(saved)
 }
 
-/// Deletes the oldest snapshots in `directory`, so that `count` remain, including the new file
-/// `newest`.
+/// Deletes the oldest snapshots in `directory`, so that at most `count` remain, including the new
+/// file `newest`.
 fn delete_oldest_snapshots(directory: &Path, newest: &Path, count: usize) -> Result<()> {
     let error_message = || directory_error_message(directory);
     let mut older_snapshots = Vec::new();
@@ -197,6 +199,7 @@ fn is_revision_hash_db_file_name(name: &str) -> bool {
 struct SnapshotFileStatus {
     hash: u32,
     revision: i64,
+    /// The number of rows in all buckets, which includes old revisions and metadata.
     keys: u64,
     size: u64,
 }

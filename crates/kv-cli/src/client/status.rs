@@ -45,8 +45,8 @@ enum StatusQueryError {
 
 impl From<Error> for StatusQueryError {
     fn from(error: Error) -> Self {
-        // Only errors that a member itself sends have the prefixes `etcdserver: ` and `auth: `. A
-        // proxy in front of a dead member causes other errors.
+        // Take the prefixes `etcdserver: ` and `auth: ` as the sign that a member itself has
+        // answered. A proxy in front of a dead member causes other errors.
         let text = error.to_string();
         let is_answer = ["etcdserver: ", "auth: "]
             .iter()
@@ -103,6 +103,7 @@ impl KvStatusArgs {
 
 /// Removes the answers of the member's URLs from `answers_by_url`, and returns the most informative
 /// one: a status, or else a refusal, or else the reason why the member is unreachable.
+/// `first_member_status` counts too if it came from this member.
 fn take_best_status(
     member: &pb::Member,
     answers_by_url: &mut HashMap<String, Result<pb::StatusResponse, StatusQueryError>>,
@@ -142,10 +143,12 @@ struct ClusterOverview {
     /// The status of the member that answered. It is kept because that member may have been reached
     /// through a Unix socket, and may refuse this client at its URLs.
     first_member_status: Option<pb::StatusResponse>,
+    /// The alarms, fetched only if the status was refused. Otherwise each status lists them.
     alarms: pb::AlarmResponse,
 }
 
 async fn fetch_cluster_overview(remote: KvServerConnection) -> Result<ClusterOverview> {
+    // A linearizable request succeeds only if a majority of the members is up.
     let list_members = async |linearizable| {
         let request = pb::MemberListRequest { linearizable };
         let response = call_rpc!(remote.call_with_failover(cluster.member_list(request)))?;
@@ -251,6 +254,8 @@ impl ClusterHealthReport {
             advice: Vec::new(),
         };
 
+        // If the cluster has a majority that this client cannot reach, the fault is not the
+        // members'.
         let (reachable, voters) = report.reachable_and_total_voters();
         if has_majority && reachable <= voters / 2 {
             report.advice.push(

@@ -22,7 +22,8 @@ pub enum StoreReadOrWriteMode {
 }
 
 /// Sends a request to a server, or runs it on the embedded store. Both return the server's response
-/// type.
+/// type. `$how` is the retry method for a server, and `$local` is the expression for the embedded
+/// store, which it sees as `$kv`.
 macro_rules! call_local_or_remote {
     ($self:ident, $how:ident $service:ident.$method:ident($request:expr), $kv:ident => $local:expr) => {
         match $self {
@@ -39,7 +40,8 @@ macro_rules! call_local_or_remote {
 }
 
 impl LocalOrRemoteStore {
-    /// Opens the store that the options name, or else this host's embedded store.
+    /// Opens the server that the options or the host's settings select, or else this host's
+    /// embedded store.
     pub fn open(
         options: &KvConnectionArgs,
         global: &GlobalOptions,
@@ -67,6 +69,7 @@ impl LocalOrRemoteStore {
         })))
     }
 
+    /// Returns the server, for a `command` that cannot work on the embedded store.
     pub fn into_server(self, command: &str) -> Result<KvServerConnector> {
         match self {
             Self::Local(_) => Err(server_required_error(command)),

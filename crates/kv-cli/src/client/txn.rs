@@ -19,7 +19,7 @@ use netpipe_store::proto::etcdserverpb::request_op::Request;
 use netpipe_store::proto::etcdserverpb::response_op::Response;
 use netpipe_store::proto::etcdserverpb::{Compare, RequestOp};
 
-/// The maximum size of the input in bytes. Servers accept less than this.
+/// The input must be shorter than this many bytes.
 const MAX_INPUT_BYTES: u64 = 16 << 20;
 
 /// The maximum number of lines in each of a transaction's three parts.

@@ -174,6 +174,7 @@ impl UserSubcommand {
                     call_rpc!(remote.call_at_most_once(auth.user_revoke_role(request)))?.header;
                 (header, text, json)
             }
+            // Only `List` is left: `run` handles the other subcommands.
             _ => {
                 let request = pb::AuthUserListRequest {};
                 return printer.print(&call_rpc!(

@@ -163,6 +163,7 @@ pub fn build_key_range(
     prefix: bool,
     from_key: bool,
 ) -> (Vec<u8>, Vec<u8>) {
+    // In etcd, a zero byte is the lowest key, and as a range end it means no upper bound.
     let start_key = |key: Vec<u8>| if key.is_empty() { vec![0] } else { key };
     match end {
         Some(end) => (key, end),

@@ -36,7 +36,7 @@ use netpipe_store::proto::mvccpb::{Event, KeyValue};
 const MIN_RECONNECT_DELAY: Duration = Duration::from_millis(50);
 const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(2);
 
-/// How many times a watch may retry with a new auth token.
+/// How many times in total a watch may retry with a new auth token.
 const MAX_TOKEN_REFRESHES: u32 = 5;
 
 /// Print the changes of a key, or of the keys of a range, as they happen
@@ -243,6 +243,7 @@ async fn watch_with_reconnect(
             printer,
         )
         .await?;
+        // Give up if the first connection fails, or if new tokens keep being refused.
         let cause = match end_reason {
             StreamEndReason::ConnectFailed(error) if !has_connected => return Err(error),
             StreamEndReason::Refused(error) if token_refreshes == MAX_TOKEN_REFRESHES => {
@@ -257,6 +258,7 @@ async fn watch_with_reconnect(
 
         has_connected = true;
         tracing::info!("the watch continues on another endpoint: {cause}");
+        // Back off while the watch makes no progress.
         delay = if request.start_revision == previous_revision {
             (delay * 2).min(MAX_RECONNECT_DELAY)
         } else {
@@ -396,7 +398,7 @@ fn union_to_watch_request(union: RequestUnion) -> pb::WatchRequest {
 }
 
 /// Advances `request.start_revision` past a response. Returns whether the response has something to
-/// print.
+/// print. Fails if the server has cancelled the watch.
 fn advance_resume_revision(
     response: &pb::WatchResponse,
     request: &mut pb::WatchCreateRequest,
@@ -447,7 +449,7 @@ fn cancellation_error(response: &pb::WatchResponse) -> Error {
     ))
 }
 
-/// Prints a response, and runs the command once for each event in it.
+/// Prints a response, and runs the command once for each event in it. Fails if the command fails.
 async fn print_events_and_run_command(
     args: &WatchRequestArgs,
     response: &pb::WatchResponse,
@@ -606,7 +608,8 @@ impl RenderToFileArgs {
     }
 
     /// Writes the file, and then starts the command that reads it, or signals the running command
-    /// if the file changed.
+    /// if the file changed. Does nothing if the range has no keys, so the file keeps its last
+    /// content.
     async fn write_file_and_notify_command(
         &self,
         file: &Path,

@@ -147,7 +147,8 @@ fn generate_random_etcd_buckets(generator: &mut ValueGenerator<'_>) -> (Buckets,
 
     let compacted = encode_revision_key(generator.gen_below(last_revision as usize) as i64);
     let single_row = |key: &[u8], value: &[u8]| BucketRows::from([(key.to_vec(), value.to_vec())]);
-    // The values of the leases, alarms, roles and users are encoded protobuf messages.
+    // The values of the leases, roles and users are encoded protobuf messages. For an alarm, the
+    // message is the key, and the value is empty.
     let buckets = [
         ("key", changes),
         ("meta", single_row(b"finishedCompactRev", &compacted)),
@@ -183,6 +184,7 @@ fn restore_and_read_keys(buckets: &Buckets) -> Result<BucketRows> {
 
     let member = StateMachine::open(path, &QuotaAndAuthConfig::default()).unwrap();
     assert_eq!(member.revision(), revision);
+    // A zero byte as both key and range end selects all keys.
     let response =
         member.with_reader(|reader| reader.range(&RangeRequest::for_range([0u8], [0u8])));
     let kvs = response.unwrap().kvs.into_iter();
@@ -223,6 +225,7 @@ fn restore_keeps_live_keys_or_fails_cleanly() {
 
 /// Returns a fixed Ed25519 key (RFC 8410 section 7), so that signatures are the same in every run.
 fn fixed_ed25519_key() -> KeyPair {
+    // The fixed PKCS #8 header of an Ed25519 key, which is followed by the 32-byte seed.
     let head = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
     KeyPair::try_from([&head[..], &[7; 32][..]].concat()).unwrap()
 }

@@ -47,6 +47,8 @@ impl KvServeArgs {
             return Ok(());
         }
 
+        // Command-line flags override the environment. Both override the settings file, which is
+        // not used when running as `etcd`.
         let mut flags = read_flags_from_env(out);
         flags.extend(self.flags);
         let defaults = if self.as_etcd {
@@ -77,6 +79,7 @@ impl KvServeArgs {
             out.print_warning(warning);
         }
 
+        // Run the member.
         let runtime = netpipe_sys::watch::new_current_thread_runtime()?;
         runtime.spawn(netpipe_sys::watchdog::start_systemd_pings_and_hang_killer());
         let is_fabric_member =
@@ -93,8 +96,7 @@ impl KvServeArgs {
 }
 
 /// Merges `flags` over the member settings in the host's settings file. If `flags` name a different
-/// data directory, they start a different member, so the settings and their member name are
-/// ignored.
+/// data directory, they start a different member, so the settings are ignored.
 fn merge_flags_over_settings(flags: RawFlags, member: KvServeSettings) -> RawFlags {
     let directory = flags.get("data-dir").map(std::path::absolute);
     let settings_directory = member.get("data-dir").map(Path::new);
@@ -255,8 +257,9 @@ pub fn parse_args_to_raw_flags(options: &[String]) -> Result<RawFlags> {
 }
 
 /// Normalises a server's command line for clap, and leaves other command lines unchanged. When
-/// invoked as `etcd`, the program runs `kv serve`, and also accepts flags with a single hyphen, as
-/// Go does. The prefix `experimental-`, which etcd 3.6 dropped from many flags, is removed.
+/// invoked as `etcd`, the program runs `kv serve` (or `kv proxy` for `grpc-proxy start`), and
+/// `kv serve` also accepts flags with a single hyphen, as Go does. The prefix `experimental-`,
+/// which etcd 3.6 dropped from many flags, is removed.
 pub fn normalize_etcd_args(mut args: Vec<OsString>) -> Vec<OsString> {
     let program = args.first().map(Path::new).and_then(Path::file_name);
     let as_etcd = program == Some(ETCD_PROGRAM_NAME.as_ref());
