@@ -1,4 +1,5 @@
-//! Resolves a `LINK` argument to the object on this host that an attachment connects to.
+//! Resolves a `LINK` argument to its *attach point*: the object on this host that an attachment
+//! connects to.
 
 use crate::nic::ParentNic;
 use crate::ovs::{self, OvsBridge};
@@ -48,9 +49,11 @@ pub enum AttachPoint {
     /// A NIC that is moved into the target, or that gets an IPoIB child.
     Nic(LinkKind, Link),
     Ovs(Box<OvsBridge>),
+    /// A tenant's router, for a routed network.
     Router(RouterAttachPoint),
     /// No host object, as for a dummy link.
     Nothing,
+    /// No host object: the link is a veth pair to another target.
     Veth,
 }
 
@@ -67,6 +70,8 @@ impl AttachPoint {
         }
     }
 
+    /// Returns the existing host link that the attachment connects to, if there is one. On a NIC
+    /// with VLANs, that is the topmost link that exists.
     pub fn host_link(&self) -> Option<&Link> {
         match self {
             Self::Bridge(ExistingOrMissingBridge::Existing(link)) | Self::Nic(_, link) => {

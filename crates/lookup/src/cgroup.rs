@@ -76,6 +76,8 @@ pub fn find_process_and_netns_by_name(name: &str) -> Result<(PinnedProcDir, Netn
     }
 }
 
+/// Returns whether `path` ends in `name` or in LXC's cgroup name for `name`. LXC's monitor cgroups
+/// never match.
 fn is_cgroup_of_named_container(path: &Path, name: &str) -> bool {
     let parts = || path.iter().filter_map(std::ffi::OsStr::to_str);
     if parts().any(|part| part.starts_with(LXC_MONITOR_PREFIX)) {

@@ -37,7 +37,7 @@ impl NetnsInodeAndMainPid {
         let Some(parent) = parse_parent_pid(&status) else {
             return false;
         };
-        // A process that a runtime has started has its parent outside the namespace.
+        // A process that a runtime has started has its parent outside the network namespace.
         if self.contains_pid(parent) {
             return false;
         }

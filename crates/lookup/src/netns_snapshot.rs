@@ -20,13 +20,15 @@ use netpipe_sys::sysctl;
 pub struct NetnsSnapshot {
     pub links: Vec<Link>,
     pub addresses: Vec<InterfaceAddress>,
+    /// The routes in the main table.
     pub routes: Vec<Route>,
     /// The routes in tables other than the main table, and the rules that select those tables.
     pub policy: PolicyRoutingState,
     pub qdiscs: Vec<Qdisc>,
     /// The values of the requested sysctls. A sysctl that the kernel lacks is omitted.
     pub sysctls: HashMap<String, String>,
-    /// The namespace's cookie, which is unique within this boot.
+    /// The namespace's cookie, a number that is unique within this boot, or 0 if the kernel
+    /// provides none.
     pub cookie: u64,
     /// Whether the container manages its own addresses and routes, so that plans must leave them
     /// alone.
@@ -113,8 +115,8 @@ impl NetnsSnapshot {
         }
     }
 
-    /// Reserves the names `eth0` and up that an engine will give to its own networks, because the
-    /// engine may connect those networks last.
+    /// Reserves the first `count` names from `eth0` up, by adding placeholder links. An engine will
+    /// give those names to its own networks, which it may connect last.
     pub fn reserve_engine_ifnames(&mut self, count: u32) {
         for name in (0..count).map(IfName::eth_numbered) {
             if self.link(&name).is_none() {
@@ -168,6 +170,7 @@ impl NetnsSnapshot {
         Some(&link.name)
     }
 
+    /// Returns the link's addresses, except those with link scope.
     pub fn addresses_on_link(&self, index: u32) -> impl Iterator<Item = &InterfaceAddress> {
         self.addresses
             .iter()
@@ -193,7 +196,7 @@ impl NetnsSnapshot {
 
     /// Rejects an address that an interface other than `dev` already has. Unless
     /// `allow_same_subnet` is set, also rejects an address whose subnet another interface already
-    /// routes.
+    /// routes. Accepts every address if the container manages its own network.
     pub fn check_address_free(
         &self,
         address: IpNetwork,
@@ -246,8 +249,8 @@ fn route_conflicts_with_address(route: &Route, address: IpNetwork) -> bool {
         return false;
     }
 
-    // An overlapping route through a gateway is no conflict, because the new direct route takes
-    // precedence.
+    // A route through a gateway is a conflict only if it has exactly the new subnet. If it merely
+    // overlaps, the more specific route takes precedence.
     let is_direct = route.gateway.is_none() && !route.is_default();
     is_prefix_route_of_address(route.destination, address)
         || (is_direct && subnets_overlap(route.destination, address))

@@ -14,6 +14,7 @@ use netpipe_sys::{addr, route, sysctl};
 /// A host NIC that is the parent of a macvlan or ipvlan, possibly through VLAN links.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ParentNic {
+    /// Whether the new link is a macvlan or an ipvlan.
     pub kind: LinkKind,
     pub link: Link,
     /// The VLAN links on the NIC, outermost first: none, one, or two with QinQ.
@@ -41,7 +42,8 @@ pub struct HostShimKernelState {
     pub nic_addresses: Vec<IpNetwork>,
     /// The default `accept_ra` for a newly created link, or `None` if that link would have no IPv6.
     pub accept_ra: Option<String>,
-    /// The addresses to which the host has a route through the shim.
+    /// The addresses to which the host has a route through the shim. Empty unless the shim is fully
+    /// configured.
     pub routed_ips: Vec<IpAddr>,
 }
 
@@ -65,6 +67,8 @@ impl ParentNic {
         vlan_link.unwrap_or(&self.link)
     }
 
+    /// Returns the link that the macvlan or ipvlan is created on, or `None` if that is a VLAN link
+    /// which does not exist yet.
     pub fn parent_link(&self) -> Option<&Link> {
         match self.vlans.last() {
             Some(vlan) => vlan.existing_link.as_ref(),
@@ -79,8 +83,9 @@ impl ParentNic {
         }
     }
 
-    /// Looks up the VLAN links for `ids`, outermost first. A VLAN link is found by its parent, id
-    /// and protocol, whatever its name.
+    /// Looks up the VLAN links for `ids`, outermost first, and adds them to `vlans`. A VLAN link is
+    /// found by its parent, id and protocol, whatever its name. Fails if a missing VLAN link's name
+    /// is taken.
     pub fn load_vlan_links(
         &mut self,
         netlink: &mut NetlinkSocket,
@@ -146,7 +151,7 @@ pub fn format_vlan_ifname(parent: &IfName, id: VlanId) -> Result<IfName> {
         return full_name.parse();
     }
 
-    // 6 characters, a dot and 4 bytes of hash in hex fill the kernel's limit of 15.
+    // At most 6 characters, a dot and 4 bytes of hash in hex fit the kernel's limit of 15.
     let prefix: String = parent.as_str().chars().take(6).collect();
     IfName::with_hash_suffix(&format!("{prefix}."), 4, &full_name)
 }
@@ -166,7 +171,8 @@ fn describe_link_kind(link: &Link, links: &[Link]) -> String {
 }
 
 impl HostShimKernelState {
-    /// Reads the kernel's state of a host shim.
+    /// Reads the kernel's state of a host shim. Fails if another program's link has the shim's
+    /// name.
     pub fn read(netlink: &mut NetlinkSocket, shim: HostShim) -> Result<Self> {
         let error_message = || format!("cannot look up the link `{}`", shim.name);
         let existing = link::find(netlink, shim.name.as_str()).or_fail_with(error_message)?;

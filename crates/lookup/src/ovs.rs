@@ -51,6 +51,7 @@ pub struct OvsBridge {
     /// The bridge's row in the database, without its ports, or `None` if the bridge is yet to be
     /// created.
     pub row: Option<OvsBridgeRow>,
+    /// The host link with the bridge's name, if there is one.
     pub link: Option<Link>,
     /// The bridge's datapath type, or `None` for Open vSwitch's default.
     pub datapath_type: Option<String>,
@@ -147,8 +148,8 @@ fn find_min_tunnel_mtu(
         .min())
 }
 
-/// Returns a tunnel interface's MTU in bytes. Returns `None` if the interface is not a tunnel, or
-/// if there is no route to its remote end.
+/// Returns a tunnel interface's MTU in bytes, leaving room for a VLAN tag. Returns `None` if the
+/// interface is not a tunnel, has no fixed remote address, or there is no route to that address.
 pub fn compute_tunnel_mtu(netlink: &mut NetlinkSocket, interface: &OvsInterfaceRow) -> Option<u32> {
     let kind = interface_type_to_tunnel_kind(&interface.kind)?;
     let remote: IpAddr = interface.options.get("remote_ip")?.parse().ok()?;
@@ -171,6 +172,8 @@ pub fn interface_type_to_tunnel_kind(kind: &str) -> Option<TunnelKind> {
     }
 }
 
+/// Returns whether the link may be a bridge's own port, in the kernel datapath (`openvswitch`) or
+/// the userspace datapath (`tun`).
 pub fn may_be_internal_port(link: &Link) -> bool {
     matches!(link.kind.as_deref(), Some("openvswitch" | "tun"))
 }
@@ -184,7 +187,8 @@ fn resolve_datapath_type(facts: &OvsBridgeAndDatapathTypes) -> Result<Option<Str
 }
 
 /// Chooses the datapath type for a new bridge: the requested type, else the kernel datapath if it
-/// is available, else the userspace datapath.
+/// is available, else the userspace datapath. `None` means Open vSwitch's default, the kernel
+/// datapath.
 pub fn choose_datapath_type(
     facts: &OvsBridgeAndDatapathTypes,
     requested: Option<OvsDatapath>,

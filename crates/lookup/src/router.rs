@@ -17,6 +17,7 @@ use netpipe_sys::{fdb, neigh, tunnel};
 /// The router of a routed network, as the attach point of an attachment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RouterAttachPoint {
+    /// The name of the router's network namespace.
     pub netns: String,
     /// The network's gateways.
     pub addresses: Vec<IpAddr>,
@@ -27,6 +28,7 @@ pub struct RouterAttachPoint {
     pub mtu: Option<u32>,
 }
 
+/// A router's open namespace, with a netlink socket in it.
 #[derive(Debug)]
 pub struct RouterNetnsHandle {
     pub netns: Netns,
@@ -45,7 +47,8 @@ pub struct RouterNetlinkDump {
     pub fdb: Vec<(u32, Mac, IpAddr)>,
     /// The permanent neighbour entries: interface index, address and MAC.
     pub neighbours: Vec<(u32, IpAddr, Mac)>,
-    /// The routes for packets with a firewall mark, each with its mark.
+    /// The routes for packets with a firewall mark, each with its mark. Read only if the router has
+    /// a tunnel.
     pub marked: Vec<(u32, StaticRoute<u32>)>,
 }
 
@@ -71,6 +74,7 @@ pub fn open_named_netns_if_exists(name: &str) -> Result<Option<Netns>> {
 }
 
 impl RouterNetnsHandle {
+    /// Opens the namespace `name`. Returns `None` if it does not exist.
     pub fn open(name: &str) -> Result<Option<Self>> {
         let Some(netns) = open_named_netns_if_exists(name)? else {
             return Ok(None);

@@ -30,7 +30,9 @@ pub struct ContainerWaitOptions {
 
 /// A file descriptor that becomes readable when a target may have ended.
 pub enum TargetExitWatch {
+    /// A pidfd of the target's process.
     Process(OwnedFd),
+    /// A watch on the directory of the target's namespace file.
     Name(Inotify),
 }
 
@@ -57,7 +59,9 @@ impl AsFd for TargetExitWatch {
 pub struct ResolvedTarget {
     /// The target under its canonical name: a container by name, never by id.
     pub target: Target,
+    /// The container's id, if the target is a container and its id is known.
     pub container: Option<String>,
+    /// The path of the socket of the container's engine, if known.
     pub engine: Option<String>,
     /// The namespace file or PID through which a container's namespace was found without querying
     /// its engine.
@@ -75,6 +79,7 @@ pub struct ResolvedTarget {
     pub labels: EngineLabels,
     /// The status of the container's health check, or `None` if it has no check.
     pub health: Option<BackendHealth>,
+    /// The process through which the namespace was found, if any.
     process: Option<PinnedProcDir>,
 }
 
@@ -114,18 +119,19 @@ impl ResolvedTarget {
         netlink.or_fail_with(|| "cannot open a netlink socket inside the namespace".into())
     }
 
-    /// Resolves a target to its network namespace. If an engine is queried, `while_waiting` runs
-    /// while the reply is pending.
+    /// Resolves a target to its network namespace. Only `Target::Host` may be in the host's own
+    /// namespace. `connect_engine` is called only for a container. `while_waiting` runs while the
+    /// engine's first reply is pending.
     pub fn resolve(
         target: &Target,
-        engine: &dyn Fn() -> Result<EngineClient>,
+        connect_engine: &dyn Fn() -> Result<EngineClient>,
         wait: &ContainerWaitOptions,
         while_waiting: &dyn Fn(),
     ) -> Result<Self> {
         let target = &canonicalize_netns_path(target);
         let (netns, process) = match target {
             Target::Container(name) => {
-                return Self::resolve_container(name, engine, wait, while_waiting);
+                return Self::resolve_container(name, connect_engine, wait, while_waiting);
             }
             Target::Host => return Self::in_host_netns(target),
             Target::Pid(pid) => {
@@ -309,6 +315,8 @@ impl ResolvedTarget {
         self.sandbox.as_ref().unwrap_or(&self.target).netns_path()
     }
 
+    /// Returns the shell command that runs another command in the target's namespace, for dry runs
+    /// and messages.
     pub fn nsenter_command(&self) -> String {
         let path = match (&self.process, self.netns_path()) {
             (Some(process), _) => format!("/proc/{}/ns/net", process.pid()),
@@ -322,7 +330,7 @@ impl ResolvedTarget {
     }
 
     /// Returns whether the target still refers to this namespace: its process is alive, or its file
-    /// is unchanged.
+    /// is unchanged. Returns `true` if it has neither.
     pub fn still_has_same_netns(&self) -> bool {
         match (&self.process, self.netns_path()) {
             (Some(process), _) => process.is_alive(),

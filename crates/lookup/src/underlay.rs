@@ -18,13 +18,14 @@ use netpipe_sys::{bridge_vlan, fdb, route, sysctl, tunnel};
 /// The state of a tunnel in the kernel.
 #[derive(Debug, Clone, Default)]
 pub struct TunnelKernelState {
-    /// The tunnel link, if it exists and has this tunnel's owner mark or is still in its creation
-    /// group.
+    /// The tunnel link, if it exists and has this tunnel's owner mark, or has no alias yet and is
+    /// still in the link group in which it was created.
     pub tunnel: Option<KernelTunnel>,
     /// The interface index of the underlay device, if the record names one and it exists.
     pub dev: Option<u32>,
     pub bridge: Option<Link>,
     pub addresses: Vec<IpNetwork>,
+    /// The destinations of the routes through the tunnel. Read only if the record has routes.
     pub routes: Vec<IpNetwork>,
     /// The additional VXLAN peers that receive flooded (broadcast, multicast and unknown unicast)
     /// frames.
@@ -35,10 +36,13 @@ pub struct TunnelKernelState {
     pub accept_ra: Option<String>,
 }
 
+/// The host link that carries a tunnel's outer packets.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UnderlayInterface {
+    /// The source address of the outer packets, if known.
     pub local: Option<IpAddr>,
     pub link: String,
+    /// The MTU in bytes towards the remote host: the lower of the link's and the route's.
     pub mtu: u32,
 }
 
@@ -186,7 +190,7 @@ pub fn read_kernel_state_per_tunnel_link(
         .collect()
 }
 
-/// Reads the kernel's state of a tunnel's first link.
+/// Reads the kernel's state of a tunnel's first link. Fails if another link has the tunnel's name.
 pub fn read_first_tunnel_link_state(
     netlink: &mut NetlinkSocket,
     record: &TunnelRecord,
@@ -198,6 +202,7 @@ pub fn read_first_tunnel_link_state(
         ..TunnelKernelState::default()
     };
 
+    // Read the links that the tunnel depends on.
     if let Some(dev) = &record.dev {
         let host_link = link::find(netlink, dev.as_str()).or_fail_with(error_message)?;
         state.dev = host_link.map(|host_link| host_link.index);
@@ -216,6 +221,7 @@ pub fn read_first_tunnel_link_state(
         return Err(foreign_link_error(&link));
     }
 
+    // Read the tunnel's own settings.
     state.tunnel = tunnel::find(netlink, name.as_str()).or_fail_with(error_message)?;
     let addresses = addr::list(netlink).or_fail_with(error_message)?;
     let link_addresses = addresses
@@ -263,12 +269,10 @@ pub fn foreign_link_error(link: &Link) -> Error {
 /// Whether the host still has the source address that a tunnel uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SourceAddressStatus {
+    /// The tunnel's recorded source address is still right, or it has no fixed one.
     Recorded,
     /// The host's address has changed, and the tunnel should send from the new address.
-    Moved {
-        from: IpAddr,
-        to: IpAddr,
-    },
+    Moved { from: IpAddr, to: IpAddr },
     /// The host no longer has this address, and no other address may replace it.
     Lost(IpAddr),
 }
@@ -309,9 +313,10 @@ pub fn detect_moved_or_lost_source_ip(
     ))
 }
 
-/// Chooses a tunnel's source address, among the addresses that the host has. The `original` address
-/// comes first, because peers send to it. Next is the current address `local`, and then the route's
-/// source address, but only if netpipe chose the original address.
+/// Chooses a tunnel's source address, among the addresses that the host has. `original` is the
+/// address that netpipe first chose, or `None` if the user specified one. It comes first, because
+/// peers send to it. Next is the current address `local`, and last, only if netpipe chose the
+/// original, the route's source address.
 fn decide_source_address_change(
     local: IpAddr,
     original: Option<IpAddr>,

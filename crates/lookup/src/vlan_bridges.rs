@@ -30,8 +30,9 @@ pub enum NotrackAllOrFragments {
 #[derive(Debug)]
 pub struct VlanFilteringBridge {
     pub link: Link,
+    /// The ports that are exempt from connection tracking, by name.
     pub ports: BTreeMap<String, NotrackAllOrFragments>,
-    /// Whether frames from any of `ports` may leave the bridge with a VLAN tag.
+    /// Whether any port's untagged VLAN is one of netpipe's VLANs that some port sends with a tag.
     pub has_trunk: bool,
     /// The IP families that stay tracked, because the host's firewall needs connection tracking for
     /// them.
@@ -119,6 +120,7 @@ impl VlanFilteringBridge {
             }
         }
 
+        // Collect the host's MACs on this bridge that need an explicit match.
         let mut host_macs = list_upper_macs(bridge, links);
         host_macs.retain(|mac| Some(*mac) != bridge.mac);
         let gre6 = links.iter().filter(|link| {
@@ -147,6 +149,7 @@ fn is_nft_safe_name(name: &str) -> bool {
     !name.contains(['"', '*', '\\', char::REPLACEMENT_CHARACTER])
 }
 
+/// Returns the MACs of all links that are stacked on `lower`, directly or not.
 fn list_upper_macs(lower: &Link, links: &[Link]) -> BTreeSet<Mac> {
     let uppers = links
         .iter()
