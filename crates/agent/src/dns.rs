@@ -1,5 +1,6 @@
 //! Starts the DNS server, which is a separate process so that it outlives the agent. systemd
-//! supervises the server if it also runs the agent; otherwise the agent does.
+//! supervises the server if it runs the agent, the server's unit is installed, and the server needs
+//! no command-line options. Otherwise the agent does.
 
 use std::io::{BufRead as _, Write as _};
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
@@ -36,6 +37,7 @@ pub struct DnsLaunchConfig {
     is_unit: bool,
     /// The inode of the program file, used to detect an upgrade.
     inode: u64,
+    /// A digest of the resolved settings, without the engine and the Open vSwitch database.
     settings: Vec<u8>,
 }
 
@@ -99,8 +101,8 @@ pub enum DnsServerMode {
     On(JsonLogWriter),
 }
 
-/// Starts or stops the DNS server in a background thread. The returned channel disconnects when
-/// that has finished.
+/// Starts or stops the DNS server in a background thread. Nothing is sent on the returned channel:
+/// it disconnects when that thread has finished.
 pub(crate) fn start_or_stop_server(
     mode: DnsServerMode,
     options: &HostGlobalOptions,
@@ -117,6 +119,7 @@ pub(crate) fn start_or_stop_server(
             return stop_dns_and_unblock_fallbacks(&settings.state_dir);
         };
         ensure_server_running(&options, &settings, json_log, interrupt);
+        // Wait until the server responds.
         query_running_server_config(&settings.state_dir);
     });
     done_rx
@@ -153,7 +156,7 @@ fn ensure_server_running(
         }
     }
 
-    // Without systemd, supervise the server in a thread.
+    // Without a working systemd unit, supervise the server in a thread.
     let kv_user = options.remote.kv_user.clone();
     thread::spawn(move || {
         while state_dir.exists() && interrupt.fail_if_interrupted().is_ok() {
@@ -247,6 +250,7 @@ fn query_running_server_config(state_dir: &Path) -> Option<DnsLaunchConfig> {
     agent::call_dns_server_with_retries(state_dir, &DnsControlRequest::Identity)
 }
 
+/// Waits until the DNS server exits, killing it if it hangs, and reaps it if it is a child.
 fn wait_for_exit_or_kill_if_hung(pid: u32) -> io::Result<()> {
     watchdog::watch_process_and_kill_if_hung(pid, &watch::open_pidfd(pid)?);
     let _ = waitpid(Pid::from_raw(pid.cast_signed()), Some(WaitPidFlag::WNOHANG));

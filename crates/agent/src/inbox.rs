@@ -1,5 +1,9 @@
 //! The keys of the agent's work queue, and the inbox that enqueues them: directly, or through the
 //! topics that a key subscribes to.
+//!
+//! A topic is something whose change the agent observes, such as a link, a file or a container. In
+//! the keys, a `PathBuf` is the socket of a container engine, and a `String` identifies a
+//! container.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -32,6 +36,7 @@ pub enum WorkKey {
     All,
     /// Enqueues the keys of all objects of one kind.
     Kind(ObjectKind),
+    /// Compares one recorded object with the host, and repairs it.
     Object(ObjectId),
     /// Checks whether the settings have changed since the agent started.
     Settings,
@@ -47,8 +52,8 @@ pub enum WorkKey {
     /// Checks whether the engine at this socket responds, and which netpipe links and addresses its
     /// networks use.
     Engine(PathBuf),
-    /// Runs the same check as `Engine`, right after connecting to the engine. Containers that were
-    /// removed while the agent was disconnected get no grace period.
+    /// Runs right after connecting to the engine: requeues postponed work, and frees the addresses
+    /// of containers that were removed meanwhile, without the usual grace period.
     Connected(PathBuf),
     /// Syncs the links and addresses that a container has in Docker networks.
     Endpoints(PathBuf, String),
@@ -114,15 +119,18 @@ pub enum ContainerStateHint {
     Started,
     /// The container has no new link unless the records show one, and may not be running yet.
     Changed,
+    /// Nothing is known, so the container may have a new link.
     Nothing,
 }
 
+/// The handle through which other threads add keys to the agent's work queue.
 pub struct WorkInbox {
     queue: UnboundedSender<WorkQueueMessage<WorkKey>>,
     subscriptions: Mutex<BTreeMap<WorkKey, Vec<WatchKey>>>,
+    /// The hint for each container's next `Endpoints` check.
     hints: Mutex<BTreeMap<String, ContainerStateHint>>,
     /// The routers whose next check compares all access lists. Link and route events, which every
-    /// container start causes, do not request that.
+    /// container start causes, do not request such a full check.
     routers_to_check_fully: Mutex<BTreeSet<ObjectId>>,
     /// Notified when the agent is asked to stop without an error.
     pub stopped: Notify,
@@ -153,7 +161,8 @@ impl WorkInbox {
         let _ = self.queue.send(message);
     }
 
-    /// Enqueues a key to run immediately, however often it has run recently.
+    /// Enqueues a key with the highest priority, and lifts any throttle from its recent idle runs.
+    /// A backoff after a failure or a contested repair still applies.
     pub fn add_urgent(&self, key: WorkKey) {
         let message = WorkQueueMessage::Add(key, Duration::ZERO, WorkPriority::Engine);
         let _ = self.queue.send(message);
@@ -168,6 +177,7 @@ impl WorkInbox {
         }
     }
 
+    /// Returns whether a full check of this router was requested, and clears the request.
     pub fn take_full_check_request(&self, id: &ObjectId) -> bool {
         lock_ignoring_poison(&self.routers_to_check_fully).remove(id)
     }

@@ -14,11 +14,11 @@ const RESTART_DELAY: Duration = Duration::from_secs(1);
 
 /// Starts a store proxy that listens on `socket`, and restarts it for as long as this process runs.
 pub fn spawn_and_supervise(
-    shared: Option<SharedStoreConfig>,
+    store_config: Option<SharedStoreConfig>,
     socket: &Path,
     logs_json: bool,
 ) -> Result<()> {
-    let shared = shared.ok_or_else(|| {
+    let store_config = store_config.ok_or_else(|| {
         Error::usage("--kv-proxy requires a shared store")
             .with_hint("specify its members with --kv (NETPIPE_KV)")
     })?;
@@ -36,7 +36,7 @@ pub fn spawn_and_supervise(
 
     let program =
         std::env::current_exe().or_fail_with(|| "cannot find this program's executable".into())?;
-    let mut args = shared.to_cli_args()?;
+    let mut args = store_config.to_cli_args()?;
     args.extend(["kv", "proxy", "--with-parent", "--listen-addr"].map(Into::into));
     args.push(url.to_string().into());
 

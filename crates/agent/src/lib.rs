@@ -2,9 +2,9 @@
 //! plugin calls. It must not know how an object is compared or repaired: `netpipe_reconcile` does
 //! that. Start reading at `run_agent`.
 //!
-//! The agent is level-triggered. The `event_sources` only add keys to a single `queue`; the `work`
-//! for a key then compares the current record with the host's current state. The rest of netpipe
-//! works without the agent.
+//! The agent is level-triggered. The `event_sources` add keys to a single `queue`; the `work` for a
+//! key then compares the current record with the host's current state. netpipe's commands work
+//! without the agent.
 
 mod container_health;
 mod discovery;
@@ -46,7 +46,8 @@ use work::AgentSharedResources;
 const DNS_START_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Runs the agent until a signal arrives, or until `options` and the host's settings file no longer
-/// resolve to `settings`. `log` receives each event.
+/// resolve to `settings`. `docker_plugin` overrides the path of the plugin's socket. `log` receives
+/// each event.
 pub fn run_agent(
     options: &HostGlobalOptions,
     mut settings: ResolvedHostOptions,
@@ -91,12 +92,18 @@ pub fn run_agent(
     // Start the threads that follow the store.
     let cache = settings.start_cache()?;
     let ctx = settings.build_context(StoreAccessMode::Claim, Interrupt::default())?;
-    let (routers, saver) =
+    let (router_sync_tx, mesh_saver) =
         mesh_sync::start_router_sync_threads(&ctx, &settings, &cache, &inbox).unzip();
     let discovery = DiscoveryServer::start(&ctx, &cache, &inbox)?;
     discovery.register_with_docker_driver(docker);
-    if let Some(routers) = routers {
-        host_probes::spawn_prober_thread(&ctx, &cache, routers, &discovery, reporter.clone())?;
+    if let Some(router_sync_tx) = router_sync_tx {
+        host_probes::spawn_prober_thread(
+            &ctx,
+            &cache,
+            router_sync_tx,
+            &discovery,
+            reporter.clone(),
+        )?;
     }
 
     // Start the event sources, which add keys to the inbox.
@@ -147,9 +154,10 @@ pub fn run_agent(
         }
     });
 
-    // Save the latest changes now, because the store may be unreachable at the next start.
-    if let Some(saver) = saver {
-        let _ = saver.save_if_changed();
+    // Save the latest state of the fabric's mesh now, because the store may be unreachable at the
+    // next start.
+    if let Some(mesh_saver) = mesh_saver {
+        let _ = mesh_saver.save_if_changed();
     }
     shared.revoke_heartbeat();
     result
@@ -157,7 +165,7 @@ pub fn run_agent(
 
 fn queue_docker_cleanup(inbox: &WorkInbox, cleanup: DockerCleanupTask) {
     let delay = match cleanup {
-        // Docker's container list still shows an address while Docker releases it.
+        // Wait, because Docker's container list still shows an address while Docker releases it.
         DockerCleanupTask::Addresses => REMOVED_CONTAINER_GRACE,
         _ => Duration::ZERO,
     };
@@ -178,6 +186,7 @@ fn choose_engine_sockets(
     engine_socket::sockets_to_watch(engine)
 }
 
+/// Starts the container health tracker, and one event watcher for each container engine.
 fn start_engine_watchers(shared: &Arc<AgentSharedResources>) -> Result<()> {
     let tracker = container_health::start_tracker(shared.clone())?;
     for socket in &shared.engines {

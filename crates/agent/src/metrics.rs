@@ -27,13 +27,15 @@ const MAX_CONCURRENT_SCRAPES: usize = 2;
 /// How long a client may take to send a request's headers.
 const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The pause after a failed `accept`, and before the first health check.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The time and the rendered metrics of the latest health check. The check runs on its own thread,
 /// because it can take longer than a Prometheus scrape may.
 static CACHED_FINDING_METRICS: Mutex<Option<(Instant, String)>> = Mutex::new(None);
 const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(20);
-/// Older findings are dropped, so that a hung health check does not keep reporting an old result.
+/// Findings older than this are dropped, so that a hung health check does not keep reporting an old
+/// result.
 const MAX_FINDINGS_AGE: Duration = HEALTH_CHECK_INTERVAL.saturating_mul(6);
 
 /// Starts the metrics server on background threads. With `cadvisor`, it also serves

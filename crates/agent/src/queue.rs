@@ -1,5 +1,6 @@
 //! The agent's work queue. It merges duplicate keys, orders them, and backs off after failures and
-//! when another program keeps undoing a repair.
+//! when another program keeps undoing a repair. A key identifies something to check, and a run is
+//! one execution of that check.
 //!
 //! The queue has no clock and does no I/O; each call is passed the current time.
 
@@ -54,8 +55,8 @@ const FAILURE_BACKOFF: Backoff = Backoff {
     max: Duration::from_mins(1),
 };
 
-/// Events within this time after a failed repair are ignored, because the repair's rollback
-/// probably caused them.
+/// For a ranked key, events within this time after a failed run are ignored, because the repair's
+/// rollback probably caused them. A container engine's events are exempt.
 const SELF_CAUSED_EVENT_WINDOW: Duration = Duration::from_millis(250);
 
 /// A key counts as contested, meaning that another program keeps undoing its repair, after this
@@ -93,9 +94,9 @@ pub enum WorkPriority {
     /// Queued by a container engine's event: a container is waiting, and no repair can have caused
     /// the event.
     Engine,
-    /// Queued by any other event.
+    /// Queued by any other event, or as a retry or repetition of an earlier run.
     Event,
-    /// Queued by a timer or a full pass.
+    /// Queued by a full pass, or another check that is not urgent.
     Background,
 }
 
@@ -123,7 +124,9 @@ pub enum WorkHealthChange {
 
 /// The recent repairs of a key, used to detect that another program keeps undoing them.
 struct RepairHistory {
+    /// When the last repair happened, or when its backoff ends if that is later.
     last: Instant,
+    /// The description of the differences that the last repair fixed.
     differences: String,
     identical_in_a_row: u32,
     total: u32,
@@ -133,21 +136,26 @@ struct RepairHistory {
 
 #[derive(Default)]
 struct QueueEntry {
+    /// When the key should run next, and with which priority. `None` if it is not scheduled.
     due: Option<(Instant, WorkPriority)>,
+    /// When the current run began, or `None` if the key is not running.
     started: Option<Instant>,
     /// The end of the key's backoff after a failure or a contested repair. No event makes the key
     /// run earlier.
     not_before: Option<Instant>,
     ignore_events_until: Option<Instant>,
-    /// The number of consecutive failures, which determines the backoff. An event resets it.
+    /// The number of consecutive failures, which determines the backoff. An event resets it, unless
+    /// the key is running.
     failures: u32,
     /// The number of recent runs that found nothing to do, and when the last of them ended.
     idle: Option<(u32, Instant)>,
     repairs: Option<RepairHistory>,
+    /// The key's current failure or contested state, as last recorded.
     problem: Option<WorkHealthChange>,
 }
 
 impl QueueEntry {
+    /// Makes the key due at `at`, or later if a backoff or the throttle applies.
     fn schedule(&mut self, at: Instant, priority: WorkPriority) {
         let throttled_until = match self.idle {
             Some((count, last)) if count >= IDLE_RUNS_BEFORE_THROTTLE => {
@@ -163,6 +171,8 @@ impl QueueEntry {
         self.due = Some((at.min(due_at), priority.min(due_priority)));
     }
 
+    /// Schedules the retry after a failed run. `may_cause_events` says whether the run may have
+    /// changed links, and so may itself have queued the key again.
     fn back_off_after_failure(&mut self, now: Instant, may_cause_events: bool) {
         self.failures += 1;
         // Forget earlier repairs unless the key is contested. With a flapping NIC, failures and
@@ -193,6 +203,8 @@ impl QueueEntry {
         recent.map_or(0, |(count, _)| count)
     }
 
+    /// Counts a run that found nothing to do, and applies the throttle to a run that is already
+    /// scheduled.
     fn record_idle_run(&mut self, now: Instant) {
         self.idle = Some((self.recent_idle_run_count(now) + 1, now));
         if let Some((at, priority)) = self.due.take() {
@@ -216,6 +228,7 @@ impl QueueEntry {
         is_queued || self.repairs.is_some() || self.recent_idle_run_count(now) > 0
     }
 
+    /// Adds a repair to the key's history, and starts a backoff if the key is contested.
     fn record_repair(&mut self, now: Instant, differences: String) {
         let previous = self
             .repairs
@@ -292,7 +305,8 @@ impl<K: RankedWorkKey> WorkQueue<K> {
     }
 
     /// Schedules `key` to run after `delay`, unless it is already due earlier. A key that is
-    /// running will run again.
+    /// running will run again. A backoff or the throttle may postpone the run, and an event right
+    /// after a failed run may be ignored.
     pub fn add(&mut self, key: K, delay: Duration, priority: WorkPriority, now: Instant) {
         let entry = self.entries.entry(key).or_default();
         if priority == WorkPriority::Engine {
@@ -337,8 +351,8 @@ impl<K: RankedWorkKey> WorkQueue<K> {
             .filter_map(|(key, entry)| entry.due.map(|(at, priority)| (key, at, priority)))
     }
 
-    /// Returns the most urgent key that is due, whose rank has its turn, and for which a slot is
-    /// free.
+    /// Returns the most urgent key that is due, is not waiting for a key of a lower rank, and for
+    /// which a slot is free.
     fn find_ready_key(&self, now: Instant) -> Option<&K> {
         let starts = self.entries.values().filter_map(|entry| entry.started);
         let running = starts.clone().count();

@@ -40,7 +40,9 @@ pub const DISK_WRITE_HINT: &str = "make sure that the file system is writable an
 pub struct WorkSubject {
     pub kind: &'static str,
     pub label: String,
+    /// The attachment that the work concerns, if any.
     pub owner: Option<AttachmentId>,
+    /// What the user can do if the work keeps failing. May be empty.
     pub hint: String,
 }
 
@@ -64,13 +66,17 @@ impl WorkSubject {
 
 #[derive(Default)]
 struct ReporterState {
+    /// The clients that receive each new event.
     followers: Vec<UnixStream>,
     /// The sockets of the engines that the agent has connected to.
     connected: BTreeSet<PathBuf>,
+    /// The number of events so far, by event name.
     counts: BTreeMap<String, u64>,
+    /// The current problem of each work key that is failing or contested.
     problems: BTreeMap<WorkKey, UnrepairedProblemReport>,
 }
 
+/// Logs the agent's events, and keeps the state that the status socket serves.
 pub struct AgentReporter {
     log: Box<dyn Fn(&AgentEvent) + Send + Sync>,
     state: Mutex<ReporterState>,
@@ -145,8 +151,9 @@ impl AgentReporter {
         self.emit_event(&event);
     }
 
-    /// Serves the status and events until the returned guard is dropped. The caller must hold the
-    /// agent's lock.
+    /// Serves the status and events in a background thread. Dropping the returned guard removes the
+    /// socket's file. `docker_plugin` says whether the agent serves Docker's plugin calls. The
+    /// caller must hold the agent's lock.
     pub fn serve_status_socket(
         self: &Arc<Self>,
         settings: &ResolvedHostOptions,
@@ -213,6 +220,8 @@ impl AgentReporter {
     }
 }
 
+/// Updates the parts of `status` that come from the state directory, from the agent's warnings and
+/// from the DNS server.
 fn refresh_pauses_dns_and_warnings(status: &mut AgentStatus, state_dir: &std::path::Path) {
     status.paused = pause::list_active_agent_pauses(state_dir).unwrap_or_default();
     status.dns = FallbackDnsBlockSymlinkDir::new(state_dir).is_active();

@@ -79,6 +79,8 @@ impl AttachmentsByContainerId {
         )
     }
 
+    /// Returns the attachments of the container with the short ID `id`, through the index if
+    /// possible.
     pub(super) fn find_records(&self, ctx: &Context, id: &str) -> Result<Vec<AttachmentRecord>> {
         let registry = ctx.registry()?;
         let owners = lock_ignoring_poison(&self.0)

@@ -4,6 +4,11 @@
 //! A stopping container gets new connections until its record changes. Record writes therefore have
 //! their own queue, and never wait for an engine, which may have the container locked. Engine
 //! queries use a second queue.
+//!
+//! A backend is an attachment that receives a service's connections. A listing is the description
+//! of a container that its attachment record holds for the discovery API. A sidecar is a container
+//! that shares the network namespace of a main container. A discovery client is a container that
+//! may use the discovery API.
 
 mod attachment_index;
 mod sidecars;
@@ -39,11 +44,11 @@ use netpipe_spec::{BackendHealth, escape_and_truncate};
 use netpipe_tenants::{ConvergeScope, converge};
 use state::ContainerHealthState;
 
-/// The interval for rechecking all tracked containers, needed because Docker drops events for a
-/// slow reader.
+/// The usual interval between resyncs of the tracked containers, needed because Docker drops events
+/// for a slow reader.
 const RESYNC_INTERVAL: Duration = Duration::from_mins(1);
 
-/// The delay before retrying an engine that did not respond.
+/// The delay before retrying a job whose engine or store did not respond.
 const ENGINE_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// The interval for polling Podman for containers that are stopping.
@@ -54,11 +59,11 @@ const PODMAN_POLL_INTERVAL: Duration = Duration::from_millis(500);
 enum HealthJob {
     /// Writes a container's health to its attachment records.
     Write(String),
-    /// Applies all written records to the routers.
+    /// Applies the backend records written since the last such job to the routers.
     Route,
     /// Queries the engine for a container's health.
     Ask(String),
-    /// Queues an engine query for all tracked containers.
+    /// Runs the periodic resync: queues an engine query for each tracked container that is due.
     Review,
     /// Polls the Podman at this socket for containers that are stopping.
     Poll(PathBuf),
@@ -77,8 +82,11 @@ impl RankedWorkKey for HealthJob {
     }
 }
 
+/// Follows the health of this host's backends and listed containers, and writes it to their
+/// records.
 pub struct HealthTracker {
     shared: Arc<AgentSharedResources>,
+    /// The tracked state of each container, by its short ID.
     containers: Mutex<BTreeMap<String, ContainerHealthState>>,
     attachments: attachment_index::AttachmentsByContainerId,
     /// Maps each sidecar's short ID to the short ID of the main container, whose network namespace
@@ -91,10 +99,13 @@ pub struct HealthTracker {
     /// Written records that are not yet applied to the routers. They are applied in one batch: with
     /// one update per record, the last of many stopping replicas would wait for all the others.
     unrouted: Mutex<Vec<AttachmentRecord>>,
+    /// The queue of jobs that write records and update routers.
     writes: UnboundedSender<WorkQueueMessage<HealthJob>>,
+    /// The queue of jobs that query an engine.
     queries: UnboundedSender<WorkQueueMessage<HealthJob>>,
 }
 
+/// Starts the tracker's two queues in a thread, and subscribes the tracker to the record cache.
 pub fn start_tracker(shared: Arc<AgentSharedResources>) -> Result<Arc<HealthTracker>> {
     let (writes, write_rx) = unbounded_channel();
     let (queries, query_rx) = unbounded_channel();
@@ -305,9 +316,9 @@ impl HealthTracker {
         }
     }
 
-    /// Queues an engine query if another process has written a health into `record` that differs
-    /// from the tracked health. That process may know of a container start whose event has not
-    /// arrived yet.
+    /// Queues an engine query if the health or listing in `record` differs from the tracked state,
+    /// or that state is unknown. Another process may have written the record, and may know of a
+    /// container start whose event has not arrived yet.
     fn queue_query_if_record_differs(&self, record: &AttachmentRecord) {
         if let Some(id) = record.short_container_id()
             && self.differs_from_tracked_state(record)
@@ -352,6 +363,8 @@ impl HealthTracker {
             is_in_netns,
         )?;
 
+        // Rebuild the listing, keeping the recorded description until the engine has supplied a new
+        // one.
         let recorded = record.listing.as_ref().map(|listing| &listing.container);
         let description = if is_listed {
             state.description.as_ref().or(recorded)
@@ -404,6 +417,8 @@ impl HealthTracker {
         })
     }
 
+    /// Queues a search for sidecars among the containers whose IDs start with `id`, if discovery is
+    /// in use. An empty `id` matches all containers.
     fn queue_sidecar_search(&self, socket: &Path, id: &str) {
         if self.shared.discovery.is_used() {
             self.enqueue(
@@ -413,6 +428,8 @@ impl HealthTracker {
         }
     }
 
+    /// Starts tracking the sidecars among the containers whose IDs start with `id`. A container
+    /// with attachments of its own is not a sidecar.
     fn discover_and_add_sidecars(&self, socket: &Path, id: &str) -> Result<WorkOutcome> {
         let ctx = self.shared.open_read_context(Some(socket))?;
         let has_links = !id.is_empty()
@@ -453,6 +470,8 @@ impl HealthTracker {
             .collect()
     }
 
+    /// Returns whether the record has a health or needs a listing, either of which the tracker
+    /// maintains.
     fn is_tracked(&self, record: &AttachmentRecord) -> bool {
         record.tracked_health().is_some() || self.shared.discovery.needs_listing(record)
     }
@@ -479,13 +498,15 @@ impl HealthTracker {
         Ok(attachments)
     }
 
+    /// Writes the tracked health and listing of container `id` to its attachment records, or to
+    /// those of its main container.
     fn write_health_to_records(&self, id: &str) -> Result<WorkOutcome> {
         let reader = self.shared.open_read_context(None)?;
         let mut outcome = WorkOutcome::Done;
         for record in self.find_attachments_or_untrack(&reader, id)? {
             let updated = self.record_with_current_health(&record, reader.boot_id()?);
-            // Skip an unchanged record. If it looks unchanged only because the cache lacks an
-            // earlier write, that write triggers an engine query when it arrives.
+            // Skip an unchanged record. If the record looks unchanged only because the cache lacks
+            // an earlier write, that write triggers an engine query when it reaches the cache.
             if updated.is_none_or(|updated| updated == record) {
                 continue;
             }
@@ -554,6 +575,7 @@ impl HealthTracker {
             self.enqueue(HealthJob::Ask(sidecar), Duration::ZERO);
         }
 
+        // Ask the record's engine, or each connected engine if the record names none.
         let mut engines = lock_ignoring_poison(&self.connected).clone();
         if let Some(record_engine) = &record.engine {
             engines.retain(|socket| engine_socket::is_same_socket(socket, record_engine));
@@ -625,6 +647,8 @@ impl HealthTracker {
         Ok(true)
     }
 
+    /// Queues a sidecar search on each engine, and a query for each tracked container that is due.
+    /// Schedules the next resync.
     fn queue_periodic_resync(&self) -> Result<WorkOutcome> {
         let reader = self.shared.open_read_context(None)?;
         let next_resync = self
@@ -653,7 +677,7 @@ impl HealthTracker {
         Ok(WorkOutcome::Again(next_resync))
     }
 
-    /// Queues the engine query for one tracked container, unless a later resync can take it.
+    /// Queues the engine query for one tracked container, unless it can wait for a later resync.
     fn queue_resync_of_container(&self, id: &str, record: &AttachmentRecord) {
         let discovery = &self.shared.discovery;
         let has_listing = record.listing.is_some();
@@ -699,6 +723,8 @@ impl HealthTracker {
         }
     }
 
+    /// Queues an engine query for each polled container that Podman is stopping, and schedules the
+    /// next poll.
     fn poll_podman_for_stopping(&self, socket: &Path) -> WorkOutcome {
         let ids = lock_ignoring_poison(&self.polled).get(socket).cloned();
         let ids = ids.unwrap_or_default();
@@ -723,6 +749,7 @@ impl HealthTracker {
     }
 }
 
+/// Warns about each container in a changed listing whose description exceeds the size limit.
 fn warn_if_too_large_for_discovery(
     ctx: &Context,
     before: &AttachmentRecord,

@@ -1,5 +1,5 @@
 //! Sidecars: containers that share a main container's network namespace, and appear in its
-//! discovery listing.
+//! discovery listing (the description in its record that the discovery API serves).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,8 +11,9 @@ use netpipe_spec::BackendHealth;
 /// The maximum number of sidecars in a listing, which must fit into one store value.
 const MAX_SIDECARS_PER_LISTING: usize = 12;
 
-/// Returns the description and health of each sidecar in `ids` that is not stopped. Uses what the
-/// engine has reported, or else the entry in the `recorded` listing.
+/// Returns the description and health of each sidecar in `ids` that is not stopped, up to
+/// `MAX_SIDECARS_PER_LISTING`. Uses what the engine has reported, or else the entry in the
+/// `recorded` listing.
 pub(super) fn current_descriptions_and_health(
     ids: &BTreeSet<String>,
     states: &BTreeMap<String, ContainerHealthState>,

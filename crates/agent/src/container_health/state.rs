@@ -13,7 +13,10 @@ pub(super) struct ContainerHealthState {
     /// The health that the engine reported, or `None` until it has been queried about the
     /// container's current run.
     reported: Option<BackendHealth>,
+    /// The signals that the container is configured to stop on, or `None` until the engine has
+    /// responded.
     stop_signals: Option<Vec<i32>>,
+    /// The signals that were sent to the container in its current run, as far as they are known.
     signals: SentSignals,
     /// The cookie of the container's network namespace, as of the engine's latest response.
     cookie: Option<u64>,
@@ -62,15 +65,15 @@ impl ContainerHealthState {
         self.reported.is_none() || self.stop_signals.is_none()
     }
 
-    /// Applies the response to an engine query that was sent when `event_count` events had been
-    /// seen. Returns false if the response is outdated.
+    /// Applies the response to an engine query that was sent when `event_count_at_query` events had
+    /// been seen. Returns false if the response is outdated.
     pub fn apply_engine_status(
         &mut self,
         status: ContainerHealthAndSignals,
-        event_count: u64,
+        event_count_at_query: u64,
     ) -> bool {
         self.stop_signals = Some(status.stop_signals);
-        if event_count != self.event_count {
+        if event_count_at_query != self.event_count {
             return false;
         }
 

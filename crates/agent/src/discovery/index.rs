@@ -1,5 +1,10 @@
 //! An in-memory index of the discovery listings of all hosts, with a view for each client on this
 //! host. It does no I/O.
+//!
+//! A listing is the description of a container that its attachment record holds. A client is a
+//! container that uses the discovery API, and its view is the set of containers that it sees: those
+//! in its own networks. A host writes listings only once a network has a client, so a new view may
+//! have to wait for them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -27,23 +32,26 @@ struct ListingEntry {
     listing: ContainerDiscoveryRecord,
     /// Whether the attachment can take connections, according to its record.
     is_ready: bool,
+    /// Whether this host's clients can reach the attachment: it is from this host's current boot,
+    /// or on another host that this host has a path to.
     is_reachable: bool,
     /// Whether the container is a discovery client on this host, in the current boot.
     is_local_client: bool,
 }
 
 impl ListingEntry {
-    /// Returns whether container `id` is shown to clients. If `ready` is false, a container that is
-    /// not ready is shown too, but only if it has a health check that reveals its state, because
-    /// Traefik lists all containers.
-    fn is_container_visible(&self, id: &str, ready: bool) -> bool {
+    /// Returns whether container `id` is shown to clients. Unless `ready_only` is set, a starting
+    /// or unhealthy container is shown too, but only if it has a health check that reveals its
+    /// state. Without one, a client that lists all containers, as Traefik does, would take it for
+    /// ready.
+    fn is_container_visible(&self, id: &str, ready_only: bool) -> bool {
         let mut matching = self
             .listing
             .container_and_sidecars()
             .filter(|(description, _)| description.id == id);
         matching.any(|(description, health)| match health {
             BackendHealth::Healthy => self.is_ready && !description.is_too_large,
-            BackendHealth::Starting | BackendHealth::Unhealthy if !ready => {
+            BackendHealth::Starting | BackendHealth::Unhealthy if !ready_only => {
                 self.is_reachable && description.has_check
             }
             _ => false,
@@ -60,10 +68,11 @@ pub struct ContainerDiscoveryIndex {
     pub is_loaded: bool,
     /// The entries of each container, keyed by the store key of their attachment record.
     containers: BTreeMap<HostContainerKey, BTreeMap<Vec<u8>, ListingEntry>>,
+    /// The container that each attachment's store key belongs to.
     by_key: BTreeMap<Vec<u8>, HostContainerKey>,
     /// The ids of the sidecars that the views may show with each container.
     sidecars: BTreeMap<HostContainerKey, BTreeSet<String>>,
-    /// The hosts that are drained or dead.
+    /// The hosts that are drained, unreachable or dead, whose containers are hidden.
     excluded_hosts: BTreeSet<String>,
     /// The networks that have a discovery client, or recently had one. The value is `None` while
     /// the network has a client, and otherwise the time when its last client left.
@@ -124,7 +133,7 @@ impl ContainerDiscoveryIndex {
     }
 
     /// Applies a change of the attachment record at `key`. `listed` is the new record if it has a
-    /// listing.
+    /// listing. `exists` is false if the record was deleted.
     pub fn apply_record_change(
         &mut self,
         key: &[u8],
@@ -172,7 +181,8 @@ impl ContainerDiscoveryIndex {
 
         self.rebuild_client_views();
 
-        // Find the listings that each incomplete view has to wait for.
+        // For each client whose view is not complete yet, find the attachments in its networks that
+        // still lack a listing. The client's requests wait for those listings.
         for (id, view) in self.views.iter_mut().filter(|(_, view)| !view.is_settled) {
             let networks = view
                 .networks
@@ -190,8 +200,8 @@ impl ContainerDiscoveryIndex {
 
             view.awaited = pairs().filter_map(missing_listing).collect();
             view.last_progress = Some(Instant::now());
-            // After an agent restart, do not wait for starting containers: the previous agent
-            // already served this client.
+            // After an agent restart, do not make the client wait if it already sees other
+            // containers: the previous agent already served this client.
             view.is_settled = !self.is_loaded && view.has_other_containers(id);
         }
         self.needs_load = false;
@@ -224,7 +234,7 @@ impl ContainerDiscoveryIndex {
         let is_stalled = view
             .last_progress
             .is_none_or(|last| last + MISSING_LISTING_TIMEOUT <= now);
-        // Give up waiting only if the client would see more than itself.
+        // Give up waiting after the timeout, but only if the client would see more than itself.
         let must_wait = !(view.is_settled || (is_stalled && view.has_other_containers(short_id)));
         if must_wait && let Some(host) = awaited_host {
             return Err(format!(
@@ -273,7 +283,8 @@ impl ContainerDiscoveryIndex {
         };
 
         let is_own = record.owner.host == self.host;
-        // Only a fabric connects the routers of different hosts.
+        // An attachment behind another host's router is reachable only in a fabric, which connects
+        // the routers.
         let is_reachable = if is_own {
             record.boot_id == self.boot_id
         } else {
@@ -387,9 +398,9 @@ impl ContainerDiscoveryIndex {
             let is_itself = *host == self.host && main_id.starts_with(client_id);
             let is_excluded = self.excluded_hosts.contains(host) && !is_itself;
             for container_id in sidecars.iter().chain([main_id]) {
-                let visible_entries = |ready| {
+                let visible_entries = |ready_only| {
                     entries().filter(move |entry| {
-                        entry.is_container_visible(container_id, ready) && !is_excluded
+                        entry.is_container_visible(container_id, ready_only) && !is_excluded
                     })
                 };
                 let visible = build_visible_container(view, container_id, visible_entries(true))

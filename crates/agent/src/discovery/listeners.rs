@@ -49,9 +49,10 @@ impl DiscoveryListeners {
         }
     }
 
-    /// Opens the discovery API's port in the network namespace at `path`, unless the port is open
-    /// already or the namespace's cookie differs from `cookie`. Each client gets its own thread, so
-    /// that no client can block another.
+    /// Opens the discovery API's port in the network namespace at `path`. Does nothing if the
+    /// namespace or `process` no longer exists, the namespace is the agent's own, or its cookie
+    /// differs from `cookie`. An open port is kept, and only learns of `process`. Each client gets
+    /// its own thread, so that no client can block another.
     pub(super) fn listen_in_netns(
         &self,
         path: &Path,
@@ -93,6 +94,8 @@ impl DiscoveryListeners {
     }
 }
 
+/// Serves the API on `port` in a new thread, until the container exits. Returns the channel through
+/// which the thread receives the pidfd of the container's process.
 fn spawn_api_thread_for_container(
     port: OwnedFd,
     stored_fd: StoredFdGuard,

@@ -1,5 +1,6 @@
 //! Discovery: serves the read-only part of Docker's API, with the containers of all hosts, inside
-//! each container that requests it. Such a container is called a client.
+//! each container that requests it. Such a container is called a client. A listing is the
+//! description of a container that its attachment record holds for this API.
 //!
 //! The [health](crate::container_health) tracker writes this host's listings into the records. This
 //! module reads the listings of all hosts into the [`ContainerDiscoveryIndex`], from which [`api`]
@@ -56,15 +57,16 @@ pub struct DiscoveryServer {
 #[derive(Default)]
 struct DiscoveryState {
     index: ContainerDiscoveryIndex,
+    /// The hosts that are marked as drained, whose containers are hidden from other clients.
     drained: BTreeSet<String>,
     /// The fabric hosts that do not respond to probes.
     unreachable: BTreeSet<String>,
-    /// Tracks the agents' leases, which are the only way to detect dead hosts without a fabric.
+    /// Tracks the agents' leases. Outside a fabric, they are the only way to detect dead hosts.
     liveness: HostLiveness,
     /// Whether this host's records are read from the local copy, which receives its changes during
     /// a store outage.
     uses_local_copy: bool,
-    /// Whether the index has records that a wiped or restored store lacks.
+    /// Whether the index may have records that a wiped or restored store lacks.
     is_ahead_of_store: bool,
 }
 
@@ -78,8 +80,9 @@ impl DiscoveryState {
             && !is_store_complete_for_host(&self.index.host, host, has_key)
     }
 
+    /// Reloads the index, the drained hosts and the running agents from the cached store contents.
     fn reload_from_store(&mut self, contents: &CacheContents) {
-        // Keep the indexed records of hosts for which the store is not authoritative.
+        // Keep the indexed records of hosts whose records the store may have lost.
         let hosts = self.index.hosts().into_iter().cloned();
         let mut kept_hosts =
             BTreeSet::from_iter(hosts.filter(|host| self.store_may_lack_host(host, contents)));
@@ -111,6 +114,8 @@ impl DiscoveryState {
         self.update_excluded_hosts();
     }
 
+    /// Tells the index which hosts to hide: the drained, the unreachable and, outside a fabric,
+    /// those whose agent counts as dead.
     fn update_excluded_hosts(&mut self) {
         let mut excluded = &self.drained | &self.unreachable;
         let now = Instant::now();
@@ -151,6 +156,8 @@ impl DiscoveryState {
 }
 
 impl DiscoveryServer {
+    /// Creates the server, subscribes it to the record cache, and resumes serving the ports that
+    /// the previous agent opened.
     pub fn start(ctx: &Context, cache: &RecordCache, inbox: &Arc<WorkInbox>) -> Result<Arc<Self>> {
         let state = DiscoveryState {
             index: ContainerDiscoveryIndex::new(
@@ -200,11 +207,13 @@ impl DiscoveryServer {
         Ok(discovery)
     }
 
+    /// Applies `change` to the state, and wakes the waiting requests. Also has the health tracker
+    /// recheck this host's listings if the networks with a client have changed.
     fn update_state_and_notify(&self, change: impl FnOnce(&mut DiscoveryState)) {
         let mut state = lock_ignoring_poison(&self.state);
         change(&mut state);
-        let is_due = std::mem::take(&mut state.index.needs_review);
-        if is_due && let Some(review) = self.request_review.get() {
+        let needs_review = std::mem::take(&mut state.index.needs_review);
+        if needs_review && let Some(review) = self.request_review.get() {
             review();
         }
         self.changed.send_replace(());
@@ -300,7 +309,7 @@ impl DiscoveryServer {
     }
 
     /// Loads this host's records into the index from `own_records`. If the index was never loaded,
-    /// also loads the other hosts' records from disk.
+    /// also loads the other hosts' records from disk, if they were saved there.
     fn load_from_local_copy(&self, host: &str, own_records: &[KeyValue]) {
         let is_loaded = lock_ignoring_poison(&self.state).index.is_loaded;
         let saved = if is_loaded {
@@ -322,13 +331,13 @@ impl DiscoveryServer {
         let records = remote_pairs.chain(own_pairs);
 
         self.update_state_and_notify(|state| {
-            let has_others = state.index.is_loaded;
+            let has_other_hosts_records = state.index.is_loaded;
             state.index.reload_records(
                 || records.clone(),
-                |record_host| has_others && record_host != host,
+                |record_host| has_other_hosts_records && record_host != host,
             );
             state.uses_local_copy = true;
-            if !has_others && let Some(saved) = saved {
+            if !has_other_hosts_records && let Some(saved) = saved {
                 state.drained = saved.services.drained;
                 state.index.is_loaded = true;
             }
@@ -364,8 +373,8 @@ impl DiscoveryServer {
     }
 
     /// Returns whether an attachment on this host belongs to a discovery client. The record may
-    /// show this before the engine reports it. The record cannot be outdated, because labels never
-    /// change.
+    /// show this before the engine reports it. The record's flag cannot be outdated, because a
+    /// container's labels never change.
     pub fn is_client_attachment(&self, record: &AttachmentRecord) -> bool {
         let is_known = |id| lock_ignoring_poison(&self.clients).contains(id);
         record
@@ -375,7 +384,9 @@ impl DiscoveryServer {
             || record.short_container_id().is_some_and(is_known)
     }
 
-    /// Returns whether an attachment on this host should have a discovery listing.
+    /// Returns whether an attachment on this host should have a discovery listing: if it is a
+    /// client's, or its network has a client. Until the index is loaded, an existing listing is
+    /// kept.
     pub fn needs_listing(&self, record: &AttachmentRecord) -> bool {
         let is_client = self.is_client_attachment(record);
         let index = &lock_ignoring_poison(&self.state).index;
@@ -439,7 +450,8 @@ impl DiscoveryServer {
     }
 
     /// Opens a client's API port in the network namespace at `path`, provided that the namespace
-    /// has `cookie`. The port stays open until the client's `process` exits.
+    /// has `cookie`, if given. The port stays open until the client's `process` exits. Without a
+    /// `process`, the port closes after a timeout, unless a later call supplies the process.
     pub fn listen_in_client_netns(
         self: &Arc<Self>,
         id: &str,

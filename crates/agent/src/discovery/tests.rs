@@ -14,7 +14,7 @@ use netpipe_registry::record::AttachmentRecord;
 const CLIENT_ID: &str = "aaaaaaaaaaaa";
 
 /// Builds an attachment from `HOST NAME NETWORK STATE`. The container's ID is its name repeated,
-/// and container `a` is the client.
+/// and container `a` is the client. The state `undescribed` gives a record without a listing.
 fn parse_test_attachment(line: &str) -> AttachmentRecord {
     let [host, name, network, state] = line.split(' ').collect::<Vec<_>>()[..] else {
         panic!("{line}");
@@ -152,13 +152,13 @@ fn a_new_asker_gets_no_list_while_descriptions_are_missing() {
         "a:shop b:shop"
     );
 
-    // It does not wait for deleted records or excluded hosts.
+    // The view does not wait for deleted records or excluded hosts.
     let mut index = build_index(&lines);
     apply_record_change(&mut index, "h2 b shop undescribed", false);
     index.set_excluded_hosts(BTreeSet::from(["h3".into()]));
     assert_eq!(list_containers_now(&mut index), "a:shop");
 
-    // It waits for the client's own links, and for the store.
+    // The view waits for the client's own links, and for the store.
     let mut index = build_index(&["h1 a shop healthy", "h1 a back undescribed"]);
     assert_view_incomplete(&mut index, Duration::ZERO, "host `h1`");
     index.is_loaded = false;

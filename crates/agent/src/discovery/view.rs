@@ -1,4 +1,5 @@
-//! One discovery client's view: the containers in its networks, and their recent changes.
+//! One discovery client's view: the containers in its networks, and their recent changes. A client
+//! is a container that uses the discovery API.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
@@ -52,10 +53,14 @@ pub struct DiscoveredContainer {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ContainerChangeKind {
+    /// The container has become healthy, and so appears in the list.
     Joined,
+    /// The container stays healthy, but its description or links have changed.
     Changed,
+    /// The container has left the view, or is no longer healthy for another reason than a failed
+    /// check.
     Left,
-    /// The container left the list because its health check failed.
+    /// The container's health check has begun to fail.
     Failed,
 }
 
@@ -88,6 +93,7 @@ pub struct DiscoveryClientView {
     pub networks: BTreeMap<TenantNetworkKey, Arc<DiscoveredLink>>,
     /// The client's own container, whether ready or not.
     pub client: Option<Arc<DiscoveredContainer>>,
+    /// The healthy containers, which make up the usual container list.
     pub listed: BTreeMap<HostContainerKey, Arc<DiscoveredContainer>>,
     /// The containers whose health check has not passed yet, or is failing. They are shown only on
     /// request.
@@ -98,7 +104,8 @@ pub struct DiscoveryClientView {
     /// The attachments whose listing is still missing: the host of each, keyed by the record's
     /// store key.
     pub awaited: BTreeMap<Vec<u8>, String>,
-    /// When the latest awaited listing arrived.
+    /// When the wait for listings began, or when the latest awaited listing arrived or its record
+    /// was deleted.
     pub last_progress: Option<Instant>,
     history: VecDeque<ContainerChange>,
     /// The sequence number of the first change in `history`.
@@ -181,8 +188,8 @@ impl DiscoveryClientView {
         self.listed.values().chain(self.unready.values())
     }
 
-    /// Returns the containers, newest first, and remembers the position in the history for a
-    /// following subscription.
+    /// Returns the healthy containers, or with `with_unready` all containers, newest first.
+    /// Remembers the position in the history for a following subscription.
     pub fn list_and_save_cursor(&mut self, with_unready: bool) -> Vec<Arc<DiscoveredContainer>> {
         self.last_list = Some((Instant::now(), self.history_start + self.history.len()));
 
@@ -192,7 +199,9 @@ impl DiscoveryClientView {
         containers
     }
 
-    /// Returns the sequence number of the first change that a new subscription receives.
+    /// Returns the sequence number of the first change that a new subscription receives: the first
+    /// at or after `since`. Without `since`, that is the first change after a recent list, or else
+    /// the next change.
     pub fn subscription_start_index(&self, since: Option<Duration>) -> usize {
         let earlier = self
             .history

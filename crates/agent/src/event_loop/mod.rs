@@ -14,8 +14,10 @@ use crate::queue::{
 use netpipe_base::Result;
 
 pub enum WorkQueueMessage<K> {
+    /// Schedules a key to run after the delay, with the priority.
     Add(K, Duration, WorkPriority),
-    /// Stops the loop with this result, because a signal arrived or an event source failed.
+    /// Stops the loop with this result, for example because a signal arrived or an event source
+    /// failed.
     Stop(Result<()>),
 }
 
@@ -27,6 +29,8 @@ pub trait WorkRunner<K> {
     /// Runs a key. The future must not block.
     fn run(&self, key: K) -> impl Future<Output = (Self::Subject, WorkOutcome)>;
 
+    /// Reports that a key has begun to fail or to be contested, fails for a new reason, or is
+    /// healthy again.
     fn report_health_change(&self, key: K, subject: Self::Subject, change: WorkHealthChange);
 }
 
@@ -37,11 +41,11 @@ pub async fn run_work_queue_until_stopped<K: RankedWorkKey>(
 ) -> Result<()> {
     let mut queue = WorkQueue::new();
     let mut running = FuturesUnordered::new();
-    let mut inbox = Vec::new();
+    let mut received = Vec::new();
 
     let result = 'run: loop {
         // Queue the messages that have arrived.
-        for message in inbox.drain(..) {
+        for message in received.drain(..) {
             match message {
                 WorkQueueMessage::Add(key, delay, priority) => {
                     queue.add(key, delay, priority, Instant::now());
@@ -68,7 +72,7 @@ pub async fn run_work_queue_until_stopped<K: RankedWorkKey>(
                     runner.report_health_change(key, subject, change);
                 }
             }
-            count = messages.recv_many(&mut inbox, usize::MAX) => if count == 0 {
+            count = messages.recv_many(&mut received, usize::MAX) => if count == 0 {
                 break Ok(());
             },
             () = sleep_until(wake_at.unwrap_or_else(Instant::now)), if wake_at.is_some() => {}

@@ -65,7 +65,8 @@ impl WorkRunner<TestKey> for QueueSimulation {
 }
 
 impl QueueSimulation {
-    /// Sends each event at its time in ms, and stops the loop at `end` ms.
+    /// Sends each event at its time in ms, and stops the loop at `end` ms. An event makes its key
+    /// due 50 ms later.
     async fn play_events(
         work: FakeWorkFn,
         echo: Option<u64>,

@@ -29,22 +29,24 @@ impl AttachEventTracker {
         let location = |record: &AttachmentRecord| (record.boot_id.clone(), record.netns_cookie);
         let [before, now] = record.before_and_after();
         let active = before.filter(|record| !record.is_unfinished());
-        let connected = self.connected.remove(key).or(active.map(location));
+        let previous_location = self.connected.remove(key).or(active.map(location));
 
         let renamed_mac = self.track_creation(key, before, now);
 
         let (kind, record) = match (before?, now) {
             (_, Some(now)) if now.is_unfinished() => {
-                // Remember where the link was, until the command has finished.
-                if let Some(location) = connected {
+                // Remember the link's boot and namespace, until the command has finished.
+                if let Some(location) = previous_location {
                     self.connected.insert(key.to_vec(), location);
                 }
                 return None;
             }
-            (_, Some(now)) if connected != Some(location(now)) && !now.is_docker_endpoint() => {
+            (_, Some(now))
+                if previous_location != Some(location(now)) && !now.is_docker_endpoint() =>
+            {
                 (AgentEventKind::Attached, now)
             }
-            (before, None) if connected.is_some() && renamed_mac != Some(before.mac) => {
+            (before, None) if previous_location.is_some() && renamed_mac != Some(before.mac) => {
                 (AgentEventKind::Detached, before)
             }
             _ => return None,

@@ -23,8 +23,8 @@ pub const SERVICE_LIST_DELAY: Duration = Duration::from_millis(300);
 /// or a script may be about to create its own network with that name.
 const NETWORK_REPLACEMENT_GRACE: Duration = Duration::from_secs(3);
 
-/// The delay before checking a container's labels, during which the agent records the container's
-/// links.
+/// The delay before checking a container's labels, which gives the agent time to record the
+/// container's links first.
 const LABEL_CHECK_DELAY: Duration = Duration::from_secs(1);
 
 /// Spawns the thread that watches the engine at `socket`. `on_event` gets each event before any

@@ -1,5 +1,6 @@
-//! Watches kernel events: the host's links, addresses, routes and firewall, everything in the
-//! targets' namespaces, and files.
+//! Watches kernel events: the host's links, addresses, routes and firewall, changes in the watched
+//! namespaces of containers and routers, and files. Most events become topics, which name what has
+//! changed; the work keys that subscribe to a topic are then queued.
 
 use std::collections::{BTreeSet, HashMap};
 use std::os::fd::AsFd;
@@ -63,7 +64,7 @@ impl WatchedNamespacesAndFiles {
     }
 
     /// Watches a file, and returns the topic that reports its changes. If the file's directory is
-    /// missing, watches the topmost missing ancestor instead.
+    /// missing, watches for the creation of its topmost missing ancestor instead.
     pub fn add_file(&self, path: &Path) -> Option<WatchKey> {
         path.ancestors().find_map(|path| {
             let directory = path.parent()?.canonicalize().ok()?;
@@ -97,11 +98,14 @@ struct KernelEventSource {
     firewall: FirewallSubscription,
     /// The last known state of the host's links, keyed by index.
     links: HashMap<u32, Link>,
+    /// The topics of the events that have been read, but not yet passed to the inbox.
     changed: BTreeSet<WatchKey>,
     /// Whether the kernel has dropped events, so that a full pass is needed.
     overflowed: bool,
 }
 
+/// Starts the thread that reads the kernel's events. Returns the handle through which namespaces
+/// and files are added to the watch.
 pub fn spawn_watcher(inbox: Arc<WorkInbox>) -> Result<Arc<WatchedNamespacesAndFiles>> {
     let context = || "cannot subscribe to the kernel's events".to_owned();
     let flags = InitFlags::IN_CLOEXEC | InitFlags::IN_NONBLOCK;
@@ -152,8 +156,8 @@ fn without_volatile_bridge_fields(mut link: Link) -> Link {
     link
 }
 
-/// Returns whether a link is a tunnel. A [`Link`] lacks the tunnel's endpoints, so any notification
-/// about a tunnel may be a change.
+/// Returns whether a link is a GRE, VXLAN or Geneve tunnel. A [`Link`] lacks the tunnel's
+/// endpoints, so any notification about a tunnel may be a change.
 fn is_tunnel_link(link: &Link) -> bool {
     let kind = link.kind.as_deref().unwrap_or_default();
     ["gre", "vxlan", "geneve"]
@@ -173,7 +177,8 @@ impl KernelEventSource {
                     .enqueue_subscribers(&std::mem::take(&mut self.changed));
             }
 
-            // After lost events, forget everything and let a full pass rebuild it.
+            // After lost events, forget the known links and namespaces, and let a full pass check
+            // everything.
             if self.overflowed {
                 self.overflowed = false;
                 self.links.clear();

@@ -1,4 +1,5 @@
-//! The agent's event sources. Each runs on its own thread, and only adds keys to the work queue.
+//! The agent's event sources. They watch the kernel, the container engines, Open vSwitch and the
+//! store, and add keys to the work queue. They repair nothing themselves.
 
 mod attachments;
 pub mod engine;

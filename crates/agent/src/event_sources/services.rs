@@ -70,8 +70,8 @@ pub fn backend_change_to_events(
     events
 }
 
-/// Returns a container's state as a backend of service `name`. Ignores whether the host is drained,
-/// because a drain gets one event for the whole host.
+/// Returns a container's state as a backend of service `name`. Ignores whether the host is drained
+/// or unreachable, because each of those gets one event for the whole host.
 fn backend_state_in_service(record: Option<&AttachmentRecord>, name: &ServiceName) -> &'static str {
     let record = record.filter(|record| record.services().any(|service| service.name == *name));
     let state = record.and_then(|record| BackendState::from_attachment(record, false, false));

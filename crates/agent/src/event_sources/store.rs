@@ -1,4 +1,6 @@
 //! Turns record changes, as the store's cache reports them, into work keys and events.
+//!
+//! The local copy is this host's copy of the records on disk, which is used during a store outage.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -40,6 +42,7 @@ struct StoreEventSource {
     attachments: AttachEventTracker,
 }
 
+/// Subscribes to the cache, so that each record change queues the work that it calls for.
 pub fn start_queueing_work_on_changes(
     cache: &RecordCache,
     host: String,
@@ -77,6 +80,8 @@ impl StoreEventSource {
         match change {
             RecordChange::Agent(host, RecordBeforeAndAfter { now, .. }) => {
                 self.report_joined_and_left_hosts(contents);
+                // Rewrite this host's agent key if it has disappeared, or if another boot of this
+                // host is probing it.
                 let needs_renewal = !now.exists() || now.get().is_some_and(|agent| agent.is_probed);
                 if *host == self.host && needs_renewal {
                     self.inbox.add(WorkKey::Presence, Duration::ZERO);
@@ -165,6 +170,8 @@ impl StoreEventSource {
         keys::target_attachments_prefix(&self.host, &Target::Host)
     }
 
+    /// Queues the checks that a changed network calls for: its attachments, NAT, router, devices
+    /// and Docker mirror.
     fn handle_network_change(
         &self,
         name: &NetworkName,
@@ -175,7 +182,7 @@ impl StoreEventSource {
         self.inbox.add(WorkKey::Store, Duration::ZERO);
         self.inbox.add(WorkKey::UnusedNetworks, BATCH_DELAY);
 
-        let [before, now] = record.before_and_after().map(|network| {
+        let [old_dns_policy, new_dns_policy] = record.before_and_after().map(|network| {
             network.map_or((&None, &None), |network| {
                 (&network.spec.outbound, &network.spec.exit)
             })
@@ -186,7 +193,7 @@ impl StoreEventSource {
         );
         // A network's outbound access list and exit determine whether Docker's DNS server is
         // blocked in its containers, so recheck them.
-        if affects_members || before != now {
+        if affects_members || old_dns_policy != new_dns_policy {
             self.inbox
                 .add(WorkKey::Kind(ObjectKind::Attachment), COMMAND_SETTLE_DELAY);
         }
@@ -276,6 +283,8 @@ impl StoreEventSource {
         }
     }
 
+    /// Queues a check of the records if an address of this host is disputed, and a refresh of the
+    /// local copy if this host has lost a reservation.
     fn handle_address_change(&self, record: &RecordBeforeAndAfter<'_, AddressRecord>) {
         let is_disputed = |address: &AddressRecord| {
             address.rival.is_some() && address.has_owner_on_host(&self.host)
@@ -290,8 +299,8 @@ impl StoreEventSource {
                 .add(WorkKey::Kind(ObjectKind::Records), BATCH_DELAY);
         }
 
-        // Refresh the local copy of the store if another host freed one of this host's address
-        // reservations. Otherwise the copy would still offer that address.
+        // Refresh the local copy of the store if one of this host's address reservations was freed,
+        // perhaps by another host. Otherwise the copy would still offer that address.
         let is_reserved_here = |address: Option<&AddressRecord>| {
             address.is_some_and(|address| host_records::is_reserved_by_host(&self.host, address))
         };
@@ -384,20 +393,22 @@ impl StoreEventSource {
         }
     }
 
+    /// Emits an event for each other host whose agent has appeared or disappeared since the last
+    /// call.
     fn report_joined_and_left_hosts(&mut self, contents: &CacheContents) {
         let prefix = keys::running_agents_prefix();
-        let now: BTreeSet<String> = contents
+        let current_agents: BTreeSet<String> = contents
             .iter_prefix(&prefix)
             .filter_map(|(key, _)| keys::parse_agent_key_host(key))
             .filter(|name| *name != self.host)
             .collect();
 
-        if let Some(before) = &self.agents {
-            let left = before
-                .difference(&now)
+        if let Some(previous_agents) = &self.agents {
+            let left = previous_agents
+                .difference(&current_agents)
                 .map(|host| (AgentEventKind::HostLeft, host));
-            let joined = now
-                .difference(before)
+            let joined = current_agents
+                .difference(previous_agents)
                 .map(|host| (AgentEventKind::HostJoined, host));
             for (kind, host) in left.chain(joined) {
                 self.reporter.emit_event(&AgentEvent {
@@ -406,7 +417,7 @@ impl StoreEventSource {
                 });
             }
         }
-        self.agents = Some(now);
+        self.agents = Some(current_agents);
     }
 }
 

@@ -12,9 +12,11 @@ const ANSWERED_ROUNDS_UNTIL_UP: u8 = 3;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HostProbeReply {
+    /// The host replied, and its backends may be used.
     Ready,
     /// The host has rebooted, and the store still has its backends from before.
     NotReady,
+    /// The host did not reply.
     None,
 }
 

@@ -1,5 +1,6 @@
-//! Pings the other fabric hosts that have service backends, and takes the backends of an
-//! unresponsive host out of rotation. The pings run between the hosts' hub namespaces.
+//! Pings the other fabric hosts that have service backends or discovery listings, and takes the
+//! backends of an unresponsive host out of rotation. The pings run between the hosts' hubs, the
+//! network namespaces that hold each host's link to the fabric.
 //!
 //! The remote kernel answers the pings, so they depend on neither the store nor that host's agent.
 
@@ -61,6 +62,7 @@ impl RemoteBackendsByHost {
 
 /// A remote host that is being probed.
 struct ProbedHost {
+    /// The host's number in the fabric, from which its hub address is derived.
     number: u16,
     liveness: ProbedHostLiveness,
 }
@@ -68,6 +70,7 @@ struct ProbedHost {
 struct HostProber {
     host: String,
     state_dir: PathBuf,
+    /// The name of this host's hub namespace.
     hub: String,
     cache: RecordCache,
     backends: Arc<Mutex<RemoteBackendsByHost>>,
@@ -78,6 +81,8 @@ struct HostProber {
     saved_unreachable: BTreeSet<String>,
 }
 
+/// Starts the thread that probes the other hosts. Through `routers`, the thread requests an update
+/// of the services when a host goes down or comes back.
 pub fn spawn_prober_thread(
     ctx: &Context,
     cache: &RecordCache,
@@ -187,8 +192,8 @@ impl HostProber {
 
     /// Updates the set of probed hosts from the cached records.
     fn update_probe_targets(&mut self) {
-        // Read this flag before `backends`: the subscriber that fills `backends` receives the
-        // store's first listing only after the cache's contents have it.
+        // Read this flag before `backends`. It becomes true only after the cache's subscriber has
+        // filled `backends`, so a host is never dropped because `backends` was still empty.
         let is_listed = self.cache.has_initial_list();
         let with_backends =
             BTreeSet::from_iter(lock_ignoring_poison(&self.backends).0.keys().cloned());
@@ -255,6 +260,8 @@ impl HostProber {
         }
     }
 
+    /// Passes a changed set of unreachable hosts on to discovery, to the state file and to the
+    /// routers.
     fn publish_unreachable_hosts(&mut self, routers: &Sender<RouterWorkerMessage>) -> Result<()> {
         let unreachable: BTreeSet<_> = self
             .probed

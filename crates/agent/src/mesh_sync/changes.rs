@@ -20,8 +20,11 @@ use netpipe_tenants::mesh::services::MeshBackend;
 
 #[derive(Debug)]
 pub(super) enum MeshSyncAction {
+    /// Update the route to another host's container. Only on a fabric host.
     Route(RouterWorkerMessage),
+    /// Update the container names that access lists refer to. Only on a fabric host.
     Name(RouterWorkerMessage),
+    /// Update a service or its backends.
     Backend(RouterWorkerMessage),
     /// Save the mesh (the other hosts' records) to disk, because the saved copy is outdated.
     Save,
@@ -31,8 +34,8 @@ pub(super) enum MeshSyncAction {
     /// Run a full comparison of the hub and the routers, because the change cannot be applied on
     /// its own.
     Reconcile,
-    /// Run a full comparison of the routers after a delay. Used for access list names, which are
-    /// not urgent.
+    /// Run a full comparison of the routers after a delay. Used for another host's attachment while
+    /// the store may lack that host's records.
     ReconcileLater,
 }
 
@@ -55,8 +58,8 @@ pub(super) struct PendingSaveAndResyncFlags {
 }
 
 /// Returns whether the store has all records of `host`. It does not after a wipe, recognised by
-/// missing records of `local_host`, or after a restore until `host` has republished its records. A
-/// record missing from an incomplete store may still be valid.
+/// missing records of `local_host`, or after a restore until `host` has republished its records,
+/// recognised by its agent's key. A record missing from an incomplete store may still be valid.
 pub(crate) fn is_store_complete_for_host(
     local_host: &str,
     host: &str,
@@ -100,8 +103,8 @@ impl MeshChangePlanner {
             RecordCacheEvent::Changed(key, change) => {
                 actions.extend(self.actions_for_record_change(key, change, contents));
             }
-            // The reconciler compares every router after a fresh listing of all records, so the
-            // routers must be verified.
+            // A fresh listing of all records reports no single changes, and leaves them to the
+            // reconciler. So the routers must be verified.
             RecordCacheEvent::Listed => {
                 self.shared.needs_verification.store(true, SeqCst);
                 update_restore_flag();
@@ -169,6 +172,8 @@ impl MeshChangePlanner {
         }
     }
 
+    /// Returns the route update for an address of a tenant's network that has appeared on, moved
+    /// between or left other hosts. Returns `None` outside a fabric.
     fn plan_route_change(
         &self,
         network: &NetworkName,
@@ -263,7 +268,8 @@ fn is_owner_agent_absent(
 }
 
 /// Returns the changes to access list names, given another host's attachment before and after a
-/// change.
+/// change. Old names are removed only if `may_remove` is set, which it is not while the store may
+/// be incomplete.
 fn plan_access_list_name_changes(
     records: [Option<&AttachmentRecord>; 2],
     may_remove: bool,

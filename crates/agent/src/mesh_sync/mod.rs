@@ -1,6 +1,9 @@
 //! Applies each change of the other hosts' addresses, names and backends directly to this host's
 //! routers. The reconciler compares everything periodically, and whenever a single change cannot be
 //! applied.
+//!
+//! The mesh is what this host knows of the other hosts' records; it is saved to disk for starts
+//! without the store. Names are the container names that access lists refer to.
 
 mod changes;
 mod progress;
@@ -59,7 +62,8 @@ pub(crate) fn start_router_sync_threads(
     let saver = Arc::new(MeshSaver::new(ctx, cache, &planner.shared));
 
     // Routes, names and backends each get their own thread, because updates of names and backends
-    // may each wait for a different lock.
+    // may each wait for a different lock. With `affects_confirmation`, a failure means that the
+    // routers must be verified before this host reports the changes as applied.
     let spawn_worker = |affects_confirmation: bool, on_failure: fn(&Error, &WorkInbox)| {
         let shared = Arc::clone(&planner.shared);
         let settings = settings.clone();
@@ -138,7 +142,7 @@ fn run_router_worker(
     on_failure: impl Fn(&Error),
 ) {
     while let Ok(first) = tasks.recv() {
-        // Hold the flush markers until the batch is done: dropping a marker signals that.
+        // Hold the flush markers until the batch is done: dropping a marker signals its completion.
         let batch = std::iter::once(first).chain(tasks.try_iter());
         let (_flush_markers, batch): (Vec<_>, Vec<_>) =
             batch.partition(|task| matches!(task, RouterWorkerMessage::Finish(_)));

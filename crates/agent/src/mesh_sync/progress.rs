@@ -28,6 +28,8 @@ use netpipe_tenants::{address_reuse, lagging_hosts};
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(100);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
 
+/// Publishes the store revisions up to which this host's routers are current, for other hosts to
+/// wait on.
 pub(super) struct AppliedRevisionPublisher {
     pub settings: ResolvedHostOptions,
     pub cache: RecordCache,
@@ -39,7 +41,7 @@ pub(super) struct AppliedRevisionPublisher {
 
 impl AppliedRevisionPublisher {
     pub(super) fn run(self, wake_rx: &Receiver<()>) {
-        let mut retry = MIN_RETRY_DELAY;
+        let mut retry_delay = MIN_RETRY_DELAY;
         let mut wait = Duration::MAX;
         while wake_rx.recv_timeout(wait) != Err(RecvTimeoutError::Disconnected) {
             let started = Instant::now();
@@ -55,14 +57,14 @@ impl AppliedRevisionPublisher {
                 } else {
                     Duration::MAX
                 };
-                retry = MIN_RETRY_DELAY;
+                retry_delay = MIN_RETRY_DELAY;
             } else {
-                wait = retry;
-                retry = MAX_RETRY_DELAY.min(2 * retry);
+                wait = retry_delay;
+                retry_delay = MAX_RETRY_DELAY.min(2 * retry_delay);
             }
 
-            // Throttle, so that a large, constantly changing fabric keeps this thread busy at most
-            // a fifth of the time.
+            // Throttle, so that a large, constantly changing fabric does not keep this thread busy:
+            // pause for four times the duration of the work, up to `MIN_SAVE_INTERVAL`.
             std::thread::sleep(MIN_SAVE_INTERVAL.min(4 * started.elapsed()));
         }
     }
@@ -80,6 +82,8 @@ impl AppliedRevisionPublisher {
         published
     }
 
+    /// Lifts the blocks that keep a reused address from hosts which lag behind, for the hosts that
+    /// have caught up.
     fn unblock_reused_addresses(&self) -> Result<()> {
         if self.cache.is_current() {
             address_reuse::unblock_caught_up_hosts(

@@ -27,7 +27,9 @@ pub(crate) struct MeshSaver {
 
 #[derive(Default)]
 struct LastSave {
+    /// When the last save was attempted.
     at: Option<Instant>,
+    /// The hosts that had yet to republish their records to a restored store, as last saved.
     awaited: Option<HostsPendingRepublish>,
 }
 
@@ -52,7 +54,8 @@ impl MeshSaver {
             .is_none_or(|at| at.elapsed() >= MIN_SAVE_INTERVAL)
     }
 
-    /// Saves the mesh if it has changed. A failure is logged as well as returned.
+    /// Saves the mesh if it has changed, unless the store lacks this host. A failure is logged as
+    /// well as returned.
     pub(crate) fn save_if_changed(&self) -> Result<()> {
         let mut last = lock_ignoring_poison(&self.last);
         if !self.shared.is_unsaved.swap(false, SeqCst) {
@@ -61,18 +64,19 @@ impl MeshSaver {
 
         let state_dir = &self.state_dir;
         let host = &self.host;
-        let copied = self.cache.read_contents(|contents| {
-            let copied = UndecodedMesh::copy_from_cache(contents, state_dir, host, true);
-            let awaits_hosts = copied
+        let mesh_copy = self.cache.read_contents(|contents| {
+            // `true`: always include the attachments.
+            let mesh_copy = UndecodedMesh::copy_from_cache(contents, state_dir, host, true);
+            let awaits_hosts = mesh_copy
                 .awaited
                 .as_ref()
                 .is_some_and(|hosts| !hosts.is_empty());
             self.shared.awaits_hosts.store(awaits_hosts, SeqCst);
-            copied
+            mesh_copy
         });
 
-        let attachments = copied.remote_attachments(host);
-        let (saved, awaited) = copied.decode(&self.cache, state_dir, host);
+        let attachments = mesh_copy.remote_attachments(host);
+        let (saved, awaited) = mesh_copy.decode(&self.cache, state_dir, host);
         last.at = Some(Instant::now());
 
         // Do not overwrite the saved copy from a store that lacks this host.

@@ -26,6 +26,7 @@ pub struct AnnouncedEndpointsByEngine {
     /// For each engine, the IDs of the containers that announce an address or have just started. An
     /// engine without an entry is scanned in full.
     pub(super) candidates: Mutex<BTreeMap<PathBuf, Vec<String>>>,
+    /// The services that each engine's containers announced at its last scan.
     services_by_engine: Mutex<BTreeMap<PathBuf, AnnouncedServiceAddresses>>,
 }
 
@@ -35,14 +36,15 @@ impl AnnouncedEndpointsByEngine {
         services_by_engine.values().flatten().cloned().collect()
     }
 
+    /// Includes container `id` in the engine's next scan. Does nothing if that scan is a full scan.
     pub fn add_candidate_container(&self, socket: &Path, id: &str) {
         if let Some(ids) = lock_ignoring_poison(&self.candidates).get_mut(socket) {
             ids.push(id.into());
         }
     }
 
-    /// Returns the services that the engine's running containers announce, and renews the
-    /// candidates.
+    /// Returns the services that the engine's running containers announce. Queries only the
+    /// candidates, and keeps as candidates those whose label has a port.
     fn rescan_engine(&self, ctx: &Context, socket: &Path) -> Result<AnnouncedServiceAddresses> {
         let mut engine = ctx.connect_engine()?;
         let mut services = AnnouncedServiceAddresses::new();
@@ -55,7 +57,8 @@ impl AnnouncedEndpointsByEngine {
             Some(_) => engine.list_containers(&[("id", &ids)], &ctx.interrupt),
         };
 
-        // Keep the containers whose label has a port. After a failure, scan all engines in full.
+        // After a failure, scan all engines in full next time. Otherwise keep the containers whose
+        // label has a port.
         let mut containers =
             listed.inspect_err(|_| lock_ignoring_poison(&self.candidates).clear())?;
         let has_port = |label: &String| label.contains(':');
@@ -103,28 +106,28 @@ pub(super) fn rescan_engine_and_queue_publish(
     }
 
     let memory = &shared.memory.services;
-    let before = lock_ignoring_poison(&memory.services_by_engine)
+    let previous_services = lock_ignoring_poison(&memory.services_by_engine)
         .get(socket)
         .cloned();
-    let before = before.unwrap_or_default();
+    let previous_services = previous_services.unwrap_or_default();
     let scan = if shared.probe_engine_or_queue_recheck(socket) {
         Some(memory.rescan_engine(&ctx, socket))
     } else {
         None
     };
-    let (now, outcome) = match scan {
+    let (current_services, outcome) = match scan {
         Some(Ok(services)) => (services, WorkOutcome::Done),
         Some(Err(error)) if error.kind() != ErrorKind::Unreachable => return Err(error),
         // In the remaining cases, the engine is down.
-        _ if before.is_empty() => return Ok(WorkOutcome::Done),
+        _ if previous_services.is_empty() => return Ok(WorkOutcome::Done),
         _ => (
-            services_with_live_netns(&ctx, &before)?,
+            services_with_live_netns(&ctx, &previous_services)?,
             WorkOutcome::Again(ENGINE_DOWN_POLL_INTERVAL),
         ),
     };
 
-    if now != before {
-        lock_ignoring_poison(&memory.services_by_engine).insert(socket.into(), now);
+    if current_services != previous_services {
+        lock_ignoring_poison(&memory.services_by_engine).insert(socket.into(), current_services);
         shared.inbox.add(WorkKey::Presence, Duration::ZERO);
     }
     Ok(outcome)

@@ -19,12 +19,15 @@ const HUNG_BOOT_TIMEOUT: Duration = Duration::from_mins(15);
 pub(super) struct BootAddressGraceTimer {
     /// When the boot's state was first queried.
     first_query: OnceLock<Instant>,
-    /// When the boot was first seen to have finished.
+    /// When the boot was first seen to have finished. Without systemd, when the grace was first
+    /// needed.
     boot_finished: OnceLock<Instant>,
 }
 
 impl BootAddressGraceTimer {
     /// Returns the time after which to check again, or `None` if the addresses may be freed now.
+    /// `is_from_earlier_boot` says whether the addresses may belong to a container from before the
+    /// reboot.
     pub(super) fn remaining_grace(&self, is_from_earlier_boot: bool) -> Option<Duration> {
         let since_boot_finished = || self.boot_finished.get_or_init(Instant::now).elapsed();
         let is_hung = self.first_query.get_or_init(Instant::now).elapsed() > HUNG_BOOT_TIMEOUT;
@@ -36,6 +39,7 @@ impl BootAddressGraceTimer {
     }
 }
 
+/// Computes the remaining grace from systemd's boot `phase`, which is `None` without systemd.
 fn remaining_grace_for_phase(
     phase: Option<BootPhase>,
     is_from_earlier_boot: bool,

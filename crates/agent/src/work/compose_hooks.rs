@@ -10,6 +10,8 @@ use netpipe_context::undo::first_error_with_rest_as_hints;
 use netpipe_spec::ComposeName;
 use netpipe_topology::hooks;
 
+/// Queues a check for each Compose project that has hooks. An unreadable record fails the run, but
+/// does not keep the other projects from being queued.
 pub(super) fn queue_projects_with_hooks(shared: &AgentSharedResources) -> Result<WorkOutcome> {
     let records = match shared
         .open_read_context(None)

@@ -36,13 +36,17 @@ pub struct DhcpRenewerThreads(Mutex<BTreeMap<ObjectId, Option<RenewerThread>>>);
 
 /// A handle to a renewer thread, which stops when the handle is dropped.
 struct RenewerThread {
+    /// The attachment record with which the thread was started.
     record: AttachmentRecord,
+    /// One end of a socket pair. The thread stops when it sees this end close.
     _stop: UnixStream,
     /// Receives the thread's startup result, and disconnects once the thread has exited.
     alive: mpsc::Receiver<Result<()>>,
 }
 
 impl RenewerThread {
+    /// Returns whether the thread still runs, and was started for the same link and DHCP request as
+    /// `record`.
     fn is_current_for(&self, record: &AttachmentRecord) -> bool {
         let old = &self.record;
         let new = record;
@@ -154,9 +158,11 @@ fn spawn_renewer_thread(
     // Each renewer thread needs about ten file descriptors.
     procfile::raise_fd_limit();
     let context = || "cannot start a thread for the leases".to_owned();
-    let (stop, stopped) = UnixStream::pair().or_fail_with(context)?;
-    stopped.set_nonblocking(true).or_fail_with(context)?;
-    let (started, alive) = mpsc::channel();
+    let (stop_socket, thread_stop_socket) = UnixStream::pair().or_fail_with(context)?;
+    thread_stop_socket
+        .set_nonblocking(true)
+        .or_fail_with(context)?;
+    let (startup_tx, startup_rx) = mpsc::channel();
 
     let settings = shared.settings.clone();
     let interrupt = shared.interrupt.clone();
@@ -172,7 +178,7 @@ fn spawn_renewer_thread(
             .and_then(|ctx| {
                 let renewer = LeaseRenewer::start(
                     &ctx,
-                    RenewerMode::Agent(stopped),
+                    RenewerMode::Agent(thread_stop_socket),
                     resolved_target,
                     thread_record,
                 )?;
@@ -180,9 +186,9 @@ fn spawn_renewer_thread(
             });
         let (ctx, renewer) = match opened {
             Ok(opened) => opened,
-            Err(error) => return drop(started.send(Err(error))),
+            Err(error) => return drop(startup_tx.send(Err(error))),
         };
-        drop(started.send(Ok(())));
+        drop(startup_tx.send(Ok(())));
 
         // Renew until the loop ends, then have the queue check the attachment again.
         let log = |text: &str| tracing::info!(target = %owner.target, "{text}");
@@ -198,17 +204,17 @@ fn spawn_renewer_thread(
             }
             _ => EVENT_COALESCE_DELAY,
         };
-        drop(started);
+        drop(startup_tx);
         inbox.add(key, delay);
     };
 
     std::thread::Builder::new()
         .spawn(renew)
         .or_fail_with(context)?;
-    alive.recv().map_err(|_| Error::failed(context()))??;
+    startup_rx.recv().map_err(|_| Error::failed(context()))??;
     Ok(RenewerThread {
         record: record.clone(),
-        _stop: stop,
-        alive,
+        _stop: stop_socket,
+        alive: startup_rx,
     })
 }

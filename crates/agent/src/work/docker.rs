@@ -111,6 +111,8 @@ pub(super) fn probe_and_resync_engine(
     }
 }
 
+/// Queues a sync for each container whose records differ from Docker's list, and frees the links
+/// and addresses that no container has taken.
 fn resync_and_free_unclaimed(
     shared: &AgentSharedResources,
     ctx: &Context,
@@ -191,6 +193,8 @@ pub(super) fn sync_or_postpone_endpoints(
     Ok(WorkOutcome::Done)
 }
 
+/// Updates a container's records and DNS from Docker's API, and emits an event for each record that
+/// now has the container's name.
 pub(super) fn sync_container_endpoints(
     shared: &AgentSharedResources,
     ctx: &Context,
@@ -314,8 +318,8 @@ pub(super) fn remove_unused_tenant_networks(shared: &AgentSharedResources) -> Re
     }
 }
 
-/// Runs `change`, which needs the store itself, unless the agent is paused. Retries later if an
-/// engine or the store is unreachable.
+/// Runs `change`, which needs the shared store rather than its local copy, unless the agent is
+/// paused. Retries later if an engine or the store is unreachable.
 fn run_store_write_unless_paused(
     shared: &AgentSharedResources,
     change: fn(&Context) -> Result<()>,
@@ -359,6 +363,8 @@ pub(super) fn queue_drifted_mirrored_networks(
     Ok(WorkOutcome::Done)
 }
 
+/// Syncs the Docker mirror of network `name` in each running Docker, and warns if another Docker
+/// network has that name.
 pub(super) fn sync_mirrored_network(
     shared: &AgentSharedResources,
     name: &NetworkName,

@@ -16,7 +16,7 @@ use netpipe_registry::record::decode;
 use netpipe_registry::{keys, restore_record, service_announcement};
 use netpipe_store::{CacheContents, Compare, Kv, LeaseId, Op, Txn};
 
-/// The lease's TTL: other hosts notice a dead host after this many seconds.
+/// The lease's TTL: a dead host's keys disappear this many seconds after its last renewal.
 const LEASE_TTL_SECS: i64 = 10;
 
 const RENEW_INTERVAL: Duration = Duration::from_secs(3);
@@ -39,19 +39,21 @@ struct LeaseSession {
     /// A connection to the store without netpipe's key prefix, because announced services live
     /// outside it.
     kv: Option<Box<dyn Kv>>,
+    /// The current lease, or 0 before the first is granted.
     lease: LeaseId,
     /// The key and value of this agent's record.
     agent: Option<(Vec<u8>, Vec<u8>)>,
     /// The services published under this lease, or `None` until the agent's own key is written.
     published: Option<AnnouncedServiceAddresses>,
-    /// On a fabric host, the time of the last store restore after which this host has republished
+    /// On a fabric host, the time of the latest store restore for which this host has republished
     /// its records.
     handled_restore_time: Option<u64>,
 }
 
 impl AgentLivenessLease {
     /// Keeps this host registered with exactly `services`, taking a new lease if the old one has
-    /// expired. Returns `None` if the store does not respond in time.
+    /// expired. Returns `None` if the store is unreachable or does not respond in time, or if an
+    /// earlier renewal is still waiting for it.
     pub(super) fn renew(
         &self,
         ctx: &Context,
@@ -124,6 +126,7 @@ impl AgentLivenessLease {
         matches!(self.0.try_lock(), Err(TryLockError::WouldBlock))
     }
 
+    /// Revokes the lease, which deletes its keys. Waits at most `REVOKE_TIMEOUT`.
     pub(super) fn revoke_lease(&self) {
         let session = Arc::clone(&self.0);
         let (result_tx, result_rx) = mpsc::channel();
@@ -137,7 +140,9 @@ impl AgentLivenessLease {
 }
 
 impl LeaseSession {
-    /// Renews the lease, and writes the agent's key and the announced `services` under it.
+    /// Renews the lease, and writes the agent's key and the announced `services` under it. Writes
+    /// nothing while this host has yet to republish after a store restore, or while an agent from
+    /// another boot holds the key.
     fn renew_and_publish(
         &mut self,
         host: &str,

@@ -1,5 +1,8 @@
-//! The work that the agent does for each key of its queue. Each run has its own thread and its own
-//! context.
+//! The work that the agent does for each key of its queue. Each run has its own thread, and opens
+//! its own contexts.
+//!
+//! The local copy is this host's copy of the records on disk, which is used during a store outage.
+//! A topic names something whose change queues the keys that subscribe to it.
 
 mod announced_services;
 mod boot_grace;
@@ -45,16 +48,19 @@ use netpipe_sys::lock::PidFileLock;
 use netpipe_sys::signal::Interrupt;
 use netpipe_tenants::{connections, flow_cleanup_journal};
 
-/// The interval between full passes, in which the agent checks everything. They catch changes for
-/// which the kernel sends no event.
+/// The interval between full passes, in which the agent checks all recorded objects. They catch
+/// changes for which the kernel sends no event.
 const FULL_PASS_INTERVAL: Duration = Duration::from_mins(5);
 
 /// For this long after the agent's start, a fabric's unreachable store is not reported as a
 /// failure.
 const STORE_STARTUP_GRACE: Duration = Duration::from_secs(15);
 
+/// The resources that all runs of the agent's work share.
 pub struct AgentSharedResources {
     pub settings: ResolvedHostOptions,
+    /// The fingerprint of the settings at the agent's start, against which later changes are
+    /// detected.
     pub initial_fingerprint: SettingsFingerprint,
     pub started: Instant,
     pub cache: RecordCache,
@@ -160,6 +166,7 @@ fn canonical_socket_path(socket: &Path) -> PathBuf {
 }
 
 impl AgentSharedResources {
+    /// Does the work for `key`. Returns what the work concerned, for reports, and its outcome.
     pub fn dispatch(&self, key: &WorkKey) -> (WorkSubject, WorkOutcome) {
         let mut subject = describe_work_key(key);
         let outcome = match key {
@@ -234,8 +241,9 @@ impl AgentSharedResources {
         }
     }
 
-    /// Subscribes to the files that need a full pass when they change, and queues every kind of
-    /// check.
+    /// Subscribes to the files that need a full pass when they change, and queues the periodic
+    /// checks: of each kind of object, of each engine, and of the store. Also renews the DNS claims
+    /// of stopped Compose containers.
     fn queue_full_pass(&self) -> WorkOutcome {
         let state_dir = &self.settings.state_dir;
         // Also watch the files of the local store member: when a member takes over the store, the
@@ -248,6 +256,7 @@ impl AgentSharedResources {
         self.subscribe_key_to_topics(WorkKey::Kind(ObjectKind::Devices), vec![cdi_spec]);
         self.subscribe_key_to_topics(WorkKey::Kind(ObjectKind::Rules), vec![WatchKey::Firewall]);
 
+        // Make the next scan for announced services cover all containers.
         lock_ignoring_poison(&self.memory.services.candidates).clear();
         let keys = [
             WorkKey::Settings,
@@ -377,7 +386,7 @@ impl AgentSharedResources {
     }
 
     /// Opens a context for a quick read. It reads from the in-memory cache, and may lag behind the
-    /// store.
+    /// store. If the cache is not current, opens a write context instead.
     pub(super) fn open_read_context(&self, engine: Option<&Path>) -> Result<Context> {
         if self.cache.is_current() && !self.cache.is_store_unavailable() {
             return self.open_context(StoreAccessMode::Report, engine);

@@ -1,4 +1,8 @@
 //! Decides when the agent has the reconciler repair or prune an object, and when it waits instead.
+//!
+//! An object is something recorded, such as an attachment, a bridge or a router. To repair it is to
+//! make the host match its record. To prune it is to release it because it is no longer needed, as
+//! when its container is gone.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -63,8 +67,9 @@ fn choose_reconcile_action_for_diff(
             ReconcileAction::Prune
         }
         (DriftRemedy::Prune, None) => ReconcileAction::Prune,
-        // Keep the record: an engine that connects its containers itself requests the same
-        // addresses after a reboot.
+        // Keep a record from an earlier boot: an engine that connects its containers through a
+        // plugin or hook requests the same addresses after a reboot. Docker's endpoints are the
+        // exception.
         (DriftRemedy::Prune, Some(record))
             if record.sandbox.is_some()
                 && record.boot_id != boot_id
@@ -185,8 +190,9 @@ fn reload_and_choose_action(
     }
 }
 
-/// Reconciles one object with its record. The first comparison reads only the cache, and usually
-/// finds nothing to do.
+/// Reconciles one object with its record. The first comparison reads the record from the cache, and
+/// usually finds nothing to do. A requested full check stays requested until a run finds nothing
+/// more to do.
 pub(super) fn reconcile_one_object(
     shared: &AgentSharedResources,
     id: &ObjectId,
@@ -205,6 +211,8 @@ pub(super) fn reconcile_one_object(
     outcome
 }
 
+/// Compares one object to the given `depth`. If it differs, waits for running commands, pauses and
+/// grace periods, and then repairs, prunes or reports it.
 fn compare_to_depth_and_repair_one(
     shared: &AgentSharedResources,
     id: &ObjectId,
@@ -222,7 +230,7 @@ fn compare_to_depth_and_repair_one(
 
     // Subscribe to the object's events before comparing, so that no change is missed.
     subject.label = object.label();
-    let is_new = shared.subscribe_key_to_topics(key, object.watch_keys(&reader));
+    let has_new_subscription = shared.subscribe_key_to_topics(key, object.watch_keys(&reader));
     watch_netns_and_queue_related_checks(shared, &reader, id, &*object)?;
 
     let mut engines = Vec::new();
@@ -232,10 +240,10 @@ fn compare_to_depth_and_repair_one(
         let may_query_engines = engines
             .iter()
             .all(|socket| shared.probe_engine_or_queue_recheck(socket));
-        // On an object's first check, watch its namespace before looking for a dead backend, which
-        // then needs no namespace scan. On later checks, detecting a dead namespace must not wait
-        // for an engine.
-        if is_new && may_query_engines && record.tracked_health().is_some() {
+        // If the object's subscriptions have just changed, as on its first check, watch its
+        // namespace before looking for a dead backend, which then needs no namespace scan.
+        // Otherwise look first: detecting a dead namespace must not wait for an engine.
+        if has_new_subscription && may_query_engines && record.tracked_health().is_some() {
             watch_attachment_namespaces(shared, &reader, record)?;
         }
         mark_dead_backend_stopped(shared, &reader, record)?;
@@ -245,7 +253,7 @@ fn compare_to_depth_and_repair_one(
         watch_attachment_namespaces(shared, &reader, record)?;
     }
 
-    // Compare. Only a difference leads any further.
+    // Compare the object with the host, and stop if nothing needs to be done.
     let Some((action, diff)) =
         shared.flush_context(&reader, diff_and_choose_action(&reader, &*object, depth))?
     else {
@@ -282,8 +290,8 @@ fn compare_to_depth_and_repair_one(
         .filter(|record| record.is_docker_endpoint())
         && action == ReconcileAction::Repair
     {
-        // Sync with Docker first, because Docker may be removing the link. It responds only once it
-        // has done so, and the sync then deletes the record.
+        // Sync with Docker first, because Docker may be removing the link. Docker responds only
+        // once it has finished, and the sync then deletes the record.
         match docker::sync_container_endpoints(
             shared,
             &ctx,
@@ -331,8 +339,8 @@ fn watch_netns_and_queue_related_checks(
     Ok(())
 }
 
-/// Probes `engines`, and returns whether one of them hangs. That engine's check is queued, so that
-/// it is reported as one problem, instead of one per container.
+/// Probes `engines`, and returns whether one of them fails the probe. That engine's check is
+/// queued, so that it is reported as one problem, instead of one per container.
 fn report_hung_engine(shared: &AgentSharedResources, engines: &[PathBuf]) -> bool {
     for socket in engines {
         let socket = canonical_socket_path(socket);
@@ -344,7 +352,8 @@ fn report_hung_engine(shared: &AgentSharedResources, engines: &[PathBuf]) -> boo
     false
 }
 
-/// Returns how much longer to keep an attachment whose container has been gone `since` that time.
+/// Returns how much longer to keep an attachment whose container has been gone since the time
+/// `since`, or `None` if it may be pruned now.
 fn remaining_prune_grace(
     shared: &AgentSharedResources,
     reader: &Context,
@@ -500,6 +509,7 @@ fn has_rule_drift(shared: &AgentSharedResources, owner: &AttachmentId) -> Result
 }
 
 /// Queues a comparison of the whole router, unless the link that changed matches its record.
+/// `cookie` identifies the router's namespace, and `index` the link in it.
 pub(super) fn queue_router_if_port_differs(
     shared: &AgentSharedResources,
     tenant: &TenantName,

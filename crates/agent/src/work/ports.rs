@@ -1,5 +1,5 @@
 //! Binds the host's published ports, and triggers the reconciler when a fabric-wide port must be
-//! opened or closed.
+//! opened or closed. A fabric-wide port is published on every host of the fabric.
 
 use std::time::Duration;
 
@@ -17,8 +17,9 @@ use netpipe_tenants::{ConvergeScope, converge, host_member};
 /// closes.
 const BUSY_PORT_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Saves and binds the published ports, and excludes them from the `host-gateway` DNAT. Queues the
-/// opening of fabric-wide ports that are no longer occupied locally.
+/// Saves the fabric-wide ports to disk, binds the published ports, and excludes them from the
+/// `host-gateway` DNAT. Queues a NAT update if one is needed, as when a fabric-wide port is no
+/// longer occupied locally.
 pub(super) fn save_and_bind_published_ports(shared: &AgentSharedResources) -> Result<WorkOutcome> {
     let ctx = shared.open_read_context(None)?;
     port_claims::write_port_claims_file(&ctx, &port_claims::read_fabric_port_claims(&ctx)?)?;

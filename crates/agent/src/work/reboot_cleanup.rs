@@ -25,6 +25,8 @@ pub(super) fn stop_old_backends_if_rebooted(shared: &AgentSharedResources) -> Re
     shared.flush_context(&ctx, stop_old_backends_and_end_drain(&ctx))
 }
 
+/// Returns whether this host's hub, its namespace for the fabric's links, still answers the other
+/// hosts' probes with "not ready".
 fn does_hub_tell_peers_not_ready(ctx: &Context) -> Result<bool> {
     if ctx.fabric_overlay().is_none() {
         return Ok(false);
@@ -42,6 +44,8 @@ fn has_pre_reboot_drain_or_health(ctx: &Context) -> Result<bool> {
         || does_hub_tell_peers_not_ready(ctx)?)
 }
 
+/// Marks the previous boot's backends as stopped. Once no stale health remains, lets the hub report
+/// the host as ready, and ends the drain that the shutdown began.
 fn stop_old_backends_and_end_drain(ctx: &Context) -> Result<WorkOutcome> {
     let boot_id = ctx.boot_id()?;
     let records = ctx.registry()?.health_tracked_attachments()?;
@@ -74,7 +78,7 @@ fn stop_old_backends_and_end_drain(ctx: &Context) -> Result<WorkOutcome> {
     Ok(WorkOutcome::Done)
 }
 
-/// Returns whether the shutdown that began a drain has finished. The boot ID alone does not show
+/// Returns whether a shutdown began the drain, and has finished. The boot ID alone does not show
 /// that, because `systemctl soft-reboot` keeps it.
 fn is_shutdown_drain_over(
     drain: &HostDrainRecord,

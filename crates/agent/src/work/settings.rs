@@ -1,5 +1,5 @@
-//! Watches the host's settings and the files that they name. Everything in the agent depends on
-//! them, so after a change the agent shuts down and restarts in the same process.
+//! Watches the host's settings and the files that they name. The agent's threads depend on the
+//! settings, so after a change the agent shuts down and restarts in the same process.
 
 use std::fs;
 use std::path::PathBuf;

@@ -58,6 +58,7 @@ impl AgentSharedResources {
             self.inbox.add(WorkKey::All, Duration::ZERO);
         }
 
+        // After a store restore, this host's agent key is missing, so have it written again.
         let lacks_agent_key =
             |contents: &CacheContents| contents.get(&keys::running_agent_key(&ctx.host)).is_none();
         if ctx.records.last_handled_restore_time() > 0 && self.cache.read_contents(lacks_agent_key)
@@ -98,18 +99,18 @@ impl AgentSharedResources {
     /// Records that a context found the store unreachable.
     pub(super) fn mark_store_unreachable(&self, ctx: &Context) {
         // Mark the store as unresponsive only if this context waited for it. A context that did not
-        // wait may just have hit a leader election, or outlasted the outage. Each false outage
-        // would end in a full pass, which could cause the next false outage.
-        let mut is_known = self.cache.is_store_unresponsive();
+        // wait may just have hit a leader election, or may have stayed open until after the outage.
+        // Each false outage would end in a full pass, which could cause the next false outage.
+        let mut was_known_unresponsive = self.cache.is_store_unresponsive();
         if !ctx.records.purpose().skips_shared_store() {
             let mut outage_lock = lock_ignoring_poison(&self.memory.store_outage_marker);
             if outage_lock.is_none() {
                 *outage_lock = ctx.records.try_take_outage_lock();
             }
-            is_known = self.cache.set_store_unresponsive(true);
+            was_known_unresponsive = self.cache.set_store_unresponsive(true);
         }
 
-        if !is_known {
+        if !was_known_unresponsive {
             self.inbox.add(WorkKey::Store, Duration::ZERO);
         }
     }

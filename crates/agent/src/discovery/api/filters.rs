@@ -44,6 +44,8 @@ enum FilterValues {
 }
 
 impl DockerFilters {
+    /// Parses the JSON of a `filters` parameter. `supported` lists the accepted filter names,
+    /// separated by a comma and a space.
     pub fn parse(text: Option<&str>, supported: &str) -> Result<Self, DiscoveryApiError> {
         let parsed: Option<BTreeMap<String, FilterValues>> =
             serde_json::from_str(text.unwrap_or("null")).map_err(|_| {
@@ -139,7 +141,7 @@ impl DockerFilters {
         };
 
         self.matches_labels(&description.labels)
-            && self.is_unset_or_any_match("id", |start| description.id.starts_with(start))
+            && self.is_unset_or_any_match("id", |id_prefix| description.id.starts_with(id_prefix))
             && self.is_unset_or_any_match("status", |status| status == "running")
             && self.is_unset_or_any_match("health", |filter| filter == health)
             && self
@@ -152,8 +154,8 @@ impl DockerFilters {
 
     pub fn matches_network(&self, link: &DiscoveredLink) -> bool {
         self.matches_labels(&BTreeMap::new())
-            && self.is_unset_or_any_match("id", |start| {
-                hash_network_name_to_id(link).starts_with(start)
+            && self.is_unset_or_any_match("id", |id_prefix| {
+                hash_network_name_to_id(link).starts_with(id_prefix)
             })
             && self.is_unset_or_any_match("driver", |driver| driver == NETWORK_DRIVER_NAME)
             && self.is_unset_or_any_match("scope", |scope| scope == DOCKER_SCOPE)
@@ -164,8 +166,9 @@ impl DockerFilters {
     /// Returns whether a container event passes the filters. Discovery has no other type of event.
     pub fn matches_event(&self, container: &DiscoveredContainer, action: &str) -> bool {
         let description = &container.description;
-        let matches_container =
-            |start: &str| description.id.starts_with(start) || description.name.starts_with(start);
+        let matches_container = |prefix: &str| {
+            description.id.starts_with(prefix) || description.name.starts_with(prefix)
+        };
         let verb = action.split(':').next().unwrap_or(action);
 
         self.is_unset_or_any_match("type", |kind| kind == "container")
@@ -215,6 +218,8 @@ fn port_range_matches_filter(
     filter_protocol == protocol && first.max(*port_range.start()) <= last.min(*port_range.end())
 }
 
+/// Returns whether `image` names the container's image: in full, by its repository, or with an
+/// added `:latest`.
 fn matches_image_filter(container: &DiscoveredContainer, image: &str) -> bool {
     let container_image = &container.description.image;
     let repository = container.description.image_repository();

@@ -1,5 +1,6 @@
 //! The discovery API's HTTP server inside one client container. The listening socket identifies the
-//! client, so requests carry no credentials.
+//! client, so requests carry no credentials. A client's view is the set of containers that it may
+//! see.
 //!
 //! Lists and events are rendered only as the client reads them, so a client that does not read
 //! costs little memory.
@@ -45,6 +46,8 @@ const MAX_REJECTED_CONNECTIONS: usize = 8;
 
 /// How long a connection may stay open without sending a request.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a connection over the limit may take to get its error. Also the pause after a failed
+/// `accept`.
 const REJECTED_CONNECTION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a request waits for the client's view to become complete.
@@ -114,6 +117,7 @@ impl DiscoveryClientHandler {
         }
     }
 
+    /// Answers one request. `has_room` is false on a connection that exceeds the client's limit.
     async fn handle_http_request(
         self,
         http: HttpRequest,
@@ -242,8 +246,8 @@ impl DiscoveryClientHandler {
     }
 
     /// Waits for the change with sequence number `number`, and returns it with the next number.
-    /// Returns `None` after the time `until`, or if the client is too far behind; the client then
-    /// lists the containers again.
+    /// Returns `None`, which ends the event stream, after the time `until`, if the client's view is
+    /// gone, or if the change has dropped out of the history.
     async fn wait_for_change(
         self,
         number: usize,

@@ -104,8 +104,8 @@ fn each_limit_and_each_other_call_has_its_refusal() {
     }
 }
 
-/// Asserts that Docker's API specification, from which bollard's models are generated, has each
-/// field of `response` with that type.
+/// Asserts that each field of `response` exists, with the same type, in `T`: a bollard model,
+/// generated from Docker's API specification.
 #[track_caller]
 fn assert_matches_docker_schema<T: Serialize + DeserializeOwned>(response: &Value) {
     fn is_json_subset(value: &Value, model: &Value) -> bool {

@@ -1,5 +1,5 @@
-//! Parses the Docker API requests that discovery supports. A client may be hostile, so all parsing
-//! of its input starts here.
+//! Parses the Docker API requests that discovery supports. A client container may be hostile, so
+//! the length of its request is checked before anything is parsed.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -55,7 +55,7 @@ impl DiscoveryRequest {
         };
 
         let mut parts = path.split('/').filter(|part| !part.is_empty()).peekable();
-        // Ignore the version prefix: the responses have the fields of all API versions.
+        // Ignore the version prefix: the same response is sent for every API version.
         parts.next_if(|part| part.starts_with("v1."));
         Ok(match Vec::from_iter(parts)[..] {
             ["_ping"] => Self::Ping,

@@ -59,8 +59,8 @@ fn image_id_or_name_hash(container: &DiscoveredContainer) -> String {
     }
 }
 
-/// Returns the container's image if `name_or_id` matches it. docker-py reads the image's name from
-/// this object.
+/// Returns the image object for the container's image, if `name_or_id` matches that image.
+/// docker-py reads the image's name from this object.
 pub fn image_json_if_matching(container: &DiscoveredContainer, name_or_id: &str) -> Option<Value> {
     let id = image_id_or_name_hash(container);
     let name = &container.description.image;
@@ -78,6 +78,8 @@ pub fn image_json_if_matching(container: &DiscoveredContainer, name_or_id: &str)
     Some(json!({"Id": id, "RepoTags": [tag], "RepoDigests": [], "Config": {}}))
 }
 
+/// Returns Docker's `NetworkMode`: the main container for a sidecar, and otherwise the name of the
+/// container's first network.
 fn container_network_mode(container: &DiscoveredContainer) -> Option<String> {
     let shared = container.main.as_ref().map(|id| format!("container:{id}"));
     shared.or_else(|| container.links.keys().next().cloned())
@@ -237,7 +239,7 @@ pub fn change_to_docker_event_actions(change: &ContainerChange) -> &'static [&'s
     match (change.kind, change.container.description.has_check) {
         (ContainerChangeKind::Joined, false) => &["create", "start"],
         (ContainerChangeKind::Joined, true) => &["create", "start", "health_status: healthy"],
-        // Report a change as `start`, on which all clients reread their list.
+        // Report a change as `start`, because clients reread their container list on that event.
         (ContainerChangeKind::Changed, _) => &["start"],
         (ContainerChangeKind::Left, _) => &["die", "stop", "destroy"],
         (ContainerChangeKind::Failed, _) => &["health_status: unhealthy", "die", "stop", "destroy"],
