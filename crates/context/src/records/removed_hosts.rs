@@ -30,8 +30,9 @@ pub fn read_removed_hosts_file(state_dir: &Path) -> Result<RemovedHosts> {
         .unwrap_or_default())
 }
 
-/// Adds removals to the local file. An entry is never dropped for being absent from the store,
-/// because a restored store may have lost it.
+/// Adds removals to the local file, and evicts the oldest entries if it is full. An entry is not
+/// dropped for being absent from the store, because a restored store may have lost it. Writes
+/// nothing if this host is in no fabric.
 pub fn add_to_removed_hosts_file(state_dir: &Path, removals: &RemovedHosts) -> Result<()> {
     if removals.0.is_empty() {
         return Ok(());
@@ -80,9 +81,11 @@ pub fn read_own_public_key_digest(_state_dir: &Path) -> Option<HexBytes32> {
     None
 }
 
-/// Makes each store write conditional on this host not having been removed from the fabric.
+/// Makes each store transaction that writes conditional on this host not having been removed from
+/// the fabric.
 pub struct RemovalFence {
     state_dir: PathBuf,
+    /// The digest of this host's public key, by which removals identify a host.
     key: HexBytes32,
 }
 
@@ -92,7 +95,8 @@ impl RecordStore {
         self.config.fabric.is_some() && is_this_host_removed(&self.config.state_dir)
     }
 
-    /// Returns this host's removal fence, or `None` if it is in no fabric.
+    /// Returns this host's removal fence, or `None` if it is in no fabric or its key cannot be
+    /// read.
     pub fn removal_fence(&self) -> Option<RemovalFence> {
         self.config.fabric?;
         let state_dir = self.config.state_dir.clone();
@@ -127,6 +131,8 @@ struct FencedStore {
 type KvResult<T> = netpipe_store::KvResult<T>;
 
 impl FencedStore {
+    /// Fails if the store has a removal record for this host, and then also saves that removal
+    /// locally.
     fn fail_and_save_if_removed(&self) -> KvResult<()> {
         let Some(pair) = self.kv.get(&self.removal_key)? else {
             return Ok(());
