@@ -50,7 +50,7 @@ use netpipe_context::records::membership::FabricMembership;
 use netpipe_context::records::removed_hosts;
 
 /// Asks the managers whether this host was removed, by requesting a certificate renewal. Returns
-/// their error if it was.
+/// the removal error if it was, and `None` if it was not or no manager could tell.
 pub fn query_removal_via_cert_renewal(
     state_dir: &Path,
     membership: &FabricMembership,
