@@ -19,6 +19,7 @@ pub fn attachment_host_bridge_vlan(record: &AttachmentRecord) -> HostBridgeVlan<
     (&record.owner.host, Some(&record.link), vlan)
 }
 
+/// One host's end of a tunnel.
 pub struct TunnelEnd {
     pub record: TunnelRecord,
     /// The VLANs of the tunnel's bridge port. They are read from the kernel on this host, and from
@@ -56,11 +57,15 @@ impl TunnelEnd {
             || ip.is_multicast() && self.record.encap.remote == Some(ip)
     }
 
+    /// Returns whether `other` is on another host, and receives at one of this end's remote
+    /// addresses.
     pub fn has_as_remote(&self, other: &Self) -> bool {
         self.record.remotes().any(|ip| other.receives_on(ip))
             && self.record.host != other.record.host
     }
 
+    /// Returns whether the two ends form a tunnel: they agree on kind, key and port, and each sends
+    /// to the other.
     pub fn pairs_with(&self, other: &Self) -> bool {
         self.kind_key_and_port() == other.kind_key_and_port()
             && self.has_as_remote(other)
@@ -77,6 +82,8 @@ impl TunnelEnd {
         })
     }
 
+    /// Returns whether the tunnel's port passes frames of `vlan`. A port without VLAN settings
+    /// passes all.
     pub fn carries_vlan(&self, vlan: u16) -> bool {
         self.vlans
             .as_ref()
@@ -147,7 +154,8 @@ impl TunnelTopology {
     }
 
     /// Finds the tunnel end at `remote` that best matches `local_end`. An end with different
-    /// settings counts only if no other local tunnel pairs with it.
+    /// settings counts only if it sends to `local_end`, and no other tunnel of the local host pairs
+    /// with it.
     pub fn find_remote_end(&self, local_end: &TunnelEnd, remote: IpAddr) -> Option<&TunnelEnd> {
         let is_local = |end: &&TunnelEnd| end.record.host == local_end.record.host;
         let is_unpaired = |end: &TunnelEnd| {
