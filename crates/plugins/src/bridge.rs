@@ -13,11 +13,13 @@ use netpipe_spec::{AttachLinkOptions, IfName, VlanProtocol};
 const SHORT_ID_LEN: usize = 12;
 
 /// Derives a bridge name from the engine's network ID, for a network whose options name no link.
+/// Returns `None` if the ID is too short, or gives no valid link name.
 pub fn name_for_network_id(id: &str) -> Option<IfName> {
     format!("npb{}", id.get(..SHORT_ID_LEN)?).parse().ok()
 }
 
-/// Creates the bridge from a network's options, unless it exists.
+/// Creates the bridge from a network's options, unless a link named `name` exists. The `mtu` option
+/// is applied only to a bridge that gets `addresses`.
 pub fn create_if_missing(
     ctx: &Context,
     name: &IfName,
@@ -50,6 +52,7 @@ pub fn delete_if_unused(
     initial_addresses: &[IpNetwork],
 ) -> Result<()> {
     if !is_in_use(ctx, name, initial_addresses)? {
+        // `false` selects a Linux bridge, not an Open vSwitch bridge.
         bridge::delete(ctx, name, false)?;
     }
     Ok(())

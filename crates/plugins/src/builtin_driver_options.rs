@@ -99,6 +99,7 @@ fn rename_macvlan_or_ipvlan_mode_key(options: &mut DriverOptionMap, kind: LinkKi
     }
 }
 
+/// Returns a JSON string's text without quotes, or any other value in JSON notation.
 fn json_to_string(value: &Value) -> String {
     value.as_str().map_or_else(|| value.to_string(), Into::into)
 }
@@ -159,8 +160,9 @@ pub(super) fn unsupported_option_error(key: &str, value: &str, hint: &str) -> Er
 }
 
 /// Rewrites `parent=eth0.10` as VLAN 10 on `eth0`, so that netpipe creates the VLAN link for the
-/// first container and deletes it after the last. An existing `eth0.10` that netpipe did not create
-/// as a VLAN link stays the parent.
+/// first container and deletes it after the last. Leaves `parent` unchanged if the `vlan` option is
+/// set, if `eth0` does not exist, or if an `eth0.10` exists that is not a VLAN link created by
+/// netpipe.
 pub(super) fn split_vlan_from_parent_option(
     ctx: &Context,
     options: &mut DriverOptionMap,
@@ -223,13 +225,13 @@ pub(super) fn find_host_subnet_overlap(
             .find(|address| subnets_overlap(address.ip, *subnet))?;
         Some((*subnet, address.link))
     });
-    let Some((subnet, index)) = overlap else {
+    let Some((subnet, link_index)) = overlap else {
         return Ok(None);
     };
 
     let link = links::list(&mut host)?
         .into_iter()
-        .find(|link| link.index == index);
+        .find(|link| link.index == link_index);
     Ok(link.map(|link| (subnet, link)))
 }
 
@@ -244,16 +246,16 @@ pub(super) fn subnet_used_by_host_link_error(subnet: IpNetwork, link: &Link) -> 
     ))
 }
 
-/// Fails if the engine's `subnets` do not fit the registered network `name`. `option` is put before
-/// the correct `--subnet` arguments in the error's hint.
+/// Fails if the engine's `subnets` do not fit the registered network `name`. The error's hint lists
+/// the correct `--subnet` arguments, after the text `hint_prefix`.
 pub(super) fn require_subnets_in_network(
     ctx: &Context,
     name: &NetworkName,
     subnets: &[IpNetwork],
-    option: &str,
+    hint_prefix: &str,
 ) -> Result<()> {
     let network_subnets = network::find(ctx, name)?.unwrap_or_default().subnets;
-    let Some(stray) = find_subnet_outside_network(&network_subnets, subnets) else {
+    let Some(outside_subnet) = find_subnet_outside_network(&network_subnets, subnets) else {
         return Ok(());
     };
 
@@ -261,9 +263,10 @@ pub(super) fn require_subnets_in_network(
         .iter()
         .map(|subnet| format!("--subnet {subnet}"))
         .collect();
-    let message =
-        format!("containers would get addresses of {stray}, which network `{name}` does not have");
-    Err(Error::usage(message).with_hint(format!("pass {option}{}", subnet_args.join(" "))))
+    let message = format!(
+        "containers would get addresses of {outside_subnet}, which network `{name}` does not have"
+    );
+    Err(Error::usage(message).with_hint(format!("pass {hint_prefix}{}", subnet_args.join(" "))))
 }
 
 /// Returns the first of `subnets` that lies outside `network_subnets`. A subnet of an address

@@ -1,6 +1,6 @@
-//! Opens the discovery API's port in a container labelled `netpipe.discovery` before the
-//! container's process starts. The OCI hook and the Podman plugin do this, because the agent cannot
-//! inspect a starting container: the engine keeps it locked.
+//! Has the agent open the discovery API's port in a container labelled `netpipe.discovery` before
+//! the container's process starts. The OCI hook and the Podman plugin request the port, because the
+//! agent cannot inspect a starting container: the engine keeps the container locked.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,8 +21,9 @@ use netpipe_sys::{listeners, syslog};
 const PORT_OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 const PORT_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// Records that container `id` wants the discovery API. The agent then opens the port, and later
-/// fills in the container's details. A failure is only logged.
+/// Records that container `id` wants the discovery API, and waits briefly for the agent to open the
+/// port. The agent fills in the container's details later. Does nothing unless `record` connects an
+/// engine's container to a network. A failure is only logged.
 pub(crate) fn grant_api_access_or_warn(ctx: &Context, id: &str, record: &AttachmentRecord) {
     if record.is_discovery_candidate()
         && let Err(error) = register_and_await_port(ctx, id, record)
@@ -33,8 +34,8 @@ pub(crate) fn grant_api_access_or_warn(ctx: &Context, id: &str, record: &Attachm
     }
 }
 
-/// Marks the attachment as a user of the discovery API, and waits for the agent to open the port. A
-/// timeout is not an error.
+/// Marks the attachment as a user of the discovery API, and waits for the agent to open the port.
+/// Fails if no agent watches the container's engine, but a timeout is not an error.
 fn register_and_await_port(ctx: &Context, id: &str, record: &AttachmentRecord) -> Result<()> {
     let mut container = ContainerDescription::default();
     id.clone_into(&mut container.id);

@@ -21,7 +21,9 @@ use netpipe_context::WarningPrinter;
 
 /// The response that a CNI or netavark plugin prints to standard output.
 pub struct PluginReply {
+    /// The text to print, or `None` if the command has no output.
     pub text: Option<String>,
+    /// Whether the call failed, so that the process must exit with an error status.
     pub is_error: bool,
 }
 

@@ -29,8 +29,10 @@ pub(super) const CLI_ONLY_OPTIONS: [&str; 3] = ["dry-run", "wait", "hold"];
 /// options are included.
 #[derive(Debug)]
 pub(super) struct PluginNetworkOptions {
+    /// The link to attach containers to, or `None` if no option names one.
     pub link: Option<LinkArg>,
     pub attach: AttachLinkOptions,
+    /// The global options, such as `state-dir` and `kv`.
     pub host: HostGlobalOptions,
 }
 
@@ -77,6 +79,7 @@ impl PluginNetworkOptions {
     }
 }
 
+/// Returns whether an option names the link or the netpipe network to attach containers to.
 pub(super) fn has_attach_point_option(options: &BTreeMap<String, Value>) -> bool {
     LINK_KEY_PREFIXES
         .iter()
@@ -119,6 +122,8 @@ pub(super) fn take_link_option(options: &mut DriverOptions) -> Result<Option<Str
     Ok(network.map(|name| format!("net:{name}")))
 }
 
+/// Removes the options of `netpipe attach`, and parses them. Fails on an option that is valid only
+/// on the command line.
 pub(super) fn take_attach_options(options: &mut DriverOptions) -> Result<AttachLinkOptions> {
     // Reject `dry-run` only if it is true: `dry-run=false` is harmless.
     if options.take_flag("dry-run")? {

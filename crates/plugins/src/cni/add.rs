@@ -1,5 +1,7 @@
 //! The CNI ADD command. A failed ADD is rolled back, including addresses reserved by the IPAM
 //! plugin.
+//!
+//! A managed network is a network whose gateway netpipe provides, for a tenant or with NAT.
 
 use serde_json::{Value, json};
 
@@ -29,6 +31,7 @@ use netpipe_spec::{
 use netpipe_sys::link::Link;
 use netpipe_sys::lock::FileLock;
 
+/// Handles ADD: connects the container and returns the CNI result, or rolls back on failure.
 pub fn connect_container(
     ctx: &Context,
     cni_env: &CniEnvParameters,
@@ -53,7 +56,9 @@ struct AddOperation<'a> {
     cni_env: &'a CniEnvParameters,
     config: &'a CniConfig,
     network: CniNetworkOptions<'a>,
+    /// The separate IPAM plugin that allocates the addresses, if the configuration names one.
     delegate: Option<IpamDelegate<'a>>,
+    /// Whether this command has created the container's link.
     is_connected: bool,
     /// Whether the IPAM plugin was called, and so may have reserved an address.
     has_called_ipam: bool,
@@ -132,29 +137,33 @@ impl AddOperation<'_> {
         };
 
         // Set up the network's NAT, and choose the ports to publish.
-        let (name, network, nat_lock) =
+        let (network_name, network, nat_lock) =
             self.resolve_network_and_ensure_nat(&args, &mut ipam_result)?;
         self.is_managed = network.is_managed();
         let _ports_lock = managed_network::lock_and_fill_port_and_alias_options(
             ctx,
             self.cni_env,
             config,
-            &name,
+            &network_name,
             &network,
             &mut args.options,
         )?;
 
-        // Like the reference `bridge` plugin, add only the routes that the configuration names.
-        let has_own_routes = self.is_managed
-            && (self.network.keys.masquerades || cni_ipmasq::is_ipmasq_network(ctx, &name)?);
-        // A link that was created before the IPAM call does not discover a router by itself.
+        // On a managed network with `ipMasq`, add no implicit default route: the reference `bridge`
+        // plugin also adds only the routes that the configuration names.
+        let engine_sets_routes = self.is_managed
+            && (self.network.keys.masquerades
+                || cni_ipmasq::is_ipmasq_network(ctx, &network_name)?);
+        // For `default-route`, a link that was created before the IPAM call does not discover its
+        // router, so the default routes must use the IPAM result's gateways.
         let needs_router = self.is_connected && args.options.default_route;
         let gateway = self.network.keys.gateway;
         if needs_router || gateway.is_some_and(|gateway| gateway.is_default) {
             ipam_result.add_default_routes();
         }
 
-        // Rank the new routes below the default routes that the container already has.
+        // If the container already has default routes, give the new default route a higher metric,
+        // so that the existing routes stay preferred.
         let needs_netns_state = self.is_managed || !ipam_result.routes.is_empty();
         let netns_state = match netns_state {
             Some(netns_state) => netns_state,
@@ -165,7 +174,7 @@ impl AddOperation<'_> {
         };
         let fallback_metric = multihomed::metric_after_default_routes(&netns_state);
         let lacks_default_route =
-            network.has_outbound_nat() && !has_own_routes && !args.options.default_route;
+            network.has_outbound_nat() && !engine_sets_routes && !args.options.default_route;
         if lacks_default_route && fallback_metric.is_some() {
             args.options.metric = args.options.metric.or(fallback_metric);
             args.options.default_route = true;
@@ -176,7 +185,7 @@ impl AddOperation<'_> {
             routes::merge_ipam_routes_into_options(&ipam_result, &netns_state, &mut args.options)?;
         let mut request = self.network.build_attach_request(ctx, args)?;
         request.routes.extend(default_routes);
-        request.engine_sets_routes = has_own_routes;
+        request.engine_sets_routes = engine_sets_routes;
         if fallback_metric.is_some() {
             multihomed::add_reply_routes_to_request(&mut request, &network);
         }
@@ -188,7 +197,9 @@ impl AddOperation<'_> {
             ctx,
             &target,
             &labels.services_and_ports?,
-            |offer| self.attach_with_services(request.clone(), &network, offer),
+            |services_and_ports| {
+                self.attach_with_services(request.clone(), &network, services_and_ports)
+            },
         )?;
         drop(nat_lock);
         save_compose_identity(ctx, &mut record, compose_identity);
@@ -201,13 +212,14 @@ impl AddOperation<'_> {
         &mut self,
         mut request: AttachRequest,
         network: &NetworkSpec,
-        offer: &ServicesAndPorts,
+        services_and_ports: &ServicesAndPorts,
     ) -> Result<AttachmentRecord> {
         let ctx = self.ctx;
-        // Treat this network as the container's last: CNI does not say whether more will follow.
+        // Pass `true` to treat this network as the container's last, which gets the remaining
+        // services and ports: CNI does not say whether more networks will follow.
         let other_links = service_labels::add_services_and_ports_to_request(
             ctx,
-            offer,
+            services_and_ports,
             &mut request,
             network,
             true,
@@ -224,9 +236,9 @@ impl AddOperation<'_> {
         Ok(record)
     }
 
-    /// Resolves the container's network, and sets up NAT if `ipMasq` is set. Also fills in the
-    /// gateways of `ipam_result` if netpipe or the host is the gateway. The returned lock keeps the
-    /// NAT network from being removed.
+    /// Resolves the container's network, and sets up NAT if `ipMasq` is set and the container gets
+    /// addresses. Also fills in the gateways of `ipam_result` if netpipe or the host is the
+    /// gateway. The returned lock keeps the NAT network from being removed.
     fn resolve_network_and_ensure_nat(
         &self,
         args: &AttachLinkArgs,
@@ -246,14 +258,17 @@ impl AddOperation<'_> {
                 .into());
         }
 
+        // Lock before resolving the network, so that a concurrent DEL cannot unregister the
+        // network.
         let masquerades = keys.masquerades && !has_no_addresses;
         let lock = if masquerades {
             Some(cni_ipmasq::lock_ipmasq_networks(ctx)?)
         } else {
             None
         };
-        let (link, name, mut network) = self.network.resolve_link_and_network(ctx, args)?;
+        let (bare_request, name, mut network) = self.network.resolve_link_and_network(ctx, args)?;
 
+        // Fill in the gateways. A managed network's own gateway overrides the IPAM result's.
         for ip in &mut ipam_result.ips {
             if network.is_managed() {
                 ip.gateway = network.gateway_for(ip.address).or(ip.gateway);
@@ -264,14 +279,16 @@ impl AddOperation<'_> {
             }
         }
 
+        // A tenant's network already has a router. Register any other network for NAT, and reload
+        // it.
         if masquerades {
-            managed_network::check_link_supports_nat(&link, &network, false)?;
+            managed_network::check_link_supports_nat(&bare_request, &network, false)?;
             if network.tenant.is_none() {
                 managed_network::ensure_nat_network(
                     ctx,
                     keys,
                     &name,
-                    &link.link.name,
+                    &bare_request.link.name,
                     ipam_result,
                 )?;
                 (_, _, network) = self.network.resolve_link_and_network(ctx, args)?;
@@ -281,7 +298,8 @@ impl AddOperation<'_> {
         Ok((name, network, lock))
     }
 
-    /// Allocates the container's addresses by calling ADD on the IPAM plugin.
+    /// Calls ADD on the IPAM plugin, and stores the allocated addresses in `args`. May first create
+    /// the container's link, if the plugin needs it.
     fn allocate_from_ipam_plugin(
         &mut self,
         netns_state: &NetnsSnapshot,
@@ -292,9 +310,9 @@ impl AddOperation<'_> {
         };
 
         let masquerades = self.network.keys.masquerades;
-        let (link, _, network) = self.network.resolve_link_and_network(self.ctx, args)?;
+        let (bare_request, _, network) = self.network.resolve_link_and_network(self.ctx, args)?;
         if masquerades {
-            managed_network::check_link_supports_nat(&link, &network, delegate.is_dhcp())?;
+            managed_network::check_link_supports_nat(&bare_request, &network, delegate.is_dhcp())?;
         }
 
         // Check for an existing interface before calling IPAM: the rollback's DEL would free that
@@ -351,6 +369,8 @@ impl AddOperation<'_> {
             vlan => vlan.clone(),
         };
 
+        // Add the gateway addresses to the bridge if possible. Otherwise choose the hint for a
+        // failure.
         let unsupported_hint = match bridge {
             None => "netpipe gives the gateway's address to a Linux bridge only: omit the key",
             Some(_) if is_leased => "the DHCP server specifies another router: omit the key",

@@ -29,7 +29,8 @@ impl CniError {
     const TRY_AGAIN_LATER: u32 = 11;
     /// For STATUS: the plugin cannot add containers.
     const NOT_AVAILABLE: u32 = 50;
-    /// For STATUS: in addition, existing containers may have limited connectivity.
+    /// For STATUS: the plugin cannot add containers, and existing containers may have limited
+    /// connectivity.
     const LIMITED_CONNECTIVITY: u32 = 51;
     /// netpipe's code for every other failure.
     pub const OTHER_FAILURE: u32 = 100;
@@ -123,6 +124,7 @@ impl From<Error> for CniError {
 }
 
 /// Runs `work` through [`Context::run_final_operation`], and preserves the CNI code of its error.
+/// `work` may be run again after a store outage.
 pub fn run_keeping_error_code<T>(
     ctx: Context,
     warn: WarningPrinter<'_>,
@@ -146,9 +148,12 @@ pub fn run_keeping_error_code<T>(
 #[cfg_attr(test, derive(Default))]
 pub(crate) struct CniEnvParameters {
     pub command: String,
+    /// The runtime's container ID, from `CNI_CONTAINERID`.
     pub container: String,
+    /// The path of the container's network namespace.
     pub netns: String,
     pub ifname: String,
+    /// The `KEY=VALUE` pairs of `CNI_ARGS`.
     pub args: BTreeMap<String, String>,
 }
 
@@ -181,6 +186,7 @@ impl CniEnvParameters {
             .map_err(|_| CniError::invalid_environment("CNI_IFNAME is not a valid interface name"))
     }
 
+    /// Returns a value from `CNI_ARGS`, or `None` if the key is missing or its value is empty.
     pub fn get_cni_arg(&self, name: &str) -> Option<&str> {
         self.args
             .get(name)
@@ -189,7 +195,8 @@ impl CniEnvParameters {
     }
 
     /// Returns the container's name in netpipe's records: `<NAMESPACE>.<POD>` for a Kubernetes pod,
-    /// otherwise the runtime's container ID.
+    /// otherwise the runtime's container ID. GC and STATUS use the placeholder `none` instead of an
+    /// ID.
     pub fn container_target(&self) -> Result<Target, CniError> {
         let pod = self
             .get_cni_arg("K8S_POD_NAMESPACE")

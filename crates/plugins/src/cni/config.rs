@@ -39,20 +39,24 @@ pub struct CniConfig {
     cni_version: Option<String>,
     #[serde(default)]
     pub name: String,
+    /// The name of the main plugin, which creates the link.
     #[serde(rename = "type", default)]
     pub kind: String,
     pub ipam: Option<CniConfigMap>,
+    /// The result of the previous plugin in the chain, or for CHECK and DEL the result of ADD.
     pub prev_result: Option<Value>,
     pub dns: Option<Value>,
     #[serde(default)]
     pub runtime_config: CniRuntimeConfig,
     #[serde(default)]
     args: ArgsSection,
+    /// For GC: the container interfaces that the runtime still has on this network.
     #[serde(rename = "cni.dev/valid-attachments", default)]
     valid: Vec<GcValidAttachment>,
     /// The key for valid attachments in the first edition of CNI 1.1.0. libcni sends both keys.
     #[serde(rename = "cni.dev/attachments", default)]
     also_valid: Vec<GcValidAttachment>,
+    /// The top-level keys that have no field of their own, including netpipe's options.
     #[serde(flatten)]
     others: CniConfigMap,
     /// The raw configuration, to pass unchanged to a delegated IPAM plugin.
@@ -72,8 +76,8 @@ pub(crate) struct CniRuntimeConfig {
     #[serde(rename = "deviceID")]
     pub device: Option<String>,
     labels: Option<Value>,
-    /// A pod's annotations, which containerd passes if the configuration enables the capability of
-    /// this name.
+    /// A pod's annotations, which containerd passes if the configuration enables the capability
+    /// `io.kubernetes.cri.pod-annotations`.
     #[serde(rename = "io.kubernetes.cri.pod-annotations")]
     pub annotations: Option<Value>,
 }
@@ -91,8 +95,9 @@ struct GcValidAttachment {
     ifname: String,
 }
 
-/// Rewrites keys to their spelling in [`CASE_INSENSITIVE_KEYS`], recursively, and drops keys
-/// without a value. An empty `master` is kept, because it shows that the link is on a NIC.
+/// Rewrites keys to their spelling in [`CASE_INSENSITIVE_KEYS`], recursively. Drops keys whose
+/// value is `null`, and listed keys whose value is an empty string. An empty `master` is kept,
+/// because it shows that the link is on a NIC.
 fn normalize_like_go_json(value: Value) -> Value {
     match value {
         Value::Object(object) => Value::Object(
@@ -220,9 +225,9 @@ impl CniConfig {
         without_ignored_keys(&self.others)
     }
 
-    /// Returns the keys that contain a dot. These belong to other programs, unless they are netpipe
-    /// labels. A non-string value becomes an empty string, so that an access list of the wrong type
-    /// is rejected instead of ignored.
+    /// Returns the top-level entries whose key contains a dot. These belong to other programs,
+    /// unless they are netpipe labels. A non-string value becomes an empty string, so that an
+    /// access list of the wrong type is rejected instead of ignored.
     pub fn dotted_keys_as_labels(&self) -> BTreeMap<String, String> {
         self.others
             .iter()
@@ -252,9 +257,9 @@ impl CniConfig {
         self.ipam_type() == Some(self.kind.as_str())
     }
 
-    /// Returns the addresses requested for this container. For each address family, the first
-    /// source that has an address wins, because nerdctl passes `--ip` and `--ip6` in different
-    /// sources.
+    /// Returns the addresses requested for this container, in `runtimeConfig`, `args.cni` or
+    /// `CNI_ARGS`. The first of these sources that has an address wins, separately for each address
+    /// family, because nerdctl passes `--ip` and `--ip6` in different sources.
     pub fn requested_ips(&self, cni_env: &CniEnvParameters) -> Vec<String> {
         let env_ips = Vec::from_iter(cni_env.get_cni_arg("IP").map(str::to_owned));
         let sources = [&self.runtime_config.ips, &self.args.cni.ips, &env_ips];

@@ -17,8 +17,11 @@ use netpipe_spec::escape_and_truncate;
 /// IPAM plugins that are known to work before the container's interface exists.
 const IPAM_PLUGINS_NEEDING_NO_LINK: [&str; 3] = ["host-local", "static", "whereabouts"];
 
+/// Another CNI plugin that netpipe runs to allocate and release addresses.
 pub(crate) struct IpamDelegate<'a> {
+    /// The plugin's name, from `ipam.type`.
     kind: &'a str,
+    /// The raw network configuration, which the plugin gets on standard input.
     config: &'a [u8],
 }
 
@@ -44,9 +47,9 @@ impl<'a> IpamDelegate<'a> {
         Some(Self { kind, config })
     }
 
-    /// Returns whether the IPAM plugin needs the container's interface to exist, as `dhcp` does. A
-    /// plugin that does not is called before the link is created, so that the link and its
-    /// addresses are created in one transaction.
+    /// Returns whether the IPAM plugin may need the container's interface to exist, as `dhcp` does.
+    /// An unknown plugin is assumed to need it. Other plugins are called before the link is
+    /// created, so that the link and its addresses are created in one transaction.
     pub fn needs_existing_link(&self) -> bool {
         !IPAM_PLUGINS_NEEDING_NO_LINK.contains(&self.kind)
     }
@@ -56,6 +59,7 @@ impl<'a> IpamDelegate<'a> {
         self.kind == "dhcp"
     }
 
+    /// Runs the plugin's ADD, and returns its result. Fails if the result has no address.
     pub fn call_add(&self) -> Result<CniResult, CniError> {
         let kind = escape_and_truncate(self.kind);
         match serde_json::from_slice::<CniResult>(&self.call("ADD")?) {
@@ -76,10 +80,10 @@ impl<'a> IpamDelegate<'a> {
     pub fn call(&self, command: &str) -> Result<Vec<u8>, CniError> {
         let kind = escape_and_truncate(self.kind);
         let name = Path::new(self.kind).file_name().unwrap_or_default();
-        let path = env::var_os("CNI_PATH").unwrap_or_default();
-        let program = env::split_paths(&path)
+        let search_path = env::var_os("CNI_PATH").unwrap_or_default();
+        let program = env::split_paths(&search_path)
             .map(|directory| directory.join(name))
-            .find(|path| path.is_file())
+            .find(|candidate| candidate.is_file())
             .ok_or_else(|| {
                 CniError::from_other_plugin(
                     CniError::OTHER_FAILURE,

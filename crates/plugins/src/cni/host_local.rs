@@ -1,5 +1,8 @@
 //! Interprets the `host-local` plugin's keys in the `ipam` section, for configurations in which
 //! netpipe replaces that plugin.
+//!
+//! A range set is a list of address ranges, from which a container gets one address. A pool is a
+//! `NetworkSpec` that holds only the subnets, ranges, gateways and exclusions to allocate from.
 
 use std::fs;
 use std::net::IpAddr;
@@ -76,8 +79,9 @@ fn add_subnet_to_pool(pool: &mut NetworkSpec, set: &[IpamRange], subnet: IpNetwo
     }
 }
 
-/// Chooses the subnet of the non-empty `set` from which a container gets its address. `empty_pool`
-/// holds only the addresses to exclude.
+/// Chooses the subnet of the non-empty `set` from which a container gets its address: the subnet of
+/// a requested address, or else the first subnet that is not full. `empty_pool` holds only the
+/// addresses to exclude.
 fn choose_subnet(
     ctx: &Context,
     name: &NetworkName,
@@ -109,12 +113,13 @@ fn choose_subnet(
     Ok(subnets[last_index])
 }
 
+/// The `host-local` settings of an `ipam` section.
 #[derive(Debug, Default)]
 pub(crate) struct HostLocalConfig {
-    /// The range sets. A container gets one address per set, from the set's first range that has a
-    /// free address.
+    /// The range sets, none of them empty. A container gets one address per set.
     sets: Vec<Vec<IpamRange>>,
     pub routes: Vec<CniRoute>,
+    /// The file from which the DNS settings of the CNI result are read.
     resolv_conf: Option<PathBuf>,
     /// The directory in which `host-local` keeps one file per allocated address.
     allocations_dir: PathBuf,
@@ -188,7 +193,8 @@ impl HostLocalConfig {
     }
 
     /// Builds a pool with one subnet from each range set: the subnet of a requested address, or
-    /// else the first subnet with a free address.
+    /// else the first subnet with a free address, or else the last subnet. Fails if a requested
+    /// address is a gateway.
     pub fn build_address_pool(
         &self,
         ctx: &Context,

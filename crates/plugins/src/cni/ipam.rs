@@ -54,8 +54,9 @@ fn link_and_vlan_from_config(config: &CniConfig) -> (Option<IfName>, Option<Vlan
 struct IpamCall<'a> {
     cni_env: &'a CniEnvParameters,
     config: &'a CniConfig,
+    /// The netpipe network in which the addresses are reserved.
     name: NetworkName,
-    /// The owner of the reservations, as `<NETWORK>/<CONTAINER>/<IFNAME>`.
+    /// The owner of the reservations, as `<CNI_NETWORK>/<CONTAINER>/<IFNAME>`.
     owner: String,
 }
 
@@ -84,7 +85,8 @@ impl IpamCall<'_> {
         Ok(None)
     }
 
-    /// Returns the registered network, restricted to the configuration's ranges if there are any.
+    /// Returns the network to allocate from, restricted to the configuration's ranges if there are
+    /// any. Without ranges, the network must be registered.
     fn build_address_pool(
         &self,
         ctx: &Context,
@@ -107,6 +109,7 @@ impl IpamCall<'_> {
         Ok(network.with_pool(&pool))
     }
 
+    /// Handles ADD: reserves the container's addresses, and returns the CNI result.
     fn allocate_addresses(
         &self,
         ctx: &Context,
@@ -116,8 +119,9 @@ impl IpamCall<'_> {
         let mut requested_ips = parse_requested_ips(self.cni_env, self.config)?;
         let mut pool = self.build_address_pool(ctx, ranges, &requested_ips)?;
         if !ranges.has_no_ranges() && requested_ips.len() < pool.subnets.len() {
-            // Each range set must yield an address, even a set without a requested one. So narrow
-            // the requested addresses to single-address ranges, and allocate from all sets.
+            // Each range set must yield an address, even a set for which no address was requested.
+            // So turn each requested address into a single-address range, and allocate from all
+            // sets.
             for ip in std::mem::take(&mut requested_ips) {
                 let subnet = ipam::address_with_subnet_prefix(&pool, &self.name, ip)?;
                 pool.ranges.retain(|range| !subnet.contains(range.first));
@@ -134,10 +138,12 @@ impl IpamCall<'_> {
         Ok(result.into_json(self.config.require_supported_version()?))
     }
 
+    /// Handles GC: releases this CNI network's reservations whose interface the runtime does not
+    /// list as valid.
     fn free_stale_addresses(&self, ctx: &Context) -> Result<()> {
         let owner_prefix = format!("{}/", self.config.name);
-        ipam::release_stale_reservations(ctx, &self.name, &owner_prefix, |rest| {
-            let parts = rest.split_once('/');
+        ipam::release_stale_reservations(ctx, &self.name, &owner_prefix, |owner_suffix| {
+            let parts = owner_suffix.split_once('/');
             parts.is_some_and(|(container, ifname)| {
                 self.config.is_in_valid_attachments(container, ifname)
             })
@@ -176,6 +182,7 @@ pub fn run_ipam_command(
     });
 
     // Without a `network` key, share the address pool that `netpipe attach` uses on the same link.
+    // If the link is unknown too, use the CNI network's name.
     let name = match (network_name, link_and_vlan_from_config(config)) {
         (Some(name), _) => name,
         (None, (Some(link), vlan)) => NetworkName::default_for_link(&link, vlan),

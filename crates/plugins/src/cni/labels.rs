@@ -63,7 +63,8 @@ fn collect_label_maps_by_precedence(
 }
 
 /// Merges the container's labels from all sources; for each label, the first source that has it
-/// wins. The configuration keys `in` and `out` rank below all of these sources.
+/// wins. The configuration keys `in` and `out` rank below all of these sources. Also returns the
+/// container's Compose project and service, if known.
 pub(super) fn read_container_labels(
     cni_env: &CniEnvParameters,
     config: &CniConfig,

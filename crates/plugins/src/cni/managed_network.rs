@@ -1,5 +1,5 @@
-//! The parts of a CNI configuration that concern managed networks: `ipMasq`, and the capabilities
-//! `portMappings` and `aliases`.
+//! The parts of a CNI configuration that concern managed networks, whose gateway netpipe provides:
+//! `ipMasq`, and the capabilities `portMappings` and `aliases`.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -143,7 +143,8 @@ fn ip_masq_unsupported_error_with_hint(hint: &str) -> CniError {
     CniError::unsupported_field("ipMasq", true, hint)
 }
 
-/// Fails if `ipMasq` cannot work on the request's link, because the host cannot be its gateway.
+/// Fails if `ipMasq` cannot work for the request, for example because the host cannot be the link's
+/// gateway. `delegates_dhcp` says whether the IPAM plugin is `dhcp`.
 pub(super) fn check_link_supports_nat(
     request: &AttachRequest,
     network: &NetworkSpec,
@@ -191,8 +192,9 @@ pub(super) fn ensure_nat_network(
     Ok(result.map_err(|error| error.with_prefix("`ipMasq`"))?)
 }
 
-/// Returns whether the host may use the gateway addresses although `isGateway` is not set. On a
-/// bridge that netpipe did not create, they may belong to a router.
+/// Returns whether the host may use the gateway addresses although `isGateway` is not set. On an
+/// existing bridge that netpipe did not create, the addresses may belong to a router, so the host
+/// must have them already.
 fn may_host_take_gateway_ips(
     ctx: &Context,
     bridge: &IfName,

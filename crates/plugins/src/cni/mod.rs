@@ -38,6 +38,7 @@ pub(super) fn is_cni_invocation(args: &[OsString]) -> bool {
     args.len() == 1 && std::env::var_os("CNI_COMMAND").is_some()
 }
 
+/// Runs the command in `CNI_COMMAND`, and returns the JSON result or error to print.
 pub(super) fn run_plugin(warn: WarningPrinter<'_>) -> PluginReply {
     let config = CniConfig::read_from_stdin();
     let version = config
@@ -64,6 +65,8 @@ pub(super) fn run_plugin(warn: WarningPrinter<'_>) -> PluginReply {
     PluginReply { text, is_error }
 }
 
+/// Runs a command other than VERSION, as the main plugin or as the IPAM plugin. Returns the result
+/// to print, which only ADD has.
 fn dispatch_command(
     cni_env: &CniEnvParameters,
     config: &CniConfig,
@@ -109,6 +112,8 @@ impl CniPlugin<'_> {
         EngineNetworkName::Cni(self.config.name.clone())
     }
 
+    /// Builds the command's context. With `sandbox`, the container's network namespace, the context
+    /// treats requests as a network driver's call for that container.
     fn build_context(
         &self,
         access_mode: StoreAccessMode,
@@ -164,6 +169,8 @@ impl CniPlugin<'_> {
         self.call_ipam_plugin("DEL")
     }
 
+    /// Detaches the container's interface if its namespace is known, and then unregisters the
+    /// `ipMasq` networks that are no longer used.
     fn disconnect(&self) -> Result<(), CniError> {
         let target = self.cni_env.container_target()?;
         let ifname = self.cni_env.parse_ifname()?;
@@ -192,6 +199,8 @@ impl CniPlugin<'_> {
         )
     }
 
+    /// Handles CHECK: compares the container's link with its attachment record and with
+    /// `prevResult`.
     fn handle_check(&self) -> Result<(), CniError> {
         let ctx =
             self.build_context(StoreAccessMode::Report, Some(self.cni_env.netns_target()?))?;
@@ -206,6 +215,8 @@ impl CniPlugin<'_> {
         self.call_ipam_plugin("CHECK")
     }
 
+    /// Handles GC: detaches this network's containers that the runtime does not list as valid. The
+    /// IPAM plugin is called even if detaching fails.
     fn handle_gc(&self) -> Result<(), CniError> {
         let ctx = self.build_context(StoreAccessMode::RESTORE, None)?;
         let is_valid = |membership: &EngineNetworkMembership, ifname: &IfName| {

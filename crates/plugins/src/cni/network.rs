@@ -26,11 +26,15 @@ use netpipe_spec::{
 use netpipe_sys::sysctl;
 use netpipe_tenants::ipam;
 
+/// The parsed configuration of a CNI network whose links netpipe creates.
 pub struct CniNetworkOptions<'a> {
     cni_env: &'a CniEnvParameters,
     config: &'a CniConfig,
+    /// netpipe's own options, including those translated from the reference plugins' keys.
     options: PluginNetworkOptions,
+    /// The reference plugins' settings that have no netpipe option.
     pub keys: ReferencePluginOptions,
+    /// The `host-local` keys of `ipam`. Empty unless netpipe is also the IPAM plugin.
     ranges: HostLocalConfig,
     /// The entries of the configuration's `address` key.
     addresses: Vec<String>,
@@ -40,8 +44,10 @@ pub struct CniNetworkOptions<'a> {
 /// `auto` allocates.
 #[derive(Default)]
 pub struct CniAddressPlan {
-    /// The subnets with their gateways, the routes and the DNS settings.
+    /// The known addresses and the pool's subnets, each with its gateway, plus the routes and the
+    /// DNS settings.
     pub ipam_result: CniResult,
+    /// The pool from which `auto` allocates, or `None` if netpipe has no subnet to allocate from.
     pub pool: Option<NetworkSpec>,
 }
 
@@ -81,8 +87,8 @@ pub fn ip_to_address_spec(ip: IpNetwork) -> Result<AddressSpec> {
     Ok(AddressSpec::Static(StaticAddress { ip, gateway: None }))
 }
 
-/// Takes the `host-local` keys from `ipam`. If `ipam` has no `routes`, its `gateway` key also adds
-/// a default route, like netpipe's own `gateway` option.
+/// Takes the `host-local` keys from `ipam`. If `ipam` has a single `subnet` and no `routes`, its
+/// `gateway` key also adds a default route, like netpipe's own `gateway` option.
 fn take_host_local_config(ipam: &mut CniConfigMap, config: &CniConfig) -> Result<HostLocalConfig> {
     let has_routes = ipam.contains_key("routes");
     let gateway = ipam.get("gateway").and_then(|ip| ip.as_str()?.parse().ok());
@@ -99,6 +105,7 @@ fn take_host_local_config(ipam: &mut CniConfigMap, config: &CniConfig) -> Result
 }
 
 impl<'a> CniNetworkOptions<'a> {
+    /// Parses and validates the whole configuration, except the section of another IPAM plugin.
     pub fn from_config(
         cni_env: &'a CniEnvParameters,
         config: &'a CniConfig,
@@ -107,6 +114,7 @@ impl<'a> CniNetworkOptions<'a> {
         let mut ipam = config.ipam_options();
         let mut ranges = HostLocalConfig::default();
 
+        // If netpipe is also the IPAM plugin, the other keys of `ipam` count as netpipe options.
         if config.uses_same_plugin_for_ipam() {
             ranges = take_host_local_config(&mut ipam, config)?;
             key_map.extend(ipam);
@@ -117,6 +125,7 @@ impl<'a> CniNetworkOptions<'a> {
                 .into());
         }
 
+        // The `address` key holds one string or a list of strings.
         let addresses: Vec<String> = match key_map.remove("address") {
             Some(Value::String(address)) => vec![address],
             Some(list) => deserialize_json_value_of_key("address", list)?,
@@ -129,6 +138,7 @@ impl<'a> CniNetworkOptions<'a> {
             return Err(error.with_hint("use only one of them").into());
         }
 
+        // Translate the reference plugins' keys, and parse the resulting netpipe options.
         let keys = ReferencePluginOptions::take_from_config(
             &mut key_map,
             config.runtime_config.device.as_deref(),
@@ -145,6 +155,8 @@ impl<'a> CniNetworkOptions<'a> {
         })
     }
 
+    /// Returns the link to attach to: the named link, a device's interface, or a macvlan or ipvlan
+    /// on the interface of the host's default route.
     fn resolve_link(&self, ctx: &Context) -> Result<LinkArg> {
         let hint = "add `\"bridge\": \"cni0\"`, or `master` for a network interface, or `network`";
         match &self.keys.link_selector {
@@ -179,7 +191,7 @@ impl<'a> CniNetworkOptions<'a> {
         let mut options = self.options.attach.clone();
         let lists = label_lists.with_defaults(options.access_lists());
         (options.inbound, options.outbound) = (lists.inbound, lists.outbound);
-        // A container may be in one subnet twice, as with the reference plugins.
+        // Allow several interfaces of a container in one subnet, as the reference plugins do.
         options.same_subnet = true;
         if let Some(mac) = self.config.requested_mac(self.cni_env) {
             options.mac = Some(mac.parse()?);
@@ -199,7 +211,9 @@ impl<'a> CniNetworkOptions<'a> {
         })
     }
 
-    /// Lets the kernel accept router advertisements on a LAN, like the reference plugins.
+    /// Lets the kernel accept router advertisements, like the reference plugins, if the container
+    /// is on a physical LAN or `ipam` is empty. Does nothing if `slaac` or a sysctl already
+    /// configures this.
     fn accept_router_advertisements_on_lan(&self, options: &mut AttachLinkOptions) {
         let key = format!("net/ipv6/conf/{}/accept_ra", self.cni_env.ifname);
         let is_on_lan = self.keys.is_on_lan || self.has_empty_ipam();
@@ -240,17 +254,18 @@ impl<'a> CniNetworkOptions<'a> {
     }
 
     /// Fills `args.addresses` when netpipe does the IPAM: with the addresses requested for the
-    /// container, else with the `address` key, else with `auto`.
+    /// container, else with the `address` key, else with `auto`, or `none` if there is nothing to
+    /// allocate from.
     pub fn fill_address_args(
         &self,
         ctx: &Context,
         args: &mut AttachLinkArgs,
     ) -> Result<CniAddressPlan, CniError> {
-        let requested = self.config.requested_ips(self.cni_env);
-        let address_texts = if requested.is_empty() {
+        let requested_texts = self.config.requested_ips(self.cni_env);
+        let address_texts = if requested_texts.is_empty() {
             &self.addresses
         } else {
-            &requested
+            &requested_texts
         };
 
         let request = self.build_network_lookup_request(ctx, args, address_texts)?;
@@ -269,8 +284,8 @@ impl<'a> CniNetworkOptions<'a> {
                 .build_address_pool(ctx, &name, &network, &requested_ips)?;
             pool.subnets.extend(option_subnets);
         }
-        let is_inline = !pool.subnets.is_empty();
-        if is_inline {
+        let has_inline_subnets = !pool.subnets.is_empty();
+        if has_inline_subnets {
             network = network.with_pool(&pool);
         }
 
@@ -284,9 +299,9 @@ impl<'a> CniNetworkOptions<'a> {
             .iter()
             .filter_map(ip_if_static_address)
             .collect();
-        // Every configured subnet yields an address, so use `auto` for the subnets that contain no
-        // requested address.
-        if !requested.is_empty() {
+        // Each inline subnet must yield an address, so use `auto` for the inline subnets that
+        // contain no requested address.
+        if !requested_texts.is_empty() {
             pool.subnets
                 .retain(|subnet| static_ips.iter().all(|ip| !subnet.contains(ip.ip())));
             if !pool.subnets.is_empty() {
@@ -296,8 +311,9 @@ impl<'a> CniNetworkOptions<'a> {
 
         // Without any given address, use `auto` if there is a source to allocate from.
         if args.addresses.is_empty() {
-            let has_source =
-                is_inline || request.network.is_some() || self.config.uses_same_plugin_for_ipam();
+            let has_source = has_inline_subnets
+                || request.network.is_some()
+                || self.config.uses_same_plugin_for_ipam();
             let gets_no_address =
                 !has_source && (self.has_empty_ipam() || network.subnets.is_empty());
             if gets_no_address && self.config.ipam.is_none() {
@@ -314,13 +330,14 @@ impl<'a> CniNetworkOptions<'a> {
         }
 
         // From here on, the pool holds exactly the subnets from which `auto` allocates.
-        if !is_inline {
+        if !has_inline_subnets {
             pool.subnets.clone_from(&network.subnets);
         }
         if !args.addresses.contains(&AddressSpec::Auto) {
             pool.subnets.clear();
         }
 
+        // Build the IPAM result, and keep each gateway address from being allocated.
         let mut ipam_result = self.ranges.build_routes_and_dns_result()?;
         for ip in static_ips.iter().chain(&pool.subnets) {
             let gateway = self.choose_gateway(*ip, &network);
@@ -330,7 +347,7 @@ impl<'a> CniNetworkOptions<'a> {
             ipam_result.ips.push(CniIpConfig::new(*ip, gateway));
         }
 
-        if is_inline {
+        if has_inline_subnets {
             args.options.subnets.clone_from(&pool.subnets);
         }
         let pool = Some(pool).filter(|pool| !pool.subnets.is_empty());
@@ -373,8 +390,8 @@ impl<'a> CniNetworkOptions<'a> {
         })
     }
 
-    /// Returns the gateway for `ip` from the `ipam` ranges, else from the network. Failing that, a
-    /// host that is the gateway uses the subnet's default gateway address.
+    /// Returns the gateway for `ip` from the `ipam` ranges, else from the network. Failing that,
+    /// with `isGateway`, returns the default gateway address of the subnet.
     fn choose_gateway(&self, ip: IpNetwork, network: &NetworkSpec) -> Option<IpAddr> {
         let configured = self.ranges.gateway_for(ip.ip()).or(network.gateway_for(ip));
         if configured.is_none() && self.keys.gateway.is_some() {

@@ -86,7 +86,8 @@ fn configs_parse_or_fail_as_bad_input() {
     });
 }
 
-/// A result keeps its addresses and routes when re-serialized, and no two of its routes collide.
+/// A result keeps its addresses and routes when re-serialized, and its routes do not collide once
+/// they are converted to attach options.
 #[test]
 fn results_round_trip_without_route_clashes() {
     netpipe_fuzz::fuzz_bytes(1500, &[SAMPLE_RESULT.into()], &|text| {
@@ -106,7 +107,8 @@ fn results_round_trip_without_route_clashes() {
         assert_eq!(ips_and_routes(&reparsed), ips_and_routes(&original));
         assert_eq!(reparsed.into_json(version), json);
 
-        // Each merged route is valid, and differs from the earlier ones unless metrics ran out.
+        // Each merged route can be parsed back, and differs from the earlier routes in destination,
+        // table or metric, unless its metric is the maximum.
         let mut options = AttachLinkOptions::default();
         let merged = routes::merge_ipam_routes_into_options(
             &original,

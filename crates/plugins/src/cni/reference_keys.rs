@@ -79,12 +79,16 @@ pub struct HostGatewayOptions {
 /// The settings from reference-plugin keys that have no equivalent netpipe option.
 #[derive(Debug, Default)]
 pub struct ReferencePluginOptions {
+    /// How to find the link, if the configuration does not name it.
     pub link_selector: Option<UplinkOrSysfsDeviceSelector>,
     /// Whether the link was selected by keys of the `macvlan`, `ipvlan`, `vlan` or `host-device`
     /// plugin, which put the container on a physical LAN.
     pub is_on_lan: bool,
+    /// The flags to set on the bridge or on the container's bridge port.
     pub flags: Vec<BridgeOrPortFlag>,
+    /// Set if the host is to be the gateway (`isGateway` or `isDefaultGateway`).
     pub gateway: Option<HostGatewayOptions>,
+    /// Whether the containers' outbound traffic is to be masqueraded (`ipMasq`).
     pub masquerades: bool,
     /// The `bridge` plugin's keys that are set although the link is not a bridge. They have no
     /// effect, so ADD warns about each.
@@ -106,7 +110,8 @@ fn take_bool_key(section: &mut CniConfigMap, key: &str) -> Result<bool> {
 }
 
 /// Removes `master`, `device` and `hwaddr`, and returns the `LINK` argument that they specify.
-/// `netpipe_key` is netpipe's own link key, if one is set. Fails if two keys name a link.
+/// `netpipe_key` is netpipe's own link key, if one is set. Fails if two keys name a link, except
+/// for `device` with `hwaddr`.
 fn take_nic_link(
     section: &mut CniConfigMap,
     kind: LinkKind,
@@ -163,18 +168,20 @@ impl ReferencePluginOptions {
         let numeric_keys = ["mtu", "vlan", "vlanId"];
         section.retain(|key, value| !(numeric_keys.contains(&key.as_str()) && *value == 0));
 
-        let mut keys = Self::default();
-        keys.take_link_keys(section, device)?;
-        keys.masquerades = take_bool_key(section, "ipMasq")?;
-        if keys.is_on_lan {
+        let mut options = Self::default();
+        options.take_link_keys(section, device)?;
+        options.masquerades = take_bool_key(section, "ipMasq")?;
+        // On a physical LAN, the `bridge` plugin's remaining keys only cause a warning.
+        if options.is_on_lan {
             for key in BRIDGE_PLUGIN_KEYS {
                 let value = section.remove(key);
                 if value.is_some_and(|value| value != false) {
-                    keys.ineffective_keys.push(key);
+                    options.ineffective_keys.push(key);
                 }
             }
         }
 
+        // Reject the values that netpipe cannot honour.
         for (key, hint) in UNSUPPORTED_FLAG_KEYS {
             if take_bool_key(section, key)? {
                 return Err(CniError::unsupported_field(key, true, hint));
@@ -189,9 +196,9 @@ impl ReferencePluginOptions {
             return Err(CniError::unsupported_field("bcqueuelen", length, hint));
         }
 
-        keys.take_bridge_keys(section)?;
+        options.take_bridge_keys(section)?;
         rewrite_vlan_keys(section)?;
-        Ok(keys)
+        Ok(options)
     }
 
     /// Translates the keys that select the link. If no link is named, the other keys reveal which
@@ -232,6 +239,7 @@ impl ReferencePluginOptions {
         Ok(())
     }
 
+    /// Translates the `bridge` plugin's keys for flags, port security and the gateway.
     fn take_bridge_keys(&mut self, section: &mut CniConfigMap) -> Result<(), CniError> {
         for (key, flag) in BRIDGE_FLAG_KEYS {
             if take_bool_key(section, key)? {
@@ -266,7 +274,8 @@ impl ReferencePluginOptions {
     }
 }
 
-/// Rewrites `vlanId` to `vlan`, and `vlanTrunk` to `trunk`.
+/// Rewrites `vlanId` to `vlan`, and `vlanTrunk` to `trunk`, with `vlan` as the trunk's native VLAN.
+/// Rejects `preserveDefaultVlan` together with a non-default `vlan`.
 fn rewrite_vlan_keys(section: &mut CniConfigMap) -> Result<(), CniError> {
     if let Some(id) = section.remove("vlanId")
         && section.insert("vlan".into(), id).is_some()
@@ -286,11 +295,11 @@ fn rewrite_vlan_keys(section: &mut CniConfigMap) -> Result<(), CniError> {
     }
 
     let mut tagged = Vec::new();
-    for vlans in take_typed_key::<Vec<VlanTrunkEntry>>(section, "vlanTrunk")?.unwrap_or_default() {
-        if let Some(id) = vlans.id {
+    for entry in take_typed_key::<Vec<VlanTrunkEntry>>(section, "vlanTrunk")?.unwrap_or_default() {
+        if let Some(id) = entry.id {
             tagged.push(id.to_string());
         }
-        match (vlans.first, vlans.last) {
+        match (entry.first, entry.last) {
             (Some(first), Some(last)) => tagged.push(format!("{first}-{last}")),
             (None, None) => {}
             _ => return Err(Error::usage("`vlanTrunk` needs `minID` and `maxID` together").into()),

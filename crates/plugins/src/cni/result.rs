@@ -34,6 +34,7 @@ pub struct CniIpConfig {
     pub address: IpNetwork,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub gateway: Option<IpAddr>,
+    /// The index in the result's `interfaces` of the interface that has this address.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     interface: Option<usize>,
 }
@@ -90,12 +91,17 @@ impl CniIpConfig {
 }
 
 impl CniResult {
-    /// Builds the result for an attachment in the namespace at `netns`. A Linux bridge is listed
-    /// first, with its MAC, because the `firewall` plugin takes the first interface as the bridge.
-    pub fn from_attachment(record: &AttachmentRecord, netns: &str, bridge: Option<Mac>) -> Self {
+    /// Builds the result for an attachment in the namespace at `netns`. `bridge_mac` is set for a
+    /// Linux bridge, which is then listed first, because the `firewall` plugin takes the first
+    /// interface as the bridge.
+    pub fn from_attachment(
+        record: &AttachmentRecord,
+        netns: &str,
+        bridge_mac: Option<Mac>,
+    ) -> Self {
         let ifname = &record.owner.ifname;
         let mac = record.mac;
-        let bridge = bridge.map(|mac| (&record.link, mac));
+        let bridge = bridge_mac.map(|mac| (&record.link, mac));
         let mut interfaces: Vec<Value> = bridge
             .into_iter()
             .chain(record.host_end().ok())
@@ -143,23 +149,24 @@ impl CniResult {
         gateways
     }
 
-    /// Adds a default route for each address family that has a gateway but no default route yet.
+    /// Adds a default route for each address family that has a gateway, but no default route
+    /// outside of an explicit `table`.
     pub fn add_default_routes(&mut self) {
         for is_ipv4 in [true, false] {
             let Some(gateway) = self.gateway_for_family(is_ipv4) else {
                 continue;
             };
             let default = CniRoute::default_via(gateway);
-            let is_same =
+            let is_main_default_route =
                 |route: &CniRoute| route.dst == default.dst && !route.others.contains_key("table");
-            if !self.routes.iter().any(is_same) {
+            if !self.routes.iter().any(is_main_default_route) {
                 self.routes.push(default);
             }
         }
     }
 
-    /// Sets each address's gateway from the entry of `source` that has the same address, or else
-    /// whose subnet contains it.
+    /// Copies each address's gateway from the entry of `source` that has the same address, or else
+    /// whose subnet contains the address. Keeps the current gateway if that entry has none.
     pub fn copy_gateways_from(&mut self, source: &Self) {
         for ip in &mut self.ips {
             let exact = source.ips.iter().find(|entry| entry.address == ip.address);

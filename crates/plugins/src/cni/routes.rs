@@ -1,7 +1,7 @@
 //! Converts the routes of an IPAM result into routes of the container's attach request.
 //!
 //! The reference plugins append each route after the container's existing routes, so a later
-//! network never overrides an earlier network. netpipe achieves that order with metrics.
+//! network does not override an earlier network. netpipe achieves that order with metrics.
 
 use std::net::IpAddr;
 
@@ -21,7 +21,7 @@ const RT_TABLE_MAIN: u32 = 254;
 /// The default scope of a route (linux/rtnetlink.h).
 const RT_SCOPE_UNIVERSE: u32 = 0;
 
-/// The identity of a route: no two routes can have the same key.
+/// The table, destination and metric of a route. Two routes with the same key would collide.
 #[derive(Clone, Copy, PartialEq)]
 struct RouteKey {
     /// `None` is the main table.
@@ -41,7 +41,7 @@ impl RouteKey {
 }
 
 /// Converts a CNI route to a `RouteSpec`. A route without `gw` goes via `family_gateway`, unless it
-/// has link scope.
+/// has link scope. A `gw` of `0.0.0.0` or `::` means no next hop. Fails on an unknown attribute.
 fn cni_route_to_spec(
     route: &CniRoute,
     family_gateway: Option<IpAddr>,
@@ -142,7 +142,7 @@ fn list_used_route_keys(
 }
 
 /// Returns whether `default-route` or `metric` is set, and the address family of `destination` has
-/// no gateway yet.
+/// no `gateway` option yet.
 fn options_set_default_priority(options: &AttachLinkOptions, destination: IpNetwork) -> bool {
     let has_gateway = options
         .gateways
@@ -151,24 +151,25 @@ fn options_set_default_priority(options: &AttachLinkOptions, destination: IpNetw
     (options.default_route || options.metric.is_some()) && !has_gateway
 }
 
-/// Adds the routes of `ipam_result` to `options`. Returns the default routes that cannot be
-/// expressed as a `gateway` option; the caller adds these to the request.
+/// Adds the routes of `ipam_result` to `options`, except the main table's default routes that
+/// cannot be expressed as a `gateway` option. Returns those default routes, for the caller to add
+/// to the request.
 pub fn merge_ipam_routes_into_options(
     ipam_result: &CniResult,
     netns_state: &NetnsSnapshot,
     options: &mut AttachLinkOptions,
 ) -> Result<Vec<RouteSpec>, CniError> {
     let mut used_keys = list_used_route_keys(ipam_result, netns_state, options);
-    let mut seen = Vec::new();
+    let mut seen_specs = Vec::new();
     let mut default_routes = Vec::new();
 
     for route in &ipam_result.routes {
         let mut spec =
             cni_route_to_spec(route, ipam_result.gateway_for_family(route.dst.is_ipv4()))?;
-        if seen.contains(&spec) {
+        if seen_specs.contains(&spec) {
             continue;
         }
-        seen.push(spec);
+        seen_specs.push(spec);
 
         let mut key = RouteKey::from_spec(spec);
         let is_default = spec.is_default() && key.table.is_none();
@@ -178,8 +179,8 @@ pub fn merge_ipam_routes_into_options(
             .map(|used| used.metric)
             .max();
 
-        // Express a plain default route as the `gateway` option, if it is the container's first or
-        // if the options decide its priority.
+        // Express a plain default route as the `gateway` option, if it is the container's first in
+        // its address family, or if the options decide its priority.
         let fits_gateway_option = is_default
             && spec.has_no_extra_options()
             && (highest_metric.is_none() || options_set_default_priority(options, key.destination));
@@ -190,7 +191,8 @@ pub fn merge_ipam_routes_into_options(
             continue;
         }
 
-        // Raise the metric until the route collides with no other.
+        // Raise the metric until the route collides with no other. A default route without a
+        // `priority` goes behind all existing default routes.
         if is_default && spec.metric.is_none() {
             key.metric = key.metric.max(highest_metric.unwrap_or(0));
         }

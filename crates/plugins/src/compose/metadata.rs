@@ -20,14 +20,14 @@ struct Parameter {
 
 impl From<&Arg> for Parameter {
     fn from(arg: &Arg) -> Self {
-        let value = arg.get_value_names().and_then(|names| names.first());
+        let value_name = arg.get_value_names().and_then(|names| names.first());
         let defaults = arg.get_default_values().first();
 
         Self {
             name: arg.get_long().unwrap_or_default().to_owned(),
             description: arg.get_help().map(ToString::to_string).unwrap_or_default(),
             required: arg.is_required_set(),
-            kind: match value.map(|name| name.as_str()) {
+            kind: match value_name.map(|name| name.as_str()) {
                 // Declare a list option as a string, whatever the type of its values.
                 _ if matches!(arg.get_action(), ArgAction::Append) => "string",
                 Some("N") => "integer",
@@ -39,6 +39,7 @@ impl From<&Arg> for Parameter {
     }
 }
 
+/// Returns the JSON response to Compose's `metadata` command.
 pub fn describe_all_options_as_json() -> String {
     let definition = ProviderOptions::augment_args(clap::Command::new("up"));
     let parameters: Vec<_> = definition.get_arguments().map(Parameter::from).collect();

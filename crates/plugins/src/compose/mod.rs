@@ -1,5 +1,8 @@
 //! netpipe as a Docker Compose provider (docs/extension.md in Compose): takes a service's options,
 //! and returns messages for Compose.
+//!
+//! A provider service runs no container. Its resources are a bridge, a network, a tunnel and
+//! reserved addresses, each of them optional.
 
 pub mod metadata;
 mod option_names;
@@ -47,14 +50,15 @@ impl ProviderMessage {
 }
 
 /// Handles Compose's `up`: creates or updates the service's resources, and returns the messages for
-/// Compose. Every call returns the environment variables, because dependent services need them each
-/// time.
+/// Compose. The messages include the environment variables even if nothing changed, because
+/// dependent services need them each time.
 pub fn handle_up(
     ctx: &Context,
     project: &ComposeName,
     service: &ComposeName,
     declared: &DeclaredNetworkResources,
 ) -> Result<Vec<ProviderMessage>> {
+    // Attachments of removed containers could block a change of the options, so release them first.
     if let Some(record) = compose_provider::find_service_record(ctx, project, service)?
         && compose_provider::has_changed_options(&record, declared)
         && let Err(error) = service_edit::free_attachments_of_deleted_containers(ctx, &record)
@@ -73,6 +77,7 @@ pub fn handle_up(
     )?;
     netpipe_tenants::sync_nat_with_host_routing(ctx);
 
+    // Report what changed, and then the variables for the dependent services.
     let mut messages: Vec<_> = build_info_message_per_resource("removed", &outcome.removed)
         .chain(build_info_message_per_resource("changed", &outcome.changed))
         .chain(build_info_message_per_resource("made", &outcome.created))
@@ -168,6 +173,7 @@ pub fn dry_run_down(ctx: &Context, record: &ComposeServiceRecord) -> Result<Vec<
     Ok(commands)
 }
 
+/// Handles Compose's `stop`, which changes nothing: only reports whether the service is up.
 pub fn build_stop_reply(
     ctx: &Context,
     project: &ComposeName,

@@ -18,6 +18,7 @@ use netpipe_spec::{
 /// An option's command-line name, its name in a Compose service, and its help text there.
 type OptionRename = (&'static str, &'static str, &'static str);
 
+/// Says how a group of command-line options appears in a Compose service.
 pub(super) trait CliToComposeOptionRenames: SettableOptions + Serialize {
     /// Space-separated options that a Compose service does not offer, or that `ProviderOptions`
     /// declares itself.

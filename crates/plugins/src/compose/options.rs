@@ -70,7 +70,8 @@ impl ProviderOptions {
     }
 
     /// Returns the options that were set, as `name=value`. The format must stay stable, because
-    /// `up` compares it with records written by other releases.
+    /// `up` compares it with records written by other releases. Fails if a bridge, network or
+    /// tunnel has options but no name.
     fn to_name_value_pairs(&self) -> Result<Vec<String>> {
         let mut option_pairs = format_name_value_pairs("vlan", self.vlan);
         option_pairs.extend(format_name_value_pairs("address", &self.address));
@@ -79,17 +80,17 @@ impl ProviderOptions {
         let bridge = format_name_value_pairs("bridge", &self.bridge);
         let network = format_name_value_pairs("network", &self.network);
         let tunnel = format_name_value_pairs("tunnel", &self.tunnel);
-        for (resource, name, options) in [
+        for (resource, name_pair, options) in [
             ("bridge", bridge, &self.bridge_part.option_pairs),
             ("network", network, &self.network_part.option_pairs),
             ("tunnel", tunnel, &tunnel_pairs),
         ] {
-            if name.is_empty() && !options.is_empty() {
+            if name_pair.is_empty() && !options.is_empty() {
                 let message = format!("options for a {resource} are specified, but no name");
                 return Err(Error::usage(message)
                     .with_hint(format!("pass the option `{resource}` as well")));
             }
-            option_pairs.extend(name);
+            option_pairs.extend(name_pair);
             option_pairs.extend_from_slice(options);
         }
         Ok(option_pairs)
@@ -111,6 +112,7 @@ impl ProviderOptions {
         pairs
     }
 
+    /// Converts the options to the resources that they declare, and validates those resources.
     pub fn to_validated_request(&self) -> Result<DeclaredNetworkResources> {
         if !self.inbound.is_empty() || !self.outbound.is_empty() {
             let message =
@@ -126,6 +128,8 @@ impl ProviderOptions {
             .validated()
     }
 
+    /// Converts the options to resources. `option_pairs` is their text form, for the service's
+    /// record.
     fn into_request(self, option_pairs: Vec<String>) -> Result<DeclaredNetworkResources> {
         let trunk = self.trunk_as_text().map(|text| text.parse()).transpose()?;
         let bridge = self.bridge.map(|link| ProviderBridge {
@@ -146,11 +150,11 @@ impl ProviderOptions {
         } else {
             (None, None)
         };
-        let link = self.tunnel_link.options;
+        let link_options = self.tunnel_link.options;
         let tunnel = self.tunnel.map(|name| TunnelSpec {
             learning: self.learning.unwrap_or(true),
             bridge: tunnel_bridge,
-            ..link.merge_into_spec(self.ends.options.into_spec(self.kind, name))
+            ..link_options.merge_into_spec(self.ends.options.into_spec(self.kind, name))
         });
 
         Ok(DeclaredNetworkResources {

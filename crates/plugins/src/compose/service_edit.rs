@@ -15,6 +15,7 @@ use netpipe_registry::record::NetworkRecord;
 use netpipe_spec::{DeclaredNetworkResources, NetworkName};
 use netpipe_tenants::compose_provider::OptionParserAndNetworkUpdater;
 
+/// The callbacks with which `compose_provider` parses recorded options and changes a network.
 pub struct ClapOptionParserAndNetworkUpdater;
 
 #[derive(Parser)]
@@ -64,8 +65,9 @@ impl OptionParserAndNetworkUpdater for ClapOptionParserAndNetworkUpdater {
     }
 }
 
-/// Releases the attachments of removed containers from a service's bridge and network. The agent
-/// would keep them for a while, in case the containers are recreated.
+/// Releases the attachments of removed containers from a service's bridge and network, except those
+/// of other Compose projects. The agent would keep the attachments for a while, in case the
+/// containers are recreated.
 pub(super) fn free_attachments_of_deleted_containers(
     ctx: &Context,
     service: &ComposeServiceRecord,

@@ -1,5 +1,5 @@
-//! Applies a Docker container's access lists and DNS names, which must be in force before its
-//! process starts.
+//! Applies a Docker container's access lists (its inbound and outbound traffic filters) and DNS
+//! names, which must be in force before its process starts.
 //!
 //! Docker does not tell a driver which container an endpoint belongs to. From Docker 28 on, the
 //! container's process exists at `Join`, and netpipe finds Docker's files through that process. An
@@ -37,19 +37,20 @@ fn network_if_lists_enforceable(
 }
 
 /// Records the access lists and DNS names of the container in `sandbox`, which is joining the
-/// Docker network with the ID `network`. Returns the container if it has labels for services or
-/// ports. An error fails the container's start.
+/// Docker network with the ID `network_id`. Returns the container if it was identified and has
+/// labels for services or ports. An error fails the container's start.
 pub(super) fn apply_acls_and_dns_names_at_join(
     driver: &DockerDriver,
     ctx: &Context,
     record: &AttachmentRecord,
-    network: &str,
+    network_id: &str,
     sandbox: &str,
 ) -> Result<Option<JoiningContainer>> {
     let netns = Netns::open(sandbox.as_ref()).ok();
     let can_enforce_lists = network_if_lists_enforceable(ctx, record)?.is_some();
     let api_responds = driver.api_responds.load(Ordering::Relaxed);
 
+    // Identify the container by its process. If that fails, restrict the link where necessary.
     let starting = match netns.as_ref().map(StartingContainer::find_by_netns) {
         Some(Ok(Some(starting))) => starting,
         _ if !can_enforce_lists => return Ok(None),
@@ -73,15 +74,16 @@ pub(super) fn apply_acls_and_dns_names_at_join(
     };
 
     let labels = &starting.container.labels;
-    let parsed = labels.parse();
+    let parsed_labels = labels.parse();
     let lists = if starting.is_new {
-        parsed.lists?.reject_misleading()?
+        parsed_labels.lists?.reject_misleading()?
     } else {
-        parsed.lists?
+        parsed_labels.lists?
     };
 
-    // Record the DNS names now if Docker is starting: it then reports no container until all
-    // containers have started.
+    // Skip the update if there is nothing to enforce and Docker's start event will supply the DNS
+    // names. While Docker itself is starting, it reports no container until all containers have
+    // started, so the names must be recorded now.
     let has_services_or_ports = labels.has_services_or_ports();
     if lists.is_empty() && !has_services_or_ports && !can_enforce_lists && api_responds {
         return Ok(None);
@@ -89,7 +91,7 @@ pub(super) fn apply_acls_and_dns_names_at_join(
 
     // These names are replaced on Docker's start event, so they do not outlive a later rename of
     // the container.
-    let names = collect_container_dns_names(ctx, &starting, record, network, api_responds);
+    let names = collect_container_dns_names(ctx, &starting, record, network_id, api_responds);
     let service = compose_dns_alias(labels);
     let dns = ContainerDnsNamesAndServers {
         service: service.filter(|name| names.contains(name)),
@@ -119,19 +121,21 @@ pub(super) fn apply_acls_and_dns_names_at_join(
     Ok(Some(JoiningContainer {
         starting,
         cookie,
-        offer: parsed.services_and_ports,
-        is_backend: parsed.is_backend,
+        offer: parsed_labels.services_and_ports,
+        is_backend: parsed_labels.is_backend,
     }))
 }
 
-/// Blocks the link of a container whose process was not found in `sandbox`.
+/// Blocks the link of a container whose process was not found in `sandbox`, if Docker's API
+/// responds and the container may have access lists.
 fn block_container_without_process(
     ctx: &Context,
     record: &AttachmentRecord,
     api_responds: bool,
     sandbox: &str,
 ) -> Result<()> {
-    // Do not block the link: unblocking it needs Docker's API, which the agent may never reach.
+    // Without Docker's API, do not block the link: unblocking it needs that API, which the agent
+    // may never reach.
     if !api_responds {
         return Ok(());
     }
@@ -139,8 +143,8 @@ fn block_container_without_process(
     block_unidentified_container(ctx, record, api_responds, &Error::not_found(message))
 }
 
-/// For Docker before 28, gives a link the access lists of all starting containers, until Docker
-/// reports which container owns the link. Returns whether Docker is that old.
+/// For Docker before 28, gives a link the combined access lists of all starting containers, until
+/// Docker reports which container owns the link. Returns whether Docker is known to be that old.
 fn apply_interim_acls_for_old_docker(
     driver: &DockerDriver,
     ctx: &Context,
@@ -163,6 +167,7 @@ fn apply_interim_acls_for_old_docker(
     let container_labels = read_labels_of_starting_containers(root);
     drop(cached);
 
+    // A container whose labels cannot be read or parsed counts as denying all traffic.
     let container_lists = container_labels.into_iter().map(|labels| {
         let lists = labels.and_then(|labels| ContainerLabels::parse(&labels).lists);
         lists.unwrap_or(DENY_ALL_ACCESS_LISTS)
@@ -217,7 +222,7 @@ fn collect_container_dns_names(
     ctx: &Context,
     starting: &StartingContainer,
     record: &AttachmentRecord,
-    network: &str,
+    network_id: &str,
     api_responds: bool,
 ) -> Vec<DnsAlias> {
     let netpipe_name = record.network.as_ref().map(ToString::to_string);
@@ -229,11 +234,11 @@ fn collect_container_dns_names(
         let networks = engine.list_docker_networks(None, &ctx.interrupt).ok()??;
         let docker_network = networks
             .into_iter()
-            .find(|docker_network| docker_network.id == network)?;
+            .find(|docker_network| docker_network.id == network_id)?;
         Some(docker_network.name)
     };
     let aliases = starting.network_aliases.aliases_in_network(
-        network,
+        network_id,
         netpipe_name.as_deref(),
         query_docker_name,
     );
@@ -259,8 +264,8 @@ fn collect_container_dns_names(
     names
 }
 
-/// Applies the access lists of a running container that `Join` did not identify. The start can no
-/// longer be failed, so invalid labels block the link instead.
+/// Applies the access lists of a running container that `Join` did not identify, and returns the
+/// resulting record. It is too late to fail the start, so invalid labels block the link instead.
 pub(super) fn apply_access_lists_after_start(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -300,7 +305,8 @@ pub(super) fn apply_access_lists_after_start(
         DENY_ALL_ACCESS_LISTS
     });
 
-    // Note whether traffic that the lists restrict could pass until now.
+    // Find out whether the link was open until now in a direction that the new lists restrict, in
+    // order to warn about that gap.
     let previous_lists = record
         .own_access_lists()
         .with_defaults(network.default_access_lists());

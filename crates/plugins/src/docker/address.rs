@@ -1,9 +1,13 @@
 //! Handles Docker's IPAM calls for a container's address, whichever network driver creates the
 //! link.
 //!
-//! Docker does not say for which container it requests an address. netpipe recognises a starting
-//! container by its runc process. The container gets its previous address, or the address of an
-//! earlier container with the same name. An address is kept until its container is removed.
+//! Docker before 29 does not say for which container it requests an address, so netpipe recognises
+//! a starting container by its runc process. The container gets its previous address, or the
+//! address of an earlier container with the same name.
+//!
+//! A stopped container's address is retained: it stays reserved until the container is removed,
+//! unless another container needs it because no other address is available. A placeholder pool
+//! belongs to a tenant's network whose name was unknown when Docker requested the pool.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -42,7 +46,8 @@ const ENDPOINT_MAC_OPTION: &str = "com.docker.network.endpoint.macaddress";
 /// The option that holds the container's name, which Docker sends from version 29 on.
 const ENDPOINT_NAME_OPTION: &str = "com.docker.network.endpoint.name";
 
-/// In a subnet with more addresses than this, the first usable address is kept free for a router.
+/// In a subnet with more addresses than this and no known gateway, the first usable address is kept
+/// free for a router.
 const SMALL_SUBNET_MAX_ADDRESSES: usize = 7;
 
 /// The body of `RequestAddress`, `ReleaseAddress` or `ReleasePool`.
@@ -63,7 +68,8 @@ struct RequestingContainer<'a> {
     mac: Option<Mac>,
 }
 
-/// Handles `RequestAddress`, for a gateway, an auxiliary address or a container.
+/// Handles `RequestAddress`, for a gateway, an auxiliary address or a container. `is_retry` means
+/// that an earlier attempt at this call may already have reserved an address.
 pub fn handle_request_address(
     driver: &DockerDriver,
     ctx: &Context,
@@ -99,6 +105,7 @@ pub fn handle_request_address(
             let requester = RequestingContainer { ip, name, mac };
 
             driver.boot.retain_previous_boot_addresses(ctx)?;
+            // `true`: create a tenant's network if this is its first container.
             let pool = pending::resolve_or_create_pool_network(ctx, &pool, true)?;
             let address = allocate_container_address(driver, ctx, &pool, &requester, is_retry)?;
             lock_ignoring_poison(&driver.allocated).push((pool.network, address.ip()));
@@ -110,11 +117,13 @@ pub fn handle_request_address(
 
 /// Handles a request for an `--aux-address`, which no container may get.
 fn reserve_auxiliary_address(ctx: &Context, pool: &DockerPool, ip: IpAddr) -> Result<IpNetwork> {
-    // A placeholder pool has nowhere to reserve it, but `CreateNetwork` passes the address again.
+    // A placeholder pool has no network in which to reserve the address, but `CreateNetwork` passes
+    // the address again.
     if pool.has_placeholder_network() {
         return Ok(IpNetwork::new(ip, pool.subnet.prefix()).unwrap_or(ip.into()));
     }
 
+    // `false`: the address is not a gateway.
     pool.exclude_address(ctx, ip, false)?;
     let spec = ipam::get_network_spec_or_fail(ctx, &pool.network)?;
     address_with_subnet_prefix(&spec, &pool.network, ip)
@@ -130,10 +139,12 @@ fn allocate_container_address(
 ) -> Result<IpNetwork> {
     let spec = ipam::get_network_spec_or_fail(ctx, &pool.network)?;
     for _ in 0..MAX_CAS_ATTEMPTS {
+        // Identify the container, and build the owner of its reservation.
         let reservations = address_owner::list_pool_reservations(ctx, pool)?;
-        let ids = list_candidate_container_ids(&reservations, requester);
-        let (id, name) = identify_requesting_container(driver, ctx, &ids, &reservations, requester);
-        let starting = DockerContainerReservation {
+        let candidate_ids = list_candidate_container_ids(&reservations, requester);
+        let (id, name) =
+            identify_requesting_container(driver, ctx, &candidate_ids, &reservations, requester);
+        let new_holder = DockerContainerReservation {
             in_use: true,
             fixed: requester.ip.is_some(),
             id,
@@ -152,7 +163,7 @@ fn allocate_container_address(
         };
         let previous = match earlier_attempt {
             Some(reservation) => Some((reservation, reservation.holder.clone())),
-            None => find_ip_retained_for_container(&reservations, &starting, requester),
+            None => find_ip_retained_for_container(&reservations, &new_holder, requester),
         };
         if let Some((reservation, holder)) = previous {
             // The transfer fails if another starting container was mistaken for this container, and
@@ -166,23 +177,24 @@ fn allocate_container_address(
             return address_with_subnet_prefix(&spec, &pool.network, reservation.ip);
         }
 
+        // In a fabric, the address may be retained for a stopped container on another host.
         let spans_hosts = ctx.fabric_overlay().is_some() && spec.tenant.is_some();
         if spans_hosts
             && let Some(ip) =
-                take_ip_of_remote_stopped_container(ctx, pool, requester.ip, &starting)?
+                take_ip_of_remote_stopped_container(ctx, pool, requester.ip, &new_holder)?
         {
             return address_with_subnet_prefix(&spec, &pool.network, ip);
         }
 
         return match requester.ip {
-            Some(ip) => reserve_requested_ip(ctx, pool, &spec, ip, &starting),
+            Some(ip) => reserve_requested_ip(ctx, pool, &spec, ip, &new_holder),
             None => reserve_free_or_stopped_container_ip(
                 driver,
                 ctx,
                 pool,
                 spec,
                 &reservations,
-                &starting,
+                &new_holder,
             ),
         };
     }
@@ -241,15 +253,16 @@ fn reserve_requested_ip(
 }
 
 /// Probes a retained address that was just transferred to `holder`, and returns whether no other
-/// machine uses it. If one does, frees the reservation, or fails if the container requested exactly
-/// that address.
+/// machine uses it. If another machine does, frees the reservation. If the container requested
+/// exactly that address, or the probe itself fails, restores the previous owner and fails.
 fn probe_retained_ip_and_free_if_taken(
     ctx: &Context,
     spec: &NetworkSpec,
     previous: &ContainerIpReservation,
     holder: DockerContainerReservation,
 ) -> Result<bool> {
-    // In a routed network every address has a record, so there is nothing to probe for.
+    // In a tenant's network without a bridge, every address has a record, so there is nothing to
+    // probe for.
     if spec.is_routed() {
         return Ok(true);
     }
@@ -303,8 +316,9 @@ fn list_candidate_container_ids(
 }
 
 /// Returns the short ID and name of the container that Docker is starting, each empty if unknown.
-/// Docker 29 and later send the name. Otherwise the result is certain only if a single container is
-/// starting; among several, a container that was in this network before is preferred.
+/// `ids` are the short IDs of the candidates. Docker 29 and later send the name. Otherwise the
+/// result is certain only if a single container is starting; among several, a container that was in
+/// this network before is preferred.
 fn identify_requesting_container(
     driver: &DockerDriver,
     ctx: &Context,
@@ -342,8 +356,10 @@ fn identify_requesting_container(
 
 /// Returns the short ID and name of the only Docker container among `ids`, or else of the first
 /// whose name has a retained address. `ids` may include containers of Podman, Kubernetes and other
-/// daemons, which also use runc. `listed` is Docker's container list, which Docker serves even
-/// while it starts a container.
+/// daemons, which also use runc.
+///
+/// `listed` is Docker's container list, which Docker serves even while it starts a container.
+/// Without that list, only a single ID is accepted, with an empty name.
 fn pick_likeliest_container(
     listed: Option<Vec<ListedContainer>>,
     ids: &[String],
@@ -389,8 +405,8 @@ fn find_ip_retained_for_container<'h>(
     };
     let is_match =
         |ContainerIpReservation { ip, holder, .. }: &&ContainerIpReservation| match requested_ip {
-            // A request for a retained address comes from its owner, unless Docker names another
-            // container.
+            // Assume that a request for a retained address comes from its owner, unless Docker
+            // names another container.
             Some(requested_ip) => {
                 !holder.in_use
                     && requested_ip == *ip
@@ -449,7 +465,8 @@ fn may_have_lost_ip_to_concurrent_start(
     !driver.api_responds.load(Ordering::Relaxed) || reservations.iter().any(is_starting)
 }
 
-/// Reserves a free address of the pool. If there is none, takes the address of a stopped container.
+/// Reserves a free address of the pool. If there is none, or in some cases while the store is
+/// offline, takes the address of a stopped container.
 fn reserve_free_or_stopped_container_ip(
     driver: &DockerDriver,
     ctx: &Context,
@@ -473,14 +490,14 @@ fn reserve_free_or_stopped_container_ip(
     };
 
     // Without a known gateway, skip the first address, where most networks have their router.
-    let mut used = Vec::new();
+    let mut skipped_ips = Vec::new();
     let has_gateway = spec.gateways.iter().any(|ip| pool.subnet.contains(*ip));
     let is_small = pool.subnet.iter().nth(SMALL_SUBNET_MAX_ADDRESSES).is_none();
     if !has_gateway
         && !is_small
         && let Some(router_ip) = first_usable_ip_of_subnet(pool.subnet)
     {
-        used.push(router_ip);
+        skipped_ips.push(router_ip);
     }
 
     let link = find_bridge_of_network_containing_ip(ctx, &spec, pool.subnet.network())?;
@@ -495,7 +512,7 @@ fn reserve_free_or_stopped_container_ip(
         link.as_ref(),
     )?;
 
-    let error = match request.reserve_free_addresses(&used, &other_networks) {
+    let error = match request.reserve_free_addresses(&skipped_ips, &other_networks) {
         Ok(chosen) => {
             let nothing_chosen =
                 || Error::failed(format!("no address of {} was chosen", pool.subnet));
@@ -516,8 +533,8 @@ fn reserve_free_or_stopped_container_ip(
     Err(error)
 }
 
-/// Returns the unregistered networks with addresses in `subnet`. Attachments to a link without a
-/// registered network are in such a network.
+/// Returns the unregistered networks with addresses in `subnet`. An attachment belongs to an
+/// unregistered network if no network is registered for its link.
 fn list_unregistered_networks_in_subnet(
     ctx: &Context,
     subnet: IpNetwork,
@@ -570,7 +587,8 @@ fn warn_if_no_shared_store(ctx: &Context, pool: &DockerPool, spec: &NetworkSpec)
 }
 
 /// Returns the host bridge on which to probe whether another machine uses `ip`: the bridge of the
-/// Docker network without VLANs whose subnet contains `ip`.
+/// first Docker network without VLANs whose subnet contains `ip`. Returns `None` for a managed
+/// network, whose gateway netpipe provides.
 fn find_bridge_of_network_containing_ip(
     ctx: &Context,
     spec: &NetworkSpec,
@@ -604,7 +622,8 @@ fn find_bridge_of_network_containing_ip(
     Ok(bridge)
 }
 
-/// Handles `ReleaseAddress`. A stopped container keeps its address for its next start.
+/// Handles `ReleaseAddress`. A stopped container keeps its address for its next start, if netpipe
+/// knows the container's ID or name.
 pub fn handle_release_address(driver: &DockerDriver, request: &IpamAddressRequest) -> Result<()> {
     let ip = parse_ip(&request.address)?.ok_or_else(|| Error::usage("no address is specified"))?;
     let pool: DockerPool = request.pool.parse()?;

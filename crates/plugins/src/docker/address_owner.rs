@@ -1,5 +1,8 @@
 //! Tracks which Docker container owns each reserved address. The owner is stored in the
 //! reservation's `note`.
+//!
+//! An address is retained while its container is stopped, so that the container gets it again. A
+//! pool token identifies the Docker address pool from which an address was allocated.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -22,6 +25,7 @@ use netpipe_tenants::ipam::network;
 pub struct ContainerIpReservation {
     pub network: NetworkName,
     pub ip: IpAddr,
+    /// The container that owns the address, as parsed from the reservation's note.
     pub holder: DockerContainerReservation,
 }
 
@@ -67,6 +71,7 @@ impl ContainerIpReservation {
     }
 }
 
+/// Returns the addresses in `networks` that are reserved for this host's Docker containers.
 fn list_reservations_in_networks(
     ctx: &Context,
     networks: &[NetworkName],
@@ -135,7 +140,8 @@ pub fn list_reservations_of_container(
     Ok(reservations)
 }
 
-/// Handles `ReleasePool`: frees the addresses retained for the containers of a removed network.
+/// Handles `ReleasePool`: frees the pool's addresses, except those kept for a replacement pool, and
+/// unregisters the pool.
 pub(super) fn free_ips_and_unregister_pool(ctx: &Context, pool: &DockerPool) -> Result<()> {
     for reservation in list_pool_reservations(ctx, pool)? {
         if reservation.holder.token != NEXT_POOL_TOKEN {
@@ -216,8 +222,9 @@ pub(super) fn find_owner_of_unattached_address(
 
 const MAX_LIST_ATTEMPTS: usize = 4;
 
-/// Lists Docker's containers, optionally filtered by IDs or names. Retries while `is_running`
-/// holds, because without the list a recreated container would lose its address.
+/// Lists Docker's containers, optionally filtered by IDs or names. Makes up to `MAX_LIST_ATTEMPTS`
+/// attempts while `is_running` holds, because without the list a recreated container would lose its
+/// address.
 pub(super) fn list_containers_with_retries(
     ctx: &Context,
     filter: Option<(&str, &[String])>,
@@ -247,15 +254,16 @@ fn docker_unreachable_error() -> Error {
 }
 
 /// Returns whether the engine's container list can be trusted to show which Docker containers
-/// exist. It cannot if the engine is Podman, or a Docker that started with an empty data directory.
+/// exist. It cannot if the engine is Podman, or has no images or containers, like a Docker that
+/// started with an empty data directory.
 fn is_container_list_reliable(ctx: &Context) -> Result<bool> {
     let info = ctx.connect_engine()?.query_info(&ctx.interrupt)?;
     Ok(!info.is_podman() && !info.has_no_images_or_containers())
 }
 
 /// Frees a removed container's addresses, and returns the freed reservations. A new container with
-/// the same name that has not started yet inherits the addresses instead, because Compose may wait
-/// a long time before starting it.
+/// the same name and no address yet inherits the retained addresses that are not fixed, because
+/// Compose may wait a long time before starting that container.
 pub fn free_or_pass_to_successor(
     ctx: &Context,
     reservations: Vec<ContainerIpReservation>,
@@ -364,7 +372,7 @@ pub fn free_or_retain_unused_addresses(
 }
 
 /// Frees the addresses retained for removed containers, without the agent's grace period, and
-/// appends a line for each to `report`. Queries the engine only if it is a running Docker with
+/// appends a line for each to `report`. Frees nothing unless the engine is a running Docker with
 /// netpipe networks, because a command may be pointed at any engine.
 pub fn gc_removed_container_addresses(ctx: &Context, report: &mut Vec<String>) -> Result<()> {
     let mut ids: BTreeSet<_> = list_container_ip_reservations(ctx)?

@@ -110,7 +110,8 @@ pub fn set_up_after_join(
         }
     }
 
-    // Record the container's DNS settings, unless it has opted out of netpipe's DNS.
+    // Record the container's DNS settings, unless a label disables netpipe's DNS and the attachment
+    // can work without it.
     let starting = starting
         .map(|starting| starting.container)
         .filter(|container| {
@@ -160,18 +161,18 @@ pub fn set_up_after_join(
 }
 
 /// Requests that netpipe's DNS server answer inside a container, and returns whether it does. If
-/// netpipe's server is not running, blocks Docker's embedded server until netpipe's starts, and
-/// returns `true`.
+/// netpipe's server cannot be reached, blocks Docker's embedded server until netpipe's starts, and
+/// returns `true`. `netns_cookie` and `sandbox` identify the container's network namespace.
 fn start_dns_or_block_docker_dns(
     ctx: &Context,
     request: &DnsControlRequest,
-    cookie: u64,
+    netns_cookie: u64,
     sandbox: &Path,
 ) -> bool {
     if let Some(answers_inside) = agent::call_dns_server_with_retries(&ctx.state_dir, request) {
         return answers_inside;
     }
-    FallbackDnsBlockSymlinkDir::new(&ctx.state_dir).block_docker_dns(cookie, sandbox);
+    FallbackDnsBlockSymlinkDir::new(&ctx.state_dir).block_docker_dns(netns_cookie, sandbox);
     true
 }
 
@@ -220,6 +221,7 @@ pub fn refresh_container_nameserver(
         return Ok(());
     }
 
+    // Try to answer inside the container, at the address of Docker's embedded server.
     let records = ctx
         .registry()?
         .attachments_of_target(&Target::Container(inspected.name))?;
@@ -273,6 +275,8 @@ pub fn refresh_container_nameserver(
     edit_resolv_conf(&file, choose_nameserver)
 }
 
+/// Edits a container's resolv.conf. Succeeds without a change if the container was removed, or has
+/// replaced the file with invalid content.
 fn edit_resolv_conf(file: &Path, edit: impl FnOnce(&mut ResolvConf)) -> Result<()> {
     match ResolvConf::edit_file(file, edit) {
         Err(error) if is_missing_or_invalid_file(&error) => Ok(()),

@@ -5,6 +5,8 @@
 //! version 28, the container's namespace does not exist yet when Docker requests the link. So
 //! netpipe leaves the link on the host, recorded under a placeholder name, and learns from Docker's
 //! events where it went (`sync`).
+//!
+//! A declared network is a Docker network that defines a tenant's network with the `tenant` option.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -50,6 +52,7 @@ pub struct NetworkOrEndpointRequest {
     pub network: String,
     #[serde(rename = "EndpointID", default)]
     pub endpoint: String,
+    /// For `CreateEndpoint`: the addresses and MAC that Docker has already chosen.
     interface: Option<EndpointInterface>,
     /// The path of the container's network namespace file.
     #[serde(default)]
@@ -66,7 +69,8 @@ struct EndpointInterface {
     mac_address: String,
 }
 
-/// Handles `CreateEndpoint`: creates the link, and leaves it on the host for Docker to move.
+/// Handles `CreateEndpoint`: creates the link, and leaves it on the host for Docker to move. With
+/// `is_retry`, first deletes whatever an earlier attempt created.
 pub fn create(
     driver: &DockerDriver,
     ctx: &Context,
@@ -77,6 +81,8 @@ pub fn create(
         delete(driver, ctx, &request.endpoint)?;
     }
 
+    // Parse the endpoint's options. Unknown options only cause a warning, unless the network is
+    // strict.
     let mut network = records::load_network_record(ctx, &request.network)?;
     let empty_interface = EndpointInterface::default();
     let interface = request.interface.as_ref().unwrap_or(&empty_interface);
@@ -87,21 +93,24 @@ pub fn create(
     }
     let endpoint_options = EndpointOptions::parse(&option_map)?;
 
-    let mut offered = interface.addresses()?;
-    let is_unaddressed = offered.is_empty();
+    // Collect the addresses that Docker offers. In a declared network without netpipe's IPAM
+    // driver, they may be replaced below.
+    let mut offered_addresses = interface.addresses()?;
+    let is_unaddressed = offered_addresses.is_empty();
     let tenant_network =
         tenant::create_or_join_network(ctx, &mut network)?.filter(|_| !network.gives_addresses);
     if is_unaddressed && let Some((_, spec)) = &tenant_network {
         // With `--ipam-driver null`, the network driver chooses the addresses.
-        offered = tenant::addresses::wildcard_address_per_family(spec);
+        offered_addresses = tenant::addresses::wildcard_address_per_family(spec);
         let has_ipv6 = network
             .declaration
             .iter()
             .any(|declaration| declaration.ipv6);
-        offered.retain(|ip| ip.is_ipv4() || has_ipv6);
+        offered_addresses.retain(|ip| ip.is_ipv4() || has_ipv6);
     }
-    offered.retain(|ip| ip.is_ipv4() || !endpoint_options.lacks_ipv6);
+    offered_addresses.retain(|ip| ip.is_ipv4() || !endpoint_options.lacks_ipv6);
 
+    // Create the link.
     let mac = (!interface.mac_address.is_empty()).then(|| interface.mac_address.parse());
     let link = EndpointLinkRequest {
         network: &network,
@@ -109,13 +118,14 @@ pub fn create(
         mac: mac.transpose()?,
     };
     if let Some(name) = &endpoint_options.ifname {
+        // The container's namespace path is not known before `Join`, so store an empty path.
         ifname::save_requested_name(ctx, &request.endpoint, "", name)?;
     }
 
     let attached = match &tenant_network {
-        Some((name, spec)) => link.attach_to_tenant(driver, ctx, name, spec, &offered),
+        Some((name, spec)) => link.attach_to_tenant(driver, ctx, name, spec, &offered_addresses),
         None => link
-            .attach(ctx, &offered, None)
+            .attach(ctx, &offered_addresses, None)
             .map_err(|error| match error.kind() {
                 // Docker's default IPAM driver would keep offering the conflicting address.
                 ErrorKind::Conflict if !network.gives_addresses => error.with_hint(
@@ -172,8 +182,8 @@ struct EndpointLinkRequest<'a> {
 }
 
 impl EndpointLinkRequest<'_> {
-    /// Attaches the endpoint to a tenant's network. Any address that Docker `offered` is replaced
-    /// if it is not free on all hosts.
+    /// Attaches the endpoint to a tenant's network. An address that Docker `offered` is replaced if
+    /// it is in use anywhere in that network, including on other hosts.
     fn attach_to_tenant(
         &self,
         driver: &DockerDriver,
@@ -183,8 +193,8 @@ impl EndpointLinkRequest<'_> {
         offered: &[IpNetwork],
     ) -> Result<AttachmentRecord> {
         let local_address = tenant::addresses::docker_address_to_keep(ctx, spec, offered)?;
-        // A starting Docker loads the driver of a tenant's network only at this call, so endpoints
-        // from before its restart may remain.
+        // A starting Docker loads the driver of a tenant's network only at `CreateEndpoint`, so
+        // endpoints from before Docker's restart may remain.
         if !driver.api_responds.load(Ordering::Relaxed) {
             delete_endpoints_of_exited_containers(driver, ctx)?;
         }
@@ -209,6 +219,8 @@ impl EndpointLinkRequest<'_> {
         }
     }
 
+    /// Creates the link with `addresses`, and records it under a placeholder container name.
+    /// `local_address` is an address from Docker's own IPAM driver that the link keeps in addition.
     fn attach(
         &self,
         ctx: &Context,
@@ -259,13 +271,13 @@ impl EndpointLinkRequest<'_> {
     }
 }
 
-/// Fails unless netpipe's IPAM driver has reserved `first`, a link's first address, in network
-/// `name`.
-fn require_ip_from_network(ctx: &Context, name: &NetworkName, first: IpAddr) -> Result<()> {
-    if ctx.registry()?.is_address_used(name, first)? {
+/// Fails unless `first_ip`, a link's first address, is allocated in network `name`, as it is if
+/// netpipe's IPAM driver took the address from that network.
+fn require_ip_from_network(ctx: &Context, name: &NetworkName, first_ip: IpAddr) -> Result<()> {
+    if ctx.registry()?.is_address_used(name, first_ip)? {
         return Ok(());
     }
-    let message = format!("{first} is not from network `{name}`");
+    let message = format!("{first_ip} is not from network `{name}`");
     let hint = format!("create Docker's network with --ipam-opt network={name}");
     Err(Error::usage(message)
         .with_hint(hint)
@@ -367,6 +379,7 @@ pub fn handle_join(
     };
     dns::block_embedded_dns_if_needed(ctx, &record, managed_network.as_ref(), &sandbox)?;
 
+    // Build the response.
     let prefix = ifname::choose_prefix_and_save_rename(ctx, &request.endpoint, &sandbox)?;
     let prefix = prefix
         .as_deref()
@@ -416,7 +429,8 @@ fn build_join_routes(
 }
 
 /// Returns the network's gateways that the container can reach on its link. Returns none if the
-/// gateway is the host or is unreachable; Docker then connects the container to `docker_gwbridge`,
+/// network is internal, the host is a gateway, or the bridge has no port that leads off this host.
+/// Without a gateway, Docker connects the container of a non-internal network to `docker_gwbridge`,
 /// which also publishes ports.
 fn list_reachable_off_host_gateways(
     ctx: &Context,
@@ -501,7 +515,8 @@ pub fn finish_join_on_oper_info(
 }
 
 /// Renames the link, and sets up its addresses, routes and DNS. Runs after Docker has moved the
-/// link, and before the container's process starts.
+/// link, and before the container's process starts. `is_declared` means that the network is
+/// declared and does not use netpipe's IPAM driver, so Docker's addresses may need replacing.
 fn finish_link_name_routes_and_dns(
     driver: &DockerDriver,
     ctx: &Context,
@@ -567,11 +582,11 @@ pub fn delete(driver: &DockerDriver, ctx: &Context, endpoint: &str) -> Result<()
     ifname::delete_requested_name_symlink(ctx, endpoint);
     driver.sandboxes.remove(endpoint);
 
-    let mut has_run = false;
+    let mut has_container_started = false;
     // Look the record up again after each detach, because the agent may rename it meanwhile.
     while let Some(record) = records::find_endpoint_attachment(ctx, endpoint)? {
         if !record.awaits_engine_move() {
-            has_run = true;
+            has_container_started = true;
         }
         if record.host_ifname.is_none() {
             stray_links::delete_link_returned_by_docker(
@@ -585,7 +600,8 @@ pub fn delete(driver: &DockerDriver, ctx: &Context, endpoint: &str) -> Result<()
             Ok(TargetState::Here(_))
         );
         let sandbox = match &record.sandbox {
-            // The recorded PID may have been reused, so name a process that cannot exist.
+            // The recorded PID may have been reused, so use the namespace path of PID 0, which
+            // cannot exist.
             Some(_) if !is_running => Some("/proc/0/ns/net".parse()?),
             sandbox => sandbox.clone(),
         };
@@ -602,14 +618,19 @@ pub fn delete(driver: &DockerDriver, ctx: &Context, endpoint: &str) -> Result<()
     // Remove the endpoint's state file again: the thread in `late_sandbox` may have rewritten it
     // meanwhile.
     driver.sandboxes.remove(endpoint);
-    service_labels::drop_state_and_failed_start_services(driver, ctx, endpoint, has_run);
+    service_labels::drop_state_and_failed_start_services(
+        driver,
+        ctx,
+        endpoint,
+        has_container_started,
+    );
     stray_links::delete_link_returned_by_docker(ctx, records::endpoint_link_name(endpoint)?)
         .map(drop)
 }
 
 /// Deletes the endpoints of containers that have exited. After a crash, Docker removes its
 /// endpoints without notifying a driver that it has not loaded yet (`Endpoint.deleteEndpoint` in
-/// libnetwork).
+/// libnetwork). A failed deletion only causes a warning.
 fn delete_endpoints_of_exited_containers(driver: &DockerDriver, ctx: &Context) -> Result<()> {
     let _guard = lock_ignoring_poison(&driver.ended_endpoints_lock);
     for record in records::list_endpoint_attachments(ctx)? {

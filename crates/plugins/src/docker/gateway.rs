@@ -24,7 +24,7 @@ use netpipe_registry::docker::DockerNetworkRecord;
 use netpipe_spec::{IfName, LinkArg, LinkKind, NetworkSpec};
 use netpipe_tenants::ipam::network::{self, ResolvedAttachLinkArg};
 
-/// The maximum time between Docker's `GwAllocCheck` and its creation of that network.
+/// How long after `GwAllocCheck` a request for a gateway is assumed to belong to the same network.
 const NETWORK_CREATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Tracks gateways that exist only to keep a subnet's first address free, while Docker creates the
@@ -106,6 +106,7 @@ pub(super) fn handle_gw_alloc_check(
 /// in use.
 #[derive(PartialEq, Eq)]
 enum FirstSubnetIpUsage {
+    /// Whether the address is in use, as inferred from the network's gateway or from the link.
     IsUsed(bool),
     /// Nothing is known, so a router is assumed, as in the usual LAN behind a NIC.
     Assumed,
@@ -113,6 +114,8 @@ enum FirstSubnetIpUsage {
     NeedsProbe(Vec<IpAddr>),
 }
 
+/// Infers whether a router has the first address of the link's IPv4 or IPv6 subnet, from the
+/// registered network's gateway, or else from the host's addresses on the link.
 fn infer_first_subnet_ip_usage(
     ctx: &Context,
     resolved_link: &ResolvedAttachLinkArg,
@@ -133,6 +136,7 @@ fn infer_first_subnet_ip_usage(
         ));
     }
 
+    // Without a registered gateway, look at the host's own subnets on the link.
     let mut host = ctx.open_host_netlink()?;
     let Some(link) = links::find(&mut host, &resolved_link.link.name)? else {
         return Ok(FirstSubnetIpUsage::IsUsed(false));
@@ -160,8 +164,8 @@ fn infer_first_subnet_ip_usage(
     })
 }
 
-/// Returns whether a machine on the link uses the first address of its subnet, as far as the host
-/// can tell.
+/// Returns whether a machine on the link uses the first address of its subnet. If the host cannot
+/// tell, assumes so for a NIC, but not for a bridge.
 fn is_first_subnet_ip_in_use(
     ctx: &Context,
     resolved_link: &ResolvedAttachLinkArg,
@@ -205,6 +209,7 @@ fn may_be_auto_assigned_gateway(
     )
 }
 
+/// Returns whether `ip` belongs to the host or one of its gateways, or answers a probe on `link`.
 fn is_address_in_use(ctx: &Context, link: &IfName, ip: IpAddr) -> Result<bool> {
     let host_ips =
         ip_and_mac_in_use::list_host_and_gateway_ips(ctx, &mut ctx.open_host_netlink()?)?;
@@ -216,7 +221,7 @@ fn is_address_in_use(ctx: &Context, link: &IfName, ip: IpAddr) -> Result<bool> {
 /// container's start checks again.
 ///
 /// A gateway that may have been chosen by either Docker or the user is accepted once it answers a
-/// probe.
+/// probe. Until then it is removed only from `network`, and the stored record stays unchanged.
 pub(super) fn drop_unanswering_gateways_from_record(
     ctx: &Context,
     network: &mut DockerNetworkRecord,
@@ -257,6 +262,7 @@ pub(super) fn drop_unanswering_gateways_from_record(
         }
     }
 
+    // If no gateway remains, fall back to the gateways of the netpipe network that the link names.
     if let LinkArg::Network(name) = network.link_arg()?
         && network.gateways.is_empty()
     {

@@ -28,12 +28,14 @@ const ENDPOINT_ID_LEN_IN_NAME: usize = 11;
 
 /// Returns the path of the symlink that stores the requested interface name. The name is kept on
 /// disk, because a restarted agent may get Docker's next call. The symlink's target is the name,
-/// preceded by the container's namespace path once that is known.
+/// preceded by the container's namespace path if a rename is pending.
 fn requested_name_symlink_path(ctx: &Context, endpoint: &str) -> Result<PathBuf> {
     let link = records::endpoint_link_name(endpoint)?;
     Ok(ctx.state_dir.join(format!("docker-{link}")))
 }
 
+/// Stores the name that the endpoint's interface should get. `sandbox` is the path of the
+/// container's namespace if netpipe must rename the link, and otherwise empty.
 pub(super) fn save_requested_name(
     ctx: &Context,
     endpoint: &str,
@@ -44,7 +46,8 @@ pub(super) fn save_requested_name(
     netpipe_base::file::replace_symlink(&file, Path::new(sandbox).join(name.as_str()))
 }
 
-/// Returns the container's namespace path, which is empty while unknown, and the requested name.
+/// Returns the container's namespace path, which is empty unless a rename is pending, and the
+/// requested name.
 fn load_requested_name(ctx: &Context, endpoint: &str) -> Option<(String, IfName)> {
     let target = fs::read_link(requested_name_symlink_path(ctx, endpoint).ok()?).ok()?;
     let name = target.file_name()?.to_str()?.parse().ok()?;
@@ -70,8 +73,8 @@ fn temporary_name_prefix(endpoint: &str) -> String {
 }
 
 /// Returns the interface name prefix to give Docker, or `None` if the container requests no name.
-/// Fails now on anything that would prevent the later rename, because an error at that point could
-/// not stop the container's start.
+/// Checks now that a later rename is possible, because an error at that point could not stop the
+/// container's start.
 pub(super) fn choose_prefix_and_save_rename(
     ctx: &Context,
     endpoint: &str,

@@ -25,7 +25,8 @@ use netpipe_sys::signal::Interrupt;
 const SANDBOX_WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Spawns a thread that waits for the container's namespace and then sets up DNS, if the endpoint
-/// joined before the namespace existed.
+/// joined before the namespace existed. Does nothing unless netpipe's DNS server has created its
+/// directory of DNS blocks.
 pub(super) fn spawn_dns_setup_if_needed(
     driver: &Arc<DockerDriver>,
     ctx: &Context,

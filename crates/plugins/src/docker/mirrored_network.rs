@@ -1,9 +1,9 @@
-//! Mirrors each managed network as a Docker network of the same name, on hosts where the agent is
-//! Docker's plugin.
+//! Mirrors managed networks (those whose gateway netpipe provides) as Docker networks of the same
+//! name, on hosts where the agent is Docker's plugin.
 //!
 //! The agent keeps the mirrors in sync. A command that adds or removes a network also syncs before
-//! it exits, so that the next line of a script sees the result. Docker's network list is the only
-//! record of the mirrors.
+//! it exits, so that the next line of a script sees the result. The mirrors are recognised in
+//! Docker's network list by their label.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -58,6 +58,7 @@ fn build_labels_forcing_compose_recreate(name: &NetworkName) -> Vec<(&'static st
     labels
 }
 
+/// Returns the network's spec if the network should have a mirror in Docker.
 fn spec_if_needs_docker_copy(record: NetworkRecord) -> Option<NetworkSpec> {
     record.is_mirrored_to_engines().then_some(record.spec)
 }
@@ -132,8 +133,9 @@ fn is_up_to_date(
     }
 }
 
-/// Creates, replaces or deletes the Docker mirror of network `name`. Returns a problem report if an
-/// unrelated Docker network has that name.
+/// Creates, replaces or deletes the Docker mirror of network `name`. Returns a problem report if
+/// the mirror cannot have that name, because an unrelated Docker network has it or Docker reserves
+/// it.
 pub fn sync_mirrored_network(
     ctx: &Context,
     socket: &Path,
@@ -150,8 +152,8 @@ pub fn sync_mirrored_network(
         return Ok(None);
     };
     let Some(registry) = ctx.records.up_to_date_registry()? else {
-        // The drivers need the store itself. When the store is reachable again, the agent runs a
-        // full sync.
+        // Give up while the store is unreachable, because netpipe's drivers cannot create or delete
+        // a network without it. When the store is reachable again, the agent runs a full sync.
         return Ok(None);
     };
 
@@ -160,7 +162,7 @@ pub fn sync_mirrored_network(
         .and_then(spec_if_needs_docker_copy);
 
     // Remove each outdated mirror.
-    let (mirrors, others): (Vec<_>, Vec<_>) =
+    let (mirrors, same_name_networks): (Vec<_>, Vec<_>) =
         docker_networks.into_iter().partition(is_mirrored_network);
     for mirror in &mirrors {
         if is_up_to_date(ctx, mirror, desired.as_ref())? {
@@ -188,7 +190,7 @@ pub fn sync_mirrored_network(
 
     // Create the mirror, unless another Docker network has its name.
     let Some(spec) = desired else { return Ok(None) };
-    match others.first() {
+    match same_name_networks.first() {
         Some(existing) if existing.registered_network.as_deref() == Some(name.as_str()) => Ok(None),
         None if name.as_str() != RESERVED_NETWORK_NAME => {
             create_mirror(ctx, &mut engine, name, &spec)?;
@@ -211,8 +213,8 @@ fn create_mirror(
         return Ok(());
     };
 
-    // The mirror may exist despite the error: Docker completes the request of an agent that has
-    // restarted meanwhile.
+    // The mirror may exist despite the error: Docker may have completed an earlier request, sent
+    // before the agent restarted.
     if let Ok(Some(docker_networks)) = engine.list_docker_networks(Some(name), &ctx.interrupt)
         && docker_networks.iter().any(is_mirrored_network)
     {
@@ -230,13 +232,15 @@ fn report_name_conflict(name: &NetworkName) -> UnrepairedProblemReport {
     UnrepairedProblemReport::new("network", name, detail, &hint)
 }
 
+/// Reconnects the stopped containers of the removed Docker network `old_id` to the network named
+/// `name`. A failure is only a warning.
 fn reconnect_stopped_containers(
     ctx: &Context,
     engine: &mut EngineClient,
     name: &NetworkName,
-    id: &str,
+    old_id: &str,
 ) {
-    if let Err(error) = engine.reconnect_stopped_containers(name.as_str(), id, &ctx.interrupt) {
+    if let Err(error) = engine.reconnect_stopped_containers(name.as_str(), old_id, &ctx.interrupt) {
         ctx.warn(format!("cannot reconnect a container to `{name}`: {error}"));
     }
 }
@@ -264,7 +268,7 @@ pub(super) fn recreate_if_pruned(ctx: &Context, deleted: &DockerNetworkRecord) -
     Ok(())
 }
 
-/// Takes a lock that stops the agent from creating networks in Docker while it is held.
+/// Takes a lock that keeps any process from syncing Docker's mirrors while it is held.
 pub fn lock_to_suspend_mirroring(ctx: &Context) -> Result<FileLock> {
     lock::acquire_exclusive(&ctx.state_dir, SUSPEND_LOCK_CLASS, "all", &ctx.interrupt)
 }

@@ -1,5 +1,9 @@
 //! netpipe as Docker's network driver and IPAM driver. This file dispatches each of Docker's calls
 //! to its handler.
+//!
+//! In Docker's terms, an endpoint is a container's connection to one network, a sandbox is a
+//! container's network namespace, and a pool is a subnet from which the IPAM driver allocates. The
+//! agent is the netpipe daemon that runs this driver.
 
 mod access;
 mod address;
@@ -60,11 +64,14 @@ const IPAM_DRIVER_API: &str = "IpamDriver";
 pub enum DockerCleanupTask {
     /// Cleans up after a reboot or a killed agent.
     Recovery,
+    /// Deletes the endpoint with this ID.
     Endpoint(String),
+    /// Deletes the Docker network with this ID.
     Network(String),
+    /// Frees a released pool's addresses, and unregisters the pool.
     Pool(pool::DockerPool),
-    /// Frees all unused addresses. Queued instead of retrying a failed `ReleaseAddress`, whose
-    /// address may be in use again by then.
+    /// Frees the addresses of removed containers, and retains those of stopped containers. Queued
+    /// instead of retrying a failed `ReleaseAddress`, whose address may be in use again by then.
     Addresses,
 }
 
@@ -97,6 +104,7 @@ pub struct DockerDriver {
     /// Whether this process owns the plugin socket. An agent without the socket still follows
     /// Docker's events.
     pub is_serving: bool,
+    /// The state files that record each endpoint's network namespace.
     pub sandboxes: DockerEndpointFiles,
     /// Called with a starting container that has the label `netpipe.discovery`, and the path of its
     /// network namespace.
@@ -124,16 +132,19 @@ pub struct DockerDriver {
     /// they conflict with its addresses.
     displaced_routes: Mutex<BTreeMap<String, Vec<RouteWithIfName>>>,
     placeholder_gateways: gateway::PlaceholderGateways,
-    /// When the driver started. A network whose creation began earlier is missing from `pending`.
+    /// When the driver started. A network whose creation began before that time is missing from
+    /// `pending`.
     started: Instant,
+    /// The Docker networks with the `tenant` option that are still being created.
     pending: tenant::pending::PendingTenantNetworks,
+    /// The progress of keeping containers' addresses across a reboot of the host.
     pub boot: reboot::PostRebootIpRetentionFlags,
 }
 
 impl DockerDriver {
     /// Handles one of Docker's calls, and returns the HTTP status and the response. A handler's
     /// error gets status 200, as Docker expects. `is_repeated` means that the previous agent
-    /// process may already have done any part of the call.
+    /// process may already have handled some or all of the call.
     fn handle_request(
         self: &Arc<Self>,
         method: &str,
@@ -178,8 +189,9 @@ impl DockerDriver {
         }
     }
 
-    /// Waits for the local copy of the store to catch up. The copy may lack a write whose response
-    /// a killed agent never received. Does not wait while Docker is starting.
+    /// Waits up to `timeout` for the local copy of the store to catch up. The copy may lack a write
+    /// whose response a killed agent never received. Does not wait while Docker's API is
+    /// unresponsive, as it is during Docker's start.
     fn wait_for_current_store_copy(&self, timeout: std::time::Duration) {
         if !self.api_responds.load(Ordering::Relaxed) {
             return;
@@ -362,6 +374,8 @@ impl DockerDriver {
         }
     }
 
+    /// Handles `DeleteNetwork`. If the Docker network mirrored a netpipe network and was pruned,
+    /// also tries to recreate it.
     fn delete_network(&self, id: String) -> Result<Value> {
         let network = self.run_with_store_or_copy(|ctx| records::load_network_record(ctx, &id));
         let response = self.clean_up_or_queue_retry(DockerCleanupTask::Network(id))?;
@@ -413,6 +427,7 @@ impl DockerDriver {
             DockerCleanupTask::Pool(pool) if pool.has_placeholder_network() => Ok(()),
             DockerCleanupTask::Pool(pool) => address_owner::free_ips_and_unregister_pool(ctx, pool),
             DockerCleanupTask::Addresses => {
+                // `true`: do not wait for a second check, if an address's owner is known.
                 address_owner::free_or_retain_unused_addresses(ctx, &[], true).map(drop)
             }
         })
@@ -428,15 +443,17 @@ impl DockerDriver {
     ) -> Result<T> {
         let state_dir = &self.settings.state_dir;
         let (class, name) = STORE_SWITCH_LOCK;
+        // In a fabric, hold the lock so that `leave` cannot switch to the local store during
+        // `work`.
         let store_switch_lock = if self.settings.membership.is_some() {
             Some(lock::acquire_shared(state_dir, class, name, &interrupt)?)
         } else {
             None
         };
 
-        let has_left =
+        let has_left_fabric =
             store_switch_lock.is_some() && !FabricFileName::Membership.path(state_dir).exists();
-        let settings = if has_left {
+        let settings = if has_left_fabric {
             &self.standalone_settings
         } else {
             &self.settings

@@ -1,4 +1,7 @@
 //! Handles Docker's calls that create and delete a network, including its bridge and tunnel.
+//!
+//! A managed network is a netpipe network whose gateway netpipe provides. A network's record is
+//! marked unfinished during its creation and deletion, so that the remains of a crash can be found.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -42,6 +45,7 @@ pub(super) struct CreateNetworkRequest {
     v6: Option<Vec<DockerIpamData>>,
 }
 
+/// One subnet of a new network, as its IPAM driver allocated it.
 #[derive(Deserialize, Default)]
 #[serde(rename_all = "PascalCase", default)]
 pub(super) struct DockerIpamData {
@@ -100,8 +104,8 @@ pub(super) fn create(
         reject_mode_sharing_parent_mac(&args, kind)?;
     }
 
-    // Skip the dry run for a managed network without further options: it was validated when it was
-    // added.
+    // Skip the dry run for a managed network without further options: `netpipe network add` has
+    // already validated that network.
     if network.attach_args.len() > 1
         || records::managed_network_named_by_link_arg(ctx, &args.link)?.is_none()
     {
@@ -143,7 +147,7 @@ fn reject_pending_tenant_gateway(
 }
 
 /// Returns the network's `LINK` argument: the link in its options, else a bridge named after its
-/// tunnel, else a bridge named after its ID.
+/// tunnel's VNI or GRE key, else a bridge named after its ID.
 fn choose_link_arg(network_options: &DockerNetworkOptions, id: &str) -> Result<String> {
     if let Some(link) = &network_options.link {
         return Ok(link.clone());
@@ -228,8 +232,8 @@ fn validate_by_dry_run_attach(ctx: &Context, id: &str, args: AttachLinkArgs) -> 
     .map(drop)
 }
 
-/// Creates the network's bridge and tunnel. The record that names them is written first, so that a
-/// crash leaves no orphaned link.
+/// Creates the network's bridge and tunnel, if it needs them and they are missing. The record that
+/// names them is written first, so that a crash leaves no orphaned link.
 fn record_and_create_host_links(
     ctx: &Context,
     mut network: DockerNetworkRecord,
@@ -366,6 +370,7 @@ impl CreateNetworkRequest {
             .filter_map(DockerIpamData::pool_subnet)
             .collect();
 
+        // Check the subnets and gateways against the netpipe network that the options name.
         if let Some(name) = args
             .options
             .network
@@ -436,7 +441,7 @@ impl CreateNetworkRequest {
     }
 }
 
-/// Fails if the host already has an address in the subnet of one of a new bridge's addresses.
+/// Fails if a subnet of the host overlaps the subnet of one of a new bridge's addresses.
 fn reject_host_subnet_overlap(ctx: &Context, bridge_addresses: &[IpNetwork]) -> Result<()> {
     let Some((address, link)) =
         builtin_driver_options::find_host_subnet_overlap(ctx, bridge_addresses)?
@@ -450,7 +455,7 @@ fn reject_host_subnet_overlap(ctx: &Context, bridge_addresses: &[IpNetwork]) -> 
 }
 
 /// Fails if a new Docker network contradicts the managed network that it uses. `gateways` are the
-/// user's `--gateway` values.
+/// gateways that Docker got from netpipe's IPAM driver, which include any `--gateway` values.
 fn reject_internal_or_gateway_mismatch(
     name: &NetworkName,
     spec: &NetworkSpec,
@@ -507,6 +512,8 @@ pub fn delete(ctx: &Context, id: &str) -> Result<()> {
     Ok(())
 }
 
+/// Ends the Docker network's use of `object`, and deletes the object if nothing else needs it.
+/// `is_creator` says whether this network created the object.
 fn release_bridge_tunnel_or_network(
     ctx: &Context,
     network: &DockerNetworkRecord,
@@ -522,8 +529,9 @@ fn release_bridge_tunnel_or_network(
                 .is_removed_when_released_by(&user, is_creator);
             is_last_user && is_bridge_in_use(ctx, network, name, is_creator)?
         }
-        // Keep a tenant's network for now: `docker_declared::remove_unused_networks` removes it
-        // once stopped containers have left it too.
+        // Keep a tenant's network for now, unless a topology shares it:
+        // `docker_declared::remove_unused_networks` removes it once stopped containers have left it
+        // too.
         NetworkBridgeOrTunnelName::Network(name) if network.declaration.is_some() => {
             let record = ctx.registry()?.network_record(name)?;
             record.is_none_or(|record| record.sharing.topologies.is_empty())
@@ -538,7 +546,7 @@ fn release_bridge_tunnel_or_network(
 }
 
 /// Returns whether the network's bridge has ports, attachments, or addresses that were added since
-/// its creation.
+/// its creation. Always false for a recorded Open vSwitch bridge that this network did not create.
 fn is_bridge_in_use(
     ctx: &Context,
     network: &DockerNetworkRecord,

@@ -101,11 +101,13 @@ pub(super) struct DockerNetworkOptions {
     /// them.
     pub args: Vec<String>,
     pub options: AttachLinkOptions,
+    /// The options of the network's tunnel to other hosts, or `None` if it has no tunnel.
     pub encap: Option<TunnelEncapOptions>,
     /// The `trunk` option if `vlan` is set too. It then applies to the tunnel, not to the
     /// containers.
     pub trunk: Option<Trunk>,
     pub internal: bool,
+    /// The prefix of the containers' interface names, or `None` for `eth`.
     pub ifname_prefix: Option<String>,
     /// Whether the host gets the IPv4 and the IPv6 gateway address, in that order. `None` unless
     /// the network behaves like a network of Docker's built-in bridge driver.
@@ -134,9 +136,11 @@ pub(super) fn is_internal_network(options: &DriverOptionMap) -> bool {
 }
 
 impl DockerNetworkOptions {
+    /// Parses the user's `-o` options. `internal` says whether the network was created with
+    /// `--internal`.
     pub fn parse(mut options: DriverOptionMap, mut internal: bool) -> Result<Self> {
         reject_dhcp_options(&options)?;
-        let bridge = builtin_driver_options::rewrite_as_netpipe_options(&mut options)?;
+        let bridge_name = builtin_driver_options::rewrite_as_netpipe_options(&mut options)?;
         let has_tunnel = TUNNEL_OPTION_KEYS
             .iter()
             .any(|key| options.contains_key(*key));
@@ -144,7 +148,7 @@ impl DockerNetworkOptions {
         let mode = builtin_driver_options::get_nic_mode(&options);
 
         // Take the options of a tenant's network.
-        if bridge.is_some() && options.contains_key(TENANT_OPTION) {
+        if bridge_name.is_some() && options.contains_key(TENANT_OPTION) {
             return Err(bridge_name_with_tenant_error());
         }
         let tenant = take_tenant_option(&mut options, names_link || mode.is_some())?;
@@ -154,7 +158,7 @@ impl DockerNetworkOptions {
         // A macvlan or ipvlan without a parent becomes an internal network.
         let mut is_plain_bridge = !names_link && tenant.is_none();
         if is_plain_bridge
-            && bridge.is_none()
+            && bridge_name.is_none()
             && let Some(mode) = mode
         {
             drop_mode_without_parent(&mut options, mode)?;
@@ -166,7 +170,7 @@ impl DockerNetworkOptions {
         let has_parent = options.contains_key("parent");
         let host_is_gateway = take_bridge_driver_options(&mut options, internal, has_parent)?;
         let prefix = take_ifname_prefix(&mut options)?;
-        if let Some(name) = &bridge {
+        if let Some(name) = &bridge_name {
             set_bridge_option(&mut options, name.as_str(), has_parent)?;
         }
 
@@ -240,6 +244,8 @@ fn set_bridge_option(options: &mut DriverOptionMap, name: &str, has_parent: bool
     Ok(())
 }
 
+/// Removes the `tenant` option, and parses it. `names_link` says whether another option selects a
+/// link, a mode or a tunnel, which is then an error.
 fn take_tenant_option(
     options: &mut DriverOptionMap,
     names_link: bool,
@@ -329,7 +335,7 @@ const TUNNEL_OPTION_KEYS: [&str; 4] = ["group", "key", "remote", "vni"];
 
 /// Drops `mode` from a network without a parent, so that it becomes a bridge. Docker would put such
 /// a macvlan or ipvlan on a dummy link, where containers reach only each other; a bridge has the
-/// same effect.
+/// same effect. Fails on a mode that a bridge cannot imitate.
 fn drop_mode_without_parent(
     options: &mut DriverOptionMap,
     mode: NicSubinterfaceMode,
@@ -348,7 +354,8 @@ fn drop_mode_without_parent(
 }
 
 /// Removes the options of Docker's bridge driver, and the options that Docker implements itself.
-/// Returns whether the host may have the IPv4 and the IPv6 gateway address.
+/// Fails on a value that netpipe does not support. Returns whether the host may have the IPv4 and
+/// the IPv6 gateway address.
 fn take_bridge_driver_options(
     options: &mut DriverOptionMap,
     internal: bool,
@@ -415,6 +422,7 @@ fn reject_agent_or_docker_owned_options(options: &DriverOptions) -> Result<()> {
 /// itself.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct EndpointOptions {
+    /// The interface name that the container requests (`interface_name`).
     pub ifname: Option<IfName>,
     /// Whether Docker is about to disable IPv6 on the interface, and release its IPv6 address.
     pub lacks_ipv6: bool,

@@ -2,7 +2,7 @@
 //! `--ipam-driver netpipe`.
 //!
 //! A pool's addresses are kept in a registered network. A network that was registered only for
-//! pools is removed with its last pool.
+//! pools lists their tokens in its `users`, and is removed once it has neither pools nor addresses.
 
 use std::collections::{BTreeMap, HashSet};
 use std::fmt;
@@ -38,7 +38,8 @@ const NEW_NETWORK_PLACEHOLDER_USER: &str = "new";
 pub struct DockerPool {
     pub network: NetworkName,
     pub subnet: IpNetwork,
-    /// The part of the subnet from which addresses are chosen.
+    /// The part of the subnet from which addresses are chosen (`--ip-range`), or `None` for all of
+    /// it.
     pub range: Option<IpNetwork>,
     /// A random ID that distinguishes Docker networks which share a subnet.
     pub token: String,
@@ -78,18 +79,21 @@ impl FromStr for DockerPool {
     }
 }
 
+/// The body of `RequestPool`.
 #[derive(Deserialize, Default)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct IpamPoolRequest {
+    /// The value of `--subnet`, or empty.
     pool: String,
+    /// The value of `--ip-range`, or empty.
     sub_pool: String,
     v6: bool,
     options: Option<BTreeMap<String, String>>,
 }
 
 /// Handles `RequestPool`: uses the network named in the options, else the network that has the
-/// subnet, else a new network. `for_tenant` means that Docker is creating a tenant's network; the
-/// pool then gets its network later.
+/// subnet, else a new network. `for_tenant` means that Docker is creating a tenant's network; a
+/// pool that names no network then gets its network later.
 pub fn handle_request_pool(
     ctx: &Context,
     request: &IpamPoolRequest,
@@ -190,8 +194,8 @@ fn require_subnet_in_network(ctx: &Context, name: &NetworkName, subnet: IpNetwor
     Err(Error::usage(message).with_hint(format!("see `netpipe network show {name}`")))
 }
 
-/// Adds the pool with `token` to the network's `users`, if the network was registered for Docker.
-/// In other networks, `users` is empty.
+/// Adds the pool with `token` to the network's `users`, if the network was registered on behalf of
+/// an engine. In a network that a user added, `users` stays empty.
 fn add_pool_to_network_users(ctx: &Context, network: &NetworkName, token: &str) -> Result<()> {
     update_network_record(ctx, network, |NetworkRecord { users, .. }| {
         if !users.is_empty() {
@@ -207,7 +211,9 @@ fn add_pool_to_network_users(ctx: &Context, network: &NetworkName, token: &str) 
 pub(super) const COMPOSE_IPAM_OPTION_HINT: &str = "Compose 2 drops that option, so use `docker network create`, and declare the network with \
      `external: true`";
 
-/// Finds or registers the network for a subnet.
+/// Returns the only non-tenant network that has `subnet`, or registers a new network. Fails if the
+/// choice is ambiguous, if only a tenant's network has the subnet, or if it overlaps a non-tenant
+/// network.
 fn find_or_create_network(ctx: &Context, subnet: IpNetwork) -> Result<NetworkName> {
     let networks = network::list(ctx)?.into_iter();
     let (plain_networks, tenant_networks): (Vec<_>, Vec<_>) =
@@ -272,8 +278,9 @@ impl DockerPool {
         self.network.as_str() == PLACEHOLDER_NETWORK_NAME
     }
 
-    /// Reserves the pool's gateway address, and returns it. All hosts that request the gateway get
-    /// the same address.
+    /// Reserves the pool's gateway address, and returns it. Without a `requested` address, uses the
+    /// network's existing gateway, so that all hosts get the same address, or else the first free
+    /// address.
     pub fn reserve_gateway(&self, ctx: &Context, requested: Option<IpAddr>) -> Result<IpNetwork> {
         let spec = ipam::get_network_spec_or_fail(ctx, &self.network)?;
         let mut gateways = spec.gateways.iter().copied();
@@ -306,8 +313,8 @@ impl DockerPool {
         free.ok_or_else(|| Error::conflict(format!("{} has no free address", self.subnet)))
     }
 
-    /// Excludes an address from allocation for as long as the pool exists. Fails if the address is
-    /// in use.
+    /// Excludes an address from allocation for as long as the pool exists. With `is_gateway`, also
+    /// makes it a gateway of the network. Fails if the address is in use.
     pub fn exclude_address(&self, ctx: &Context, ip: IpAddr, is_gateway: bool) -> Result<()> {
         let Some(before) = ctx.registry()?.network_record(&self.network)? else {
             return Ok(());
@@ -325,8 +332,9 @@ impl DockerPool {
                 ..
             } = record;
             if is_gateway_or_excluded(spec, ip) {
-                // If the network's own definition excludes the address, do not record the exclusion
-                // for the pool: it must remain after the pool is released.
+                // Record nothing if this pool has the exclusion already, or if the network's own
+                // definition excludes the address: that exclusion must remain after the pool is
+                // released.
                 if engine_exclusions.contains(&exclusion)
                     || !engine_exclusions.iter().any(|other| other.ip == ip)
                 {
@@ -342,7 +350,7 @@ impl DockerPool {
     }
 
     /// Removes the pool from its network's users, and lifts the address exclusions that only this
-    /// pool needed. Deletes the network if the pool was its last user.
+    /// pool needed. Deletes the network if the pool was its last user and no addresses remain.
     pub fn unregister(&self, ctx: &Context) -> Result<()> {
         update_network_record(ctx, &self.network, |record| {
             let spec = &mut record.spec;
@@ -378,8 +386,9 @@ pub(super) fn is_gateway_or_excluded(spec: &NetworkSpec, ip: IpAddr) -> bool {
     spec.gateways.contains(&ip) || spec.exclude.iter().any(|range| range.contains(ip))
 }
 
-/// Sets the bridge and VLAN of each network that was registered for Docker with `subnet` and has no
-/// bridge yet. Other attachments to that bridge then allocate from the same network.
+/// Sets the bridge and VLAN of each unmanaged network that was registered for an engine with
+/// `subnet` and has no bridge yet. Other attachments to that bridge then allocate from the same
+/// network.
 pub fn set_network_bridge(
     ctx: &Context,
     subnet: IpNetwork,
@@ -422,7 +431,8 @@ pub fn remove_unused_networks(ctx: &Context) -> Result<()> {
     Ok(())
 }
 
-/// Changes a network's record, retrying if another host changes it concurrently.
+/// Changes a network's record, retrying if another host changes it concurrently. Does nothing if
+/// the network does not exist.
 fn update_network_record(
     ctx: &Context,
     name: &NetworkName,
@@ -450,7 +460,8 @@ fn update_network_record(
     Ok(())
 }
 
-/// Names a new network after the host's link in `subnet`, or else after the subnet itself.
+/// Names a new network after the host's link in `subnet` if that name is free, or else after the
+/// subnet itself.
 fn choose_network_name(ctx: &Context, subnet: IpNetwork) -> Result<NetworkName> {
     let mut host = ctx.open_host_netlink()?;
     let addresses = links::list_non_tenant_addresses(&mut host)?;

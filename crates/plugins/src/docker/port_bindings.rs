@@ -29,14 +29,16 @@ const MAX_UNMERGED_PORTS: usize = 16;
 /// `first.host_port` is 0.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct RequestedPort {
+    /// The mapping with the lowest acceptable host port.
     pub first: PortMapping,
+    /// The highest acceptable host port.
     last: u16,
 }
 
 impl RequestedPort {
     fn parse(binding: &DockerPortBinding) -> Result<Self> {
         let port = binding.port;
-        let host = binding.host_port;
+        let host_port = binding.host_port;
         let protocol = match binding.proto {
             IPPROTO_TCP => PortProtocol::Tcp,
             IPPROTO_UDP => PortProtocol::Udp,
@@ -55,15 +57,16 @@ impl RequestedPort {
         let first = PortMapping {
             fabric: false,
             address: parse_ip(&binding.host_ip)?,
-            host_port: host,
+            host_port,
             container_port: port,
             count: 1,
             protocol,
         };
-        let last = binding.host_port_end.max(host);
+        let last = binding.host_port_end.max(host_port);
         Ok(Self { first, last })
     }
 
+    /// Returns the mapping if the request allows exactly one host port.
     fn fixed_mapping(&self) -> Option<PortMapping> {
         (self.first.host_port > 0 && self.first.host_port == self.last).then_some(self.first)
     }
@@ -128,7 +131,7 @@ pub(super) fn restrict_to_ip_family(ports: &mut Vec<RequestedPort>, ipv6: bool) 
 }
 
 /// Replaces an attachment's published ports atomically. Previously chosen host ports keep their
-/// numbers, and the ports from the `netpipe.publish` label are kept.
+/// numbers if possible, and the ports from the `netpipe.publish` label are kept.
 pub(super) fn choose_host_ports_and_publish(
     ctx: &Context,
     record: &AttachmentRecord,

@@ -1,10 +1,10 @@
 //! Handles published ports (`docker run -p`). For each address family, Docker chooses one endpoint
 //! of a container for outbound access, and gives it the default route and the ports.
 //!
-//! Docker passes all ports to each of these endpoints. Docker 29 flags the endpoint that lacks IPv6
-//! but not the endpoint that lacks IPv4, and Docker 28 flags whichever joins second (`sbJoin` in
-//! moby's libnetwork/endpoint.go). Docker has set the default routes by then, so netpipe reads the
-//! address family from those routes.
+//! Docker passes all ports to each of these endpoints. With `NO_PROXY_6TO4_OPTION`, Docker 29 flags
+//! the endpoint that lacks IPv6 but not the endpoint that lacks IPv4, and Docker 28 flags whichever
+//! joins second (`sbJoin` in moby's libnetwork/endpoint.go). Docker has set the default routes by
+//! then, so netpipe reads the address family from those routes.
 
 use std::net::IpAddr;
 
@@ -31,8 +31,8 @@ const PORTMAP_OPTION: &str = "com.docker.network.portmap";
 /// default route.
 const NO_PROXY_6TO4_OPTION: &str = "com.docker.network.driver.private.no_proxy_6to4";
 
-/// Handles `ProgramExternalConnectivity`: records the default routes, and publishes either all
-/// ports or none.
+/// Handles `ProgramExternalConnectivity`: records the default routes, and publishes the ports of
+/// the address families in which this endpoint has the default route.
 pub(super) fn program_external_connectivity(
     driver: &DockerDriver,
     ctx: &Context,
@@ -77,8 +77,8 @@ pub(super) fn program_external_connectivity(
         partition_publishable_ports(&bindings, &record, &gateways, ipv6_elsewhere)?;
     if let Some(port) = unpublishable.first() {
         let error = port_needs_ipv6_error(port);
-        // Fail only during a start. After a disconnect, Docker merely logs an error, and the other
-        // ports would be lost too.
+        // Fail only during a start, and only if no later network can take the IPv6 port. After a
+        // disconnect, Docker merely logs an error, and the other ports would be lost too.
         if record.awaits_engine_move() && !may_later_join_ipv6_network(ctx, open_sandbox().as_ref())
         {
             return Err(error);
@@ -86,6 +86,7 @@ pub(super) fn program_external_connectivity(
         ctx.warn(error.to_string());
     }
 
+    // The endpoint that gets Docker's ports also gets the services and ports from the labels.
     if !ports.is_empty() {
         if has_container_exited(ctx, &record) {
             return Ok(());
@@ -114,8 +115,8 @@ fn has_container_exited(ctx: &Context, record: &AttachmentRecord) -> bool {
 }
 
 /// Publishes like [`publish_ports_and_record_gateways`], but on a port conflict warns and publishes
-/// no ports. Used for an endpoint that cannot share ports, and from which Docker may move them to
-/// the container's next endpoint.
+/// no ports. Used for an endpoint that cannot share its ports with a service's other backends, when
+/// Docker may still move the ports to the container's next endpoint.
 fn publish_or_warn_on_conflict(
     ctx: &Context,
     endpoint: &str,
@@ -228,8 +229,9 @@ impl EndpointDefaultRoutes {
 }
 
 /// Splits Docker's bindings into the ports that an endpoint with default routes via `gateways` can
-/// publish, and the ports that stay closed because no network has an IPv6 default route.
-/// `ipv6_elsewhere` means that another network has that route.
+/// publish, and the ports that it cannot because they need IPv6 and it has no IPv6 address. Ports
+/// that are left to another network are in neither list. `ipv6_elsewhere` means that another
+/// network has the IPv6 default route.
 fn partition_publishable_ports(
     bindings: &[DockerPortBinding],
     record: &AttachmentRecord,
@@ -262,7 +264,8 @@ fn port_needs_ipv6_error(RequestedPort { first, .. }: &RequestedPort) -> Error {
 }
 
 /// Returns whether Docker may still connect the container in `sandbox` to an IPv6 network, which
-/// would then get the IPv6 ports. Docker connects a container's networks one by one.
+/// would then get the IPv6 ports. Docker connects a container's networks one by one. Returns `true`
+/// if Docker cannot be queried.
 fn may_later_join_ipv6_network(ctx: &Context, sandbox: Option<&Netns>) -> bool {
     let container = sandbox.and_then(StartingContainer::find_by_netns_or_none);
     let container = container.map(|starting| starting.container);
@@ -281,7 +284,7 @@ fn may_later_join_ipv6_network(ctx: &Context, sandbox: Option<&Netns>) -> bool {
 }
 
 /// Publishes an endpoint's ports, and records the default routes that Docker sets, so that a repair
-/// can restore them.
+/// can restore them. Does nothing if the endpoint has no record.
 fn publish_ports_and_record_gateways(
     ctx: &Context,
     endpoint: &str,

@@ -1,4 +1,5 @@
-//! Finds the records of Docker's networks and endpoints by Docker's ids.
+//! Finds the records of Docker's networks and endpoints by Docker's IDs. A managed network is a
+//! network whose gateway netpipe provides.
 
 use std::net::IpAddr;
 
@@ -105,6 +106,8 @@ pub fn find_attachment_and_managed_network(
     Ok(managed_network_of_attachment(ctx, &record)?.map(|spec| (record, spec)))
 }
 
+/// Returns the Docker endpoint ID of an attachment, which is stored in place of a container ID.
+/// Returns an empty string if the attachment is not in an engine's network.
 pub fn endpoint_id_of_attachment(record: &AttachmentRecord) -> &str {
     let network = record.engine_network.as_ref();
     network.map_or("", |network| &network.container)

@@ -42,6 +42,7 @@ static REMOVAL_SEMAPHORE: tokio::sync::Semaphore = tokio::sync::Semaphore::const
 /// The timeout for reading a request's headers, and again for reading its body.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The pause after a failed `accept`, and the read timeout while a startup error is being sent.
 const ERROR_WAIT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long running calls may take at shutdown. Without systemd, calls that take longer are cut
@@ -88,7 +89,8 @@ fn is_agent_in_docker_container() -> bool {
 }
 
 /// Listens on the default plugin socket, if this is the host's main agent and systemd does not own
-/// that socket.
+/// that socket. The main agent uses the default state directory, and does not run in a Docker
+/// container.
 fn listen_on_default_socket(
     settings: &ResolvedHostOptions,
 ) -> Option<(UnixListener, &'static Path)> {
@@ -106,16 +108,18 @@ fn listen_on_default_socket(
     Some((listener, path))
 }
 
-/// Creates the Docker driver, and starts its server thread if a plugin socket is available.
+/// Creates the Docker driver, and starts its server thread if a plugin socket is available: the one
+/// at `socket_path`, else one from systemd, else the default socket. `queue_cleanup` adds a cleanup
+/// to the agent's queue.
 pub fn start_plugin_server_thread(
     options: &HostGlobalOptions,
     settings: &ResolvedHostOptions,
-    path: Option<&Path>,
-    queue: impl Fn(DockerCleanupTask) + Send + Sync + 'static,
+    socket_path: Option<&Path>,
+    queue_cleanup: impl Fn(DockerCleanupTask) + Send + Sync + 'static,
     warn: impl Fn(&str) + Send + Sync + 'static,
 ) -> Result<DockerPluginServer> {
     // A socket from systemd has no path, because the agent must not delete it.
-    let socket = if let Some(path) = path {
+    let socket = if let Some(path) = socket_path {
         Some((bind_unix_socket(path)?, Some(path)))
     } else if let Some(listener) = fd_store::socket_activated_listener() {
         Some((listener, None))
@@ -131,7 +135,7 @@ pub fn start_plugin_server_thread(
                 .with_settings_file_defaults()?
                 .to_settings_without_fabric()?
         },
-        queue_cleanup: Box::new(queue),
+        queue_cleanup: Box::new(queue_cleanup),
         warn: Box::new(warn),
         is_serving: socket.is_some(),
         sandboxes: netpipe_dns::DockerEndpointFiles::new(&settings.state_dir),
@@ -207,6 +211,7 @@ pub fn send_startup_error_to_queued_calls(error: &Error) {
     }
 }
 
+/// Listens at `path`, replacing a stale socket file. Fails if another program listens there.
 fn bind_unix_socket(path: &Path) -> Result<UnixListener> {
     let context = || format!("cannot listen at `{}`", path.display());
     if let Some(directory) = path.parent() {
@@ -224,6 +229,8 @@ fn bind_unix_socket(path: &Path) -> Result<UnixListener> {
     Ok(listener)
 }
 
+/// Serves the connections inherited from the previous agent, and new connections until `stop_rx`
+/// fires. Then finishes the remaining calls.
 async fn run_accept_loop(
     listener: UnixListener,
     driver: Arc<DockerDriver>,
@@ -266,7 +273,8 @@ async fn run_accept_loop(
 }
 
 /// Serves one call, without keep-alive. An idle connection would have to be closed at shutdown,
-/// possibly just as Docker writes to it.
+/// possibly just as Docker writes to it. `is_repeated` is true for a connection inherited from the
+/// previous agent, which may have handled part of the call.
 async fn serve_connection(
     stream: io::Result<ConnectionKeptAcrossRestart>,
     driver: Arc<DockerDriver>,

@@ -1,8 +1,11 @@
 //! Applies the labels `netpipe.service` and `netpipe.publish` to containers on Docker networks.
 //!
-//! From Docker 28 on, the labels are known at `Join`. An invalid label then fails the start, and a
-//! service is recorded before Docker passes the ports that its backends share. With an older
-//! Docker, the labels take effect when Docker reports the start.
+//! A backend is a container's link that receives a service's connections. A link's share is the
+//! part of the labelled services and ports that belongs on that link.
+//!
+//! From Docker 28 on, the labels are known at `Join`. An invalid label then fails a backend's
+//! start, and a service is recorded before Docker passes the ports that its backends share. With an
+//! older Docker, the labels take effect when Docker reports the start.
 
 use std::path::Path;
 use std::sync::atomic::Ordering;
@@ -37,7 +40,9 @@ pub(super) struct JoiningContainer {
     pub starting: StartingContainer,
     /// The cookie of the container's network namespace.
     pub cookie: u64,
+    /// The services and ports in the container's labels, or the error from parsing them.
     pub offer: Result<ServicesAndPorts>,
+    /// Whether the labels declare the container a backend of a service.
     pub is_backend: bool,
 }
 
@@ -98,7 +103,8 @@ pub(super) fn may_later_link_be_backend(
 
 /// Registers the services and publishes the ports from the container's labels that belong on a
 /// joining link. An error fails the start of a service backend, or of a container with a
-/// fabric-wide port. Other containers start without the labelled ports.
+/// fabric-wide port. Other containers start without the labelled ports. `delete_exited_endpoints`
+/// is called after a conflict, before a second attempt.
 pub(super) fn apply_at_join(
     driver: &DockerDriver,
     ctx: &Context,
@@ -144,7 +150,8 @@ fn add_offer_to_joining_link(
         return Ok(());
     }
 
-    // The container's last link also takes whatever no earlier link has taken.
+    // Choose this link's share. The container's last link also takes whatever no earlier link has
+    // taken.
     let links = list_other_attachments(ctx, record, &starting.container.id, cookie)?;
     let network = service_labels::read_network_with_internal_flag(ctx, record)?;
     let other_links = OtherContainerLink::from_records(ctx, &links)?;
@@ -223,12 +230,12 @@ pub(super) fn drop_state_and_failed_start_services(
     }
 }
 
-/// Adds the services and ports of `share` that a link does not have yet. If its services change,
-/// the link's health is set to `health`.
+/// Gives a link the services and labelled ports in `share`, with the routes that they need. If the
+/// services of the link change, its health is set to `health`.
 fn add_services_and_ports(
     ctx: &Context,
     record: &AttachmentRecord,
-    others: &[AttachmentRecord],
+    other_links: &[AttachmentRecord],
     share: &ServicesAndPorts,
     health: BackendHealth,
 ) -> Result<AttachmentRecord> {
@@ -242,7 +249,7 @@ fn add_services_and_ports(
     let mut current = edit_stored_attachment_fields(ctx, record, |stored| {
         multihomed::add_reply_routes_to_record(stored, &network);
         if share.services != stored.service_names() {
-            multihomed::add_service_routes_to_record(stored, &network, &addresses, others);
+            multihomed::add_service_routes_to_record(stored, &network, &addresses, other_links);
         }
     })?;
 
@@ -388,8 +395,8 @@ pub(super) fn restore_service_routes(
 }
 
 /// Moves the services and ports from a container's labels to the link that is about to get its `-p`
-/// ports. This is needed because only a service backend can share `-p` ports, and these may
-/// duplicate the labelled ports.
+/// ports. This is needed because only a service backend can share `-p` ports, and the `-p` ports
+/// may duplicate the labelled ports. `cookie` identifies the container's network namespace.
 pub(super) fn move_services_and_ports_to(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -417,30 +424,30 @@ pub(super) fn move_services_and_ports_to(
         fits && link.is_docker_endpoint() && ports.all(|port| link.labelled_ports.contains(port))
     };
 
-    let Some(former) = links.iter().find(is_movable) else {
+    let Some(source_link) = links.iter().find(is_movable) else {
         return Ok(());
     };
 
     let share = ServicesAndPorts {
-        services: former.service_names(),
-        ports: former.labelled_ports.clone(),
+        services: source_link.service_names(),
+        ports: source_link.labelled_ports.clone(),
     };
     // Do not pass the backend's health on to a link that is still joining. The agent sets the
     // health once the link can accept connections.
-    let health = match former.backend_health() {
+    let health = match source_link.backend_health() {
         Some(health) if !record.awaits_engine_move() => health,
         _ => BackendHealth::Starting,
     };
 
-    publish_label_ports(ctx, former, &[])?;
+    publish_label_ports(ctx, source_link, &[])?;
     let updated = add_services_and_ports(ctx, record, &links, &share, health)?;
     service_labels::deregister_other_links_as_backends(ctx, &updated, &links);
     Ok(())
 }
 
 /// Applies the service and port labels of a running container that `Join` did not identify, or that
-/// has left the network in which it was a backend. The start can no longer be failed, so errors
-/// become warnings.
+/// has left the network in which it was a backend. It is too late to fail the start, so an error in
+/// applying a label becomes a warning, unless something is unreachable.
 pub(super) fn apply_to_running_container(ctx: &Context, container: &Container) -> Result<()> {
     if !container.labels.has_services_or_ports() {
         return Ok(());

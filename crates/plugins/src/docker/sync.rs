@@ -1,5 +1,5 @@
-//! Updates netpipe's records from Docker's API. Only that API reveals which container got a link or
-//! an address.
+//! Updates netpipe's records from Docker's API, which reveals which container got a link or an
+//! address. A link or address is unclaimed if Docker requested it, but no container has it.
 
 use std::collections::{BTreeSet, HashMap};
 use std::path::Path;
@@ -37,7 +37,7 @@ const UNCLAIMED_GRACE_PERIOD: Duration = Duration::from_secs(20);
 pub struct UnsyncedContainersAndEndpoints {
     /// The containers that need [`DockerDriver::sync_container`].
     pub containers: BTreeSet<String>,
-    /// The endpoints that have a link but are unknown to Docker.
+    /// The IDs of the endpoints whose link still awaits its move, and that no listed container has.
     pub unclaimed: Vec<String>,
 }
 
@@ -109,8 +109,10 @@ fn diff_records_and_containers(
 
 impl DockerDriver {
     /// Frees the links and addresses that the engine at `socket` has requested but not given to any
-    /// container, in two comparisons at least 20 seconds apart. Returns the time until the next
-    /// comparison, or `None` if nothing is unclaimed.
+    /// container, once two comparisons at least 20 seconds apart have found them unclaimed.
+    /// `endpoints` are the currently unclaimed endpoints. If `keeps_addresses` returns true, no
+    /// address is freed this time. Returns the time until the next comparison, or `None` if nothing
+    /// is unclaimed.
     pub fn free_unclaimed(
         &self,
         ctx: &Context,
@@ -161,8 +163,9 @@ impl DockerDriver {
         result
     }
 
-    /// Updates a container's records from Docker's API: where Docker moved its links, its current
-    /// name, and any missed disconnects. Returns the updated records, and the errors that occurred.
+    /// Updates a running container's records from Docker's API: where Docker moved its links, its
+    /// current name, and any missed disconnects. Returns the renamed records, and the errors that
+    /// occurred.
     pub fn sync_container(
         &self,
         ctx: &Context,
@@ -253,7 +256,8 @@ fn sync_endpoint_record_from_container(
         };
     }
 
-    // Fill in the container's details. That is all for a record that already has the right name.
+    // Fill in the container's details. Nothing more is needed if the link's move is already
+    // recorded under the right name.
     let record = &access::apply_access_lists_after_start(ctx, record, container)?;
     let dns = Some(Box::new(dns::collect_container_names_and_servers(
         container, endpoint,
@@ -300,6 +304,7 @@ fn sync_endpoint_record_from_container(
         }
     }
 
+    // Add whatever Docker did not configure in the container, and announce the addresses.
     let attachments = registry.attachments_of_target(target)?;
     let repaired = repair::repair_attachment(
         ctx,
@@ -388,26 +393,35 @@ fn build_record_for_moved_link(
 
 /// Renames or removes another container's record if it has the attachment ID `owner`. That
 /// container may have been renamed, which Docker will report, or may have exited without an event.
+/// Fails if the record belongs to a container that still exists and can be neither renamed nor
+/// removed.
 fn rename_or_remove_conflicting_record(ctx: &Context, owner: &AttachmentId) -> Result<()> {
     let registry = ctx.registry()?;
-    let Some(former) = registry.attachment(owner)? else {
+    let Some(conflicting_record) = registry.attachment(owner)? else {
         return Ok(());
     };
 
-    let resolved_target = match target_state::query_for_record(ctx, &former)? {
-        TargetState::Here(resolved_target) if former.is_docker_endpoint() => resolved_target,
-        TargetState::Here(resolved_target) if former.engine_network.is_some() => {
-            return engine_network::rename_record_to_id_with_alias(ctx, &former, &resolved_target);
+    let resolved_target = match target_state::query_for_record(ctx, &conflicting_record)? {
+        TargetState::Here(resolved_target) if conflicting_record.is_docker_endpoint() => {
+            resolved_target
         }
-        TargetState::Here(_) | TargetState::Stopped if !former.is_docker_endpoint() => {
+        TargetState::Here(resolved_target) if conflicting_record.engine_network.is_some() => {
+            return engine_network::rename_record_to_id_with_alias(
+                ctx,
+                &conflicting_record,
+                &resolved_target,
+            );
+        }
+        TargetState::Here(_) | TargetState::Stopped if !conflicting_record.is_docker_endpoint() => {
             return Err(name_taken_by_container_error(owner));
         }
-        _ => return remove::remove_attachment(ctx, TargetPresence::Gone, &former),
+        _ => return remove::remove_attachment(ctx, TargetPresence::Gone, &conflicting_record),
     };
 
     let placeholder =
-        records::driver_call_for_unknown_container(endpoint_id_of_attachment(&former))?.target;
-    rekey_record_and_update_link_mark(ctx, &former, &resolved_target, placeholder)
+        records::driver_call_for_unknown_container(endpoint_id_of_attachment(&conflicting_record))?
+            .target;
+    rekey_record_and_update_link_mark(ctx, &conflicting_record, &resolved_target, placeholder)
 }
 
 #[cfg(test)]

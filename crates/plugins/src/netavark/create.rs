@@ -37,6 +37,7 @@ enum LinkChoice {
     OwnBridge,
 }
 
+/// Handles `create`, and returns the completed network for Podman to store.
 pub(super) fn validate_and_complete_network(
     mut network: NetavarkNetwork,
     warn: WarningPrinter<'_>,
@@ -47,20 +48,25 @@ pub(super) fn validate_and_complete_network(
     serde_json::to_value(&network).or_fail_with(|| "cannot write the network".into())
 }
 
+/// Chooses the network's link, IPAM driver, subnets and gateways, and stores netpipe's own data in
+/// its `ipam_options`.
 fn validate_and_fill_defaults(ctx: &Context, network: &mut NetavarkNetwork) -> Result<()> {
     check_ipam_driver(network)?;
+    // Clear the host bits of each subnet.
     for entry in network.subnets.iter_mut().flatten() {
         let subnet = IpNetwork::new(entry.subnet.network(), entry.subnet.prefix());
         entry.subnet = subnet.unwrap_or(entry.subnet);
     }
 
-    let link = fill_link_option(ctx, network)?;
+    // Choose the link, and check the subnets against the netpipe network that the options name. The
+    // error's hint needs no prefix before its `--subnet` arguments.
+    let link_choice = fill_link_option(ctx, network)?;
     let (_, args) = network.build_attach_args(&[], &IfName::eth_numbered(0))?;
-    let registered = match &args.link {
+    let registered_network = match &args.link {
         LinkArg::Network(name) => Some(name),
         _ => args.options.network.as_ref(),
     };
-    if let Some(name) = registered {
+    if let Some(name) = registered_network {
         builtin_driver_options::require_subnets_in_network(
             ctx,
             name,
@@ -69,8 +75,8 @@ fn validate_and_fill_defaults(ctx: &Context, network: &mut NetavarkNetwork) -> R
         )?;
     }
 
-    let has_addresses = registered.is_some() || !args.options.subnets.is_empty();
-    let driver = choose_ipam_driver(ctx, network, &args, link, has_addresses)?;
+    let has_addresses = registered_network.is_some() || !args.options.subnets.is_empty();
+    let driver = choose_ipam_driver(ctx, network, &args, link_choice, has_addresses)?;
 
     let mut ipam_options = BTreeMap::from([("driver".to_owned(), driver.to_owned())]);
     // Record which gateways the user specified, because Podman later invents a gateway for a subnet
@@ -83,28 +89,31 @@ fn validate_and_fill_defaults(ctx: &Context, network: &mut NetavarkNetwork) -> R
         USER_GATEWAYS_KEY.into(),
         join_ips_with_spaces(&user_gateways),
     );
-    if link == LinkChoice::OwnBridge && driver == "netpipe" {
+    if link_choice == LinkChoice::OwnBridge && driver == "netpipe" {
         fill_missing_subnets_at_random(ctx, network, has_addresses)?;
     }
 
-    let has_gateways = registered.is_some()
+    // Assume gateways as Podman's drivers do, unless a registered network or an option supplies
+    // them.
+    let has_gateways = registered_network.is_some()
         || args
             .options
             .gateways
             .iter()
             .any(|ip| !user_gateways.contains(ip));
-    if link != LinkChoice::Named && !has_gateways {
+    if link_choice != LinkChoice::Named && !has_gateways {
         ipam_options.insert(
             ASSUMED_GATEWAYS_KEY.into(),
             join_ips_with_spaces(&fill_missing_gateways(ctx, network)?),
         );
     }
 
+    // On the network's own bridge, the host gets the gateway addresses.
     let gateways: Vec<_> = network
         .subnets()
         .filter_map(|entry| entry.gateway)
         .collect();
-    if link == LinkChoice::OwnBridge && args.options.vlan.is_none() && !gateways.is_empty() {
+    if link_choice == LinkChoice::OwnBridge && args.options.vlan.is_none() && !gateways.is_empty() {
         ipam_options.insert(BRIDGE_ADDRESSES_KEY.into(), join_ips_with_spaces(&gateways));
     }
     // Move the DNS servers into `ipam_options`: Podman rejects them on a network that has its DNS
@@ -113,7 +122,7 @@ fn validate_and_fill_defaults(ctx: &Context, network: &mut NetavarkNetwork) -> R
         ipam_options.insert(DNS_SERVERS_KEY.into(), join_ips_with_spaces(&servers));
     }
 
-    warn_of_missing_nat_dns_or_ipv6(ctx, network, link);
+    warn_of_missing_nat_dns_or_ipv6(ctx, network, link_choice);
     network.dns_enabled = false;
     network.ipam_options = Some(ipam_options);
 
@@ -123,6 +132,7 @@ fn validate_and_fill_defaults(ctx: &Context, network: &mut NetavarkNetwork) -> R
 }
 
 /// Returns the IPAM driver to store. A LAN without any other source of addresses uses DHCP.
+/// `has_addresses` says whether the network has subnets or names a registered network.
 fn choose_ipam_driver(
     ctx: &Context,
     network: &NetavarkNetwork,
@@ -150,6 +160,7 @@ fn subnets_of_network(network: &NetavarkNetwork) -> Vec<IpNetwork> {
     network.subnets().map(|entry| entry.subnet).collect()
 }
 
+/// Fails on an unknown IPAM driver or IPAM option, and on `dhcp` or `none` together with a subnet.
 fn check_ipam_driver(network: &NetavarkNetwork) -> Result<()> {
     let mut keys = network.ipam_options.iter().flat_map(BTreeMap::keys);
     if let Some(key) = keys.find(|key| !["driver", USER_GATEWAYS_KEY].contains(&key.as_str())) {
@@ -229,6 +240,8 @@ fn fill_default_bridge_or_parent(
     let overlap_and_uplink = host_overlap.as_ref().zip(uplink.as_ref());
     let is_in_lan = overlap_and_uplink.is_some_and(|((_, link), name)| link.name == name.as_str());
 
+    // Warn if Podman's bridge driver would make the host the gateway, but the bridge exists
+    // already.
     let is_managed = !(is_on_nic || translated.is_unmanaged || has_vlan || network.internal);
     let lacks_gateway = is_managed && host_overlap.is_none() && network.subnets().next().is_some();
     if lacks_gateway
@@ -297,9 +310,10 @@ fn link_has_registered_network(ctx: &Context, args: &AttachLinkArgs) -> Result<b
     }))
 }
 
-/// Adds random subnets for the address families that a bridge network lacks. A plugin does not
-/// learn the subnets of Podman's other networks. Podman takes the lowest free subnet from 10.89.0.0
-/// upwards, so netpipe picks its subnets far above that address.
+/// Adds a random IPv4 subnet to a bridge network without addresses, and with `--ipv6` a subnet for
+/// each missing address family. A plugin does not learn the subnets of Podman's other networks.
+/// Podman takes the lowest free subnet from 10.89.0.0 upwards, so netpipe picks its IPv4 subnets
+/// far above that address.
 fn fill_missing_subnets_at_random(
     ctx: &Context,
     network: &mut NetavarkNetwork,
@@ -309,6 +323,7 @@ fn fill_missing_subnets_at_random(
     let lacks = |is_ipv4: bool| {
         network.ipv6_enabled && subnets.iter().all(|subnet| subnet.is_ipv4() != is_ipv4)
     };
+    // Each family is represented by its `is_ipv4` value.
     let mut needed_families = Vec::new();
     if !has_addresses || lacks(true) {
         needed_families.push(true);
@@ -366,8 +381,8 @@ fn private_subnet_from_bits(is_ipv4: bool, bits: u64) -> Option<IpNetwork> {
     }
 }
 
-/// Gives each subnet without a gateway the host's router in that subnet, or else the subnet's first
-/// address, as Podman does. Returns the gateways that were filled in.
+/// Gives each subnet without a gateway the host's default router if that is in the subnet, or else
+/// the subnet's first address, as Podman does. Returns the gateways that were filled in.
 fn fill_missing_gateways(ctx: &Context, network: &mut NetavarkNetwork) -> Result<Vec<IpAddr>> {
     let default_routes = list_host_routes(ctx)?.into_iter().filter(Route::is_default);
     let routers: Vec<_> = default_routes.filter_map(|route| route.gateway).collect();

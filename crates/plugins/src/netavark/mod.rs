@@ -103,20 +103,26 @@ struct ContainerRequest {
     port_mappings: Option<Vec<NetavarkPortMapping>>,
 }
 
+/// The settings of one container in one network.
 #[derive(Debug, Deserialize)]
 struct PerContainerOptions {
     interface_name: IfName,
+    /// The addresses that the user requested, or that Podman's IPAM allocated.
     #[serde(default)]
     static_ips: Option<Vec<IpAddr>>,
     #[serde(default)]
     static_mac: Option<String>,
     #[serde(default)]
     aliases: Option<Vec<String>>,
+    /// The container's own options for this network, such as `host_interface_name`, `in` and `out`.
     #[serde(default)]
     options: Option<DriverOptionMap>,
 }
 
 impl PerContainerOptions {
+    /// Adds the container's interface name, MAC, host interface name and access lists to the
+    /// network's `options`. Its access list options take precedence over `label_lists`, and those
+    /// over the network's lists.
     fn merge_into_link_config(
         &self,
         options: &mut AttachLinkOptions,
@@ -151,7 +157,7 @@ impl PerContainerOptions {
 }
 
 /// Removes and parses the options `in` and `out`, which may also be spelled `netpipe.in` and
-/// `netpipe.out`.
+/// `netpipe.out`. Fails on a key that looks like a misspelling of either.
 fn take_access_list_options(options: &mut DriverOptionMap) -> Result<AccessLists> {
     let mut labels = BTreeMap::new();
     for key in Vec::from_iter(options.keys().cloned()) {
@@ -185,6 +191,7 @@ impl ContainerRequest {
     }
 }
 
+/// Handles `setup`: connects the container whose network namespace is at the path `netns`.
 fn handle_setup(
     mut request: ContainerRequest,
     netns: &str,
@@ -262,8 +269,8 @@ fn set_up_dns_and_build_response(
     record: &AttachmentRecord,
     container_servers: Vec<IpAddr>,
 ) -> Value {
-    // The container's own servers take precedence over the network's. Podman itself writes them
-    // only if no network returns any.
+    // The container's own servers take precedence over the network's. Podman itself writes the
+    // container's servers to resolv.conf only if no network returns any.
     let network_servers = network
         .ips_in_ipam_option(DNS_SERVERS_KEY)
         .unwrap_or_default();
@@ -277,8 +284,8 @@ fn set_up_dns_and_build_response(
         return build_setup_response_json(record, Some(servers), None);
     }
 
-    // Otherwise the servers become the upstream servers of netpipe's DNS. The agent learns a name's
-    // addresses only by resolving the name for the container.
+    // Otherwise the servers become the upstream servers of netpipe's DNS. To enforce an access list
+    // with domain names, the agent must resolve those names for the container itself.
     if !servers.is_empty() {
         record_container_dns_servers(ctx, record, &servers, None);
     }
@@ -286,7 +293,7 @@ fn set_up_dns_and_build_response(
     build_setup_response_json(record, None, agent_server)
 }
 
-/// Creates the container's link, with its share of the services and ports in `offer`.
+/// Creates the container's link, with its share of `offer`, the services and ports in its labels.
 fn connect_container(
     ctx: &Context,
     netavark_request: &ContainerRequest,
@@ -298,6 +305,7 @@ fn connect_container(
     let network = &netavark_request.network;
     let container_options = &netavark_request.network_options;
     let ips = container_options.static_ips.as_deref().unwrap_or_default();
+    // Build the attach arguments from the network's and the container's options.
     let (_, mut args) = network.build_attach_args(ips, &container_options.interface_name)?;
     container_options.merge_into_link_config(
         &mut args.options,
@@ -317,6 +325,7 @@ fn connect_container(
         bridge::create_if_missing(ctx, &name, &args.options, &addresses)?;
     }
 
+    // Build the request, with its address pool, aliases, routes and published ports.
     let mut request = attach::build_request(ctx, target, args)?;
     request.ranges = network.lease_ranges();
     request.exclude = network.gateway_exclusions();
@@ -344,6 +353,7 @@ fn connect_container(
         ));
     }
 
+    // Add the labelled services and ports, and attach the container.
     if network.internal {
         spec.internal = true;
     }
@@ -409,8 +419,8 @@ fn add_accept_ra_to_request(
     Ok(())
 }
 
-/// Adds the published ports and the default route to the request. The container's first network
-/// with outbound access gets both; a later network's default route gets a higher metric.
+/// Adds the published ports and the default route to the request. Normally the container's first
+/// network with outbound access gets both; a later network's default route gets a higher metric.
 fn add_ports_and_route_to_request(
     ctx: &Context,
     netavark_request: &ContainerRequest,
@@ -438,8 +448,8 @@ fn add_ports_and_route_to_request(
         request.default_route = true;
     }
 
-    // Add reply routes with IPv6 too: a later built-in Podman network would take over the IPv6
-    // default route with its metric of 100.
+    // Also add reply routes if the network has IPv6: a later built-in Podman network would take
+    // over the IPv6 default route with its metric of 100.
     if fallback_metric.is_some() || network.subnets.iter().any(|subnet| subnet.is_ipv6()) {
         multihomed::add_reply_routes_to_request(request, network);
     }
@@ -492,6 +502,8 @@ fn build_setup_response_json(
     })
 }
 
+/// Handles `teardown`: detaches the container, and deletes the network's own bridge if it is
+/// unused.
 fn handle_teardown(
     request: &ContainerRequest,
     netns: &str,

@@ -24,15 +24,16 @@ use netpipe_tenants::ipam;
 /// The key in `ipam_options` that lists the gateways which the user specified. netpipe keeps its
 /// own data in `ipam_options`, because Podman stores that map but does not read these keys.
 pub(super) const USER_GATEWAYS_KEY: &str = "gateways";
-/// The key in `ipam_options` that lists the gateways which netpipe assumed.
+/// The key in `ipam_options` that lists the gateways which netpipe guessed, because the user gave
+/// none.
 pub(super) const ASSUMED_GATEWAYS_KEY: &str = "assumed_gateways";
 /// The key in `ipam_options` that lists the host's addresses on the network's bridge.
 pub(super) const BRIDGE_ADDRESSES_KEY: &str = "bridge_addresses";
 /// The key in `ipam_options` that lists the network's DNS servers.
 pub(super) const DNS_SERVERS_KEY: &str = "dns_servers";
 
-/// The lowest metric for a default route whose gateway may lead nowhere. Podman's built-in networks
-/// use 99 and 100, and so take precedence.
+/// The lowest metric for a default route whose gateway may lead nowhere: a guessed gateway, or the
+/// host on a bridge without NAT. Podman's built-in networks use 99 and 100, and so take precedence.
 const FALLBACK_ROUTE_BASE_METRIC: u32 = 200;
 
 const OUTBOUND_ADDR_HINT: &str =
@@ -118,6 +119,8 @@ pub(super) struct TranslatedOptions {
 }
 
 impl NetavarkNetwork {
+    /// Translates the options of Podman's built-in drivers. Fails on those that netpipe does not
+    /// support.
     pub fn translated_options(&self) -> Result<TranslatedOptions> {
         let mut options = self.options.clone().unwrap_or_default();
         if options.contains_key(TENANT_OPTION) {
@@ -201,8 +204,8 @@ impl NetavarkNetwork {
         Ok(self.internal || self.translated_options()?.no_default_route)
     }
 
-    /// Returns the IPAM driver: the value of `--ipam-driver`, or `netpipe` once `create` has filled
-    /// it in.
+    /// Returns the IPAM driver. Before `create`, that is the value of `--ipam-driver`, if any.
+    /// Afterwards it is `dhcp`, `none` or `netpipe`.
     pub fn ipam_driver(&self) -> Option<&str> {
         Some(self.ipam_options.as_ref()?.get("driver")?.as_str())
             .filter(|driver| !driver.is_empty())
@@ -265,7 +268,8 @@ impl NetavarkNetwork {
     }
 
     /// Builds the attach arguments for a container with the static `ips`. Address families without
-    /// a static address use `auto`.
+    /// a static address use `auto`, unless the IPAM driver is `dhcp` or `none`. Also returns the
+    /// network's global options.
     pub fn build_attach_args(
         &self,
         ips: &[IpAddr],
@@ -310,7 +314,8 @@ impl NetavarkNetwork {
     }
 
     /// Adds the network's routes to `options`, and a default route via the first gateway of each
-    /// address family.
+    /// address family. A default route among the network's routes takes precedence over `gateways`,
+    /// which are ignored with `no_default_route` or `--internal`.
     fn add_routes_to_link_config(
         &self,
         options: &mut AttachLinkOptions,

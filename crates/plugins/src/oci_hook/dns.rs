@@ -37,9 +37,10 @@ const FALLBACK_NAMESERVERS_IPV4: &str = "nameserver 8.8.8.8\nnameserver 8.8.4.4\
 const FALLBACK_NAMESERVERS_IPV6: &str =
     "nameserver 2001:4860:4860::8888\nnameserver 2001:4860:4860::8844\n";
 
-/// Lists netpipe first in a starting container's resolv.conf. A container with its own DNS servers
-/// keeps its file, and netpipe only replaces Docker's embedded server. If an outbound access list
-/// needs netpipe's DNS, netpipe becomes the only server in either case.
+/// Lists netpipe first in a starting container's resolv.conf, unless a label disables netpipe's
+/// DNS. A container with its own DNS servers keeps its file, and netpipe only replaces Docker's
+/// embedded server. If an outbound access list needs netpipe's DNS, netpipe becomes the only server
+/// regardless.
 pub fn set_agent_as_first_nameserver(
     ctx: &Context,
     starting: &StartingContainer,
@@ -79,7 +80,7 @@ pub fn set_agent_as_first_nameserver(
     };
 
     let process = starting.container.pid;
-    let listed = NetpipeNameserver { server, process };
+    let nameserver = NetpipeNameserver { server, process };
     let source = match (starting.is_docker(), starting.uses_docker_dns) {
         (true, true) => ResolvConfSource::DockersServer,
         (true, false) => ResolvConfSource::DockersCopy,
@@ -92,7 +93,7 @@ pub fn set_agent_as_first_nameserver(
         FallbackDnsBlockSymlinkDir::new(&ctx.state_dir).are_other_nameservers_hidden(cookie);
     let edit = PrependAgentNameserverEdit {
         file,
-        listed,
+        listed: nameserver,
         is_alone: is_only_server,
         hides_fallback,
         source,
@@ -130,9 +131,9 @@ fn record_container_servers_if_needed(
     }
 }
 
-/// Returns whether the nameservers in `text` are an engine's defaults rather than a user's choice.
-/// An engine copies the host's servers without loopback addresses, and possibly without IPv6
-/// addresses.
+/// Returns whether the nameservers in `text` look like an engine's defaults rather than a user's
+/// choice. `host_files` are the contents of the host's resolv.conf files. An engine copies the
+/// host's servers without loopback addresses, and possibly without IPv6 addresses.
 fn has_only_inherited_nameservers(text: &str, host_files: &[String]) -> bool {
     let listed = resolv_conf::parse_nameservers(text);
     if listed.is_empty() {
@@ -157,7 +158,7 @@ fn has_only_inherited_nameservers(text: &str, host_files: &[String]) -> bool {
 }
 
 /// Removes loopback nameservers, as Docker 28 does to an unmodified resolv.conf after the hook
-/// (`TransformForLegacyNw`).
+/// (`TransformForLegacyNw`). If no nameserver remains, adds the fallback servers.
 fn without_loopback_nameservers(text: &str) -> String {
     let is_kept = |line: &&str| {
         !resolv_conf::parse_nameservers(line)
@@ -180,9 +181,11 @@ fn without_loopback_nameservers(text: &str) -> String {
 /// What the engine writes into a container's resolv.conf.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 enum ResolvConfSource {
+    /// The address of Docker's embedded DNS server.
     DockersServer,
     /// Docker's copy of the host's resolv.conf, or the servers in Docker's configuration.
     DockersCopy,
+    /// Podman's own DNS server, or Podman's copy of the host's servers.
     Podmans,
 }
 
@@ -190,10 +193,12 @@ enum ResolvConfSource {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct PrependAgentNameserverEdit {
     file: PathBuf,
+    /// The nameserver line for netpipe's server.
     listed: NetpipeNameserver,
     /// Whether netpipe replaces all other nameservers.
     #[serde(default)]
     is_alone: bool,
+    /// Whether the engine's servers are commented out while netpipe's server is in use.
     #[serde(default)]
     hides_fallback: bool,
     #[serde(rename = "engines")]
@@ -233,6 +238,8 @@ impl PrependAgentNameserverEdit {
         Ok(is_written)
     }
 
+    /// Lists netpipe's server in `conf`, if the listed servers are the engine's defaults or netpipe
+    /// must be the only server.
     fn insert_agent_nameserver(&self, conf: &mut ResolvConf) {
         let read_host_files =
             || HOST_RESOLV_CONF_FILES.map(|path| fs::read_to_string(path).unwrap_or_default());

@@ -29,7 +29,9 @@ const MAX_LABEL_BYTES: usize = 64 << 10;
 pub(super) struct OciHookLabels<'l> {
     /// The lines of `netpipe.attach` that are not comments, each with its line number.
     lines: Vec<(usize, &'l str)>,
+    /// The addresses in `netpipe.address`, for the networks that the container's devices select.
     addresses: Vec<StaticAddress>,
+    /// The services and ports in `netpipe.service` and `netpipe.publish`.
     pub offer: ServicesAndPorts,
     pub lists: AccessLists,
 }
@@ -73,10 +75,12 @@ impl<'l> OciHookLabels<'l> {
         })
     }
 
+    /// Returns whether the labels need a link: they have an attach line, an address or a port.
     pub fn has_link_requests(&self) -> bool {
         !self.lines.is_empty() || !self.addresses.is_empty() || !self.offer.ports.is_empty()
     }
 
+    /// Builds one attach request for each line of `netpipe.attach`.
     pub fn build_attach_requests(
         &self,
         ctx: &Context,
@@ -95,7 +99,9 @@ impl<'l> OciHookLabels<'l> {
         Ok(requests)
     }
 
-    /// Builds one attach request for each network that the container selects with `--device`.
+    /// Builds one attach request for each network that the container selects with `--device`. Each
+    /// address in `netpipe.address` goes to the first network that contains it; any other is an
+    /// error.
     pub fn build_device_network_requests(
         &self,
         ctx: &Context,
@@ -167,7 +173,8 @@ fn build_network_request(
     Ok(request)
 }
 
-/// Distributes the container's services and ports over its requests for managed networks.
+/// Distributes the services and ports in the container's labels over its attach requests. Fails if
+/// a port fits no link, unless a Docker network may still take it.
 pub(super) fn add_services_and_ports_to_requests(
     ctx: &Context,
     offer: &ServicesAndPorts,
@@ -194,7 +201,7 @@ pub(super) fn add_services_and_ports_to_requests(
         links.push((request, network));
     }
     // Requests with `--service` come first, because that option overrides the label within its
-    // tenant.
+    // tenant. Then come the networks with outbound NAT.
     links.sort_by_key(|(request, network)| {
         (request.services.is_empty(), !network.has_outbound_nat())
     });

@@ -1,4 +1,6 @@
 //! The OCI hook for the `createRuntime` stage: connects a container before its process starts.
+//!
+//! A container requests links with labels, or with a device such as `--device netpipe/net=NAME`.
 
 pub mod dns;
 mod labels;
@@ -34,7 +36,8 @@ const RUN_TIMEOUT_SECS: u32 = HOOK_TIMEOUT_SECS - 10;
 const STDIN_READ_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Connects the container whose OCI state is on standard input. `network` is the network of the
-/// device that triggered the hook. An error fails the container's start.
+/// device that triggered the hook. A returned error fails the container's start, so a failure is
+/// normally only logged if the container requests no link or marks its links as optional.
 pub fn connect_starting_container(
     host: &HostGlobalOptions,
     network: Option<&NetworkName>,
@@ -127,8 +130,8 @@ pub fn run_deferred_resolv_conf_edit(json: &str) -> Result<()> {
     result.inspect_err(|error| syslog::send_warning(&format!("{error}: {json}")))
 }
 
-/// Returns whether this process is the hook of a container that requests no links. Such a container
-/// must start despite any failure, so `error` is then only logged to syslog.
+/// If this process is the hook of a container that requests no links, logs `error` to syslog and
+/// returns true. Such a container must start despite any failure.
 pub fn log_if_ignore_errors_env_is_set(error: &str) -> bool {
     let Ok(id) = std::env::var(HOOK_IGNORE_ERRORS_ENV_VAR) else {
         return false;
@@ -174,6 +177,7 @@ fn attach_requested_links(
     labels: &OciHookLabels<'_>,
     network: Option<&NetworkName>,
 ) -> Result<Vec<AttachOutcome>> {
+    // Build one request for each link that a label or a device asks for.
     let mut networks = starting.devices.clone();
     if let Some(network) = network {
         networks.push(network.to_string());
@@ -185,9 +189,14 @@ fn attach_requested_links(
     let mut requests = labels.build_attach_requests(ctx, &target)?;
     requests.extend(labels.build_device_network_requests(ctx, &target, &networks)?);
 
-    let attach = |offer: &ServicesAndPorts| {
+    let attach = |services_and_ports: &ServicesAndPorts| {
         let mut requests = requests.clone();
-        labels::add_services_and_ports_to_requests(ctx, offer, starting, &mut requests)?;
+        labels::add_services_and_ports_to_requests(
+            ctx,
+            services_and_ports,
+            starting,
+            &mut requests,
+        )?;
         let wants_links = !requests.is_empty() || !labels.lists.is_empty();
         if !wants_links && starting.is_new && !ctx.registry()?.target_has_attachments(&target)? {
             return Ok(Vec::new());
@@ -195,6 +204,7 @@ fn attach_requested_links(
         start_hook::attach_starting_container(ctx, &target, requests)
     };
 
+    // Attach the links. Unless the labelled ports are required, retry without them if they fail.
     let container_labels = &starting.container.labels;
     let needs_ports = container_labels.has_services_or_ports()
         && (starting.is_docker() || container_labels.is_annotation(PUBLISH_LABEL));

@@ -26,8 +26,9 @@ use netpipe_spec::{IfName, NetworkName, NetworkSpec, subnets_overlap};
 use netpipe_sys::netns::Netns;
 use netpipe_tenants::services::allocate::retry_after_reclaiming_addresses;
 
-/// Chooses a container's addresses, preferring those that Docker `offered`. `conflicts` counts the
-/// earlier attempts that lost their address to another container.
+/// Chooses a container's addresses, preferring those that Docker `offered`. Skips an offered
+/// address of a family that the network lacks. `conflicts` counts the earlier attempts that lost
+/// their address to another container.
 pub fn pick_offered_or_free_ips_with_gc(
     driver: &DockerDriver,
     ctx: &Context,
@@ -40,22 +41,23 @@ pub fn pick_offered_or_free_ips_with_gc(
     let mut chosen = Vec::new();
     for offered_address in offered {
         let ip = offered_address.ip();
-        let containing = spec.subnets.iter().find(|subnet| subnet.contains(ip));
-        let same_family = spec
+        let containing_subnet = spec.subnets.iter().find(|subnet| subnet.contains(ip));
+        let same_family_subnet = spec
             .subnets
             .iter()
             .find(|subnet| subnet.is_ipv4() == ip.is_ipv4());
-        let Some(subnet) = containing.or(same_family) else {
+        let Some(subnet) = containing_subnet.or(same_family_subnet) else {
             continue;
         };
 
-        // Keep Docker's address if it is free. Never replace an address that the user requested.
+        // Keep Docker's address if it is free. If it is taken, and the user is known to have
+        // requested it, fail instead of replacing it.
         let is_excluded = pool::is_gateway_or_excluded(spec, ip);
-        if containing.is_some() && !is_excluded && !registry.is_address_used(name, ip)? {
+        if containing_subnet.is_some() && !is_excluded && !registry.is_address_used(name, ip)? {
             chosen.extend(IpNetwork::new(ip, subnet.prefix()));
             continue;
         }
-        if containing.is_some() && is_requested_static_ip(driver, ctx, name, ip) {
+        if containing_subnet.is_some() && is_requested_static_ip(driver, ctx, name, ip) {
             let hint = format!("see `netpipe ip list {name}`, and specify another address");
             return Err(
                 Error::conflict(format!("{ip} is in use in network `{name}`")).with_hint(hint),
@@ -67,9 +69,10 @@ pub fn pick_offered_or_free_ips_with_gc(
             ..spec.clone()
         };
         let pool = AddressPool {
-            // Allocate from the top, leaving the low addresses to each host's Docker IPAM and to
-            // static addresses.
-            from_top: containing.is_some() || ctx.records.is_awaiting_hosts_after_restore()?,
+            // If Docker allocates from the same subnet, allocate from the top, leaving the low
+            // addresses to each host's Docker IPAM and to static addresses.
+            from_top: containing_subnet.is_some()
+                || ctx.records.is_awaiting_hosts_after_restore()?,
             ..AddressPool::new(name, &spec, &[])
         };
         chosen.extend(retry_after_reclaiming_addresses(ctx, name, &[], || {
@@ -96,8 +99,8 @@ pub fn wildcard_address_per_family(spec: &NetworkSpec) -> Vec<IpNetwork> {
     .collect()
 }
 
-/// Returns whether a container has requested `ip` as its static address. Returns false while Docker
-/// is starting and cannot be queried.
+/// Returns whether a container has requested `ip` as its static address. Returns false if Docker
+/// cannot be queried, as during its start.
 fn is_requested_static_ip(
     driver: &DockerDriver,
     ctx: &Context,
@@ -115,8 +118,9 @@ fn is_requested_static_ip(
 }
 
 /// Returns Docker's IPv4 address if the container can keep it as a second address, so that the
-/// address shown by Docker's API works on this host. An IPv6 address is never kept, because the
-/// kernel could choose it as the source for other hosts.
+/// address shown by Docker's API works on this host. That requires a routed network, and an address
+/// outside the tenant's subnets. An IPv6 address is never kept, because the kernel could choose it
+/// as the source for other hosts.
 pub fn docker_address_to_keep(
     ctx: &Context,
     spec: &NetworkSpec,
@@ -158,6 +162,7 @@ pub fn replace_docker_ips_with_recorded(
     let dev = link.name.parse()?;
     let local_address = record.engine_local_address();
 
+    // Plan a swap for each recorded address that the link lacks.
     let mut steps = Vec::new();
     let mut replacements = Vec::new();
     for recorded_ip in &record.addresses {

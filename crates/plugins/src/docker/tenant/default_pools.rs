@@ -23,12 +23,13 @@ const BUILTIN_IPV4_POOLS: [(&str, u8); 5] = [
     ("192.168.0.0/16", 20),
 ];
 
-/// The base-2 logarithm of the number of subnets that are examined per pool. No host has 4,096
-/// networks.
+/// The base-2 logarithm of the number of subnets that are examined per pool. A host is assumed to
+/// have fewer than 4,096 networks.
 const MAX_SUBNET_BITS: u8 = 12;
 
-/// Returns whether Docker, not the user, chose `subnet`. `other_pending` is the number of networks
-/// that Docker is creating concurrently, whose subnets are unknown.
+/// Guesses whether Docker, not the user, chose `subnet`: true if Docker would have picked that
+/// subnet itself. `other_pending` is the number of other networks that Docker is creating
+/// concurrently, whose subnets are unknown.
 pub(super) fn is_subnet_chosen_by_docker(
     ctx: &Context,
     subnet: IpNetwork,
@@ -41,19 +42,19 @@ pub(super) fn is_subnet_chosen_by_docker(
     // Docker skips subnets that overlap the host's addresses, routes or nameservers.
     let (addresses, routes) =
         links::list_addresses_and_routes(&mut ctx.open_host_netlink()?, subnet.is_ipv6())?;
-    let mut used = Vec::from_iter(addresses.iter().map(|address| address.ip));
+    let mut used_subnets = Vec::from_iter(addresses.iter().map(|address| address.ip));
     let routes = routes.iter().filter(|route| !route.is_default());
-    used.extend(routes.map(|route| route.destination));
+    used_subnets.extend(routes.map(|route| route.destination));
     let resolv_text = procfile::read("/etc/resolv.conf").unwrap_or_default();
-    used.extend(
+    used_subnets.extend(
         resolv_conf::parse_nameservers(&resolv_text)
             .into_iter()
             .map(IpNetwork::from),
     );
 
-    // It also skips the subnets of its other networks.
+    // Docker also skips the subnets of its other networks.
     let recorded = ctx.registry()?.docker_networks()?.into_iter();
-    used.extend(
+    used_subnets.extend(
         recorded
             .flat_map(|network| network.declaration)
             .flat_map(|declaration| declaration.pools),
@@ -61,12 +62,12 @@ pub(super) fn is_subnet_chosen_by_docker(
     let listed = engine
         .list_docker_networks(None, &ctx.interrupt)?
         .into_iter();
-    used.extend(listed.flatten().flat_map(|network| network.subnets));
+    used_subnets.extend(listed.flatten().flat_map(|network| network.subnets));
 
     Ok(is_among_first_free_subnets(
         subnet,
         &pools,
-        &used,
+        &used_subnets,
         other_pending + 1,
     ))
 }
@@ -107,7 +108,7 @@ fn derive_ula_prefix(engine_id: &str) -> std::net::Ipv6Addr {
 }
 
 /// Returns whether `subnet` is one of the first `count` subnets of `pools` that overlap nothing in
-/// `used`.
+/// `used`. `subnet` itself always counts as free.
 fn is_among_first_free_subnets(
     subnet: IpNetwork,
     pools: &[(IpNetwork, u8)],
@@ -124,23 +125,26 @@ fn is_among_first_free_subnets(
         .any(|candidate| candidate == subnet)
 }
 
-/// Returns the first subnets with prefix length `size` in `pool`.
-fn split_into_subnets(pool: IpNetwork, size: u8) -> impl Iterator<Item = IpNetwork> {
-    let count = 1_u32 << size.saturating_sub(pool.prefix()).min(MAX_SUBNET_BITS);
+/// Splits `pool` into subnets with `prefix_len`, up to the limit of `MAX_SUBNET_BITS`.
+fn split_into_subnets(pool: IpNetwork, prefix_len: u8) -> impl Iterator<Item = IpNetwork> {
+    let count = 1_u32
+        << prefix_len
+            .saturating_sub(pool.prefix())
+            .min(MAX_SUBNET_BITS);
     (0..count).filter_map(move |index| {
         let first = match pool {
             IpNetwork::V4(pool) => {
                 let offset =
-                    index.checked_shl(std::net::Ipv4Addr::BITS.checked_sub(size.into())?)?;
+                    index.checked_shl(std::net::Ipv4Addr::BITS.checked_sub(prefix_len.into())?)?;
                 std::net::Ipv4Addr::from_bits(pool.network().to_bits() | offset).into()
             }
             IpNetwork::V6(pool) => {
                 let offset = u128::from(index)
-                    .checked_shl(std::net::Ipv6Addr::BITS.checked_sub(size.into())?)?;
+                    .checked_shl(std::net::Ipv6Addr::BITS.checked_sub(prefix_len.into())?)?;
                 std::net::Ipv6Addr::from_bits(pool.network().to_bits() | offset).into()
             }
         };
-        IpNetwork::new(first, size).ok()
+        IpNetwork::new(first, prefix_len).ok()
     })
 }
 

@@ -82,8 +82,9 @@ fn record_declaration(
     records::write_network_record(ctx, &network)
 }
 
-/// Builds the declaration of a tenant's network from the subnets in `CreateNetwork`.
-/// `other_pending` is the number of other networks that Docker is creating concurrently.
+/// Builds the declaration of a tenant's network from the subnets in `CreateNetwork`, and takes over
+/// the tokens of the pools that netpipe's IPAM driver issued for them. `other_pending` is the
+/// number of other networks that Docker is creating concurrently.
 fn build_declaration_taking_pool_tokens(
     driver: &DockerDriver,
     ctx: &Context,
@@ -163,6 +164,8 @@ pub(super) fn create_or_join_network(
         return Ok(None);
     }
 
+    // On first use, get the network's name from Docker, and replace the placeholder `LINK`
+    // argument.
     if network.tenant_network_name().is_none() {
         let docker_networks = ctx
             .connect_engine()?
@@ -183,6 +186,7 @@ pub(super) fn create_or_join_network(
     };
     let spec = docker_declared::create_or_join_network(ctx, &name, network)?;
 
+    // Record that the network's access lists or exit have now been applied once.
     let is_first_with_lists = |declaration: &TenantNetworkDeclaration| {
         (!declaration.lists.is_empty() || declaration.exit.is_some()) && !declaration.has_had_lists
     };
@@ -240,7 +244,7 @@ pub fn join_new_and_delete_gone_networks(ctx: &Context) -> Result<Vec<Unrepaired
             .find(|docker_network| docker_network.id == network.id);
         match (docker_network, network.tenant_network_name()) {
             (Some(docker_network), None) => {
-                // Docker shows the same error at each start of a container.
+                // Only report the error: Docker also shows it at each start of a container.
                 if let Err(error) = create_or_join_network(ctx, &mut network) {
                     let name = escape_and_truncate(&docker_network.name);
                     let summary = format!("no container can start on the Docker network `{name}`");

@@ -26,6 +26,7 @@ pub const NETWORK_CREATION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Compose.
 const CONCURRENT_CREATION_WINDOW: Duration = Duration::from_secs(1);
 
+/// The tenant networks between their `GwAllocCheck` and their `CreateNetwork`.
 #[derive(Default)]
 pub struct PendingTenantNetworks {
     /// For each tenant network that Docker is creating, the time when the creation began.
@@ -35,13 +36,13 @@ pub struct PendingTenantNetworks {
 }
 
 impl PendingTenantNetworks {
-    /// Records that Docker has begun to create a network. If it has no `tenant` option, drops older
-    /// pending entries, whose creation must have failed. Otherwise the new network's pools would be
-    /// mistaken for a tenant's.
+    /// Records that Docker has begun to create a network. If it has no `tenant` option, drops the
+    /// pending entries older than `CONCURRENT_CREATION_WINDOW`, whose creation has presumably
+    /// failed. Otherwise the new network's pools would be mistaken for a tenant's.
     pub(in super::super) fn mark_creation_started(&self, options: &DockerNetworkOptions) {
         let mut start_times = lock_ignoring_poison(&self.start_times);
-        // Ignore mirrored networks: the agent creates them at any time, and their pools name their
-        // network.
+        // Ignore networks on a `net:` link, such as mirrors of netpipe's networks: the agent
+        // creates mirrors at any time, and their pools name their network.
         let is_mirror = options
             .link
             .as_ref()
@@ -65,8 +66,8 @@ impl PendingTenantNetworks {
         start_times.len()
     }
 
-    /// Chooses the gateway for a pending pool. A pool without a subnet gets a dummy address that no
-    /// other pending pool has.
+    /// Chooses the gateway for a pending pool: the `requested` address, or else the subnet's first
+    /// usable address. A pool without a subnet gets a dummy address that no other pending pool has.
     pub fn allocate_gateway(
         &self,
         pool: &DockerPool,
@@ -143,8 +144,8 @@ fn find_docker_network_by_pool_token(
         .find(has_pool))
 }
 
-/// Resolves a placeholder pool to the matching pool of the tenant's network; returns any other pool
-/// unchanged. With `may_create`, a missing network is created.
+/// Resolves a placeholder pool, which has only a token, to the matching pool of the tenant's
+/// network. Returns any other pool unchanged. With `may_create`, a missing network is created.
 pub fn resolve_or_create_pool_network(
     ctx: &Context,
     pool: &DockerPool,
