@@ -28,10 +28,12 @@ pub struct DnsAttachment {
     /// The container engine's name for the network. `None` if no engine has connected the
     /// attachment.
     pub(super) engine_network_name: Option<String>,
+    /// The host's link that the attachment is on, which need not be a bridge.
     pub(super) bridge: IfName,
     pub(super) segment: Option<SegmentId>,
     pub(super) addresses: Vec<IpNetwork>,
     gateways: Vec<IpAddr>,
+    /// Whether the attachment requests addresses by DHCP.
     has_leases: bool,
     /// The container's ID, if Podman or a CNI runtime has connected it.
     pub(super) plugin_id: Option<String>,
@@ -47,6 +49,8 @@ pub struct DnsAttachment {
     /// The attachment's own outbound access list. `None` means that the network's default applies.
     pub(super) outbound: Option<OutboundList>,
     foreign_subnets: ForeignSubnetCache,
+    /// Where to forward the container's other queries. `None` if the record names no DNS server of
+    /// the container or its engine.
     forward: Option<ForwardingTarget>,
     /// The DNS servers that the container was given with `--dns`.
     servers: Vec<IpAddr>,
@@ -76,7 +80,9 @@ impl Eq for ForeignSubnetCache {}
 /// Where to forward a container's queries for names that netpipe does not serve.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum ForwardingTarget {
+    /// DNS servers that are queried from inside the container's namespace.
     Servers(ServersQueriedInsideNetns),
+    /// The engine's DNS server, which is looked up in the container's resolv.conf.
     ResolvConf(EngineDnsServerLocator),
 }
 
@@ -265,7 +271,8 @@ impl ContainerDnsAttachments {
     }
 
     /// Returns the container's own DNS servers, or its engine's, with the namespace from which to
-    /// query them.
+    /// query them. Returns `None` if there are none, or if they are the engine's and would reveal
+    /// another tenant's names.
     pub fn netns_upstreams(&self) -> Option<ServersQueriedInsideNetns> {
         let upstreams = self.links.iter().find_map(|link| link.netns_upstreams())?;
         let bypasses_engine = self.has_custom_dns_servers() && !upstreams.uses_docker_dns();
@@ -285,7 +292,7 @@ impl ContainerDnsAttachments {
         )
     }
 
-    /// Returns the subnets of the container's non-netpipe networks, with any engine. With
+    /// Returns the IPv4 subnets of the container's non-netpipe networks, with any engine. With
     /// `include_netpipe`, adds the subnets of its netpipe networks.
     pub(super) fn read_connected_subnets(&self, include_netpipe: bool) -> Vec<IpNetwork> {
         let mut subnets = self.read_foreign_subnets_in_netns(self.netns_upstreams());
@@ -295,6 +302,8 @@ impl ContainerDnsAttachments {
         subnets
     }
 
+    /// Returns the IPv4 subnets of the interfaces that have no address known to netpipe.
+    /// `upstreams` only serves to enter the container's namespace; without it, the result is empty.
     fn read_foreign_subnets_in_netns(
         &self,
         upstreams: Option<ServersQueriedInsideNetns>,

@@ -127,6 +127,8 @@ impl NameTablesByTenant {
         }
     }
 
+    /// Applies `change` to a tenant's table, creating the table first and dropping it if it ends up
+    /// empty.
     fn update_tenant_table(&mut self, tenant: &TenantName, change: impl FnOnce(&mut NameTable)) {
         let entry = self.tenants.entry(tenant.clone());
         let names = entry.or_insert_with(|| NameTable::new_for_tenant(tenant.clone()));

@@ -15,7 +15,9 @@ use netpipe_sys::netns::Netns;
 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct EndpointStateFile {
+    /// The path of the sandbox's network namespace.
     pub path: PathBuf,
+    /// The cookie of that namespace.
     pub cookie: u64,
     /// The endpoint's attachment and the container's DNS settings. `None` until
     /// [`DockerEndpointFiles::write_attachment`] is called.
@@ -39,6 +41,8 @@ impl DockerEndpointFiles {
         }
     }
 
+    /// Returns the path of an endpoint's state file, or `None` if the ID is not safe as a file
+    /// name.
     fn file_path(&self, endpoint: &str) -> Option<PathBuf> {
         const MAX_ID_LEN: usize = 128;
         is_valid_name(endpoint, MAX_ID_LEN, "", "-_").then(|| self.directory.join(endpoint))
@@ -100,6 +104,7 @@ impl DockerEndpointFiles {
         }
     }
 
+    /// Deletes an endpoint's state file and, if there was one, notifies the DNS server.
     pub fn remove(&self, endpoint: &str) {
         let Some(path) = self.file_path(endpoint) else {
             return;

@@ -9,13 +9,16 @@ const AGENT_ABSENCE_GRACE_PERIOD: Duration = Duration::from_secs(4);
 
 #[derive(Debug, Default, Clone)]
 pub struct HostLiveness {
+    /// The name of this host.
     host: String,
+    /// The hosts whose agent currently has a key.
     agents: BTreeSet<String>,
     /// The hosts whose agent's key has recently disappeared, each with the time of the
     /// disappearance.
     absent_since: BTreeMap<String, Instant>,
-    /// When this host's own agent key appeared. `None` means that the store is not shared or has
-    /// let all leases expire, so a missing key says nothing about its host.
+    /// When this host's own agent key appeared. `None` while that key is missing: the store is then
+    /// probably not shared or has let all leases expire, so a missing key says nothing about its
+    /// host.
     own_key_since: Option<Instant>,
 }
 
@@ -59,6 +62,8 @@ impl HostLiveness {
             .min()
     }
 
+    /// Returns whether a host's agent has had no key for the grace period. No host is dead until
+    /// this host's own key has existed for that long.
     pub fn is_dead(&self, host: &str, now: Instant) -> bool {
         let is_over = |since: &Instant| *since + AGENT_ABSENCE_GRACE_PERIOD <= now;
         self.own_key_since.as_ref().is_some_and(is_over)

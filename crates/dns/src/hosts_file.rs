@@ -20,6 +20,7 @@ pub struct HostsFileCache {
     version: Option<FileChangeStamp>,
     /// The addresses of each name, keyed by the name in lower case.
     addresses: HashMap<String, Vec<IpAddr>>,
+    /// The first name of each address.
     names: HashMap<IpAddr, String>,
 }
 

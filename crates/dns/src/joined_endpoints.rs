@@ -20,6 +20,7 @@ pub(crate) const MAX_REMEMBERED_STOPPED: usize = 256;
 
 /// A message to the DNS server that a container's attachments have changed.
 pub struct ContainerChangeNotice {
+    /// The cookie of the container's network namespace.
     pub cookie: u64,
     /// Receives whether netpipe's DNS server now listens in the container. `None` if no reply is
     /// needed.
@@ -35,6 +36,7 @@ struct JoinedEndpointsState {
     /// endpoint ID.
     recently_left: BoundedMap<String, u64>,
     containers: AttachmentsByNetns,
+    /// The channel to the DNS server. `None` until the server has subscribed.
     server: Option<UnboundedSender<ContainerChangeNotice>>,
 }
 

@@ -89,6 +89,7 @@ enum Section {
 
 const SECTIONS: [Section; 3] = [Section::Answer, Section::Authority, Section::Additional];
 
+/// A record's section and type, and the position of the whole record in the message.
 #[derive(Debug)]
 struct ResourceRecordSpan {
     section: Section,
@@ -211,6 +212,8 @@ pub(super) fn encode_name(name: &str) -> Option<Vec<u8>> {
     (bytes.len() <= MAX_NAME_BYTES).then_some(bytes)
 }
 
+/// Encodes a header. `counts` are the numbers of questions, answers, authority records and
+/// additional records.
 fn encode_header(id: u16, flags: u16, counts: [usize; 4]) -> Vec<u8> {
     let counts = counts.map(|count| u16::try_from(count).unwrap_or(u16::MAX));
     let words = [id, flags].into_iter().chain(counts);
@@ -230,6 +233,8 @@ pub(super) fn build_header_only_response(query: &[u8], code: u16) -> Option<Vec<
 }
 
 impl<'m> DnsMessage<'m> {
+    /// Parses a message. Returns `None` unless it has exactly one question, which is complete and
+    /// uncompressed. A malformed record ends the list of records.
     pub fn parse(bytes: &'m [u8]) -> Option<Self> {
         let question_count = read_u16(bytes, QUESTION_COUNT_OFFSET)?;
         let question_end = find_name_end(bytes, HEADER_BYTES, false)? + QUESTION_FIXED_BYTES;
@@ -247,6 +252,7 @@ impl<'m> DnsMessage<'m> {
         Some(message)
     }
 
+    /// Fills `records`. Returns `None` at the first record that is malformed or cut off.
     fn parse_records(&mut self) -> Option<()> {
         for (section, count_offset) in SECTIONS.into_iter().zip(RECORD_COUNT_OFFSETS) {
             for _ in 0..read_u16(self.bytes, count_offset)? {
@@ -290,6 +296,7 @@ impl<'m> DnsMessage<'m> {
         self.u16_at(FLAGS_OFFSET)
     }
 
+    /// Returns whether any of `flags` is set.
     fn has_flag(&self, flags: u16) -> bool {
         self.flags() & flags != 0
     }
@@ -483,6 +490,8 @@ impl<'m> DnsMessage<'m> {
             // The header holds only the lowest four bits of the response code.
             let extended_code = (code >> 4) as u8;
             let dnssec_ok = query_opt[OPT_FLAGS_OFFSET] & DNSSEC_OK_BIT;
+            // The OPT record's bytes: the root name, the type, the UDP size, the extended code, the
+            // version, the flags, and a data length of 0.
             [
                 0,
                 0,
@@ -559,7 +568,8 @@ impl<'m> DnsMessage<'m> {
     }
 
     /// Adapts a response to this query's client: sets the query's ID and its spelling of the name,
-    /// and truncates to the size that the client accepts.
+    /// and truncates to the size that the client accepts. Returns `None` if `answer` is not for the
+    /// same question.
     pub fn adapt_response_to_query(&self, answer: &[u8], by_tcp: bool) -> Option<Vec<u8>> {
         let answer = DnsMessage::parse(answer).filter(|answer| answer.has_same_question(self))?;
         let max_size = match (by_tcp, self.opt_record_without_options()) {
@@ -586,20 +596,26 @@ impl<'m> DnsMessage<'m> {
     fn truncated_copy(&self, max_size: usize) -> Vec<u8> {
         let opt = self.opt_record_without_options();
         let max_size = max_size - opt.map_or(0, |opt| opt.len());
-        let needed = self
+        let needed_count = self
             .records
             .partition_point(|record| record.section != Section::Additional);
-        let fitting = self.records[..needed].partition_point(|record| record.span.end <= max_size);
-        let kept = &self.records[..fitting];
-        let answers = kept.partition_point(|record| record.section == Section::Answer);
+        let fitting_count =
+            self.records[..needed_count].partition_point(|record| record.span.end <= max_size);
+        let kept = &self.records[..fitting_count];
+        let answer_count = kept.partition_point(|record| record.section == Section::Answer);
 
-        let flags = if fitting < needed || !self.is_complete {
+        let flags = if fitting_count < needed_count || !self.is_complete {
             self.flags() | flag::TRUNCATED
         } else {
             self.flags()
         };
 
-        let counts = [1, answers, fitting - answers, opt.iter().len()];
+        let counts = [
+            1,
+            answer_count,
+            fitting_count - answer_count,
+            opt.iter().len(),
+        ];
         let mut bytes = encode_header(self.id(), flags, counts);
         bytes.extend(
             &self.bytes[HEADER_BYTES..kept.last().map_or(self.question_end, |last| last.span.end)],

@@ -26,7 +26,7 @@ pub struct NameOwnerHistory(Arc<Mutex<NameOwnerState>>);
 const PROJECT_CLAIM_TTL: Duration = Duration::from_mins(15);
 
 /// The history of name owners, and the sets of owners that still have containers. The lines of
-/// those owners are never evicted.
+/// those owners are evicted only at the history's hard limit.
 #[derive(Default)]
 struct NameOwnerState {
     lines: PersistentLineSet,
@@ -110,6 +110,8 @@ impl NameOwnerHistory {
             .add_or_remove(edit, &owner, record.owner.clone());
     }
 
+    /// Records that a Compose project has a service of this name, whose container may not have
+    /// started yet, and keeps the project's lines from being evicted for a while.
     pub fn record_compose_service(&self, project: &str, service: &str) {
         let name = service.to_ascii_lowercase();
         let mut state = lock_ignoring_poison(&self.0);

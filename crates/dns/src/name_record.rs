@@ -25,7 +25,7 @@ pub struct NameRecord {
     pub is_service: bool,
     #[serde(skip)]
     pub(super) interface: InterfaceHashesAndMetric,
-    /// The segment of the interface, with all of the interface's addresses.
+    /// The layer 2 segment of the interface, with all of the interface's addresses.
     #[serde(skip)]
     pub(super) segment: Option<Arc<(SegmentId, Vec<IpNetwork>)>>,
     /// The target's own name in its original case, if that has capital letters.

@@ -47,6 +47,7 @@ pub struct NameTable {
     networks_by_engine_name: MultiMap<String, String>,
     /// This host's attachments, by address.
     clients: MultiMap<IpAddr, LocalClient>,
+    /// The layer 2 segments on which this host has attachments.
     local_segments: MultiMap<SegmentId, ()>,
     /// The addresses on which netpipe's DNS server listens, each with its bridge.
     pub servers: Vec<(IfName, IpNetwork)>,
@@ -56,8 +57,10 @@ pub struct NameTable {
 /// the client's address, so extra addresses gain no extra quota.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ClientQuotaKey {
+    /// The host itself, which sends from one of the DNS server's addresses.
     Host,
-    /// A container on one of this host's bridges or routers, by the hash of its tenant and target.
+    /// A container on this host, by the hash of its tenant and target. For a query to a listener
+    /// inside the container, by its netns cookie.
     Container(u64),
     /// All other clients in a tenant's subnets together, such as the machines of a VLAN, by the
     /// hash of the tenant.
@@ -72,8 +75,10 @@ pub enum ClientQuotaKey {
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct LocalClient {
     link: IfName,
+    /// Whether the attachment is in a VLAN of its link.
     is_tagged: bool,
     quota_key: ClientQuotaKey,
+    /// Whether the attachment is in an engine's internal network.
     is_internal: bool,
     /// The cookie of the container's network namespace. `None` until Docker has reported it.
     cookie: Option<u64>,
@@ -133,6 +138,8 @@ impl NameTable {
         record: &AttachmentRecord,
         host: &str,
     ) {
+        // If the attachment is a veth pair to another target, that target gets a name too, but none
+        // of this target's aliases.
         if let Some(mut peer) = record.peer_view() {
             peer.aliases.clear();
             peer.service = None;
@@ -179,6 +186,8 @@ impl NameTable {
         }
     }
 
+    /// Adds or removes a record for each pair of one of the interface's addresses and one of its
+    /// names.
     fn add_or_remove_interface_names(
         &mut self,
         edit: MapEditKind,
@@ -302,7 +311,7 @@ impl NameTable {
 
     /// Returns the record for a reverse lookup of `address`. Skips records that are in the client's
     /// subnet but on another segment. Among the rest, prefers a container's own name to an alias,
-    /// and then the first by host and name.
+    /// and then the first by host and name. Looks for a service if no container has the address.
     pub fn reverse_lookup(
         &self,
         address: IpAddr,
@@ -376,8 +385,8 @@ impl NameTable {
             .or_else(|| joined.netns_cookie(client.endpoint.as_ref()?))
     }
 
-    /// Returns the addresses of the local containers that can reach netpipe's DNS server on their
-    /// bridge.
+    /// Returns the addresses of the local containers. Outside a tenant, only those that can reach
+    /// netpipe's DNS server on their bridge count.
     pub fn local_client_addresses(&self) -> impl Iterator<Item = IpAddr> {
         self.clients
             .0
@@ -423,9 +432,9 @@ impl NameTable {
             .collect()
     }
 
-    /// Returns the records of a name, or `None` if it is unknown. If the name has an address in the
-    /// client's network, returns only that network's records: another network may be unreachable,
-    /// or belong to another project.
+    /// Returns the records of a name, or `None` if it is unknown. A service takes precedence over
+    /// containers. If a container's name has an address in the client's network, returns only that
+    /// network's records: another network may be unreachable, or belong to another project.
     pub fn find(&self, name: &str, client_subnet: Option<IpNetwork>) -> Option<Vec<&NameRecord>> {
         let name = name.trim_end_matches('.').to_ascii_lowercase();
         if let Some(service) = self.find_service_records(&name) {

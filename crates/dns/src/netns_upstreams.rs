@@ -49,7 +49,9 @@ fn is_docker_dns_listening(pid: u32) -> bool {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EngineDnsServerLocator {
     file: ResolvConfLocation,
+    /// The container's ID.
     id: String,
+    /// The cookie of the container's network namespace.
     cookie: u64,
     /// Caches the engine's server once it has been looked up. The lookup may be slow, because the
     /// container controls the size of its resolv.conf and of its socket list.
@@ -61,6 +63,7 @@ enum ResolvConfLocation {
     /// The directory in which the engine keeps its descriptions of containers, which name the
     /// resolv.conf.
     Described(PathBuf),
+    /// The path of the resolv.conf, from the attachment's record.
     Recorded(PathBuf),
 }
 
@@ -113,7 +116,9 @@ fn netns_path_of_pid(pid: u32) -> PathBuf {
 /// A container's network namespace, and the DNS servers to query from inside it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServersQueriedInsideNetns {
+    /// The path of the namespace.
     pub(super) path: PathBuf,
+    /// The cookie that the namespace at `path` must have.
     pub(super) cookie: u64,
     pub servers: Vec<IpAddr>,
     /// Caches the UDP and TCP ports of Docker's DNS server, because the container controls how many
@@ -124,7 +129,7 @@ pub struct ServersQueriedInsideNetns {
 impl ServersQueriedInsideNetns {
     /// Returns the upstream servers for an attachment, if its record names a namespace. In a Docker
     /// container that is Docker's DNS server, which forwards to the container's `--dns` servers
-    /// itself.
+    /// itself. Any other container needs `--dns` servers, or the result is `None`.
     pub(super) fn from_record(record: &AttachmentRecord) -> Option<Self> {
         let dns = record.dns.as_deref();
         let cookie = record.netns_cookie;

@@ -14,8 +14,10 @@ use netpipe_tenants::access::desired::{AllowedDnsAnswer, ResolvedIpOrCnameTarget
 #[derive(Debug, Clone)]
 pub struct AttachmentWithOutboundList {
     pub tenant: TenantName,
+    /// The attachment's own addresses.
     pub clients: Vec<IpAddr>,
     pub list: OutboundList,
+    /// Whether the attachment's network is internal, without access to the outside.
     is_internal: bool,
 }
 
@@ -98,7 +100,8 @@ pub struct OutboundDnsPolicy {
     pub attachments: Vec<AttachmentWithOutboundList>,
     /// Whether the container has an attachment without an outbound list that may reach the outside.
     has_open_link: bool,
-    /// The tenant whose exit the container's queries must take, if any.
+    /// The tenant whose exit (its address or link for outbound traffic) the container's queries
+    /// must take, if any.
     pub exit_tenant: Option<TenantName>,
 }
 

@@ -39,7 +39,7 @@ impl PersistentLineSet {
         if let Err(error) = &read_result {
             tracing::warn!(%error, "cannot read `{}`, so earlier names are unknown", file.display());
         }
-        let mut lines = Self {
+        let mut set = Self {
             file,
             is_unreadable: read_result.is_err(),
             ..Self::default()
@@ -47,14 +47,13 @@ impl PersistentLineSet {
 
         let bytes = read_result.ok().flatten().unwrap_or_default();
         for line in String::from_utf8_lossy(&bytes).split_inclusive('\n') {
-            lines.lines_in_file += 1;
-            lines.is_torn = !line.ends_with('\n');
+            set.lines_in_file += 1;
+            set.is_torn = !line.ends_with('\n');
             // Normalise the line ending: an editor may have left out the last newline.
-            lines
-                .lines
+            set.lines
                 .insert(format!("{}\n", line.trim_end()), (), HARD_MAX_LINES);
         }
-        lines
+        set
     }
 
     /// Adds a line, or marks it as the newest. If the file cannot be written, the line is only kept
@@ -84,6 +83,8 @@ impl PersistentLineSet {
         }
     }
 
+    /// Appends `line` to the file, or rewrites the file from memory if most of its lines are
+    /// evicted.
     fn append_or_compact_file(&mut self, line: &str) -> Result<()> {
         self.lines_in_file += 1;
         let is_mostly_evicted = self.lines_in_file > 2 * self.lines.len().max(SOFT_MAX_LINES);

@@ -23,6 +23,7 @@ pub struct DnsQueryHistory {
     /// The names that an outbound list has refused, or logged in watch mode, each with its number
     /// of queries.
     pub refused: BoundedMap<DnsAlias, u64>,
+    /// Each answered address, paired with a name that resolved to it.
     pub resolved: BoundedMap<(IpAddr, DnsAlias), ()>,
     /// The `refused` names that a resolver built by appending a search domain to a name without a
     /// dot.
@@ -86,7 +87,7 @@ impl DnsQueryHistory {
         // For a refused name without a dot, such as `nas`, keep the expansion instead:
         // `nas.example.com` is the entry that the list needs.
         let is_bare = is_refused && !name.contains('.');
-        let mut is_original = true;
+        let mut is_not_expansion = true;
         for earlier in &self.recent {
             let (long, short_is_bare) =
                 if is_search_domain_expansion(name, &earlier.name, host_search_domains) {
@@ -100,14 +101,14 @@ impl DnsQueryHistory {
             if short_is_bare {
                 self.searched.insert(alias, (), MAX_REFUSED_NAMES);
             } else if long == name {
-                is_original = false;
+                is_not_expansion = false;
             } else {
                 self.refused.remove(&alias);
             }
         }
 
         if is_refused
-            && is_original
+            && is_not_expansion
             && !is_bare
             && let Some(name) = parse_as_access_list_domain(name)
         {

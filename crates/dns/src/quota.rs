@@ -35,7 +35,9 @@ pub struct QuotaPermit<K: Hash + Eq + Copy> {
     active: Arc<Mutex<ActivePermits<K>>>,
     client: K,
     number: u64,
+    /// Completes when the permit is evicted.
     evicted: oneshot::Receiver<()>,
+    /// The permit's share of the total capacity. `None` while `acquire` waits for it.
     permit: Option<OwnedSemaphorePermit>,
 }
 

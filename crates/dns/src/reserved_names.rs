@@ -38,7 +38,7 @@ impl NeverForwardedNames {
         }
     }
 
-    /// Records a name that a client has resolved, both with and without its network suffix. An
+    /// Records a name that a client has resolved, both as it was queried and as `NAME.NETWORK`. An
     /// alias with a dot, such as `example.com`, is not recorded, so that it is public again once
     /// its container is removed.
     pub fn record_answered_name(&mut self, view: &NamesVisibleToClient<'_>, name: &str) {
@@ -103,6 +103,8 @@ impl NeverForwardedNames {
             || second_and_third_dots.any(is_search_expansion)
     }
 
+    /// Returns whether `name` has been answered before, or is in a tenant and looks like
+    /// `tasks.SERVICE`, the name of a service's backends.
     fn is_reserved_in_tenant(&self, names: &NameTable, name: &str) -> bool {
         let service = if names.tenant().is_some() {
             name.strip_prefix("tasks.")

@@ -67,6 +67,8 @@ pub struct QueryAddressesAndTransport {
     pub by_tcp: bool,
 }
 
+/// Decides how to handle the raw query `question`, given the names that its client may see. Rejects
+/// malformed and unsupported queries with an error response.
 pub fn answer_from_local_names(
     view: &NamesVisibleToClient<'_>,
     question: &[u8],
@@ -258,7 +260,7 @@ pub fn copy_as_type_a_query(query: &DnsMessage<'_>) -> Option<Vec<u8>> {
     (query.qtype() != TYPE_A).then(|| query.copy_with_qtype(TYPE_A))
 }
 
-/// Returns the names to which a response's CNAME, SRV and MX records lead the client.
+/// Returns the names to which a response's CNAME, SRV, MX, SVCB and HTTPS records lead the client.
 pub fn extract_cname_srv_mx_targets(response: &[u8]) -> Vec<String> {
     let Some(response) = DnsMessage::parse(response) else {
         return Vec::new();
@@ -356,6 +358,8 @@ struct FoundRecords {
     ttl: Option<u32>,
 }
 
+/// Looks `name` up as a reverse name, the probe name, a container or service, or `tasks.SERVICE`,
+/// in that order. Returns `None` if the name is unknown.
 fn find_local_address_or_ptr_records(
     view: &NamesVisibleToClient<'_>,
     name: &str,

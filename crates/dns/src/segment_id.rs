@@ -1,5 +1,5 @@
-//! Distinguishes segments that use the same subnet. Docker requests an address pool before it names
-//! the link, so two such segments may even belong to one network.
+//! Distinguishes layer 2 segments that use the same subnet. Docker requests an address pool before
+//! it names the link, so two such segments may even belong to one network.
 
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::segment::Segment;
@@ -34,8 +34,8 @@ impl SegmentId {
 
     /// Returns whether two attachments are certainly on different segments. Hosts may use different
     /// link names for one segment, and only some hosts may tag it, so a different name alone proves
-    /// nothing. The exception is `has_both`, which means that this host has a Docker network on
-    /// each of the two segments.
+    /// nothing. The exception is two Docker endpoints with `has_both`, which means that this host
+    /// has attachments on both segments.
     pub fn is_different_segment(&self, other: &Self, has_both: bool) -> bool {
         let a = &self.segment;
         let b = &other.segment;

@@ -12,9 +12,12 @@ use crate::name_owners::NameOwnerHistory;
 use crate::name_table::hash_to_u64;
 use crate::{ExcludedBackendHosts, HostLiveness, NameRecord, NameTable, NameTablesByTenant};
 
+/// One client's view of the names: those of its own networks, and of the networks that it can reach
+/// from them.
 pub struct NamesVisibleToClient<'v> {
     /// The client's networks, in the order in which they are searched.
     scopes: Vec<NetworkScope<'v>>,
+    /// The client's container. `None` if the client is known only by its address.
     container: Option<&'v ContainerDnsAttachments>,
     liveness: Option<&'v HostLiveness>,
     excluded_hosts: Option<&'v ExcludedBackendHosts>,
@@ -26,6 +29,7 @@ struct NetworkScope<'v> {
     names: &'v NameTable,
     /// The client's subnet or, in a tenant, its address.
     client_subnet: IpNetwork,
+    /// The client's attachment to this network. `None` if the client is known only by its address.
     link: Option<&'v DnsAttachment>,
     /// Whether the client also sees the names of other networks. A client in a tenant sees all of
     /// the tenant's networks. Any other client sees all networks without a tenant, if the host is
@@ -129,6 +133,7 @@ impl<'v> NetworkScope<'v> {
         })
     }
 
+    /// Keeps the records that the client may see and can reach. Returns `None` if none remains.
     fn filter_visible_records(
         &self,
         mut records: Vec<&'v NameRecord>,
@@ -204,8 +209,8 @@ impl<'v> NamesVisibleToClient<'v> {
         self
     }
 
-    /// Makes the view remember who has owned each name in the client's networks or Compose project,
-    /// so that such a name is not resolved to another owner's container.
+    /// Makes the view consult the history of who has owned each name in the client's networks or
+    /// Compose project, so that such a name is not resolved to another owner's container.
     #[must_use]
     pub fn with_name_owners(mut self, owners: &'v NameOwnerHistory) -> Self {
         self.owners = Some(owners);

@@ -54,6 +54,7 @@ impl DnsServer {
             return None;
         }
 
+        // Decide what to do with the query, and then do it.
         let mut action = self.choose_query_action(question, client_info, listener)?;
         let is_refused = match &action {
             QueryAction::CheckOutboundLists(filtered) => filtered.verdict == NamePolicyVerdict::No,
@@ -115,12 +116,15 @@ impl DnsServer {
         upstream_answer.or(local_answer)
     }
 
+    /// Looks the query up in netpipe's own names, and decides what remains to be done. Returns
+    /// `None` if the query gets no response.
     fn choose_query_action(
         &self,
         question: &[u8],
         client_info: QueryAddressesAndTransport,
         listener: &ListenerNetnsAndAddress,
     ) -> Option<QueryAction> {
+        // Identify the client, its outbound policy, and the names that it may see.
         let state = self.names.read_lock();
         let address = client_info.address;
         let names = state.names_for_tenant(listener.tenant())?;
@@ -293,9 +297,9 @@ impl DnsServer {
         crate::build_hosts_file_response(&hosts, query, client_info)
     }
 
-    /// Restricts `route` to the servers that can be queried from inside the tenant. An engine's DNS
-    /// server, or a server on the host, would pass the query on through the host's own route and
-    /// bypass the exit.
+    /// Restricts `route` to the servers that can be queried from inside the tenant, which has an
+    /// exit (its own address or link for outbound traffic). An engine's DNS server, or a server on
+    /// the host, would pass the query on through the host's own route and bypass the exit.
     fn forwarding_context_via_exit(
         &self,
         tenant: &TenantName,

@@ -35,6 +35,8 @@ const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(4);
 const MAX_RETRIES: u32 = 11;
 
 struct ContainerListener {
+    /// The descriptor that owns the nftables table which diverts Docker's DNS address, and its
+    /// entry in systemd's file descriptor store.
     table: (OwnedFd, StoredFdGuard),
     handle: ListenerHandle,
     /// The PID of the container's process whose exit is being watched, if any.
@@ -98,11 +100,13 @@ pub(super) async fn maintain_listeners(
             continue;
         }
 
+        // Start or stop the listener.
         let container = server.names.read_lock().container_by_netns_cookie(cookie);
         let outcome = start_or_stop_listener(server, listeners, cookie, find_upstream()).await;
         let is_listening = matches!(outcome, Ok(true));
 
-        // Keep the other name servers of a client whose queries netpipe does not forward.
+        // Without a listener, hide the other name servers in the container's resolv.conf. Keep them
+        // for a client whose queries netpipe does not forward.
         let hides_other_servers = || {
             !is_listening
                 && NamesVisibleToClient::for_container(&server.names.read_lock(), &container)
@@ -119,6 +123,7 @@ pub(super) async fn maintain_listeners(
             let _ = reply.send(is_listening);
         }
 
+        // Retry after an error, or while the container's resolv.conf may still be written.
         let is_settled =
             is_listening || (outcome.is_ok() && container.managed_resolv_conf().is_none());
         if !is_settled && attempt < MAX_RETRIES {
@@ -197,6 +202,7 @@ async fn stop_listener(
             .map(|listener| listener.table),
         delay,
     );
+    // The stored descriptors of a container are named `c`, the cookie in hex, and `/`.
     close_unused_inherited_sockets(&format!("c{cookie:x}/"));
     Ok(())
 }

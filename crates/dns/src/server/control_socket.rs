@@ -24,7 +24,7 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The maximum size of a control request, in bytes.
 const MAX_REQUEST_BYTES: u64 = 16 << 10;
 
-/// Binds the control socket, with permissions that let only root use it.
+/// Binds the control socket, with permissions that let only its owner use it.
 pub(super) fn bind(path: &Path) -> io::Result<OwnedFd> {
     let _ = fs::remove_file(path);
     let listener = UnixListener::bind(path)?;

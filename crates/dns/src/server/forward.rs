@@ -56,7 +56,8 @@ pub struct ClientUpstreamRoute {
     pub router: Option<ServersQueriedInsideNetns>,
 }
 
-/// Which upstream servers get a query. Docker's server is queried before the host's.
+/// Which upstream servers get a query. `docker` means the servers that are queried inside the
+/// client's namespace: its engine's, or its `--dns` servers. They are queried before the host's.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct UpstreamSelection {
     docker: bool,
@@ -103,6 +104,7 @@ impl Drop for InFlightWaiter<'_> {
 }
 
 pub struct DnsForwarder {
+    /// Limits the sockets that each client's queries have open to upstream servers.
     sockets: PerClientQuota<ClientQuotaKey>,
     in_flight: InFlightQueryMap,
     /// The host's DNS servers that have timed out, and when they did.
@@ -118,8 +120,8 @@ impl DnsForwarder {
         }
     }
 
-    /// Returns the response of Docker's DNS server in the client's namespace, or else of the host's
-    /// servers.
+    /// Returns the best response of the servers in the client's namespace and, if the client may
+    /// use them, of the host's servers.
     pub async fn forward(
         &self,
         query: &DnsMessage<'_>,
@@ -131,7 +133,8 @@ impl DnsForwarder {
         response.map(|(_, answer)| answer)
     }
 
-    /// Returns the response of Docker's DNS server if the name is one of Docker's own.
+    /// Returns the response of the DNS server in the client's namespace, usually Docker's, if that
+    /// server knows the name. The host's servers are not queried.
     pub async fn query_docker_dns(
         &self,
         query: &DnsMessage<'_>,
@@ -184,6 +187,8 @@ impl DnsForwarder {
         timeout(SHORT_DOCKER_LOOKUP_TIMEOUT, lookup).await.ok()?
     }
 
+    /// Forwards `query`, or waits for the response to the client's identical query that is already
+    /// in flight.
     async fn forward_deduplicated(
         &self,
         query: &DnsMessage<'_>,
@@ -223,6 +228,7 @@ impl DnsForwarder {
             None
         };
 
+        // List the servers in the order in which they are tried.
         let mut servers = Vec::new();
         if let Some(upstreams) = netns_upstreams {
             for ip in &upstreams.servers {
@@ -483,6 +489,8 @@ impl ForwardingAttempt<'_> {
     ) -> ResponseFuture<'a> {
         Box::pin(async move {
             let (&first, others) = servers.split_first()?;
+            // A server that probably will not answer gets only a short head start, and is not
+            // waited for once a later server has responded.
             let is_cut_off = self.uses_exit || (self.is_docker_cut_off && first.netns.is_some());
             let (head_start, deadline) =
                 if is_cut_off || self.forwarder.is_server_unresponsive(first) {

@@ -86,6 +86,7 @@ impl HostListeners {
 
         replace_active_warnings("bridges", self.failures.clone())
             .inspect(|text| tracing::warn!("{text}"));
+        // `h` is the prefix of the names under which the host's sockets are stored.
         close_unused_inherited_sockets("h");
         self.update_redirect_table(server);
         for address in started {

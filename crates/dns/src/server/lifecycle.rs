@@ -13,7 +13,7 @@ use netpipe_sys::{watch, watchdog};
 
 /// Runs `serve` on a new thread, so that the main thread stays in the host's namespace: /proc shows
 /// a process in the namespace of its main thread. The agent watches the main thread for signs of
-/// life, so the runtime wakes that thread regularly.
+/// life, so the runtime wakes that thread regularly. Returns `None` if `serve` panics.
 pub(super) fn run_on_thread_with_heartbeats<T: Send>(
     runtime: Runtime,
     serve: impl Future<Output = T> + Send,

@@ -63,13 +63,16 @@ struct DnsServer {
     names: NameCache,
     query_quota: PerClientQuota<crate::ClientQuotaKey>,
     connection_quota: PerClientQuota<crate::ClientQuotaKey>,
+    /// The host's /etc/hosts.
     hosts: std::sync::Mutex<crate::HostsFileCache>,
     forwarder: DnsForwarder,
     /// The namespace of each tenant's router in which the server listens.
     routers: std::sync::Mutex<BTreeMap<TenantName, ServersQueriedInsideNetns>>,
     fallbacks: FallbackDnsBlockSymlinkDir,
+    /// The names that must not be forwarded to public servers.
     reserved: std::sync::Mutex<NeverForwardedNames>,
     resolv_conf_updater: std::sync::Mutex<ResolvConfUpdater>,
+    /// The response to the `Identity` control request.
     identity: Vec<u8>,
     /// The channel for the control requests that end the process: stop, restart and retire.
     shutdown_requests: mpsc::Sender<DnsControlRequest>,
@@ -130,6 +133,7 @@ pub fn run_dns_server(
 
     spawn_link_change_forwarder(events, change_sender);
 
+    // Build the server, and run it until it is asked to stop or is no longer needed.
     let server = Arc::new(DnsServer {
         resolved_ips_writer: ResolvedIpsNftWriter::new(settings.clone()),
         histories: DnsQueryHistories::default(),
@@ -305,6 +309,7 @@ impl DnsServer {
         listeners.needs_retry()
     }
 
+    /// Updates the resolv.conf of this host's containers to the current listen addresses.
     fn update_resolv_confs(&self) {
         let mut updater = lock_ignoring_poison(&self.resolv_conf_updater);
         let (servers, containers, joined) = {

@@ -33,8 +33,8 @@ use netpipe_tenants::mesh;
 /// How long a query waits for the store before it is answered from the cache.
 const QUERY_STORE_SYNC_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// How long the Docker driver waits for the store, to learn whether netpipe's DNS server listens in
-/// a container.
+/// How long to wait for the store when the latest records are needed, for example when the Docker
+/// driver must learn whether netpipe's DNS server listens in a container.
 const STORE_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The minimum interval between store reads that are triggered by unknown clients and refused
@@ -56,6 +56,7 @@ pub struct NameCache {
     last_sync: Arc<Mutex<Option<Instant>>>,
     /// When the local copy was last read. `None` while all names come from the cache.
     last_copy_read: Mutex<Option<Instant>>,
+    /// When the state directory was last checked for a known outage.
     outage_checked: Mutex<Instant>,
 }
 
@@ -192,6 +193,7 @@ impl CachedNamesAndAttachments {
             self.owners.record_attachment_names(edit, record);
 
             let is_local = record.owner.host == self.host && record.boot_id == self.boot;
+            // Remember the last owner of each tenant address that is now free on this host.
             for (tenant, ip) in record.tenant_addresses() {
                 let key = (tenant.clone(), ip);
                 let is_freed = matches!(edit, MapEditKind::Remove)
@@ -205,6 +207,7 @@ impl CachedNamesAndAttachments {
                 }
             }
 
+            // Track this host's containers, and count those that Docker has not yet reported.
             if is_local && !record.awaits_engine_move() {
                 self.containers.add_or_remove_record(edit, record);
                 self.joined.notify_container_changed(record.netns_cookie);
@@ -288,7 +291,8 @@ impl CachedNamesAndAttachments {
             .iter_prefix(&prefix)
             .filter_map(|(key, _)| keys::parse_agent_key_host(key));
 
-        // Carry over the state that does not come from the records, and notify all listeners.
+        // Carry over the liveness, the listen addresses and the notification handles, and report
+        // the tenants and containers as changed.
         let mut state = write_lock(shared);
         new_state.liveness = state.liveness.clone();
         new_state
@@ -402,7 +406,8 @@ impl NameCache {
             .await;
     }
 
-    /// Waits until the names include the records that have just been written.
+    /// Waits until the names include the records that have just been written, but for at most
+    /// `STORE_CATCH_UP_TIMEOUT`.
     pub async fn wait_for_latest_records(&self) {
         self.reload_from_copy_or_cache(Duration::ZERO).await;
         if !self.cache.is_store_unresponsive() {
@@ -411,6 +416,8 @@ impl NameCache {
         }
     }
 
+    /// While the store is unavailable, reads the local copy unless the last read is younger than
+    /// `max_age`. Once the store is back, returns to the cache's records.
     async fn reload_from_copy_or_cache(&self, max_age: Duration) {
         let requested_at = Instant::now();
         if let Some(remote) = &self.settings.remote
@@ -465,8 +472,9 @@ impl NameCache {
         state.replace_local_attachments(&saved.local_attachments);
     }
 
-    /// Returns whether `client` is an address of the host, an attachment or the tenant. Refreshes
-    /// the names first if it is not, because its record may be newer than the cache.
+    /// Returns whether `client` is an address of the host or of an attachment. In a known tenant,
+    /// every client counts. If the address has no attachment, refreshes the names first, because
+    /// its record may be newer than the cache.
     pub async fn refresh_and_check_client_known(
         &self,
         tenant: Option<&TenantName>,

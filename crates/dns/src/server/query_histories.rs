@@ -84,6 +84,7 @@ impl DnsQueryHistories {
         });
     }
 
+    /// Applies `edit` to the history of each attachment in `policy`.
     pub(super) fn update_client_histories(
         &self,
         state: &CachedNamesAndAttachments,

@@ -156,6 +156,8 @@ fn find_nameserver_for_container(
         .map(|(_, server)| server.ip())
 }
 
+/// Replaces each `nameserver` line that has one of the `former` addresses with a line for
+/// `nameserver`.
 fn replace_nameservers_in_text(
     text: &str,
     former: &BTreeSet<IpAddr>,

@@ -1,4 +1,6 @@
-//! Answers a query for an external name from a container that has an outbound access list.
+//! Answers a query for an external name from a container that has an outbound access list. A
+//! referral is a name to which an allowed name's answer has pointed, such as a CNAME's target. The
+//! container may resolve that name too.
 
 use std::net::IpAddr;
 
@@ -97,6 +99,7 @@ impl DnsServer {
             Some(crate::build_blocked_name_response(query, may_exist))
         };
 
+        // Decide whether the name may be resolved at all.
         let query_kind = crate::classify_query_by_record_type(query);
         let (domains, is_referred) = self.find_allowing_domains(policy, name).await;
         let verdict = if is_referred {
@@ -131,6 +134,7 @@ impl DnsServer {
             return refuse(may_exist);
         }
 
+        // Allow the answer's addresses, and its targets as referrals, in each attachment's router.
         let targets = crate::response::extract_cname_srv_mx_targets(&answer);
         // Renew the referral too, so that a client that queries only the referred name may keep
         // resolving it.
@@ -158,9 +162,10 @@ impl DnsServer {
         let state = self.names.read_lock();
         // In watch mode, log every name that exists: a program may need to resolve a name to which
         // it never connects.
-        let is_needed = policy.has_watch_mode_list()
+        let logs_as_refused = policy.has_watch_mode_list()
             && DnsMessage::parse(&answer).is_some_and(|message| message.is_noerror());
-        self.histories.record_query(&state, policy, name, is_needed);
+        self.histories
+            .record_query(&state, policy, name, logs_as_refused);
         self.histories
             .update_client_histories(&state, policy, |history| {
                 history.record_response(name, &targets, &addresses);

@@ -124,9 +124,11 @@ pub(super) async fn maintain_listeners(server: &Arc<DnsServer>) {
             failure.is_some()
         });
         if server.names.read_lock().has_networks {
+            // `r` is the prefix of the names under which the routers' sockets are stored.
             close_unused_inherited_sockets("r");
         }
 
+        // Wait for a change to the networks or the namespaces, or for the next retry.
         let files_changed = async {
             match &routers.watch {
                 Some(watch) => watch.wait_for_changed_tenants().await,
@@ -170,6 +172,7 @@ impl RouterListeners {
             return Ok(());
         }
 
+        // Open the router's namespace. A missing router is not an error.
         let watch = match &mut self.watch {
             Some(watch) => watch,
             slot => slot.insert(NetnsDirWatcher::start(server)?),
@@ -186,6 +189,8 @@ impl RouterListeners {
             .or_fail_with(|| "cannot inspect the router".into())?
             .st_ino;
 
+        // Keep the listeners only if the router is still the same namespace, and add the missing
+        // ones.
         let same_router = previous.filter(|router| router.inode == inode);
         let mut gateways = same_router
             .map(|router| router.gateways)

@@ -112,6 +112,7 @@ impl DnsServer {
         is_local.then(|| names.quota_key_for(client))
     }
 
+    /// Answers UDP queries until the server shuts down, taking the clients in turn.
     async fn serve_udp(
         self: &Arc<Self>,
         socket: Arc<UdpSocket>,
@@ -144,6 +145,7 @@ impl DnsServer {
                     server: location.address,
                     by_tcp: false,
                 };
+                // Hold a receiver until the query is answered, so that a shutdown waits for it.
                 let unanswered = self.is_shutting_down.subscribe();
                 tasks.spawn(async move {
                     let _unanswered = unanswered;
@@ -284,6 +286,7 @@ impl DnsServer {
             io::Result::Ok(())
         };
 
+        // After a normal end, let the connection close in the orderly way.
         tokio::try_join!(read, write)?;
         Ok(setsockopt(&stream, sockopt::Linger, &linger(0))?)
     }

@@ -59,7 +59,8 @@ impl UpstreamServer<'_> {
     }
 
     /// Queries the server as the host would, whichever transport the client used: over UDP, and
-    /// over TCP for messages that UDP cannot carry.
+    /// over TCP if a message is too large for UDP, the server refuses UDP, or the host's options
+    /// demand TCP.
     async fn query_with_tcp_fallback(
         self,
         query: &DnsMessage<'_>,
