@@ -1,5 +1,5 @@
 //! Reconciles attachments with their DHCP leases, and the firewall rules that a bridge's
-//! attachments share.
+//! attachments share. Drift is a difference between an object's record and the host.
 
 use std::collections::BTreeSet;
 
@@ -71,12 +71,13 @@ fn is_drift_from_dhcp_release(record: &AttachmentRecord, drift: &[Drift]) -> boo
             .all(|item| is_released_lease(item) || is_consequence(item))
 }
 
+/// Turns an attachment's drift into a diff. The first item of `drift` decides the remedy.
 fn drift_to_diff_with_remedy(record: &AttachmentRecord, drift: &[Drift]) -> ObjectDiff {
-    let at_either_end = drift.iter().map(|item| match item {
+    let drift_at_either_end = drift.iter().map(|item| match item {
         Drift::Peer(peer_drift) => &**peer_drift,
         local_drift => local_drift,
     });
-    let remedy = match at_either_end.clone().next() {
+    let remedy = match drift_at_either_end.clone().next() {
         Some(Drift::Stopped(name)) => Some(DriftRemedy::Start(name.clone())),
         Some(Drift::TargetGone(_)) => Some(DriftRemedy::Prune),
         Some(Drift::TargetUnreadable(_)) => Some(DriftRemedy::Unknown),
@@ -92,7 +93,7 @@ fn drift_to_diff_with_remedy(record: &AttachmentRecord, drift: &[Drift]) -> Obje
         lines: drift.iter().map(ToString::to_string).collect(),
         remedy,
         rebuild: needs_new_link(record, drift),
-        restarted: at_either_end
+        restarted: drift_at_either_end
             .clone()
             .any(|item| *item == Drift::NewNamespace),
         may_be_intentional: !drift.is_empty()
@@ -188,6 +189,7 @@ impl ReconciledObject for AttachmentObject {
             watch_keys.push(WatchKey::Routing);
         }
 
+        // Watch the target at each end of the link.
         let both_ends = [Some(record.clone()), record.peer_view()];
         for end in both_ends.into_iter().flatten() {
             let target = end.owner.target;

@@ -20,7 +20,8 @@ pub(super) struct SnoopingAndConntrackObject {
     pub repairs: bool,
 }
 
-/// Returns the bridges that filter VLANs or still have multicast snooping on.
+/// Returns the bridges that filter VLANs, and netpipe's bridges on which multicast snooping is
+/// still on and could cut ports off.
 fn list_snooping_or_vlan_bridges(ctx: &Context) -> Result<Vec<IfName>> {
     let mut bridges = links::list(&mut ctx.open_host_netlink()?)?;
     bridges.retain(|link| link.vlan_filtering || disable_mcast_snooping_step(link).is_some());
@@ -31,8 +32,8 @@ fn list_snooping_or_vlan_bridges(ctx: &Context) -> Result<Vec<IfName>> {
 }
 
 impl SnoopingAndConntrackObject {
-    /// Returns the object for the agent, if the host has a bridge that filters VLANs or has
-    /// snooping on.
+    /// Returns the object for the agent, if the host has a bridge that filters VLANs or whose
+    /// snooping must be turned off.
     pub fn new_if_needed(ctx: &Context) -> Result<Option<Self>> {
         let is_needed = !list_snooping_or_vlan_bridges(ctx)?.is_empty();
         Ok(is_needed.then_some(Self { repairs: true }))

@@ -1,5 +1,6 @@
-//! Reconciles the claims of Compose services. The claimed bridges and tunnels have separate
-//! records, and are reconciled separately.
+//! Reconciles the claims of Compose services, which record the bridges, networks and tunnels that a
+//! service uses. The claimed bridges and tunnels have separate records, and are reconciled
+//! separately.
 
 use serde_json::{Value, json};
 

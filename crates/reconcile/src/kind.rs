@@ -32,8 +32,8 @@ pub enum ObjectKind {
     /// The fabric's hub namespace and transport links. Its rules stop containers from sending with
     /// the host's address, so it is repaired before NAT.
     Hub,
-    /// The host's NAT. Its rules block tenants' routers from the host's services, so it is repaired
-    /// before the routers.
+    /// The host's NAT, and what the host needs as a member of tenants' networks. NAT's rules block
+    /// tenants' routers from the host's services, so it is repaired before the routers.
     Nat,
     /// The router of a tenant, with the routes to its containers.
     Router,
@@ -153,8 +153,9 @@ impl ObjectKind {
         matches!(self, Claim | Tunnel | Attachment | Port | Route)
     }
 
-    /// Removes the objects of this kind that have netpipe's owner mark but no record. Objects that
-    /// containers still use are only removed with `force`.
+    /// Removes the objects of this kind that have netpipe's owner mark but no record, or that
+    /// nothing needs. `Bridge` also covers attachments' links, firewall rules and addresses.
+    /// Objects that containers still use are only removed with `force`.
     pub(super) fn remove_orphans(
         self,
         ctx: &Context,

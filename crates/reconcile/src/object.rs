@@ -101,6 +101,7 @@ pub enum WatchKey {
     /// The host's addresses, routes and tunnel peers. Unlike `Routing`, this omits the forwarding
     /// sysctls, which the kernel reports for every new link.
     Routes,
+    /// The host's firewall rules.
     Firewall,
     /// The nftables rules in the network namespace with this cookie.
     FirewallOf(u64),
@@ -202,6 +203,7 @@ impl ObjectDiff {
         }
     }
 
+    /// Replaces the remedy, unless `remedy` is `None`.
     pub(super) fn with_remedy(self, remedy: Option<DriftRemedy>) -> Self {
         let remedy = remedy.or(self.remedy);
         Self { remedy, ..self }

@@ -1,6 +1,7 @@
 //! Removes orphans: links, bridges, firewall rules and addresses that have netpipe's owner mark but
-//! no record. Each is checked twice, the second time under the lock that `attach` holds, so that
-//! nothing is removed while an `attach` is creating it.
+//! no record. The owner mark is a text in the kernel, such as a link's alias, by which netpipe
+//! recognises its objects. The records are checked again under the lock that `attach` holds, so
+//! that nothing is removed while an `attach` is creating it.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashSet};
@@ -73,6 +74,7 @@ impl RecordedLinks {
         })
     }
 
+    /// Returns whether a record owns the link that has this name and alias.
     pub fn contains(&self, name: &IfName, alias: &str) -> bool {
         // If a NIC's record cannot be read, only the beginning of its owner mark is known.
         let (mark, _) = alias.rsplit_once(OLD_NAME_SEPARATOR).unwrap_or((alias, ""));
@@ -89,7 +91,7 @@ fn sort_children_first(mut links: Vec<Link>) -> Vec<Link> {
 }
 
 /// Removes the links that have netpipe's owner mark but no record, and unused automatic bridges,
-/// VLANs and shims.
+/// VLANs and shims. Without `force`, keeps a veth whose other end is in another namespace.
 pub fn remove_orphan_links(ctx: &Context, force: bool, report: &mut PruneReport) -> Result<()> {
     let mut netlink = ctx.open_host_netlink()?;
     let links = sort_children_first(links::list(&mut netlink)?);
@@ -121,6 +123,7 @@ pub fn remove_orphan_links(ctx: &Context, force: bool, report: &mut PruneReport)
             Some(owner) if !recorded_links.contains(&name, alias) => Some(owner),
             _ => None,
         };
+        // Act according to the kind of link that the owner mark names.
         let removed = if *alias == auto_bridge_mark {
             candidate.delete_unused_bridge(&mut netlink)
         } else if *alias == auto_vlan_mark {
@@ -185,6 +188,7 @@ impl<'a> OrphanCandidate<'a> {
         Self { ctx, name, mark }
     }
 
+    /// Locks the target that `owner`, the `TARGET/IFNAME` part of the owner mark, names.
     pub fn lock_target(&self, owner: &str) -> Result<TargetLock> {
         let target = parse_target_from_mark(self.name, self.mark, owner)?;
         self.ctx.lock_target(&target)
@@ -481,11 +485,11 @@ fn bridge_has_attachments(
 pub fn free_orphan_addresses(ctx: &Context, report: &mut PruneReport) -> Result<()> {
     let registry = ctx.registry()?;
     let broken = registry.attachments()?.unreadable.into_iter();
-    let mut kept: HashSet<AttachmentId> = broken.filter_map(|record| record.owner).collect();
+    let mut kept_owners: HashSet<AttachmentId> = broken.filter_map(|record| record.owner).collect();
     for stray in stray_links::find_all(ctx)? {
         warn_orphan_kept_while_in_use(ctx, &stray.display_name());
         if let Some(owner) = stray.owner {
-            kept.insert(owner);
+            kept_owners.insert(owner);
         }
     }
 
@@ -512,7 +516,9 @@ pub fn free_orphan_addresses(ctx: &Context, report: &mut PruneReport) -> Result<
             );
         }
 
-        let may_free = |owner: &AttachmentId| owner.host == ctx.host && !kept.contains(owner);
+        // Free the address of a local attachment, if the attachment has no record.
+        let may_free =
+            |owner: &AttachmentId| owner.host == ctx.host && !kept_owners.contains(owner);
         let Some(owner) = address_record.owner.filter(may_free) else {
             continue;
         };

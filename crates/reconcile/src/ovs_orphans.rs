@@ -21,7 +21,7 @@ use netpipe_sys::ovsdb::{self, OvsBridgeRow, OvsPortRow, OvsdbClient};
 pub fn remove_orphans_in_all_ovsdbs(
     ctx: &Context,
     force: bool,
-    pruned: &mut PruneReport,
+    report: &mut PruneReport,
 ) -> Result<()> {
     let records = ctx.registry()?.attachments()?.records;
     let recorded_dbs = records.into_iter().filter_map(|record| record.ovs_db);
@@ -32,8 +32,8 @@ pub fn remove_orphans_in_all_ovsdbs(
 
     for db in databases {
         ctx.interrupt.fail_if_interrupted()?;
-        if let Err(error) = remove_orphans_in_ovsdb(ctx, &db, force, pruned) {
-            pruned.errors.push(error);
+        if let Err(error) = remove_orphans_in_ovsdb(ctx, &db, force, report) {
+            report.errors.push(error);
         }
     }
     Ok(())
@@ -43,7 +43,7 @@ fn remove_orphans_in_ovsdb(
     ctx: &Context,
     db: &OvsdbRemote,
     force: bool,
-    pruned: &mut PruneReport,
+    report: &mut PruneReport,
 ) -> Result<()> {
     let bridges = ovsdb::list_bridges(&mut OvsdbClient::connect(db, &ctx.interrupt)?)?;
     let mut netlink = ctx.open_host_netlink()?;
@@ -53,6 +53,7 @@ fn remove_orphans_in_ovsdb(
     let mark_prefix = format_owner_mark(Some(store), &format!("{}/", ctx.host));
 
     for bridge in &bridges {
+        // Remove this host's ports that have no record.
         for port in bridge.ports_except_local() {
             ctx.interrupt.fail_if_interrupted()?;
             let (Some(alias), Ok(name)) = (port.owner_mark(), port.name.parse::<IfName>()) else {
@@ -76,9 +77,10 @@ fn remove_orphans_in_ovsdb(
             let removed = remove_port_if_unrecorded(&candidate, owner, &mut netlink, db, bridge);
             let bridge_name = escape_and_truncate(&bridge.name);
             let message = format!("port {name} of {bridge_name}: removed, it has no record");
-            pruned.add_outcome(message, removed);
+            report.add_outcome(message, removed);
         }
 
+        // Then remove the bridge itself, if it was created automatically and is unused.
         if let (Some(alias), Ok(name)) = (bridge.owner_mark(), bridge.name.parse::<IfName>())
             && alias == auto_bridge_owner_mark(Some(store))
         {
@@ -88,7 +90,7 @@ fn remove_orphans_in_ovsdb(
                 db,
             );
             let message = format!("bridge {name} of Open vSwitch: removed, nothing uses it");
-            pruned.add_outcome(message, removed);
+            report.add_outcome(message, removed);
         }
     }
     Ok(())

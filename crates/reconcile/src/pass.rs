@@ -18,7 +18,8 @@ use netpipe_spec::Target;
 #[derive(Debug, Clone, Copy)]
 pub enum ReconcileScope<'a> {
     All,
-    /// Everything except containers' attachments, because their engines may not be running yet.
+    /// The host's own objects, for the boot. Leaves out containers' attachments, because their
+    /// engines may not be running yet, and also problems in the records.
     Host,
     /// One target's attachments, with their bridges, routers and NAT.
     Target(&'a Target),
@@ -68,7 +69,8 @@ pub fn compare_object_with_host(
     Ok(compared.unwrap_or_else(|error| ObjectDiff::from_lines(vec![error.to_string()])))
 }
 
-/// Compares one object, and repairs it if it differs and `repair` is set.
+/// Compares one object, and repairs it if it differs and `repair` is set. An unreadable record is
+/// never repaired.
 pub fn check_or_repair_object(
     ctx: &Context,
     checker: &mut DriftChecker<'_>,
@@ -152,6 +154,7 @@ fn list_objects_of_target(ctx: &Context, target: &Target) -> Result<ObjectsWithK
     let attachment_list = check::load_attachments_to_check(ctx, Some(target))?;
     let records = &attachment_list.records;
 
+    // A bridge's first watch key is its own link.
     let used_links = WatchKey::for_links(records.iter().map(|record| &record.link));
     let mut bridges = ObjectKind::Bridge.list_objects(ctx)?;
     bridges.retain(|object| {
@@ -283,9 +286,10 @@ fn repair_ports_and_bridges_again(
     Ok(())
 }
 
-/// Prunes all objects of this host, and removes orphans. An object whose state cannot be determined
-/// is kept. Without `force`, orphans that containers still use are kept too. `free_kept` frees the
-/// addresses that engines' drivers still reserve, and adds a report line for each.
+/// Prunes all objects of this host, and removes orphans, which have netpipe's owner mark but no
+/// record. An object whose state cannot be determined is kept. Without `force`, orphans that
+/// containers still use are kept too. `free_kept` frees the addresses that engines' drivers still
+/// reserve, and adds a report line for each.
 pub fn prune_objects_and_remove_orphans(
     ctx: &Context,
     force: bool,
@@ -293,34 +297,34 @@ pub fn prune_objects_and_remove_orphans(
     progress: impl Fn(usize, usize),
 ) -> Result<PruneReport> {
     migration::backfill_host_addresses(ctx)?;
-    let mut pruned = PruneReport::default();
+    let mut report = PruneReport::default();
 
     for kind in ObjectKind::ALL.into_iter().rev() {
         // Free the reserved addresses before pruning Compose claims, because an address keeps a
         // claim's network from being removed.
         if kind == ObjectKind::Claim {
-            let freed = free_kept(ctx, &mut pruned.actions);
+            let freed = free_kept(ctx, &mut report.actions);
             ctx.interrupt.fail_if_interrupted()?;
             if let Err(error) = freed {
-                pruned.errors.push(error);
+                report.errors.push(error);
             }
         }
         if kind.is_prunable() {
-            prune_objects_of_kind(ctx, kind, &progress, &mut pruned)?;
+            prune_objects_of_kind(ctx, kind, &progress, &mut report)?;
         }
         if kind == ObjectKind::Attachment {
-            services::remove_services_without_backends(ctx, &mut pruned)?;
+            services::remove_services_without_backends(ctx, &mut report)?;
         }
-        kind.remove_orphans(ctx, force, &mut pruned)?;
+        kind.remove_orphans(ctx, force, &mut report)?;
     }
-    Ok(pruned)
+    Ok(report)
 }
 
 fn prune_objects_of_kind(
     ctx: &Context,
     kind: ObjectKind,
     progress: impl Fn(usize, usize),
-    pruned: &mut PruneReport,
+    report: &mut PruneReport,
 ) -> Result<()> {
     let objects = kind.list_objects(ctx)?;
     let total = objects.len();
@@ -348,15 +352,15 @@ fn prune_objects_of_kind(
                 if matches!(outcome, PruneOutcome::Released(_))
                     && let Some(owner) = owner
                 {
-                    pruned.released.push(owner);
+                    report.released.push(owner);
                 }
-                pruned.actions.push(format!("{label}: {outcome}"));
+                report.actions.push(format!("{label}: {outcome}"));
             }
             Err(error) => {
                 if error.kind() == netpipe_base::ErrorKind::Unreachable {
                     unreachable_engines.insert(engine);
                 }
-                pruned.errors.push(Error::with_prefix(error, &label));
+                report.errors.push(Error::with_prefix(error, &label));
             }
         }
     }

@@ -64,7 +64,7 @@ impl ReconciledObject for PortSecurityAttachments {
 }
 
 /// Removes the tables of ports that no longer exist.
-pub(super) fn remove_unused_tables(ctx: &Context, pruned: &mut PruneReport) -> Result<()> {
+pub(super) fn remove_unused_tables(ctx: &Context, report: &mut PruneReport) -> Result<()> {
     let mut host = ctx.open_host_netlink()?;
     for port in PortIngressTable::list_ports_with_table()
         .or_fail_with(|| "cannot list the tables of ports".into())?
@@ -72,7 +72,7 @@ pub(super) fn remove_unused_tables(ctx: &Context, pruned: &mut PruneReport) -> R
         if links::find(&mut host, &port)?.is_none() {
             let message = format!("rules for {port}: removed, the port no longer exists");
             let removed = run_step_without_rollback(ctx, &mut host, Step::DelUnusedPortTable(port));
-            pruned.add_outcome(message, removed.map(|()| true));
+            report.add_outcome(message, removed.map(|()| true));
         }
     }
     Ok(())

@@ -20,6 +20,7 @@ use netpipe_registry::keys;
 use netpipe_registry::record::{AddressRecord, AttachmentId};
 use netpipe_spec::IfName;
 
+/// Lists the problems in the records. If the store has lost changes, lists only that problem.
 pub(super) fn list_store_inconsistencies(ctx: &Context) -> Result<ReconciledObjects> {
     if ctx.records.is_store_behind()? {
         return Ok(box_as_reconciled_objects([Ok(StoreMissingChanges)]));
@@ -43,6 +44,8 @@ pub(super) fn list_store_inconsistencies(ctx: &Context) -> Result<ReconciledObje
     Ok(problems)
 }
 
+/// Returns the addresses whose record has several owners, or lacks a local attachment that uses the
+/// address.
 fn find_disputed_addresses(ctx: &Context) -> Result<Vec<DisputedAddress>> {
     let registry = ctx.registry()?;
     let journal_keys = ctx.records.journal_records().into_keys();
@@ -241,6 +244,7 @@ impl ReconciledObject for DisputedAddress {
             }
         }
 
+        // In a fabric, report the local attachments that lose the address.
         let mut evictions = Vec::new();
         for (AttachmentId { ifname, target, .. }, reason) in
             find_local_losers_of_ip_conflict(ctx, self)?
@@ -255,6 +259,7 @@ impl ReconciledObject for DisputedAddress {
             return Ok(ObjectDiff::from_lines(evictions));
         }
 
+        // Otherwise report the conflict. If a repair can do nothing more, the user must choose.
         let unlisted = self.unlisted_owner.as_ref().map(|owner| {
             let ifname = &owner.ifname;
             let target = &owner.target;
@@ -266,8 +271,9 @@ impl ReconciledObject for DisputedAddress {
                 .into_iter()
                 .collect(),
         );
-        let is_settled = self.unlisted_owner.is_none() && !has_unused_local_reservation(ctx, self)?;
-        Ok(diff.with_remedy(is_settled.then_some(DriftRemedy::ChooseAddressOwner)))
+        let needs_users_choice =
+            self.unlisted_owner.is_none() && !has_unused_local_reservation(ctx, self)?;
+        Ok(diff.with_remedy(needs_users_choice.then_some(DriftRemedy::ChooseAddressOwner)))
     }
 
     fn repair(&self, ctx: &Context, _diff: &ObjectDiff) -> Result<()> {

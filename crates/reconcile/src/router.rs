@@ -20,8 +20,8 @@ use netpipe_spec::{HOST_KEYWORD, NETNS_DIR, TenantExitSelector, TenantName};
 use netpipe_sys::netns::Netns;
 use netpipe_tenants::{ConvergeComponentId, ConvergeScope, access, host_member, lookup, nat};
 
-/// Lists two objects to check: the host's NAT, and the host's own membership in tenants' networks.
-/// Each is listed only if it is needed or has leftovers.
+/// Lists the host's NAT, and the host's own membership in tenants' networks, each only if it is
+/// needed or has leftovers. If NAT is needed, also lists the fabric-wide ports, if there are any.
 pub(super) fn list_nat_and_host_member_objects(ctx: &Context) -> Result<ReconciledObjects> {
     let is_needed = lookup::read_managed_networks(ctx)?.nat_config().is_needed();
     let has_nat = is_needed
@@ -51,7 +51,7 @@ pub(super) fn list_fabric_hub_objects(ctx: &Context) -> Result<ReconciledObjects
     ))
 }
 
-/// Lists the routers that networks need, and leftover routers without a network.
+/// Lists a router for each tenant that has a network, and leftover routers without a network.
 pub(super) fn list_router_objects(ctx: &Context) -> Result<ReconciledObjects> {
     let tenants = lookup::tenant_names_with_network_or_router(ctx)?.into_iter();
     Ok(box_as_reconciled_objects(
@@ -159,7 +159,7 @@ fn nat_watch_keys(ctx: &Context) -> Vec<WatchKey> {
     if nat::engine_isolation::has_non_engine_non_netpipe_bridge(ctx).unwrap_or(true) {
         keys.push(WatchKey::BridgePorts);
     }
-    // Watch the Open vSwitch database too, because its tunnels have no records.
+    // Watch the Open vSwitch database too, because its tunnels may have no records.
     if ctx.has_ovs() {
         keys.extend(WatchKey::for_ovsdb(ctx.ovsdb_address()));
     }
@@ -209,15 +209,15 @@ pub(super) fn netns_file_watch_keys(ctx: &Context, tenant: &TenantName) -> Vec<W
     Vec::from_iter(name.map(|name| WatchKey::File(Path::new(NETNS_DIR).join(name))))
 }
 
-/// Removes the routers of tenants without networks. In a fabric, also removes the routers of
-/// tenants without containers on this host.
+/// Removes the routers of tenants without networks. In a fabric, also removes the routers that this
+/// host no longer needs, usually because it has none of the tenant's containers.
 pub(super) fn remove_unused_routers(
     ctx: &Context,
     force: bool,
-    pruned: &mut PruneReport,
+    report: &mut PruneReport,
 ) -> Result<()> {
     // Remove unused fabric ports first, because a fabric port keeps its tenant's router alive.
-    fabric_ports::remove_ports_without_backends(ctx, pruned);
+    fabric_ports::remove_ports_without_backends(ctx, report);
 
     let routers = lookup::list_tenants_with_router(ctx)?;
     if routers.is_empty() {
@@ -248,21 +248,23 @@ pub(super) fn remove_unused_routers(
         };
         let result = netpipe_tenants::converge(ctx, ConvergeScope::UnusedRouter { tenant, force });
         let result = result.map_err(|error| error.with_prefix(&format!("router of {tenant}")));
-        pruned.add_outcome(format!("router of {tenant}: removed, {reason}"), result);
+        report.add_outcome(format!("router of {tenant}: removed, {reason}"), result);
     }
     Ok(())
 }
 
-pub(super) fn remove_unused_nat(ctx: &Context, pruned: &mut PruneReport) {
+/// Removes the host's NAT if no network needs it, and the host's member table if the host is in no
+/// tenant's network.
+pub(super) fn remove_unused_nat(ctx: &Context, report: &mut PruneReport) {
     let result = netpipe_tenants::converge(ctx, ConvergeScope::UnusedNat);
-    pruned.add_outcome("NAT: removed, no network needs it".into(), result);
+    report.add_outcome("NAT: removed, no network needs it".into(), result);
 
     if host_member::compare::list_host_attachments(ctx)
         .is_ok_and(|attachments| attachments.is_empty())
     {
         let result =
             netpipe_tenants::converge(ctx, ConvergeScope::Component(&ConvergeComponentId::Member));
-        pruned.add_outcome(
+        report.add_outcome(
             "table netpipe-host: removed, the host is no member".into(),
             result,
         );

@@ -87,7 +87,7 @@ impl ReconciledObject for MissingService {
 /// Removes the services that have no backend on any host, and frees their addresses.
 pub(super) fn remove_services_without_backends(
     ctx: &Context,
-    pruned: &mut PruneReport,
+    report: &mut PruneReport,
 ) -> Result<()> {
     let Some(registry) = ctx.records.up_to_date_registry()? else {
         return Ok(());
@@ -97,21 +97,21 @@ pub(super) fn remove_services_without_backends(
         return Ok(());
     }
 
-    match services::allocate::remove_unused_services(ctx, |_| true, &pruned.released) {
+    match services::allocate::remove_unused_services(ctx, |_| true, &report.released) {
         Ok(removed) => {
             for ((tenant, name), record) in removed {
                 let freed = join_with_commas(&record.addresses);
-                pruned.actions.push(format!(
+                report.actions.push(format!(
                     "service {name} of {tenant}: removed, it has no backends; freed {freed}"
                 ));
             }
         }
-        Err(error) => pruned.errors.push(error.with_prefix("services")),
+        Err(error) => report.errors.push(error.with_prefix("services")),
     }
 
     for (network, ip) in registry.free_orphan_service_addresses()? {
         let line = format!("address {ip} of {network}: freed, no service has it");
-        pruned.actions.push(line);
+        report.actions.push(line);
     }
     Ok(())
 }
