@@ -1,10 +1,11 @@
 //! Blocks traffic between a reused address and the hosts that still associate the address with its
 //! previous owner.
 //!
-//! A lagging host would apply the old container's access rules to the new container, and send the
-//! old container's clients to the new container. So this host's router drops all packets between
-//! the address and the lagging host until that host has applied the address's release.
-//! docs/design/access.md explains the design.
+//! A lagging host is a host of the fabric that has not yet applied the address's release from the
+//! store. Such a host would apply the old container's access rules to the new container, and send
+//! the old container's clients to the new container. So this host's router drops all packets
+//! between the address and the lagging host until that host has caught up. docs/design/access.md
+//! explains the design.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -31,7 +32,8 @@ use netpipe_store::Revision;
 const FIRST_REVISION: Revision = 1;
 
 /// Returns the previous owner of `ip`, and the store revision that a host must apply to learn of
-/// the address's release.
+/// the address's release. During a store outage, the revision is `Revision::MAX`, so every host
+/// counts as lagging. Returns `None` if no previous owner is on record.
 fn find_previous_owner_of_ip(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -126,13 +128,15 @@ pub fn describe_ips_cut_off_from_hosts(ctx: &Context) -> Result<Vec<String>> {
     let mut lines = Vec::new();
     let hosts = mesh::read_fabric_hosts(ctx)?.0;
 
-    for (tenant, blocked) in read_reused_ip_blocklist_file(ctx)? {
+    for (tenant, blocked_by_ip) in read_reused_ip_blocklist_file(ctx)? {
         for record in ctx
             .registry()?
             .find_attachments(&[AttachmentFilter::Tenant(&tenant)])?
         {
             let addresses = record.tenant_addresses();
-            for (ip, blocked_hosts) in addresses.filter_map(|(_, ip)| blocked.get_key_value(&ip)) {
+            for (ip, blocked_hosts) in
+                addresses.filter_map(|(_, ip)| blocked_by_ip.get_key_value(&ip))
+            {
                 for (name, (node, _)) in &hosts {
                     if blocked_hosts.contains_key(&node.number) {
                         lines.push(format!(
@@ -158,6 +162,7 @@ pub(crate) fn block_for_lagging_hosts(
         return Ok(false);
     }
 
+    // Find the lagging hosts for each address that the attachment did not already have.
     let mut new_blocks = Vec::new();
     for record in records {
         let kept_addresses = Vec::from_iter(
@@ -199,8 +204,9 @@ pub(crate) fn block_for_lagging_hosts(
     Ok(true)
 }
 
-/// Returns the numbers of the hosts that still associate `ip` with another owner than `record`. If
-/// this host lags too, first updates the services in its routers.
+/// Returns the numbers of the other hosts that may still associate `ip` with an owner other than
+/// `record`, and warns about those without an agent. If this host lags too, first updates the
+/// services in its routers.
 fn prepare_reuse_and_list_lagging_hosts(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -240,8 +246,9 @@ fn hosts_cut_off_from_ip_mut<'b>(
     addresses.entry(ip).or_default()
 }
 
-/// Unblocks each address of `record` that has returned to its previous owner. A container can only
-/// be recognised as the previous owner once the engine has reported the container's names.
+/// Unblocks each address of `record` that has returned to its previous owner, and returns whether
+/// the blocklist changed. A container can only be recognised as the previous owner once the engine
+/// has reported the container's names.
 pub(crate) fn unblock_ip_traffic_if_same_owner(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -277,6 +284,8 @@ pub(crate) fn unblock_ip_traffic_if_same_owner(
         return Ok(false);
     }
 
+    // During a store outage, the release records cannot be checked, so lift only the blocks that
+    // the outage caused.
     let stays_blocked =
         |cause: AddressReuseCause| ctx.records.is_offline() && cause == AddressReuseCause::Release;
     edit_blocklist_file_and_sync_routers(ctx, |blocklist| {
@@ -289,7 +298,7 @@ pub(crate) fn unblock_ip_traffic_if_same_owner(
 }
 
 /// Unblocks the hosts that have applied the release of a reused address, or have left the fabric.
-/// Returns whether anything changed.
+/// Returns whether anything changed. Does nothing unless up-to-date records are available.
 pub fn unblock_caught_up_hosts(ctx: &Context) -> Result<bool> {
     if read_reused_ip_blocklist_file(ctx)?.is_empty() {
         return Ok(false);
@@ -314,7 +323,7 @@ pub fn unblock_caught_up_hosts(ctx: &Context) -> Result<bool> {
 }
 
 /// Applies `edit` to the blocklist file, and then updates the nftables tables of the affected
-/// routers. Returns whether the blocklist changed.
+/// routers. Returns whether the blocklist changed, which is never the case in a dry run.
 fn edit_blocklist_file_and_sync_routers(
     ctx: &Context,
     edit: impl FnOnce(&mut BlockedHostsByReusedIp) -> Result<()>,

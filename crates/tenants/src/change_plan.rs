@@ -19,6 +19,7 @@ use netpipe_sys::sysctl;
 /// `None` means all networks.
 pub(crate) type NetworksWithFatalErrors<'a> = Option<&'a [NetworkName]>;
 
+/// One difference between the kernel and the desired state, with the steps that remove it.
 #[derive(Debug)]
 pub(crate) struct PlannedChange {
     /// A description of the difference for the user. `None` if the description of an earlier change
@@ -27,6 +28,7 @@ pub(crate) struct PlannedChange {
     /// The network whose bridge this change configures. `None` if the change is not to a network's
     /// bridge.
     pub(crate) network: Option<NetworkName>,
+    /// The steps to run, or the error that prevented planning them.
     pub(crate) steps: Result<Vec<Step>>,
 }
 
@@ -107,7 +109,7 @@ impl PlannedChange {
 }
 
 /// Returns the sysctls in `desired` that already have the desired value in this thread's network
-/// namespace. An optional sysctl that the kernel lacks counts as set.
+/// namespace. An optional sysctl that cannot be read counts as set.
 pub(crate) fn find_sysctls_already_set(
     desired: &BTreeSet<NetnsConfigObject>,
 ) -> BTreeSet<NetnsConfigObject> {
@@ -147,6 +149,7 @@ impl ConvergePlan {
         self.changes.is_empty()
     }
 
+    /// Returns whether the plan changes neither the kernel nor NAT's undo state file.
     pub(crate) fn has_nothing_to_apply(&self) -> bool {
         let [undo_state_before, undo_state_after] = &self.nat_undo_states;
         self.is_empty() && undo_state_before == undo_state_after
@@ -161,7 +164,8 @@ impl ConvergePlan {
         )
     }
 
-    /// Returns the shell commands that are equivalent to the plan's steps.
+    /// Returns the shell commands that are equivalent to the plan's steps. Omits changes that could
+    /// not be planned.
     pub fn into_shell_commands(self) -> Vec<String> {
         self.changes
             .into_iter()
@@ -201,8 +205,9 @@ impl ConvergePlan {
 }
 
 /// Writes the connections that `changes` make stale to the journal, and then runs the changes in
-/// order. If a change could not be planned, its error is returned after the other changes have run,
-/// or is only a warning if its network is not in `fatal_networks`.
+/// order, stopping at the first failed step. If a change could not be planned, its error is
+/// returned after the other changes have run, or is only a warning if the change is for a network
+/// that is not in `fatal_networks`.
 fn apply_with_flow_cleanup_journal(
     ctx: &Context,
     changes: Vec<PlannedChange>,

@@ -2,8 +2,9 @@
 //! the router's [connection limit](crate::router::connection_limit), but stays in the host's
 //! conntrack table for two minutes.
 //!
-//! Each tenant has a guaranteed rate. Connections above that rate use a part of the conntrack table
-//! that all tenants share, so a tenant is slowed down only when the shared part is full. A
+//! Each tenant has a guaranteed rate, which the host measures on the tenant's uplink (the veth pair
+//! from the tenant's router to the host). Connections above that rate use a part of the conntrack
+//! table that all tenants share, so a tenant is slowed down only when the shared part is full. A
 //! connection with the same addresses and ports as an earlier connection reuses the earlier entry,
 //! both in the table and in the shared quota.
 
@@ -50,6 +51,7 @@ impl ConntrackSizeAndTenantShares {
         size / 8
     }
 
+    /// Returns the two chains that enforce the rates, and the sets that the chains use.
     pub(super) fn build_chains_and_sets(&self) -> ([NftChain; 2], Vec<NftSet>) {
         let default_burst = Self::default_tenant_burst(self.size);
         let default_rate_set = NftSet::new_with_timeouts("rates", &[NftDataType::Link], None);

@@ -1,6 +1,9 @@
 //! Brings the hub, the host's NAT and the tenants' routers to the state that the records describe.
 //!
-//! Callers use [`plan_component_convergence`] and [`converge`]; nothing else changes a router.
+//! The hub is the namespace through which a fabric's hosts reach each other. A router is a tenant's
+//! network namespace, and an uplink is a router's veth pair to the host. Drift is a difference
+//! between the kernel and the records. Start at [`plan_component_convergence`] and [`converge`].
+//! Functions here that converge something return whether anything changed.
 //!
 //! Locks are taken in the order links, routes, services. The hub's rules are installed before any
 //! tunnel, and before NAT, which would otherwise let a container send with this host's address.
@@ -47,27 +50,25 @@ pub enum ConvergeComponentId {
     Router(TenantName),
 }
 
-/// Selects what `converge` updates. No lock is taken for a scope that affects neither a router nor
-/// NAT.
+/// Selects what `converge` updates.
 #[derive(Debug, Clone, Copy)]
 pub enum ConvergeScope<'a> {
-    /// Every component on the host. A failure in one tenant or network is only a warning.
+    /// Every component on the host. A failure in a tenant's router, or in planning a network's
+    /// bridge, is only a warning.
     Host,
+    /// One component.
     Component(&'a ConvergeComponentId),
     /// The existing routers and NAT, where a killed command that was removing networks may have
     /// left objects behind.
     Leftovers,
     /// A tenant's router, which is removed if nothing needs it. With `force`, a router without
     /// networks is removed even if containers are still attached.
-    UnusedRouter {
-        tenant: &'a TenantName,
-        force: bool,
-    },
+    UnusedRouter { tenant: &'a TenantName, force: bool },
     /// The host's NAT, which is removed if no network needs it.
     UnusedNat,
     /// The gateway that must exist before the requested attachment can be created.
     ForRequest(&'a AttachRequest),
-    /// The gateway and the published ports of a recorded attachment.
+    /// The gateway, access lists, services and published ports of a recorded attachment.
     ForRecord(&'a AttachmentRecord),
     /// The host's own addresses, routes, tunnels or forwarding have changed.
     HostRouting,
@@ -95,8 +96,9 @@ pub enum ConvergeScope<'a> {
     /// The services in all routers, after a host was drained or became unreachable, or after a
     /// service or a fabric-wide port was removed.
     Services,
-    /// The agent has seen these changes to a tenant in the store. Updating routes takes no lock,
-    /// updating names takes the routes lock, and updating backends takes the services lock.
+    /// The agent has seen these changes in the store to the mesh, which describes a tenant's
+    /// containers across the fabric. Updating routes takes no lock, updating names takes the routes
+    /// lock, and updating backends takes the services lock.
     Mesh(&'a TenantName, &'a [MeshChange]),
 }
 
@@ -106,6 +108,7 @@ pub enum ComparisonDepth {
     /// Compares only the nftables chains and sets that all attachments share. The attachments' own
     /// entries are compared only if the shared part differs.
     Skeleton,
+    /// Compares the attachments' own entries too.
     Full,
 }
 
@@ -234,6 +237,7 @@ fn converge_new_attachments(ctx: &Context, records: &[&AttachmentRecord]) -> Res
         create_missing_routers(ctx, records)?,
         converge_host_member_if_affected(ctx, records)?,
         address_reuse::block_for_lagging_hosts(ctx, records)?,
+        // `true`: the attachments are new, so their networks' default lists count too.
         access::converge_attachment_access_lists(ctx, records, true)?,
         services::sync_services_of_local_attachments(ctx, records)?,
         converge_port_forwards(ctx, records)?,
@@ -366,8 +370,9 @@ fn converge_tenant_routers_or_warn(ctx: &Context, tenants: BTreeSet<TenantName>)
     Ok(changed)
 }
 
-/// Removes a tenant's router if the tenant has no networks or, in a fabric, no containers on this
-/// host.
+/// Removes a tenant's router if the tenant has no networks or, in a fabric, if this host does not
+/// need the router. A router that still has containers is kept, unless the tenant has no networks
+/// and `force` is set.
 fn remove_router_if_unused(ctx: &Context, tenant: &TenantName, force: bool) -> Result<bool> {
     let managed_networks = lookup::read_managed_networks(ctx)?;
     if !managed_networks.tenants.contains_key(tenant) {
@@ -389,6 +394,7 @@ fn remove_router_if_unused(ctx: &Context, tenant: &TenantName, force: bool) -> R
         return Ok(false);
     }
 
+    // Plan as if the tenant and all its networks had been deleted.
     let networks = managed_networks.networks_of_tenant(tenant);
     let removed_networks =
         Vec::from_iter(networks.map(|(name, spec)| (name.clone(), spec.clone())));
@@ -419,6 +425,7 @@ fn remove_router_if_unused(ctx: &Context, tenant: &TenantName, force: bool) -> R
 /// Confirming an existing gateway takes only a few kernel requests, however many containers and
 /// tenants there are.
 fn ensure_gateway_for_request(ctx: &Context, request: &AttachRequest) -> Result<bool> {
+    // Without a network name, the request may still be for the bridge of a managed network.
     let registry = ctx.registry()?;
     let read_network = |name: &NetworkName| Some((name.clone(), registry.network(name).ok()??));
     let candidates = match &request.network {
@@ -514,6 +521,7 @@ fn converge_changed_networks(
     let [mut removed_networks, new_networks] =
         [before, after].map(|networks| Vec::from_iter(networks.iter().filter(is_managed).cloned()));
 
+    // Update the old tenant's router, or the host's NAT, if the networks have left it.
     let mut changed = false;
     let new_tenant = new_networks.first().map(|(_, spec)| &spec.tenant);
     if let Some((_, old)) = removed_networks.first()
@@ -528,6 +536,7 @@ fn converge_changed_networks(
         )?;
         removed_networks.clear();
     }
+    // Update the router or the NAT that has the networks now.
     if let Some(tenant) = new_tenant {
         let names = Vec::from_iter(new_networks.iter().map(|(name, _)| name.clone()));
         changed |= converge_nat_and_router(
@@ -597,6 +606,7 @@ fn converge_port_forwards(ctx: &Context, records: &[&AttachmentRecord]) -> Resul
     let published = ctx.registry()?.attachments_publishing_ports()?;
     let forwards = managed_networks.build_port_forwards(&published);
 
+    // Plan the routers' changes.
     let mut changes = Vec::new();
     for tenant in tenants.into_iter().flatten() {
         if records.iter().any(|record| record.has_fabric_ports()) {
@@ -614,6 +624,8 @@ fn converge_port_forwards(ctx: &Context, records: &[&AttachmentRecord]) -> Resul
         )?);
     }
 
+    // Update the sockets that reserve the ports on the host, and plan the DNAT for containers that
+    // reach a published port through the host's address.
     reservation_sockets::sync_sockets_with_published_ports(ctx, &published)?;
     if nft_diff::read_table(host_member::desired::TABLE_NAME, false)?.is_some() {
         changes.extend(host_member::compare::plan_host_gateway_dnat_changes(ctx, &[])?.changes);
@@ -635,8 +647,9 @@ fn converge_port_forwards(ctx: &Context, records: &[&AttachmentRecord]) -> Resul
     Ok(changed || nat_changed)
 }
 
-/// Converges the host's NAT and a tenant's router. `removed_networks` are networks whose links and
-/// bridges may still have to be deleted.
+/// Converges the host's NAT and, if `tenant` is given, that tenant's router. NAT is skipped if only
+/// its published ports or tunnels differ. `removed_networks` are networks whose links and bridges
+/// may still have to be deleted.
 fn converge_nat_and_router(
     ctx: &Context,
     tenant: Option<&TenantName>,
@@ -683,6 +696,7 @@ fn converge_nat_and_router(
         Some(name) => converge_router(name)? | converge_nat()?,
     };
 
+    // Release what the removed networks no longer need.
     uplink_addressing::release_range_if_unused(ctx, &managed_networks)?;
     vlan_link::delete_unused_bridges(ctx, removed_networks)?;
     for bridge in removed_networks

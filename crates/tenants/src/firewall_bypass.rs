@@ -25,8 +25,8 @@ pub(crate) fn translated_protocol_and_port(forward: &PortForward) -> FlowProtoco
     }
 }
 
-/// Returns the chain of a rule that would drop a connection addressed directly to the container,
-/// but misses `flow`. `flow` is the connection as the host sees it, and `router_forward` is the
+/// Returns the chain of a rule that may drop a connection addressed directly to the container, but
+/// misses `flow`. `flow` is the connection as the host sees it, and `router_forward` is the
 /// router's DNAT entry for it.
 ///
 /// Returns `None` if a rule for the uplinks may drop `flow`, because the administrator has then
@@ -36,6 +36,8 @@ pub(crate) fn find_chain_with_bypassed_rule(
     flow: &SimulatedFlow,
     router_forward: &PortForward,
 ) -> Result<Option<String>> {
+    // `false` finds the drop rules that the flow can reach. `true` also finds the matching drop
+    // rules behind a rule that accepts the flow.
     let flow = SimulatedFlow {
         has_any_source: true,
         ..flow.clone()
@@ -43,6 +45,7 @@ pub(crate) fn find_chain_with_bypassed_rule(
     let reached_chains = simulator.find_chains_that_may_drop(&flow, false)?;
     let matching_chains = simulator.find_chains_that_may_drop(&flow, true)?;
 
+    // The administrator's rule may name the container's address, or an address on Docker's bridge.
     let container_ip = router_forward.to.ip();
     let mut destinations = vec![container_ip];
     if container_ip.is_ipv4() {
@@ -50,7 +53,7 @@ pub(crate) fn find_chain_with_bypassed_rule(
     }
 
     for destination in destinations {
-        let direct = SimulatedFlow {
+        let direct_flow = SimulatedFlow {
             destination,
             service: translated_protocol_and_port(router_forward),
             ..flow.clone()
@@ -58,11 +61,11 @@ pub(crate) fn find_chain_with_bypassed_rule(
 
         // Count a rule as bypassed only if it cannot match the published port at all. A final
         // REJECT matches both flows, even though an earlier rule accepts the published port.
-        let reached_by_direct = simulator.find_chains_that_may_drop(&direct, false)?;
+        let reached_by_direct = simulator.find_chains_that_may_drop(&direct_flow, false)?;
         if find_chain_not_in_others(reached_by_direct, &reached_chains).is_none() {
             continue;
         }
-        let matching_direct = simulator.find_chains_that_may_drop(&direct, true)?;
+        let matching_direct = simulator.find_chains_that_may_drop(&direct_flow, true)?;
         let Some(chain) = find_chain_not_in_others(matching_direct, &matching_chains) else {
             continue;
         };

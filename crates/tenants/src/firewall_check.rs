@@ -1,5 +1,6 @@
-//! Finds what the host's firewall must allow for managed networks' outbound traffic and published
-//! ports.
+//! Finds what the host's firewall must allow for the outbound traffic and published ports of
+//! managed networks, whose gateway netpipe provides. Each check runs sample flows through a
+//! simulation of the firewall, and adds its findings to a collector.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -52,7 +53,7 @@ pub fn read_managed_network(ctx: &Context, name: &NetworkName) -> Result<Managed
 }
 
 /// Returns, for each subnet of a managed network, a sample outbound flow as the host's firewall
-/// sees it.
+/// sees it. Returns no flows if the network has no outbound NAT.
 fn build_outbound_test_flows(
     collector: &mut FirewallBlockerCollector<'_>,
     managed_networks: &ManagedNetworks,
@@ -66,18 +67,20 @@ fn build_outbound_test_flows(
         return Ok(Vec::new());
     };
 
-    let number = managed_networks.tenant_number_of(spec);
+    let tenant_number = managed_networks.tenant_number_of(spec);
     let mut flows = Vec::new();
     for &network_subnet in &spec.subnets {
         let ipv6 = network_subnet.is_ipv6();
         let family = IpFamily::from_is_ipv6(ipv6);
-        let source = match (number, &spec.bridge) {
+        let source = match (tenant_number, &spec.bridge) {
             // All tenants share the uplink name pattern and subnet, so one firewall rule allows
             // them all.
-            (Some(number), _) => OutboundSource {
+            (Some(tenant_number), _) => OutboundSource {
                 description: "tenants".to_owned(),
-                link: names::host_uplink_ifname(number),
-                address: managed_networks.snat_range.tenant_address(number, family),
+                link: names::host_uplink_ifname(tenant_number),
+                address: managed_networks
+                    .snat_range
+                    .tenant_address(tenant_number, family),
                 rule_link_pattern: names::UPLINK_IFNAME_PATTERN,
                 rule_subnet: managed_networks.snat_range.subnet(family),
             },
@@ -172,7 +175,7 @@ fn build_published_port_test_flow(outbound: &SimulatedFlow, name: &NetworkName) 
 }
 
 /// Checks that the host's firewall allows connections from other hosts to the ports that an
-/// attachment publishes.
+/// attachment publishes. Does nothing unless `record.firewall` is set.
 pub fn check_published_ports(
     collector: &mut FirewallBlockerCollector<'_>,
     managed_networks: &ManagedNetworks,
@@ -205,12 +208,12 @@ pub fn check_ports_published_on_all_hosts(
     open_ports: &BTreeSet<PortForward>,
 ) -> Result<()> {
     for (name, spec) in &managed_networks.networks {
-        let number = managed_networks.tenant_number_of(spec);
+        let tenant_number = managed_networks.tenant_number_of(spec);
         let leads_to_tenant = |port: &PortForward| {
-            number.is_some_and(|number| {
+            tenant_number.is_some_and(|tenant_number| {
                 managed_networks
                     .snat_range
-                    .tenant_address(number, IpFamily::from_ip(port.to.ip()))
+                    .tenant_address(tenant_number, IpFamily::from_ip(port.to.ip()))
                     == port.to.ip()
             })
         };
@@ -226,13 +229,16 @@ pub fn check_ports_published_on_all_hosts(
     Ok(())
 }
 
+/// Adds a finding for each rule that blocks one of the host's `forwards` to the network `name`, or
+/// that seems meant to block it but misses. Checks at most `MAX_CHECKED_PORTS` forwards, and skips
+/// those on a loopback address.
 fn collect_port_forward_blockers(
     collector: &mut FirewallBlockerCollector<'_>,
     managed_networks: &ManagedNetworks,
     name: &NetworkName,
     forwards: &PortForwardMaps,
 ) -> Result<()> {
-    let outbound = build_outbound_test_flows(collector, managed_networks, name)?;
+    let outbound_flows = build_outbound_test_flows(collector, managed_networks, name)?;
     let public_forwards = forwards
         .host
         .iter()
@@ -244,7 +250,7 @@ fn collect_port_forward_blockers(
                 .source
                 .is_some_and(|subnet| subnet.contains(destination_ip))
         };
-        let Some(flow) = outbound.iter().find(covers_destination) else {
+        let Some(flow) = outbound_flows.iter().find(covers_destination) else {
             continue;
         };
 

@@ -1,5 +1,6 @@
 //! Adds, changes and removes a host tunnel together with the nftables rules that stop containers
-//! from sending packets into it. Every entry point uses these functions.
+//! from sending packets into it. The rules are needed only on a host with NAT, which gives
+//! containers' packets the host's address.
 //!
 //! The rules are written after the tunnel's record and before its link. If writing the rules fails,
 //! the operation fails and is rolled back.
@@ -29,7 +30,8 @@ pub fn apply_exact_options(ctx: &Context, spec: &TunnelSpec) -> Result<TunnelAdd
     )
 }
 
-/// Deletes a tunnel with [`tunnel::delete`], and removes its drop rules from the NAT table.
+/// Deletes a tunnel with [`tunnel::delete`], and removes its drop rules from the NAT table. Returns
+/// whether the tunnel existed.
 pub fn delete_and_update_nat(ctx: &Context, name: &IfName) -> Result<bool> {
     delete_stale_tunnel_drop_rules(ctx, tunnel::delete(ctx, name))
 }
@@ -44,7 +46,7 @@ pub fn add_peer(ctx: &Context, name: &IfName, host: IpAddr) -> Result<bool> {
 }
 
 /// Deletes a tunnel peer with [`tunnel::delete_peer`], and updates the rules that keep containers'
-/// packets out of the tunnel.
+/// packets out of the tunnel. Returns whether the peer existed.
 pub fn delete_peer(ctx: &Context, name: &IfName, host: IpAddr) -> Result<bool> {
     delete_stale_tunnel_drop_rules(
         ctx,

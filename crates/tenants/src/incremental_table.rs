@@ -17,6 +17,7 @@ use netpipe_sys::firewall::{
 };
 use netpipe_sys::netns::Netns;
 
+/// Describes an nftables table of a router that is updated by patches.
 pub(crate) struct PatchableNftTableDefinition {
     pub name: &'static str,
     /// What the table holds, as a singular noun for messages.
@@ -92,7 +93,7 @@ impl PatchableNftTableDefinition {
             ),
             None => (false, None),
         };
-        // An existing table has no snapshot if it differs from the layout.
+        // There is no snapshot if the table is missing or differs from the layout.
         let has_layout = snapshot.is_some();
         let mut snapshot = snapshot.unwrap_or_default();
 
@@ -122,6 +123,8 @@ impl PatchableNftTableDefinition {
         )
     }
 
+    /// Wraps `patch` in a change to the tenant's router that also deletes what the patch makes
+    /// stale.
     pub fn patch_to_change(
         &self,
         store: StoreId,

@@ -33,8 +33,9 @@ pub fn routers_have_names_and_backends(ctx: &Context) -> Result<bool> {
     Ok(true)
 }
 
-/// Returns whether this host's existing routers for `tenants`, and its NAT, match the network
-/// records. Ignores changes that cannot be planned, because they indicate a fault and not a delay.
+/// Returns whether this host's existing routers for `tenants` match the network records, and, if
+/// there is such a router, whether NAT does too. Ignores changes that cannot be planned, because
+/// they indicate a fault and not a delay.
 pub fn has_this_host_applied_networks(
     ctx: &Context,
     tenants: &BTreeSet<TenantName>,
@@ -84,8 +85,8 @@ pub(crate) fn wait_and_warn_of_lagging_hosts(ctx: &Context, tenant: &TenantName)
     }
 }
 
-/// Waits for the hosts that run the tenant's containers to apply the latest change to the tenant's
-/// networks. Returns the hosts that have not done so in time.
+/// Waits for the hosts that run the tenant's containers to apply the latest write to the tenant's
+/// existing networks. Returns the hosts that have not done so in time.
 fn wait_for_hosts_to_apply(ctx: &Context, tenant: &TenantName) -> Result<BTreeSet<String>> {
     let managed_networks = lookup::read_managed_networks(ctx)?;
     let names = Vec::from_iter(

@@ -1,10 +1,13 @@
 //! Configures tenants' networks and routers, and the host's NAT. This crate must not know about
 //! containers' links or container engines.
 //!
-//! Each subject has a folder. In each folder, `validate` checks a request, `desired` computes the
-//! desired kernel state from the records without I/O, and the other files compare the kernel with
-//! the desired state. [`converge`] applies every change to a router. docs/design/routers.md
-//! explains the design.
+//! A tenant is a set of networks that share a router, which is a network namespace. To converge is
+//! to make the kernel match the records.
+//!
+//! The larger subjects each have a folder. Typically, `validate` checks a request, `desired`
+//! computes the desired kernel state from the records, and the other files compare the kernel with
+//! the desired state. [`converge`] applies the differences. docs/design/routers.md explains the
+//! design.
 //!
 //! Start reading at `converge::converge`.
 

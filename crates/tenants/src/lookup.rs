@@ -1,4 +1,6 @@
-//! Finds this host's managed networks, routers and hub. Changes nothing, and takes no lock.
+//! Finds this host's managed networks, routers and hub. A managed network is one whose gateway
+//! netpipe provides, a router is a tenant's network namespace, and the hub is the namespace through
+//! which a fabric's hosts reach each other. Changes no network configuration, and takes no lock.
 
 use std::collections::BTreeSet;
 
@@ -85,9 +87,10 @@ pub fn host_needs_tenant_router(ctx: &Context, tenant: &TenantName) -> Result<bo
         || host_needs_router_for_networks(ctx, &read_managed_networks(ctx)?, tenant)?)
 }
 
-/// Returns whether this host needs the tenant's router. In a fabric, a host needs the router only
-/// if it runs the tenant's containers, if the tenant has fabric-wide ports, or if a user-created
-/// bridge may have the tenant's machines behind it.
+/// Returns whether this host needs the tenant's router. Returns `true` outside a fabric, and for a
+/// tenant without networks. Otherwise, a host needs the router only if it runs the tenant's
+/// containers, if the tenant has fabric-wide ports, or if a user-created bridge may have the
+/// tenant's machines behind it.
 pub(crate) fn host_needs_router_for_networks(
     ctx: &Context,
     managed_networks: &ManagedNetworks,
@@ -204,9 +207,9 @@ pub fn require_router_attach_point(
     )
 }
 
-/// Returns the MTU of the host's default route if it is below 1500, but no less than IPv6's
-/// minimum. Many clouds drop larger packets without an ICMP error, so a container must announce a
-/// TCP segment size that fits.
+/// Returns the MTU of the host's default route, raised to at least IPv6's minimum. Returns `None`
+/// if the MTU is 1500 or more, or unknown. Many clouds drop larger packets without an ICMP error,
+/// so a container must announce a TCP segment size that fits.
 fn host_route_mtu_if_below_1500(ctx: &Context) -> Option<u32> {
     let mut host = ctx.open_host_netlink().ok()?;
     let [ipv4_destination, ipv6_destination] = [false, true].map(sample_external_address);

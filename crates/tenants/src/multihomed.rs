@@ -2,11 +2,11 @@
 //! too.
 //!
 //! Replies from a published port must leave through the link that publishes the port, because a
-//! router drops packets that arrive through another link. Engines connect networks one at a time,
-//! so their attachments get a separate routing table for replies. For other attachments, later
-//! default routes get a higher metric than the default route of the publishing link. A service
-//! backend always gets a reply table, because its clients may be in the subnet of a link that is
-//! added later.
+//! router drops packets that arrive through another link. Container engines connect networks one at
+//! a time, so their attachments get a reply table: a separate routing table for replies. For other
+//! attachments, later default routes get a higher metric than the default route of the publishing
+//! link. A service backend gets a reply table too, because its clients may be in the subnet of a
+//! link that is added later.
 
 use std::net::IpAddr;
 
@@ -28,8 +28,8 @@ const REPLY_ROUTING_TABLE: u32 = 0x6e70;
 /// networks, so the default routes of a network with outbound access take precedence.
 pub const INTERNAL_DEFAULT_ROUTE_METRIC: u32 = 2048;
 
-/// Returns a metric that is higher than that of each of a container's default routes, ignoring the
-/// routes of internal networks. Returns `None` if no default route remains.
+/// Returns a metric that is higher than that of each of a container's default routes, ignoring
+/// routes with `INTERNAL_DEFAULT_ROUTE_METRIC` or more. Returns `None` if no default route remains.
 pub fn metric_after_default_routes(netns_state: &NetnsSnapshot) -> Option<u32> {
     netns_state
         .routes
@@ -98,7 +98,8 @@ pub fn add_reply_routes_to_record(record: &mut AttachmentRecord, network: &Netwo
 const MAX_SERVICE_ROUTE_METRIC: u32 = 0x6e70;
 const MIN_SERVICE_ROUTE_METRIC: u32 = MAX_SERVICE_ROUTE_METRIC - 256;
 
-/// Returns whether `route` was created by [`add_service_routes_to_record`].
+/// Returns whether `route` looks like one from [`add_service_routes_to_record`]: a route to a
+/// single address, with a metric in the range reserved for services.
 pub fn is_host_route_to_service_ip(route: &RouteSpec) -> bool {
     let is_host_route = route.destination == IpNetwork::from(route.destination.ip());
     is_host_route
@@ -107,17 +108,19 @@ pub fn is_host_route_to_service_ip(route: &RouteSpec) -> bool {
         })
 }
 
-/// Adds routes so that a service backend reaches the `addresses` of its own services through the
-/// link in `record`. The router may balance such a connection back to the same backend. If the
-/// connection had left through another link, it would then arrive from one of the backend's own
-/// addresses, and the kernel would drop it.
+/// Adds routes so that a service backend reaches the addresses of its own services through the link
+/// in `record`, replacing earlier such routes. `other_attachments` are those of the same container.
+///
+/// The router may balance such a connection back to the same backend. If the connection had left
+/// through another link, it would then arrive from one of the backend's own addresses, and the
+/// kernel would drop it.
 pub fn add_service_routes_to_record(
     record: &mut AttachmentRecord,
     network: &NetworkSpec,
-    addresses: &[IpAddr],
-    others: &[AttachmentRecord],
+    service_ips: &[IpAddr],
+    other_attachments: &[AttachmentRecord],
 ) {
-    let lowest_metric = others
+    let lowest_metric = other_attachments
         .iter()
         .flat_map(|other| &other.routes)
         .filter(|route| is_host_route_to_service_ip(route))
@@ -128,7 +131,7 @@ pub fn add_service_routes_to_record(
     record
         .routes
         .retain(|route| !is_host_route_to_service_ip(route));
-    for address in addresses {
+    for address in service_ips {
         let link_address = record
             .addresses
             .iter()
@@ -147,7 +150,7 @@ pub fn add_service_routes_to_record(
 }
 
 /// Replaces the routes in `updated` that netpipe derived from the `old` network's subnets and
-/// gateways with those derived from `new`.
+/// gateways with those derived from `new`. `before` is the attachment's record before the change.
 pub(crate) fn update_derived_routes_in_record(
     updated: &mut AttachmentRecord,
     before: &AttachmentRecord,
@@ -222,6 +225,7 @@ fn build_default_routes_for_table(
         Some(RouteSpec::new(default_route_prefix(ip.ip()), Some(via)))
     });
 
+    // Keep only the first default route of each family.
     let mut routes: Vec<RouteSpec> = Vec::new();
     for route in defaults {
         if routes

@@ -1,5 +1,6 @@
 //! Compares the links, addresses, routes and sysctls in a router's or the hub's namespace with the
-//! desired state.
+//! desired state. Both sides are sets of `NetnsConfigObject`, each of which is one fact, such as
+//! "this link is up" or "this route exists".
 
 use std::collections::BTreeSet;
 
@@ -134,6 +135,7 @@ fn blocks_adding_desired_address(
     may_obstruct && !desired.contains(object) && desired.iter().any(obstructs)
 }
 
+/// The desired and the actual configuration of one namespace, from which changes are planned.
 pub(crate) struct NetnsDiff {
     netns: HostOrRouterNetns,
     pub desired: BTreeSet<NetnsConfigObject>,
@@ -144,6 +146,8 @@ pub(crate) struct NetnsDiff {
 }
 
 impl NetnsDiff {
+    /// Prepares to compare the namespace called `name`, and reads its sysctls. `netns` is `None` if
+    /// the namespace does not exist yet.
     pub fn new(
         name: &str,
         desired: BTreeSet<NetnsConfigObject>,
@@ -298,8 +302,8 @@ impl NetnsDiff {
 
         let mut changes = Vec::new();
         for object in self.actual.difference(&self.desired) {
-            // Keep the addresses and routes of a port that has no record, because the port itself
-            // is kept too.
+            // Leave a link alone if no desired object mentions it. Such a link may be a container's
+            // port that has no record, which is kept.
             let is_on_unrecorded_port = object
                 .link_name()
                 .is_some_and(|link| !desired_links.contains(link));

@@ -71,6 +71,8 @@ pub(crate) fn regular_chain(name: &'static str, rules: Vec<NftRule>) -> NftChain
     }
 }
 
+/// Returns a chain that is attached to `hook`. The chain is a NAT chain if `priority` is one of
+/// this module's DNAT or SNAT priorities.
 pub(crate) fn base_chain(
     name: &'static str,
     hook: NfHook,
@@ -117,8 +119,8 @@ pub(crate) fn link_local_subnets() -> [IpNetwork; 2] {
     ]
 }
 
-/// Returns input rules that drop new connections to this namespace from the `links`, but accept
-/// replies and neighbour discovery.
+/// Returns input rules that drop new connections to this namespace from the links whose name
+/// matches `links`, but accept replies and neighbour discovery. `comment` labels the drop rule.
 pub(crate) fn build_unsolicited_input_drop_rules(
     links: &str,
     comment: &'static str,
@@ -140,6 +142,7 @@ pub(crate) fn published_port_dnat_rules(except: &[IpNetwork]) -> Vec<NftRule> {
     let skip_subnet =
         |subnet: &IpNetwork| rule!("no published ports" => Within(Destination, *subnet), Accept);
     let mut rules: Vec<_> = except.iter().map(skip_subnet).collect();
+    // Look up the ports published on one address before those published on all addresses.
     for by_address in [true, false] {
         let dnat_expr = |family| DnatPortMapKind { family, by_address }.dnat_expr();
         rules.extend(

@@ -28,7 +28,8 @@ pub(crate) fn read_table(
 }
 
 /// Plans the change to a router's table that has rules but no set elements. `netns` is `None` for a
-/// router that does not exist yet. Plans nothing if the kernel does not support the table's family.
+/// router that does not exist yet. Plans nothing for an existing router if the kernel does not
+/// support the table's family.
 pub(crate) fn plan_rules_only_table_change(
     step_netns: &HostOrRouterNetns,
     netns: Option<&Netns>,
@@ -49,8 +50,8 @@ pub(crate) fn plan_rules_only_table_change(
     Ok(plan_table_change(step_netns, existing, table, Vec::new()))
 }
 
-/// Plans to replace the table, or to edit its set elements if only those differ. `translated` lists
-/// the subnets behind the table's NAT.
+/// Plans to replace the table, or to edit its set elements if only those differ. Returns `None` if
+/// nothing differs. `translated` lists the subnets behind the table's NAT.
 pub(crate) fn plan_table_change(
     netns: &HostOrRouterNetns,
     existing: Option<NftTableSnapshot>,

@@ -27,7 +27,7 @@ pub fn lock_all_claims_on_host(ctx: &Context) -> Result<FileLock> {
 }
 
 /// Records that the topology being applied uses `objects`, no matter who created them. Without a
-/// topology, records a command as the user.
+/// topology, records a command as the user. Skips objects that have no record.
 pub fn claim_for_topology_or_command(
     ctx: &Context,
     objects: &[NetworkBridgeOrTunnelName],
@@ -76,6 +76,8 @@ pub(crate) fn mark_removable_by_last_user(
     })
 }
 
+/// Writes the users that `update` computes into the object's record, and retries if another process
+/// changes the record meanwhile. Fails if the object has no record.
 fn update_object_users_with_retry(
     ctx: &Context,
     object: &NetworkBridgeOrTunnelName,
@@ -94,13 +96,15 @@ fn update_object_users_with_retry(
 }
 
 /// Releases one user's claim on an object, and removes the object if
-/// [`ObjectUsage::is_removed_when_released_by`] says so. Returns whether the object was removed.
+/// [`ObjectUsage::is_removed_when_released_by`] says so. `is_creator` says whether `user` created
+/// the object. Returns whether the object was removed.
 ///
 /// The caller must hold [`lock_all_claims_on_host`], unless the object is a network. If `user` is a
 /// Compose service or a Docker network, it must already be marked as leaving.
 ///
 /// # Errors
-/// Returns a conflict if attachments, ports or addresses prevent the removal.
+/// Returns a conflict if attachments, ports or addresses prevent the removal, or if the object is a
+/// network and the store does not respond.
 pub fn release_and_delete_if_last_user(
     ctx: &Context,
     object: &NetworkBridgeOrTunnelName,
@@ -116,24 +120,26 @@ pub fn release_and_delete_if_last_user(
     }
 
     for _ in 0..MAX_CAS_ATTEMPTS {
+        // A user that did not create the object has nothing to release unless the object is shared.
         let record = NetworkBridgeOrTunnelRecord::find(ctx, object)?;
-        let recorded = record
+        let recorded_users = record
             .as_ref()
             .map(NetworkBridgeOrTunnelRecord::recorded_users)
             .unwrap_or_default();
-        if !is_creator && recorded.sharing.is_empty() {
+        if !is_creator && recorded_users.sharing.is_empty() {
             return Ok(false);
         }
 
         let mut usage_reader = ObjectUsageReader::new(ctx);
         let usage = usage_reader.read_usage_for_record(object, record.as_ref())?;
 
+        // If the object stays, only remove `user` from its record.
         if !usage.is_removed_when_released_by(user, is_creator) {
             let remaining_users = usage.users_after_release(user, is_creator);
             let Some(record) = record else {
                 return Ok(false);
             };
-            if remaining_users == recorded {
+            if remaining_users == recorded_users {
                 return Ok(false);
             }
             // Loop again after the write, to notice a user on another host that has left in the

@@ -47,8 +47,8 @@ pub(crate) fn with_freshly_read_snapshot<T: Default>(
     })
 }
 
-/// Returns the tenant's routed attachments on this host. Skips the search for a new tenant, which
-/// has no router and an unused uplink.
+/// Returns the tenant's routed attachments on this host, which are recorded under the name of the
+/// router's uplink. Skips the search if `has_router` is false and no attachment uses the uplink.
 pub(crate) fn list_routed_attachments(
     ctx: &Context,
     tenant: TenantNameAndManagedNetworks<'_>,

@@ -1,4 +1,5 @@
-//! Compares a router's whole access list table with the records of all hosts.
+//! Compares a router's whole access list table with the records of all hosts. The table's base
+//! ruleset is the part that belongs to no single attachment.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -49,8 +50,8 @@ pub(crate) fn plan_access_table_change(
     ACCESS_TABLE.plan_full_sync(ctx.store_id()?, tenant, table, build_desired)
 }
 
-/// Returns whether the table has all base chains and set elements that an attachment's lists depend
-/// on. The cost does not grow with the number of attachments.
+/// Returns whether the table is active, and has the base ruleset's chains and the expected elements
+/// in its `lan` and `host` sets. The cost does not grow with the number of attachments.
 pub(super) fn is_base_ruleset_intact(
     ctx: &Context,
     table: &mut OpenNftTable,
@@ -124,6 +125,7 @@ fn read_access_table_inputs<'f>(
     })
 }
 
+/// Maps the destination of each route through a container's port to the name of that port.
 fn router_ports_by_address(router_state: &RouterNetlinkDump) -> BTreeMap<IpAddr, String> {
     router_state
         .routes
@@ -171,8 +173,8 @@ fn plan_tenant_access_table_sync(
     )
 }
 
-/// Updates the `lan` and `host` sets in all routers, after a command has changed the host's
-/// addresses.
+/// Updates the `lan` and `host` sets after a command has changed the host's addresses, by
+/// converging the whole access list table of each router that has one.
 pub fn converge_host_address_sets(ctx: &Context) -> Result<bool> {
     let mut changed = false;
     for tenant in lookup::list_tenants_with_router(ctx)? {

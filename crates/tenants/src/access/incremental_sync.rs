@@ -1,5 +1,7 @@
 //! Updates the chains and set elements of individual addresses in a router's access list table. The
-//! cost does not grow with the size of the table.
+//! cost does not grow with the size of the table, unless the table is missing or damaged. The table
+//! records each address's owner, which is an attachment, and the names by which access lists may
+//! refer to that owner.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -56,6 +58,7 @@ fn read_nft_entries_for_ip(
 }
 
 /// Converges the access lists and names of `records`, and of the attachments that they replace.
+/// `are_new` says whether the attachments are being created. Returns whether a table changed.
 pub(crate) fn converge_attachment_access_lists(
     ctx: &Context,
     records: &[&AttachmentRecord],
@@ -85,23 +88,25 @@ fn delete_flows_of_detached(
         return Ok(());
     }
 
-    let mut vacated = BTreeSet::new();
+    let mut vacated_ips = BTreeSet::new();
     for record in records.iter().filter(|record| record.detaching) {
-        let lost = ctx.registry()?.find_lost_addresses(record)?;
-        vacated.extend(
+        // Skip addresses that the record still lists, but no longer owns.
+        let lost_ips = ctx.registry()?.find_lost_addresses(record)?;
+        vacated_ips.extend(
             record
                 .addresses
                 .iter()
                 .map(|address| address.ip())
-                .filter(|ip| !lost.contains(ip)),
+                .filter(|ip| !lost_ips.contains(ip)),
         );
     }
 
-    if !vacated.is_empty()
+    if !vacated_ips.is_empty()
         && let Some(router) = lookup::open_router_netns(ctx, tenant)?
     {
-        router
-            .run_inside(|| netpipe_exec::access_lists::delete_conntrack_flows_of_ips(&vacated))??;
+        router.run_inside(|| {
+            netpipe_exec::access_lists::delete_conntrack_flows_of_ips(&vacated_ips)
+        })??;
     }
     Ok(())
 }
@@ -175,6 +180,9 @@ fn read_current_attachment_records(
     Ok(current)
 }
 
+/// Updates the table's entries for the addresses of `records`, and deletes the table if no access
+/// list remains. Converges the whole table instead if it is missing or its base ruleset is damaged.
+/// The caller must hold the routes lock.
 fn patch_table_for_attachments(
     ctx: &Context,
     tenant: &TenantName,
@@ -233,6 +241,7 @@ fn read_and_build_entries(
     records: &[&AttachmentRecord],
     current_records: &[AttachmentRecord],
 ) -> Result<(NftTableSnapshot, DesiredChainsAndElements)> {
+    // `true` means that the attachment is on this host.
     let is_among_records = |owner_hash: &AddressOwnerHash| {
         records
             .iter()
@@ -302,6 +311,7 @@ fn collect_desired_nft_entries_for_ip(
     record: &AttachmentRecord,
     ip: IpAddr,
 ) {
+    // `true` means that the attachment is on this host.
     let ownership =
         AddressOwnerAndNames::new(&AttachmentIdAndAccessListNames::from_record(record), true);
     desired.elements.extend(ownership.build_set_elements(ip));
@@ -371,9 +381,9 @@ fn tenant_has_no_access_lists(ctx: &Context, tenant: &TenantName) -> Result<bool
     ))
 }
 
-/// Applies other hosts' changes of container names to a tenant's router, in order. Fails afterwards
-/// if a change gives names to the address of a local attachment, because only a full comparison can
-/// decide which owner is right.
+/// Applies other hosts' changes of container names to a tenant's router, in order, and returns
+/// whether the table changed. Fails afterwards if a change gives names to the address of a local
+/// attachment, because only a full comparison can decide which owner is right.
 pub(crate) fn apply_remote_container_name_changes(
     ctx: &Context,
     tenant: &TenantName,
@@ -391,6 +401,7 @@ pub(crate) fn apply_remote_container_name_changes(
         return Ok(false);
     };
 
+    // Read each address's entries once, and replay the changes on its owner and names.
     let mut actual = NftTableSnapshot::default();
     let mut ownerships = BTreeMap::new();
     let mut disputed_ip = None;
@@ -400,10 +411,12 @@ pub(crate) fn apply_remote_container_name_changes(
         };
 
         if !ownerships.contains_key(ip) {
-            let (current, entries) = read_nft_entries_for_ip(&mut table, *ip)
+            let (ownership_in_table, entries) = read_nft_entries_for_ip(&mut table, *ip)
                 .or_fail_with(ACCESS_TABLE.read_error_message())?;
             let is_local_address = !entries.chains.is_empty()
-                || current.as_ref().is_some_and(|entry| entry.owner.is_local());
+                || ownership_in_table
+                    .as_ref()
+                    .is_some_and(|entry| entry.owner.is_local());
             if is_local_address {
                 if disputed_ip.is_none() && matches!(change, MeshChange::Named(..)) {
                     disputed_ip = Some(ip);
@@ -411,13 +424,14 @@ pub(crate) fn apply_remote_container_name_changes(
                 continue;
             }
             actual.elements.extend(entries.elements);
-            ownerships.insert(*ip, current);
+            ownerships.insert(*ip, ownership_in_table);
         }
 
         apply_name_change(ownerships.entry(*ip).or_default(), change);
     }
     drop(table);
 
+    // Patch the table from the entries that were read to the result of the replay.
     let mut desired = DesiredChainsAndElements::default();
     for (ip, ownership) in ownerships {
         if let Some(ownership) = ownership {

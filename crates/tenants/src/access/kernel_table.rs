@@ -1,5 +1,6 @@
 //! Opens a router's access list table, and reads and writes the parts that do not come from
-//! records: resolved addresses, the deny log and counters.
+//! records: the addresses resolved from the DNS names in lists, the log of denied flows, and
+//! counters.
 
 use ipnetwork::IpNetwork;
 
@@ -43,8 +44,8 @@ pub fn read_host_lan_addresses_by_netlink() -> Result<HostLanAddresses> {
     ))
 }
 
-/// Widens a DHCPv6 address to its subnet. DHCPv6 assigns a /128, but the subnet is a /64 (RFC 4291
-/// section 2.5.1).
+/// Widens a temporary /128 address, which is assumed to come from DHCPv6, to its subnet. DHCPv6
+/// assigns a /128, but the subnet is a /64 (RFC 4291 section 2.5.1).
 fn widen_dhcpv6_address_to_subnet(address: &InterfaceAddress) -> IpNetwork {
     if address.temporary && address.ip.prefix() == 128 {
         names::build_ip_network(address.ip.ip(), 64)
@@ -70,6 +71,7 @@ pub fn update_resolved_ips(
     };
 
     // Keep an address whose timeout exceeds that of a newly written element, because it is in use.
+    // Also keep an address whose timeout cannot be read.
     expired.retain(|element| {
         matches!(
             table.expires_later_than(element, RESOLVED_IP_TIMEOUT),
@@ -124,8 +126,8 @@ pub fn read_deny_log(ctx: &Context, tenant: &TenantName) -> Result<Vec<DeniedFlo
     Ok(entries)
 }
 
-/// Returns how many packets a tenant's access lists have denied or logged in watch mode. Returns
-/// `None` if the tenant has no lists on this host.
+/// Returns how many packets a tenant's access lists have denied, or logged and let through in watch
+/// mode. Returns `None` if the tenant has no access list table on this host.
 pub fn read_deny_counters(
     ctx: &Context,
     tenant: &TenantName,

@@ -1,13 +1,12 @@
-//! Checks whether access lists can be enforced. Every code path that sets an access list calls this
-//! module first.
+//! Checks whether access lists can be enforced, before they are set.
 
 use netpipe_base::{Error, Result};
 use netpipe_context::{Context, agent};
 use netpipe_registry::fabric::FabricHosts;
 use netpipe_spec::{AccessLists, NetworkName, NetworkSpec};
 
-/// Rejects access lists that cannot be enforced on the link, and warns about fabric hosts whose
-/// release ignores access lists. Changes nothing.
+/// Rejects access lists that cannot be enforced on the link, or by this host's agent. Warns about
+/// dubious entries, and about fabric hosts whose release ignores access lists. Changes nothing.
 pub fn validate_access_lists(
     ctx: &Context,
     lists: &AccessLists,

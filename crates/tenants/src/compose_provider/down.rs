@@ -1,4 +1,5 @@
-//! Removes the objects of a Compose service.
+//! Removes the objects of a Compose service. An object is a bridge, a network or a tunnel, and a
+//! claim is the entry in a service's record which says that the service uses the object.
 
 use super::is_bridge_created_by_service;
 use crate::object_claims::{
@@ -13,6 +14,7 @@ use netpipe_registry::record::AttachmentId;
 
 #[derive(Debug, Default)]
 pub struct ComposeDownOutcome {
+    /// A description of each object and reserved address that was removed.
     pub removed: Vec<String>,
     /// A message for each object that is still in use and will be removed later.
     pub still_in_use: Vec<String>,
@@ -59,7 +61,8 @@ pub(super) fn delete_unused_objects_and_record(
 }
 
 /// Releases the objects for which `is_dropped` is true. Returns the record without those objects,
-/// and a description of each removed object.
+/// and a description of each removed object. Fails with a conflict if an object that should be
+/// removed is still in use.
 pub(super) fn delete_objects_no_longer_declared(
     ctx: &Context,
     record: &ComposeServiceRecord,
@@ -93,8 +96,9 @@ pub(super) fn delete_objects_no_longer_declared(
     Ok((kept, outcome.removed))
 }
 
-/// Releases all of a service's claims, and deletes the objects that nothing else uses. Returns the
-/// record with only the claims of objects that are still in use.
+/// Releases all of a service's claims and reserved addresses, and deletes the objects that nothing
+/// else uses. Returns the record with only the claims of objects that could not be deleted yet,
+/// because they are in use.
 fn release_claims_and_delete_unused(
     ctx: &Context,
     record: &ComposeServiceRecord,
@@ -309,7 +313,7 @@ fn release_bridge_and_delete_if_unused(
 ) -> Result<bool> {
     let name = &claim.name;
     let is_user = |other: &&ComposeServiceRecord| claimed_bridge_name(other) == Some(name.as_str());
-    let users: Vec<_> = others.iter().filter(is_user).collect();
+    let other_services: Vec<_> = others.iter().filter(is_user).collect();
     let object = NetworkBridgeOrTunnelName::Bridge(name.clone());
     let usage = ObjectUsageReader::new(ctx).read_usage(&object)?;
 
@@ -322,17 +326,19 @@ fn release_bridge_and_delete_if_unused(
     }
     drop(lock);
 
-    if !users.is_empty() {
+    // If other services use the bridge, keep it.
+    if !other_services.is_empty() {
         // Remove addresses only if all other users are services: only services record which
         // addresses they need.
         if let Some(existing) = existing
-            && usage.users_besides(&record.into()).len() == users.len()
+            && usage.users_besides(&record.into()).len() == other_services.len()
         {
-            remove_unshared_bridge_addresses(ctx, record, claim, &users, &existing)?;
+            remove_unshared_bridge_addresses(ctx, record, claim, &other_services, &existing)?;
         }
         return Ok(true);
     }
 
+    // Otherwise release the bridge, which deletes it if no other user remains.
     let is_creator = match &existing {
         Some(existing) => is_bridge_created_by_service(ctx, record, claim, existing)?,
         None => claim.created,
@@ -387,6 +393,7 @@ fn remove_unshared_bridge_addresses(
     bridge::addresses::remove_from_record_and_bridge(ctx, &claim.name, &to_remove)
 }
 
+/// Marks the service's record as `leaving` in the store, and returns the marked record.
 pub(super) fn mark_service_record_for_removal(
     ctx: &Context,
     record: &ComposeServiceRecord,

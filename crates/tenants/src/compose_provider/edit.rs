@@ -212,6 +212,7 @@ fn object_has_same_options_in_both(
     }
 }
 
+/// A change of one service's objects from the options `from` to the options `to`.
 struct ServiceEdit<'a> {
     ctx: &'a Context,
     updater: &'a dyn OptionParserAndNetworkUpdater,
@@ -247,7 +248,9 @@ impl ServiceEdit<'_> {
         }
     }
 
-    /// Returns the other users of `object`. The edit must not change an object that has such users.
+    /// Returns the other users of `object`, leaving out the project's services that agree with the
+    /// edit. An object that outlives its last user counts as used by a command. The edit must not
+    /// change an object that has other users.
     fn find_other_users(
         &self,
         record: &ComposeServiceRecord,
@@ -264,9 +267,9 @@ impl ServiceEdit<'_> {
             _ => true,
         });
 
-        // Count a service of the same project only if its options for the object match neither the
-        // old nor the new options. Each service may declare its own addresses on a bridge, or VLANs
-        // on a tunnel.
+        // Count a service of the same project only if it has options for the object, and they match
+        // neither the old nor the new options. Each service may declare its own addresses on a
+        // bridge, or VLANs on a tunnel.
         for sibling in super::list_other_active_services_on_host(self.ctx, record)? {
             let user = ObjectUser::from(&sibling);
             if sibling.project != record.project || !usage.users().contains(&user) {
@@ -329,6 +332,7 @@ impl ServiceEdit<'_> {
         .with_hint(hint))
     }
 
+    /// Validates a change to the options of an object that the service keeps.
     fn validate_in_place_change(
         &self,
         record: &ComposeServiceRecord,
@@ -429,6 +433,8 @@ impl ServiceEdit<'_> {
         })
     }
 
+    /// Releases the objects that the new options drop, changes those that stay, creates the new
+    /// ones, and commits the service's record.
     fn apply(&self, mut record: ComposeServiceRecord) -> Result<ComposeUpOutcome> {
         // Recreate a bridge that a reboot has removed, and reread the record: the repair writes the
         // bridge's new index into the claim.
@@ -500,6 +506,8 @@ impl ServiceEdit<'_> {
         Ok(())
     }
 
+    /// Gives the network the new `spec`, after freeing the service's reserved addresses that `spec`
+    /// makes unusable.
     fn change_network(
         &self,
         record: &ComposeServiceRecord,

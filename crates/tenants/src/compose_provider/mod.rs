@@ -9,8 +9,8 @@
 //!
 //! Objects may also have users other than this host's services: see [`crate::object_claims`].
 //!
-//! One lock per host covers every operation in this module, so services that Compose starts in
-//! parallel see each other's complete records.
+//! One lock per host, the claims lock, covers every change that this module makes, so services that
+//! Compose starts in parallel see each other's complete records.
 
 mod down;
 mod edit;
@@ -38,7 +38,7 @@ use netpipe_spec::{ComposeName, DeclaredNetworkResources, IfName};
 ///
 /// # Errors
 /// Returns a conflict if an object belongs to someone else, or if attachments cannot follow the
-/// changed options. After any other error, nothing has changed.
+/// changed options. A failed change is rolled back.
 pub fn ensure_service_network_objects(
     ctx: &Context,
     updater: &dyn OptionParserAndNetworkUpdater,
@@ -68,8 +68,9 @@ pub fn ensure_service_network_objects(
     })
 }
 
-/// Cleans up after an unfinished `down`, or after a killed `up` that had other options, before a
-/// service comes up. Returns the service's record if it still exists.
+/// Cleans up after an unfinished `down` or a killed `up` before a service comes up, if the
+/// interrupted command had other options than `declared`. Returns the service's record if it still
+/// exists.
 fn undo_unfinished_operation(
     ctx: &Context,
     updater: &dyn OptionParserAndNetworkUpdater,
@@ -137,8 +138,8 @@ fn resolve_link_altnames(
     Ok(declared)
 }
 
-/// Removes the objects that were created for a service. An object that is in use stays until it is
-/// free.
+/// Releases a service's objects, and removes those of which it is the last user. An object that is
+/// in use stays until it is free.
 ///
 /// # Errors
 /// Fails if an object cannot be removed. Repeating the command continues with that object.
@@ -184,7 +185,7 @@ pub fn list_reserved_addresses(
         .collect())
 }
 
-/// Returns the objects that [`remove_service_network_objects()`] would remove.
+/// Returns the objects that [`remove_service_network_objects()`] would try to remove.
 pub fn list_objects_down_would_remove(
     ctx: &Context,
     record: &ComposeServiceRecord,
@@ -265,13 +266,15 @@ fn find_service_or_reject_other_netns(
     }
 }
 
+/// The current state of a Linux or Open vSwitch bridge on the host.
 #[derive(Debug)]
 pub(super) struct ObservedBridge {
     /// The bridge's interface index, or zero if it is unknown.
     pub index: u32,
     /// Whether netpipe created the bridge.
     pub is_created_by_netpipe: bool,
-    /// Whether the bridge is permanent. Other bridges are removed with their last port.
+    /// Whether the bridge is marked as permanent. A bridge that netpipe created without this mark
+    /// is removed with its last port.
     pub is_permanent: bool,
     pub addresses: Vec<ipnetwork::IpNetwork>,
     pub ports: Vec<String>,
@@ -345,7 +348,8 @@ pub(super) fn is_bridge_created_by_service(
     Ok(record.boot_id == ctx.boot_id()? && (index_is_unknown || claim.index == bridge.index))
 }
 
-/// Returns this host's Compose services that are up, other than the service in `record`.
+/// Returns this host's Compose services that are not going down, other than the service in
+/// `record`. Skips unreadable records.
 pub(super) fn list_other_active_services_on_host(
     ctx: &Context,
     record: &ComposeServiceRecord,

@@ -1,4 +1,6 @@
-//! Creates the objects of a Compose service.
+//! Creates the objects of a Compose service: its bridge, network, tunnel and reserved addresses. A
+//! claim is the entry in a service's record which says that the service uses an object, and whether
+//! the object was created for the service.
 
 use std::net::IpAddr;
 
@@ -21,6 +23,7 @@ use netpipe_spec::{
     ComposeName, DeclaredNetworkResources, NetworkName, NetworkSpec, ProviderBridge, TunnelSpec,
 };
 
+/// The result of `up`. `created`, `changed` and `removed` describe objects for the user.
 #[derive(Debug)]
 pub struct ComposeUpOutcome {
     pub record: ComposeServiceRecord,
@@ -58,6 +61,7 @@ pub(super) fn create_missing_network_objects(
         return Err(operation.roll_back(record_to_restore, error));
     }
 
+    // Warn if hosts behind a tunnel may choose the same `auto` addresses.
     let has_auto_address = declared
         .addresses
         .iter()
@@ -187,6 +191,8 @@ fn build_tunnel_claim(
     })
 }
 
+/// Builds the claim for the declared bridge, which says whether the bridge counts as created by
+/// this service.
 fn restore_bridge_and_build_claim(
     ctx: &Context,
     existing: Option<&ComposeServiceRecord>,
@@ -254,6 +260,8 @@ impl<'a> UpOperation<'a> {
         }
     }
 
+    /// Creates the declared objects, and then commits the record. `was_up` says whether the service
+    /// was active before this operation.
     fn create_and_commit(
         &mut self,
         declared: &DeclaredNetworkResources,
@@ -297,6 +305,8 @@ impl<'a> UpOperation<'a> {
         self.ctx.interrupt.fail_if_interrupted()
     }
 
+    /// Creates or completes the claimed bridge. An existing bridge that no Compose service created
+    /// is only checked.
     fn ensure_bridge(&mut self, declared_bridge: &ProviderBridge) -> Result<()> {
         let Some(claim) = self.outcome.record.bridge.clone() else {
             return Ok(());
@@ -456,6 +466,8 @@ fn addresses_excluded_from_auto(declared: &DeclaredNetworkResources) -> Vec<IpAd
 }
 
 impl AddressSelection {
+    /// Chooses an address for each of the service's requests in the network `name`, and keeps the
+    /// existing reservations that still match a request.
     fn choose_for_service(
         ctx: &Context,
         record: &ComposeServiceRecord,
@@ -466,13 +478,13 @@ impl AddressSelection {
         let registry = &ctx.registry()?;
         let mut reservations = registry.compose_reservations(record, name)?;
         let mut chosen = Self::default();
-        let fixed: Vec<IpAddr> = declared
+        let fixed_ips: Vec<IpAddr> = declared
             .addresses
             .iter()
             .filter_map(|request| request.ip)
             .collect();
-        let mut used = addresses_excluded_from_auto(declared);
-        used.extend(ip_and_mac_in_use::list_host_and_gateway_ips(
+        let mut excluded_ips = addresses_excluded_from_auto(declared);
+        excluded_ips.extend(ip_and_mac_in_use::list_host_and_gateway_ips(
             ctx,
             &mut ctx.open_host_netlink()?,
         )?);
@@ -482,12 +494,12 @@ impl AddressSelection {
                 &mut reservations,
                 request.ip,
                 request.label.as_deref(),
-                &fixed,
+                &fixed_ips,
             );
             let ip = match (reserved_ip, request.ip) {
                 (Some(ip), _) => ip,
                 (None, Some(ip)) => reclaim_and_require_ip_free(ctx, record, name, spec, ip)?,
-                (None, None) => find_free_address(registry, name, spec, &used)?,
+                (None, None) => find_free_address(registry, name, spec, &excluded_ips)?,
             };
 
             if reserved_ip.is_none() {
@@ -496,7 +508,7 @@ impl AddressSelection {
                     .to_reserve
                     .push((NetworkAndIp::new(name, ip), annotation));
             }
-            used.push(ip);
+            excluded_ips.push(ip);
             chosen.addresses.push((request.label.clone(), ip));
         }
 
@@ -573,7 +585,7 @@ fn reclaim_and_require_ip_free(
     Ok(ip)
 }
 
-/// Rejects a bridge that the service did not create if it lacks a declared address or port. netpipe
+/// Rejects a bridge that no Compose service created if it lacks a declared address or port. netpipe
 /// does not add them, because it could not undo the addition.
 fn require_bridge_has_ips_and_ports(
     observed: &super::ObservedBridge,

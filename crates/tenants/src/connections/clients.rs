@@ -1,8 +1,9 @@
 //! Finds the clients that still have connections to the containers of a drained host.
 //!
-//! A proxy that uses discovery sends no further requests to a drained container, but keeps its idle
-//! connections for minutes. Only the container's own sockets distinguish an idle connection from
-//! one with a pending request, so this module reads the sockets too.
+//! A proxy that uses discovery (netpipe's list of the containers that can serve it) sends no
+//! further requests to a drained container, but keeps its idle connections for minutes. Only the
+//! container's own sockets distinguish an idle connection from one with a pending request, so this
+//! module reads the sockets too.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -43,6 +44,7 @@ pub struct BackendConnectionCounts {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OpenAndIdleCounts {
     pub open: usize,
+    /// How many of the open connections are idle.
     pub idle: usize,
     /// Whether the client uses netpipe's discovery to find its servers.
     #[serde(rename = "asks")]
@@ -80,7 +82,8 @@ fn open_attachment_netns(ctx: &Context, record: &AttachmentRecord, boot_id: &str
 }
 
 /// Calls `visit` for each health-tracked container on this host, with the connections that matter
-/// for a drain: all connections of a backend, and otherwise only those from discovery clients.
+/// for a drain: all inbound connections of a backend, and otherwise only those from discovery
+/// clients. If the container's namespace cannot be found, `visit` gets `None` and no connections.
 fn visit_drain_relevant_tcp_sockets(
     ctx: &Context,
     mut visit: impl FnMut(&AttachmentRecord, Option<&Netns>, Vec<ClientConnection>) -> Result<()>,
@@ -140,14 +143,14 @@ pub(super) fn count_connections_blocking_host_drain(
             .filter(|connection| connection.is_idle_proxy_connection())
             .count();
 
-        let tracked = tracked.iter().find(|backend| backend.owner == record.owner);
+        let tracked_backend = tracked.iter().find(|backend| backend.owner == record.owner);
         // Count at least the discovery clients' sockets: a router that has lost a connection's
         // conntrack entry recreates it only at the next packet.
         let proxy_connections = connections
             .iter()
             .filter(|connection| connection.client_uses_discovery)
             .count();
-        let open = tracked.map_or(connections.len(), |backend| {
+        let open = tracked_backend.map_or(connections.len(), |backend| {
             backend.open.max(proxy_connections)
         });
         if open > idle_proxy_connections {

@@ -1,5 +1,6 @@
 //! Reports the open connections and port conflicts of a host's services. Only the host's own kernel
-//! has this information, so other hosts query it through the store.
+//! has this information, so other hosts query it through the store. A drained host is one whose
+//! containers are being taken out of service.
 
 mod clients;
 
@@ -82,9 +83,10 @@ pub fn count_backend_connections(ctx: &Context) -> Result<Vec<BackendConnectionC
         }
 
         let addresses = record.static_and_leased_addresses().into_iter();
-        let open = addresses.filter_map(|address| flows_by_tenant.get(tenant)?.get(&address.ip()));
+        let flow_counts =
+            addresses.filter_map(|address| flows_by_tenant.get(tenant)?.get(&address.ip()));
         counts.push(BackendConnectionCounts {
-            open: open.sum(),
+            open: flow_counts.sum(),
             owner: record.owner.clone(),
             clients: BTreeMap::new(),
         });

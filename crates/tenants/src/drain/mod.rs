@@ -1,5 +1,6 @@
-//! Begins and ends the drain of a host. This host's routers are updated at once, and other hosts'
-//! routers by their agents.
+//! Begins and ends the drain of a host. While a host is drained, services send no new connections
+//! to its containers. This host's routers are updated at once, and other hosts' routers by their
+//! agents.
 
 mod wait;
 
@@ -42,8 +43,8 @@ pub fn end_host_drain_if(
     })
 }
 
-/// Returns the record for a new drain. An administrator's drain is kept unchanged, because
-/// replacing it with a shutdown's drain would end it at the next boot.
+/// Returns the record for a new drain. An administrator's drain, which has no boot ID, is kept
+/// unchanged, because replacing it with a shutdown's drain would end it at the next boot.
 fn build_drain_record(
     before: Option<&HostDrainRecord>,
     boot: Option<&str>,
@@ -75,7 +76,8 @@ fn write_host_drain_and_converge(
     let unchanged_since =
         |revision| Txn::when([Compare::mod_revision_equals(key.clone(), revision)]);
 
-    let (before, written_revision) = loop {
+    // Write the record by compare-and-swap, and retry if another command gets there first.
+    let (previous_entry, written_revision) = loop {
         let entry = kv.get(&key)?;
         let before = entry
             .as_ref()
@@ -108,7 +110,7 @@ fn write_host_drain_and_converge(
     };
 
     // Roll back, unless another command has changed the record since.
-    let restore = write_op(before.map(|entry| entry.value));
+    let restore = write_op(previous_entry.map(|entry| entry.value));
     kv.txn(&unchanged_since(written_revision).then([restore]))?;
     // Ignore a failure here: a router that rejected the change may reject the rollback too, but
     // then it still has the earlier backends.

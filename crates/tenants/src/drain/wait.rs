@@ -1,5 +1,6 @@
 //! Works out how draining a host affects its services, and waits for the host's connections to
-//! close.
+//! close. A backend is a container behind a service's address. Discovery is netpipe's list of
+//! containers for proxies, which connect to the containers directly.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -20,8 +21,9 @@ pub const DEFAULT_DRAIN_TIMEOUT: Duration = Duration::from_mins(1);
 /// connections that were still being opened.
 const CONNECTION_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The minimum duration of a drain. Traefik sends requests for up to 2.6 s after an event, and
-/// other proxies do so until they resolve `tasks.NAME` again.
+/// How long a drain waits for proxies even if no connection is open, unless its timeout is shorter.
+/// Traefik sends requests for up to 2.6 s after an event, and other proxies do so until they
+/// resolve `tasks.NAME` again.
 pub const PROXY_GRACE_PERIOD: Duration = Duration::from_secs(4);
 
 /// The maximum number of backends that a message lists by name.
@@ -30,9 +32,10 @@ const MAX_NAMES_IN_MESSAGE: usize = 5;
 /// The backends of a host, and how their services are affected when the host is drained.
 #[derive(Debug, Default)]
 pub struct HostDrainImpactOnServices {
+    /// The host's backends that are not stopped.
     pub backends: BTreeSet<AttachmentId>,
     /// The containers whose connections the drain waits for: the backends, and the containers that
-    /// discovery lists.
+    /// discovery lists, except those that use discovery themselves.
     pub awaited: BTreeSet<AttachmentId>,
     /// The containers in `awaited` that have a ready replica on another host. The replica counts
     /// even if this host cannot reach its host, because clients elsewhere may reach it.
@@ -56,7 +59,7 @@ impl HostDrainImpactOnServices {
                 .backends
                 .iter()
                 .partition(|backend| backend.owner.host == host);
-            let running: Vec<_> = on_host
+            let running_backends: Vec<_> = on_host
                 .iter()
                 .filter(|backend| state_of(backend) != BackendState::Stopped)
                 .map(|backend| backend.owner.clone())
@@ -67,7 +70,7 @@ impl HostDrainImpactOnServices {
                 catalog.backend_state(backend, &BTreeSet::new()) == BackendState::Healthy
             };
             if others.iter().any(is_healthy) {
-                impact.replaced.extend(running.iter().cloned());
+                impact.replaced.extend(running_backends.iter().cloned());
             }
 
             let was_serving = |backend| {
@@ -84,7 +87,7 @@ impl HostDrainImpactOnServices {
             if on_host.iter().any(was_serving) && !has_reachable_replica() {
                 impact.services_without_backend.push(name.clone());
             }
-            impact.backends.extend(running);
+            impact.backends.extend(running_backends);
         }
 
         impact.awaited.clone_from(&impact.backends);
@@ -96,6 +99,8 @@ impl HostDrainImpactOnServices {
         Ok(impact)
     }
 
+    /// Adds the containers of `host` that discovery lists, and notes which have a replica on a host
+    /// that is not drained. `records` are all hosts' attachments that have a discovery listing.
     fn include_discovery_listings(
         &mut self,
         mut records: Vec<AttachmentRecord>,
@@ -161,7 +166,7 @@ fn format_truncated_list(items: impl ExactSizeIterator<Item = String>) -> String
 }
 
 /// The connection counts of a drained host's backends that still have connections. The inner value
-/// is `None` if the host does not respond.
+/// is `None` if the host does not respond, unless the host is known to be unreachable.
 #[derive(Debug)]
 pub struct ConnectionsLeftOnDrainedHost(pub Option<Vec<BackendConnectionCounts>>);
 
@@ -251,8 +256,9 @@ pub struct DrainWaitOptions<'a> {
 }
 
 impl DrainWaitOptions<'_> {
-    /// Waits until all hosts have confirmed the drain and `backends` have no connections, or until
-    /// the timeout. Returns the remaining connections.
+    /// Waits until `backends` have no connections and the proxies' grace period is over, or until
+    /// the timeout. First warns about hosts that do not confirm the drain. Returns the remaining
+    /// connections.
     pub fn wait_until_drained(
         self,
         ctx: &Context,

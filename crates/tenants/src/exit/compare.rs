@@ -28,9 +28,9 @@ pub(crate) fn read_host_routing_state(
     managed_networks: &ManagedNetworks,
 ) -> Result<(HostRoutingState, Vec<NonMainTableRoute>)> {
     let mut host = ctx.open_host_netlink()?;
-    let (mut routes, others) = policy_routing::list_routes_and_rules(&mut host)
+    let (mut routes, non_main) = policy_routing::list_routes_and_rules(&mut host)
         .or_fail_with(|| "cannot read the host's routes".into())?;
-    let (exit_routes, others): (Vec<_>, Vec<_>) = others
+    let (exit_routes, non_main): (Vec<_>, Vec<_>) = non_main
         .routes
         .into_iter()
         .partition(|route| exit::desired::is_exit_routing_table(route.table));
@@ -38,7 +38,7 @@ pub(crate) fn read_host_routing_state(
         return Ok((HostRoutingState::default(), exit_routes));
     }
 
-    routes.extend(others.into_iter().map(|route| route.route));
+    routes.extend(non_main.into_iter().map(|route| route.route));
     let default_links = [false, true].map(|ipv6| {
         let route = route_get::lookup_route_to_ip(&mut host, sample_external_address(ipv6), None);
         route.ok().map(|route| route.link)
@@ -94,6 +94,7 @@ pub(crate) struct ExitPlan {
     pub table_changes: Vec<PlannedChange>,
     /// The sysctls that must be set to 1, each with the link to which it belongs.
     pub sysctls: BTreeMap<String, IfName>,
+    /// The changes to the exits' routes and routing rules.
     pub routing: Vec<PlannedChange>,
 }
 
@@ -110,23 +111,24 @@ pub(crate) fn plan_exit_changes(
         return Ok(ExitPlan::default());
     }
 
+    // Plan the nftables table, and the deletion of the connections that its changes make stale.
     let (state, routes) = read_host_routing_state(ctx, managed_networks)?;
     let exits = managed_networks.resolve_exits(&state);
-    let before = existing
+    let old_elements = existing
         .as_ref()
         .map_or_else(BTreeSet::new, |table| table.elements.clone());
-    let (change, after) = if exits.is_empty() {
+    let (change, new_elements) = if exits.is_empty() {
         let removal = existing
             .map(|existing| nft_diff::plan_host_table_deletion(TABLE_NAME, existing, "no exit"));
         (removal, BTreeSet::new())
     } else {
         let table = exit::desired::build_exit_nft_table(&exits, nat, ctx.store_id()?);
-        let after = table.elements.clone();
+        let new_elements = table.elements.clone();
         let change =
             nft_diff::plan_table_change(&HostOrRouterNetns::Host, existing, table, Vec::new());
-        (change, after)
+        (change, new_elements)
     };
-    let changed_elements = &before ^ &after;
+    let changed_elements = &old_elements ^ &new_elements;
     let flow_deletion = plan_stale_flow_deletion(managed_networks, &exits, &changed_elements);
 
     // Without `src_valid_mark`, `rp_filter` would look up the reverse path of the exit's packets in
@@ -137,6 +139,7 @@ pub(crate) fn plan_exit_changes(
         .iter()
         .filter(|exit| exit.address.is_ipv4())
         .filter_map(ResolvedExit::required_egress_link);
+    // Plan the routes, and then the rules that select their tables.
     let mut routing = plan_exit_route_changes(&exits, &routes);
     routing.extend(plan_exit_ip_rule_changes(ctx, &exits)?);
     Ok(ExitPlan {
@@ -167,7 +170,7 @@ fn plan_stale_flow_deletion(
     exits: &[ResolvedExit],
     changed: &BTreeSet<SetElement>,
 ) -> Option<PlannedChange> {
-    let changed = BTreeSet::from_iter(
+    let changed_uplinks = BTreeSet::from_iter(
         changed
             .iter()
             .filter_map(exit::desired::parse_uplink_from_set_element),
@@ -176,7 +179,7 @@ fn plan_stale_flow_deletion(
     // Map each tenant address to the source address that its connections must have from now on.
     let mut sources = BTreeMap::new();
     for &number in managed_networks.tenants.values() {
-        if !changed.contains(names::host_uplink_ifname(number).as_str()) {
+        if !changed_uplinks.contains(names::host_uplink_ifname(number).as_str()) {
             continue;
         }
         for family in IpFamily::ALL {
@@ -253,7 +256,7 @@ fn plan_exit_ip_rule_changes(ctx: &Context, exits: &[ResolvedExit]) -> Result<Ve
     let read_error = || "cannot read the routing rules".to_owned();
     let mut surplus =
         BTreeSet::from_iter(tenant_exit_rule::list(&mut host).or_fail_with(read_error)?);
-    let others = if exits.is_empty() {
+    let other_rules = if exits.is_empty() {
         Vec::new()
     } else {
         policy_routing::list_rules_except_tenant_exits(&mut host).or_fail_with(read_error)?
@@ -261,7 +264,7 @@ fn plan_exit_ip_rule_changes(ctx: &Context, exits: &[ResolvedExit]) -> Result<Ve
 
     let mut changes = Vec::new();
     for exit in exits {
-        for rule in exit.desired_routing_rules(&others) {
+        for rule in exit.desired_routing_rules(&other_rules) {
             if !surplus.remove(&rule) {
                 let description = format!(
                     "the exit of tenant `{}` does not have the routing rule `{rule}`",

@@ -78,7 +78,8 @@ fn hint_for_unavailable_exit(exit: &ResolvedExit, reason: &ExitUnavailable) -> S
 #[derive(Debug)]
 pub struct ExitStatusReport {
     pub tenant: TenantName,
-    /// A description of the source address and link, for each IP family in which the exit works.
+    /// A description of the source address and link, for each IP family in which the exit is
+    /// available. An available exit may still have a fault.
     pub egress_paths: Vec<String>,
     pub faults: Vec<ExitFault>,
     /// The fault to report if the exit reaches none of the host's DNS servers. Only containers with
@@ -161,7 +162,7 @@ fn exit_may_reach(state: &HostRoutingState, exit: &ResolvedExit, server: &Socket
 }
 
 /// Returns a fault if the exit reaches none of the host's DNS `servers`, for example because each
-/// is in the subnet of another link.
+/// is in the subnet of another link. Returns `None` if the exit is not available in any IP family.
 fn detect_unreachable_dns_servers(
     state: &HostRoutingState,
     exits: &[&ResolvedExit],

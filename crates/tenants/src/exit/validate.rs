@@ -81,7 +81,7 @@ fn is_tenant_link_name(name: &str) -> bool {
 }
 
 /// Rejects an exit whose link or address this host lacks, unless the store has other hosts for
-/// which the exit may be meant.
+/// which the exit may be meant. Always rejects a link that leads into a tenant.
 pub fn require_host_has_exit_link_or_ip(ctx: &Context, exit: &TenantExitSelector) -> Result<()> {
     if let Some(name) = exit
         .link()
@@ -95,6 +95,7 @@ pub fn require_host_has_exit_link_or_ip(ctx: &Context, exit: &TenantExitSelector
         return Ok(());
     }
 
+    // Collect the host's addresses that an exit could use.
     let mut host = ctx.open_host_netlink()?;
     let mut host_addresses = links::list_non_tenant_addresses(&mut host)?;
     host_addresses.retain(|address| {

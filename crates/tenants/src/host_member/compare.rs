@@ -1,5 +1,5 @@
 //! Compares the nftables table and the routes that the host needs as a member of tenants' networks
-//! with the desired state.
+//! with the desired state. Here a `member` is an attachment whose target is the host itself.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -27,8 +27,8 @@ use netpipe_sys::route::{policy_routing, route_get, static_route};
 /// or one half of a VPN's split default route.
 const MIN_NON_DEFAULT_PREFIX_LEN: u8 = 8;
 
-/// A subnet that the host already reaches by a route outside the tenant's network, and a
-/// description of that use for error messages.
+/// A subnet or address that the host already uses outside the tenant's network, and a description
+/// of that use for error messages.
 pub type SubnetHostRoutesElsewhere = (IpNetwork, String);
 
 /// Returns the attachments that connect the host itself to a network.
@@ -60,6 +60,7 @@ pub fn list_destinations_used_by_host(
         destinations.extend(other.addresses.iter().map(describe));
     }
 
+    // Add the host's specific routes and its addresses, except those on the member's link.
     let (main, policy) = policy_routing::list_routes_and_rules(&mut host)
         .or_fail_with(|| "cannot read the host's routes".into())?;
     let routes = main
@@ -83,6 +84,7 @@ pub fn list_destinations_used_by_host(
         .filter(|ip| !is_routed_via_link(&mut host, *ip, member_link));
     destinations.extend(servers.map(|ip| (ip.into(), format!("its DNS server {ip}"))));
 
+    // In a fabric, the other hosts must stay reachable.
     if ctx.fabric_overlay().is_some() {
         for (name, (_, vtep)) in mesh::read_fabric_hosts(ctx)?.0 {
             let description = format!(
@@ -120,6 +122,7 @@ pub(crate) fn plan_host_filter_and_route_changes(ctx: &Context) -> Result<Vec<Pl
     let is_foreign = existing
         .as_ref()
         .is_some_and(|table| table.has_other_owner(&table_owner_comment(store)));
+    // Without members, delete the table, unless it is another store's or a link still needs it.
     if members.is_empty() {
         let addresses = links::list_addresses(&mut host)?;
         let must_keep =
@@ -184,8 +187,8 @@ pub fn plan_host_gateway_dnat_changes(
 }
 
 /// Plans the host's routes through `member`'s link to the tenant's other subnets. Leaves out
-/// subnets that the host already reaches by another route, and those in `planned_subnets`, which
-/// another member's routes cover.
+/// subnets that overlap something the host already uses, and those in `planned_subnets`, which
+/// another member's routes cover. Adds this member's subnets to `planned_subnets`.
 fn plan_host_routes_to_tenant_subnets(
     ctx: &Context,
     managed_networks: &ManagedNetworks,

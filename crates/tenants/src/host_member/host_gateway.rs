@@ -1,7 +1,7 @@
 //! Builds a router's DNAT table for connections from containers to the host. Containers expect the
-//! host at Docker's `host-gateway` address from /etc/hosts, or at their default gateway. The table
-//! redirects both to the host's address in the tenant's network, where the host's inbound list
-//! applies.
+//! host at Docker's `host-gateway` address from /etc/hosts, or at their default gateway. For the
+//! ports that the host's inbound list opens, the table redirects both addresses to the host's
+//! address in the tenant's network, where that list applies.
 
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
@@ -27,6 +27,7 @@ use netpipe_sys::firewall::{
 };
 
 const TABLE_NAME: &str = "netpipe-host-gateway";
+/// The set of published ports, which are not redirected.
 const PUBLISHED_PORTS_SET: &str = "published";
 /// A range of ports, with both ends included.
 struct OpenPortRange {
@@ -138,7 +139,8 @@ fn read_dnat_table_in_router(
     }
 }
 
-/// Returns the port ranges that the host's inbound list opens to at least one client.
+/// Returns the port ranges that the inbound list of the host's attachment opens to at least one
+/// client. Returns none if the attachment has no list of its own.
 fn allowed_inbound_port_ranges(member: &AttachmentRecord) -> Vec<OpenPortRange> {
     let Some(list) = &member.inbound else {
         return Vec::new();
@@ -179,8 +181,9 @@ fn list_published_ports_exempt_from_dnat(
         .flat_map(|record| record.publish);
     published
         .extend(netpipe_ports.map(|port| (to_l4_protocol(port.protocol) as u8, port.host_ports())));
-    let claims = port_claims::read_fabric_port_claims(ctx)?.0.into_keys();
-    published.extend(claims.map(|(protocol, port)| (to_l4_protocol(protocol) as u8, port..=port)));
+    let fabric_ports = port_claims::read_fabric_port_claims(ctx)?.0.into_keys();
+    published
+        .extend(fabric_ports.map(|(protocol, port)| (to_l4_protocol(protocol) as u8, port..=port)));
 
     let mut elements = Vec::new();
     for open_range in allowed_inbound_port_ranges(member) {

@@ -42,6 +42,7 @@ pub(crate) fn plan_fabric_hub_netns_changes(ctx: &Context) -> Result<Vec<Planned
         return plan_hub_netns_and_tunnel_removal(ctx, name, &hub_state);
     };
 
+    // Compute the desired hub from the records of the fabric's hosts.
     let mesh_snapshot = mesh::read_hosts_and_container_locations(ctx, &[])?;
     let is_current = mesh_snapshot.is_current;
     let mut hub = super::desired::build_desired_hub_netns_config(
@@ -50,8 +51,9 @@ pub(crate) fn plan_fabric_hub_netns_changes(ctx: &Context) -> Result<Vec<Planned
         ctx.store_id()?,
     );
 
-    // Check readiness only for a new or not-ready hub. A ready host stays ready until its next
-    // boot, so most plans read no attachments.
+    // Check readiness, which the hub advertises to other hosts in its ping replies, only for a new
+    // or not-ready hub. A ready host stays ready until its next boot, so most plans read no
+    // attachments.
     let is_new_or_not_ready = match &handle {
         Some(handle) => is_advertising_not_ready(&handle.netns)?,
         None => true,
@@ -76,6 +78,7 @@ pub(crate) fn plan_fabric_hub_netns_changes(ctx: &Context) -> Result<Vec<Planned
         changes.extend(plan_extra_tunnel_deletion(&name, &hub_state, &hub.tunnels));
     }
 
+    // Plan the contents of the namespace.
     let netns = handle.as_ref().map(|handle| &handle.netns);
     let mut diff = NetnsDiff::new(&name, hub.items.clone(), netns, &hub_state)?;
     let mut netns_changes = diff.plan_global_sysctls();

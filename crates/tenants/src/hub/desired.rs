@@ -16,10 +16,12 @@ use netpipe_sys::route::static_route::StaticRoute;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DesiredHub {
+    /// The name of the hub's network namespace.
     pub netns: String,
     /// The hub's tunnel links. The GRE or WireGuard links come before the VXLAN link that they
     /// carry.
     pub tunnels: Vec<DesiredOverlayLink>,
+    /// The addresses, routes, sysctls and other settings inside the namespace.
     pub items: BTreeSet<NetnsConfigObject>,
     /// The peers of the WireGuard link, by host number.
     pub peers: BTreeMap<u16, WireguardPeer>,
@@ -114,6 +116,7 @@ fn add_desired_gre_tunnels(
     }
 }
 
+/// Adds the WireGuard link, its peers, and a route to each peer.
 fn add_desired_wireguard_tunnel(
     overlay: &LocalOverlayConfig,
     hub: &mut DesiredHub,
@@ -123,6 +126,8 @@ fn add_desired_wireguard_tunnel(
     hub.tunnels
         .push(outer_tunnel_spec(overlay, link.clone(), None));
     hub.peers = super::wireguard_peers::build_desired_peers(overlay, hosts);
+    // A host behind NAT gets a second address, for pings that bypass relays. Any other host may be
+    // a relay, so it forwards.
     hub.items.insert(if overlay.behind_nat {
         NetnsConfigObject::Address(
             names::lo_ifname(),
@@ -161,9 +166,10 @@ fn add_desired_wireguard_tunnel(
     }
 }
 
-/// Returns the route to `host` through the GRE or WireGuard link, with the smallest MTU of the
-/// hosts on `path`. WireGuard pads a packet to a multiple of 16 bytes, but not beyond the MTU of
-/// its route (`calculate_skb_padding` in drivers/net/wireguard/send.c).
+/// Returns the route to `host` through the GRE or WireGuard link. If a host on `path` has a smaller
+/// MTU than this host, the route's MTU is lowered to match. WireGuard pads a packet to a multiple
+/// of 16 bytes, but not beyond the MTU of its route (`calculate_skb_padding` in
+/// drivers/net/wireguard/send.c).
 fn route_to_host_via_outer_tunnel<'v>(
     overlay: &LocalOverlayConfig,
     host: u16,

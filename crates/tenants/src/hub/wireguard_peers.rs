@@ -1,5 +1,6 @@
 //! Computes the peers of the hub's WireGuard link, and the path between two hosts that are both
-//! behind NAT.
+//! behind NAT. That path is either direct, or through a relay: a host that is not behind NAT. A
+//! host's `vtep` record has its tunnel endpoint and key.
 //!
 //! WireGuard accepts a source address from one peer only, so both hosts must choose the same path.
 //! Both compute the path from the same two records, in which each host lists the hosts that answer
@@ -129,6 +130,7 @@ fn build_peer(
 ) -> Option<WireguardPeer> {
     let key = vtep.wireguard?;
     let port = vtep.port.or(overlay.fabric_port)?;
+    // A peer behind NAT has no known endpoint, unless it may be in this host's LAN.
     let lan_address = match local_vtep {
         Some(local_vtep) if vtep.behind_nat => guess_peer_lan_address(local_vtep, vtep),
         _ => None,
@@ -149,6 +151,8 @@ fn build_peer(
         0
     };
 
+    // If a relay may carry the peer's tunnel address, the peer itself always keeps a second
+    // address, on which the direct path is tested.
     let may_be_unreachable = local_vtep.is_some_and(|local_vtep| may_need_relay(local_vtep, vtep));
     let inner_ip = if may_be_unreachable {
         names::unrelayed_path_probe_ip

@@ -74,8 +74,9 @@ fn read_saved_private_key(ctx: &Context) -> Option<HexBytes32> {
     text.trim().parse().ok().map(wireguard::clamp_private_key)
 }
 
-/// Returns the numbers of the peers that have moved to another endpoint and answer there. The kernel
-/// updates the endpoint of a peer that sends from a new address, and that is not drift.
+/// Returns the numbers of the peers whose endpoint in the kernel differs from the desired one, but
+/// that answer there. The kernel updates the endpoint of a peer that sends from a new address, and
+/// that needs no repair.
 fn find_roaming_peers(
     netns: &Netns,
     hub: &DesiredHub,
@@ -137,10 +138,11 @@ pub(crate) fn plan_wireguard_change(
         Vec::new()
     };
 
+    // Describe the first difference, if any.
     let port = overlay.port.unwrap_or_default();
     let saved_key = read_saved_private_key(ctx);
     let key_file = FabricFileName::WireguardKey.path(&ctx.state_dir);
-    let published = overlay.find_own_host_records(&mesh_snapshot.mesh.hosts);
+    let own_records = overlay.find_own_host_records(&mesh_snapshot.mesh.hosts);
     let description = if saved_key.is_none() {
         format!("its key `{}` is lost or damaged", key_file.display())
     } else if device.private_key != saved_key {
@@ -149,7 +151,7 @@ pub(crate) fn plan_wireguard_change(
             key_file.display()
         )
     } else if mesh_snapshot.is_current
-        && published.is_some_and(|(_, vtep)| vtep.wireguard != device.public_key)
+        && own_records.is_some_and(|(_, vtep)| vtep.wireguard != device.public_key)
     {
         "the other hosts know another WireGuard key of this host".into()
     } else if device.port != port || !changed_peers.is_empty() || !removed_peers.is_empty() {
@@ -201,12 +203,12 @@ pub(crate) fn repair_private_key_file(ctx: &Context) -> Result<()> {
     let hosts = mesh::read_hosts_and_container_locations(ctx, &[])?
         .mesh
         .hosts;
-    let published = membership
+    let published_key = membership
         .overlay_config()
         .find_own_host_records(&hosts)
         .map(|(_, vtep)| vtep.wireguard);
     let kernel_key_is_published =
-        published.map_or(saved_key.is_none(), |key| key == device.public_key);
+        published_key.map_or(saved_key.is_none(), |key| key == device.public_key);
 
     let key = match device.private_key {
         Some(key) if kernel_key_is_published => key,
@@ -225,7 +227,7 @@ pub fn generate_private_key() -> Result<HexBytes32> {
 }
 
 /// Writes the WireGuard link's public key to this host's record in the store, if the record has a
-/// different key.
+/// different key. Does nothing while the store is unreachable.
 pub(crate) fn publish_public_key_to_store(ctx: &Context) -> Result<()> {
     let Some(membership) = read_membership_if_wireguard(ctx)? else {
         return Ok(());

@@ -1,4 +1,6 @@
-//! Reserves addresses for a container whose link is created by its engine, or is created later.
+//! Reserves addresses for a container whose link is created by its engine, or is created later. A
+//! segment is a layer 2 network. Several networks may share one, and each records its addresses in
+//! its own address space.
 
 use std::net::IpAddr;
 
@@ -26,6 +28,7 @@ pub struct ContainerAddressRequest<'a> {
     spec: &'a NetworkSpec,
     /// The text that identifies the container in its reservations.
     note: &'a str,
+    /// All readable networks in the store.
     networks: Vec<(NetworkName, NetworkSpec)>,
     /// The address spaces on the network's segment, in which an address must also be free.
     spaces: Vec<NetworkName>,
@@ -180,6 +183,7 @@ impl<'a> ContainerAddressRequest<'a> {
         other_spaces: &[NetworkName],
     ) -> Result<Vec<IpNetwork>> {
         let ctx = self.ctx;
+        // Avoid the host's own addresses, and the gateways on the segment.
         let mut used = used.to_vec();
         if !self.spec.is_routed() {
             used.extend(ip_and_mac_in_use::list_host_and_gateway_ips(
@@ -198,6 +202,7 @@ impl<'a> ContainerAddressRequest<'a> {
         other_spaces.sort_unstable();
         other_spaces.dedup();
 
+        // Choose and reserve, and choose again after a conflict.
         let mut lost_races = 0;
         for _ in 0..MAX_CAS_ATTEMPTS {
             let pool = AddressPool {
@@ -226,9 +231,9 @@ impl<'a> ContainerAddressRequest<'a> {
     }
 }
 
-/// Returns `link` or the network's bridge, or else the host's link in one of the network's subnets.
-/// Returns `None` for a bridge VLAN other than the default, because the host is only in a bridge's
-/// default VLAN.
+/// Returns the link called `link` or, without one, the network's bridge. If neither is named,
+/// returns the host's link in one of the network's subnets. Returns `None` for a bridge VLAN other
+/// than the default, because the host is only in a bridge's default VLAN.
 fn find_host_link_on_segment(
     host: &mut NetlinkSocket,
     spec: &NetworkSpec,

@@ -1,5 +1,6 @@
-//! Manages the tenant networks that Docker networks have declared. A declared network is removed
-//! with the last Docker network that uses it.
+//! Manages the tenant networks that Docker networks have declared, which means that a Docker
+//! network's options say how to create the network. A declared network is removed with the last
+//! Docker network that uses it.
 //!
 //! The network's `users` name the records of those Docker networks. A user counts only while its
 //! record exists, so removing a host only needs to delete the host's records.
@@ -17,8 +18,9 @@ use netpipe_spec::{
     AccessLists, NetworkName, NetworkRequest, NetworkSpec, TenantExitSelector, join_with_commas,
 };
 
-/// Creates the network that a Docker network declares, or adds the Docker network as a user of the
-/// existing network.
+/// Creates the network that a Docker network declares, or checks that the existing network matches,
+/// and returns its spec. The Docker network is recorded as a user only of a network that Docker has
+/// declared. Without a declaration, the network must already exist.
 ///
 /// # Errors
 /// Returns a conflict if the existing network differs from the declaration.

@@ -1,5 +1,6 @@
-//! Computes the new record of a network member (an attachment) after its network has changed. Does
-//! no I/O.
+//! Computes the new record of a network member (an attachment) after its network has changed.
+//! Settings that the attachment inherited follow the network, while its own settings, which the
+//! user specified, stay. Does no I/O.
 
 use std::net::IpAddr;
 
@@ -48,23 +49,25 @@ pub(super) fn settings_inherited_by_old_attachments(
     network: &NetworkRecord,
     members: &[AttachmentRecord],
 ) -> Option<InheritedNetworkSettings> {
-    let mut unrecorded = members
+    let mut old_members = members
         .iter()
         .filter(|member| member.inherited.is_none())
         .peekable();
-    unrecorded.peek()?;
+    old_members.peek()?;
 
     let mut current = InheritedNetworkSettings::from(&network.spec);
     let Some(original) = network.original.as_deref() else {
         return Some(current);
     };
 
+    // Keep assuming the settings from before an earlier change while any such attachment has not
+    // yet been updated to the network's current settings.
     let is_outdated = |member: &AttachmentRecord| {
         let inherited = find_inherited_settings(member, Some(original)).unwrap_or_default();
         is_on_old_bridge_or_vlan(member, original, &network.spec)
             || preview_updated_attachment_record(member, &inherited, &network.spec) != *member
     };
-    if unrecorded.any(is_outdated) {
+    if old_members.any(is_outdated) {
         return Some(original.clone());
     }
 
@@ -131,7 +134,8 @@ pub fn list_subnets_needing_address(
     subnets
 }
 
-/// Returns the attachment's gateway that netpipe no longer provides, if any.
+/// Returns a former gateway of a managed network that lies in one of the attachment's subnets, and
+/// that netpipe no longer provides.
 pub fn find_obsolete_gateway(
     record: &AttachmentRecord,
     old: &InheritedNetworkSettings,
@@ -195,7 +199,7 @@ pub fn build_updated_attachment_record(
 }
 
 /// Removes the automatic addresses of an IP family that the network no longer has, unless the
-/// attachment has no other address.
+/// attachment has no other address, or does not follow its network's IP families.
 fn drop_addresses_of_removed_family(
     record: &mut AttachmentRecord,
     inherited: &InheritedAndOwnSettings,
@@ -268,6 +272,8 @@ fn resize_record_prefixes_to_new_subnets(
     }
 }
 
+/// Replaces the gateways that `updated` inherited from the network's old settings with the
+/// network's current gateways. The attachment's own gateways stay, and take precedence.
 fn replace_inherited_gateways_in_record(
     updated: &mut AttachmentRecord,
     before: &AttachmentRecord,
@@ -290,15 +296,15 @@ fn replace_inherited_gateways_in_record(
     };
 
     let old_network = inherited.settings.spec_with_addressing(network);
-    let old = inherited_gateways(before, &old_network, inherited.settings.default_route);
-    let new = inherited_gateways(updated, network, network.gives_default_route());
-    if old == new {
+    let old_gateways = inherited_gateways(before, &old_network, inherited.settings.default_route);
+    let new_gateways = inherited_gateways(updated, network, network.gives_default_route());
+    if old_gateways == new_gateways {
         return;
     }
 
     let gateways = &mut updated.gateways;
-    gateways.retain(|ip| inherited.own_gateways.contains(ip) || !old.contains(ip));
-    for gateway in new {
+    gateways.retain(|ip| inherited.own_gateways.contains(ip) || !old_gateways.contains(ip));
+    for gateway in new_gateways {
         if gateways.iter().all(|ip| ip.is_ipv4() != gateway.is_ipv4()) {
             gateways.push(gateway);
         }

@@ -43,8 +43,8 @@ pub fn get_network_spec_or_fail(ctx: &Context, name: &NetworkName) -> Result<Net
 }
 
 /// Returns the addresses that `owner` has reserved in a network. If there are none, reserves the
-/// `requested` addresses, or else one address from each subnet of `spec`. The network need not be
-/// registered.
+/// `requested` addresses. Without a request, reserves the addresses that `owner` had before a store
+/// outage, or else one address from each subnet of `spec`. The network need not be registered.
 pub fn get_or_reserve_addresses(
     ctx: &Context,
     name: &NetworkName,
@@ -117,7 +117,8 @@ fn find_unattached_reservations_by_note(
         .collect())
 }
 
-/// Frees the addresses that `owner` has reserved. Succeeds if there are none.
+/// Frees the addresses that `owner` has reserved, except those that an attachment uses. Succeeds if
+/// there are none.
 pub fn release_addresses_of_owner(ctx: &Context, name: &NetworkName, owner: &str) -> Result<()> {
     let note = format_reservation_owner_tag(ctx, owner);
     release_matching_reservations(ctx, name, |other| other == note)
@@ -151,7 +152,7 @@ fn release_matching_reservations(
     Ok(())
 }
 
-/// Returns whether `owner` has reserved any address in the network.
+/// Returns whether `owner` has reserved any address in the network that no attachment uses.
 pub fn has_reserved_address(ctx: &Context, name: &NetworkName, owner: &str) -> Result<bool> {
     let note = format_reservation_owner_tag(ctx, owner);
     Ok(!find_unattached_reservations_by_note(ctx, name, |other| other == note)?.is_empty())

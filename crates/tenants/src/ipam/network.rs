@@ -1,4 +1,6 @@
-//! Registers, deletes and looks up networks, and reserves addresses in them.
+//! Registers, deletes and looks up networks, and reserves addresses in them. A segment is a layer 2
+//! network, on which an address has one owner even if several networks share the segment. To
+//! reclaim an address is to free it because its recorded owner no longer exists.
 
 use std::net::IpAddr;
 
@@ -40,6 +42,7 @@ pub fn add_on_behalf_of_engine(
         reject_non_bridge_link(ctx, name, &ctx.canonical_link_name(bridge)?)?;
     }
 
+    // The spec is a placeholder, which is replaced when the record is stored.
     let record = NetworkRecord {
         spec: NetworkSpec::default(),
         original: None,
@@ -325,6 +328,7 @@ pub fn resolve_bridge_altname(ctx: &Context, mut spec: NetworkSpec) -> Result<Ne
 /// Unregisters a network, and returns whether it existed.
 pub fn delete(ctx: &Context, name: &NetworkName) -> Result<bool> {
     let registry = ctx.registry()?;
+    // Without a record, still finish the work of a killed deletion.
     let Some(record) = registry.network_record(name)? else {
         registry.delete_networks(&[name])?;
         return crate::converge(ctx, ConvergeScope::Leftovers).map(|_| false);
@@ -433,7 +437,8 @@ fn resolve_network_to_link(ctx: &Context, name: NetworkName) -> Result<ResolvedA
 }
 
 /// Chooses the network for an attach request that names no network: the network named after the
-/// request's link and VLAN, or else the network registered for that link and VLAN.
+/// request's link and VLANs, or else the network registered for that link and VLAN. If there is
+/// neither, returns the name derived from the link, although no such network is registered.
 pub fn choose_network_name_by_link_and_vlan(
     networks: &[(NetworkName, NetworkSpec)],
     request: &AttachRequest,
@@ -549,7 +554,8 @@ pub(super) fn write_address_reservation(
         return Ok(());
     }
 
-    // If the address is free again by now, report it as a reservation, which it was a moment ago.
+    // If the address is free again by now, its former owner is unknown, so report it as a
+    // reservation.
     let assume_reservation = || (name.clone(), AddressRecord::new_reservation(None));
     let (network, existing) = registry
         .find_owner_on_segment(name, ip)?
@@ -563,8 +569,9 @@ pub(super) fn write_address_reservation(
     .into())
 }
 
-/// Frees a reserved address, and returns whether it was reserved. An address that an attachment
-/// uses is only freed with that attachment.
+/// Ends an address's reservation, and returns whether it was reserved. A reserved address that an
+/// attachment uses is only freed with that attachment. Fails if the address is not a reservation,
+/// but belongs to an attachment, a service or a link of the host.
 pub fn release_reserved_address(ctx: &Context, name: &NetworkName, ip: IpAddr) -> Result<bool> {
     let registry = ctx.registry()?;
     if registry.free_reservation(name, ip)?.map_err(Error::from)? {
@@ -588,8 +595,9 @@ pub fn list_allocated_addresses(
     let networks = registry.readable_networks()?;
     let mut used = registry.used_addresses(name)?;
     // The host's own addresses on the network's link are recorded in a separate address space.
-    let spec = networks.iter().find(|(other, _)| Some(other) == name);
-    let segment = name.and_then(|name| Segment::from_network(name, spec.map(|(_, spec)| spec)));
+    let named_spec = networks.iter().find(|(other, _)| Some(other) == name);
+    let segment =
+        name.and_then(|name| Segment::from_network(name, named_spec.map(|(_, spec)| spec)));
     if let Some(Segment { link, vlan: None }) =
         segment.map(|segment| registry.canonical_segment(&segment))
     {

@@ -1,5 +1,6 @@
-//! Writes and deletes network records, and converges the host for managed networks. If converging
-//! fails, the earlier records are restored and the host is converged again.
+//! Writes and deletes network records, and converges the host (makes its kernel match the records)
+//! for managed networks. If converging fails after a user's change, the earlier records are
+//! restored and the host is converged again.
 
 use super::{idle_reservations, resolve_request};
 use crate::{ConvergeScope, exit};
@@ -105,6 +106,7 @@ pub(super) fn store_network_and_converge_host(
             continue;
         }
 
+        // Apply the change to this host, and warn about other hosts that do not enforce it yet.
         let old = Vec::from_iter(existing.map(|previous| (name.clone(), previous)));
         converge_or_roll_back(ctx, &old, &written[..1], &siblings, update_members)?;
         exit::validate::warn_of_exit_faults(ctx, &record.spec);
@@ -165,7 +167,9 @@ fn recycle_and_choose_tenant_number(
     Ok((number, (numbers != before).then_some(numbers)))
 }
 
-/// Deletes all of `networks` or none. Fails if an address is in use in any of them.
+/// Deletes all of `networks` or none. Fails if an address is in use in any of them. In managed
+/// networks, first releases the addresses of stopped Docker containers and of services without
+/// backends.
 pub(super) fn delete_networks(ctx: &Context, networks: &[NamedNetworkRecord]) -> Result<()> {
     if networks.iter().any(|(_, record)| record.spec.is_managed()) {
         require_net_admin()?;
@@ -204,7 +208,7 @@ pub(super) fn delete_if_unchanged(ctx: &Context, network: NamedNetworkRecord) ->
 }
 
 /// Marks a network that Docker declared as permanent, so that it is kept after its last Docker
-/// network. Called when `network add` requests the same network.
+/// network. Does nothing for other networks.
 pub(super) fn mark_network_permanent(ctx: &Context, name: &NetworkName) -> Result<()> {
     let registry = ctx.registry()?;
     let record = registry.network_record(name)?;
@@ -277,6 +281,7 @@ fn converge_or_roll_back(
     siblings: &[NamedNetworkRecord],
     update_members: &dyn Fn(&Context) -> Result<()>,
 ) -> Result<()> {
+    // Creating or deleting an unmanaged network changes nothing on the host.
     let is_change = !old.is_empty() && !new.is_empty();
     let is_managed = old
         .iter()
@@ -309,6 +314,7 @@ fn converge_or_roll_back(
         return Ok(());
     };
 
+    // Undo the change, and do not let a signal interrupt that.
     let ctx = ctx.to_uninterruptible();
     let rollback = restore_records(&ctx, old, new, siblings).and_then(|()| apply(&ctx, new, old));
     Err(match rollback {

@@ -132,8 +132,8 @@ pub fn reclaim_and_check_new_gateway_ips(
 }
 
 /// Returns whether changing a network from `old` to `new` may require changing its attachments.
-/// Returns false if only the ranges or access lists change, or if a subnet of an existing IP family
-/// is added.
+/// Changes to the ranges or access lists do not, and neither does a further subnet of an existing
+/// IP family.
 pub fn change_affects_attachments(old: &NetworkSpec, new: &NetworkSpec) -> bool {
     disruptive_setting_change_name(old, new).is_some()
         || changes_bridge_or_vlan(old, new)
@@ -165,6 +165,7 @@ pub fn validate_network_change(
         return Ok(Vec::new());
     }
 
+    // Check the network's bridge, and the Docker networks that depend on the network.
     if let Some(bridge) = &new.bridge
         && old.bridge != new.bridge
     {
@@ -176,6 +177,7 @@ pub fn validate_network_change(
     reject_change_to_docker_network(ctx, name, old, new)?;
     reject_subnet_change_of_docker_pool(name, before, new)?;
 
+    // Preview each member's new record, and collect the members that cannot follow.
     let members = list_affected_members(ctx, name, before, new)?;
     let original = settings_inherited_by_old_attachments(before, &members);
     let mut released = Vec::new();

@@ -60,6 +60,7 @@ pub fn complete_network_spec(
         spec.vlan = Some(resolver.choose_vlan(&mut host, bridge)?);
     }
 
+    // An unmanaged network, whose gateway netpipe does not provide, gets no subnet or gateway.
     if !spec.is_managed() {
         if existing != Some(&spec) {
             allocation::reject_subnet_or_vlan_conflict(&spec, resolver.others.iter().copied())?;
@@ -67,6 +68,7 @@ pub fn complete_network_spec(
         return Ok(spec);
     }
 
+    // Read what the host uses, in the IP families that the network has or needs.
     let needs_ipv4 =
         spec.subnets.is_empty() || (ipv4 && !spec.subnets.iter().any(IpNetwork::is_ipv4));
     let needs_ipv6 = ipv6 && !spec.subnets.iter().any(IpNetwork::is_ipv6);
@@ -82,6 +84,7 @@ pub fn complete_network_spec(
         }
     }
 
+    // Fill in the missing subnets and gateways.
     for (ipv6, is_needed) in [(false, needs_ipv4), (true, needs_ipv6)] {
         if is_needed {
             spec.subnets
@@ -90,6 +93,7 @@ pub fn complete_network_spec(
     }
     resolver.add_missing_gateways(&mut spec, &host_usage);
 
+    // Check for conflicts, unless the request only repeats the existing network.
     let spec = spec.validated()?;
     if !existing.is_some_and(|existing| existing.eq_ignoring_access_and_exit(&spec)) {
         resolver.reject_conflicts(&mut host, &host_usage, &spec)?;
@@ -239,7 +243,7 @@ fn read_lan_subnets_of_fabric_hosts(ctx: &Context) -> Result<Vec<IpNetwork>> {
     Ok(hosts.flat_map(|(_, vtep)| vtep.subnets).collect())
 }
 
-/// The addresses and routes of the host.
+/// The addresses and routes of the host, in the IP families of the requested network.
 struct HostAddressUsage {
     addresses: Vec<InterfaceAddress>,
     routes: Vec<Route>,
@@ -367,7 +371,7 @@ fn read_bridge_port_vlans(
     bridge: &IfName,
 ) -> Result<Vec<(bool, PortVlans)>> {
     let Some(link) = links::find(host, bridge)? else {
-        // The kernel puts a new bridge and its ports into VLAN 1.
+        // The kernel puts a new Linux bridge and its ports into VLAN 1.
         if ovs_bridge::name_refers_to_ovs(ctx, bridge)? {
             return Ok(Vec::new());
         }
@@ -413,13 +417,13 @@ fn find_free_vlan(
     bridge: &IfName,
     mut used: VlanSet,
 ) -> Result<VlanId> {
-    let mut tagged = used.clone();
+    let mut trunk_vlans = used.clone();
     for (is_host_port, vlans) in read_bridge_port_vlans(ctx, host, bridge)? {
         used.insert_all(&vlans.untagged);
         if is_host_port {
             used.insert_all(&vlans.tagged);
         } else {
-            tagged.insert_all(&vlans.tagged);
+            trunk_vlans.insert_all(&vlans.tagged);
         }
     }
 
@@ -434,7 +438,7 @@ fn find_free_vlan(
         .filter(|id| !used.contains(*id));
     let vlan = free
         .clone()
-        .find(|id| !tagged.contains(*id))
+        .find(|id| !trunk_vlans.contains(*id))
         .or_else(|| free.next());
     vlan.ok_or_else(|| {
         Error::conflict(format!("`{bridge}` has no free VLAN")).with_hint("pass another --bridge")

@@ -32,6 +32,7 @@ pub struct LocalTenantOverview {
     pub uplink: Option<IfName>,
     /// The maximum number of the tenant's outbound connections from this host.
     pub max_connections: u32,
+    /// The source address or link that the tenant's outbound traffic must use, if any.
     pub exit: Option<TenantExitSelector>,
     /// The tenant's attachments on this host.
     pub attachments: Vec<AttachmentRecord>,
@@ -98,7 +99,8 @@ pub fn set_exit(ctx: &Context, name: &TenantName, exit: Option<TenantExitSelecto
     let tenant_networks = networks
         .iter()
         .filter(|(_, record)| record.spec.tenant.as_ref() == Some(name));
-    // Changing a network makes it permanent, so prefer a network that is already permanent.
+    // Changing a network makes it outlive its Docker networks, so prefer a network that Docker has
+    // not declared.
     match tenant_networks.min_by_key(|(_, record)| record.is_declared_by_docker()) {
         Some((network, record)) => network_defaults::store_network_access_lists_exit_ipv6(
             ctx,

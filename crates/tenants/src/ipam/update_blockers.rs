@@ -17,13 +17,14 @@ use netpipe_spec::{
 };
 
 /// Returns why `member` cannot be updated to the `new` network, phrased as the end of a sentence,
-/// or `None` if it can.
+/// or `None` if it can. `updated` is the record that the member would have afterwards.
 pub(super) fn why_member_blocks_update(
     member: &AttachmentRecord,
     updated: &AttachmentRecord,
     old: &NetworkSpec,
     new: &NetworkSpec,
 ) -> Option<String> {
+    // Check the network's own settings, and the member's link.
     if let Some(setting) = disruptive_setting_change_name(old, new) {
         return Some(format!("cannot be updated for a change of {setting}"));
     }
@@ -38,6 +39,7 @@ pub(super) fn why_member_blocks_update(
         return Some(format!("would stay behind in {vlan}`{}`", member.link));
     }
 
+    // Check the member's addresses and routes.
     let address_reason = updated
         .addresses
         .iter()
@@ -49,6 +51,7 @@ pub(super) fn why_member_blocks_update(
         return Some(format!("would no longer reach its own gateway {ip}"));
     }
 
+    // Check what depends on an IP family or a gateway that the member would lose.
     let loses_family = |ip| {
         includes_ip_family_of(&member.addresses, ip)
             && !includes_ip_family_of(&updated.addresses, ip)
@@ -133,6 +136,8 @@ pub(super) fn find_overlap_with_other_interface(
     Ok(None)
 }
 
+/// Returns why a member cannot keep `ip` after the subnet that contains it has changed, or `None`
+/// if it can.
 fn why_address_blocks_update(
     member: &AttachmentRecord,
     ip: IpAddr,
@@ -222,6 +227,7 @@ pub(super) fn format_remote_host_suffix(ctx: &Context, host: &str) -> String {
     }
 }
 
+/// Returns whether `ip` is a host address in one of the network's subnets.
 pub(super) fn is_assignable_address(network: &NetworkSpec, ip: IpAddr) -> bool {
     let address = find_containing_subnet(&network.subnets, ip)
         .and_then(|subnet| IpNetwork::new(ip, subnet.prefix()).ok());

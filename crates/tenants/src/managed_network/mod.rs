@@ -26,13 +26,15 @@ pub struct ManagedNetworks {
     /// The networks created for CNI's `ipMasq`. Other machines may route into them, as Kubernetes
     /// nodes do, but tenants may not.
     pub routable_from_outside: BTreeSet<NetworkName>,
-    /// The segment number of each layer 2 network within its tenant.
+    /// The number that identifies each layer 2 network within its tenant, for carrying the network
+    /// across the fabric.
     pub segments: BTreeMap<NetworkName, u8>,
     /// This host's overlay configuration. `None` if the host is in no fabric.
     pub overlay: Option<LocalOverlayConfig>,
     /// The connection limit of each tenant that has an explicit limit.
     pub limits: BTreeMap<TenantName, u32>,
-    /// The exit of each tenant that has an exit.
+    /// The exit of each tenant that has one: the source address or link that the tenant's outbound
+    /// traffic must use.
     pub exits: BTreeMap<TenantName, TenantExitSelector>,
     /// The capacity of the host's conntrack table. `None` if it is unknown or there are no tenants.
     pub conntrack_size: Option<u32>,
@@ -166,7 +168,7 @@ pub fn nat_gateways_on_bridge<'s>(
 }
 
 /// Returns the routes that make a container in a routed network send all IPv6 for its own subnet to
-/// its gateway.
+/// its gateway. Returns no routes for a layer 2 network.
 ///
 /// The router answers ARP for all its containers, but proxying neighbour discovery would need an
 /// entry for each address on each port. So both halves of the prefix are routed to the gateway, and

@@ -13,7 +13,7 @@ use netpipe_sys::firewall::IpFamily;
 use netpipe_sys::firewall::{LinkAndSubnetMatch, MatchDirection};
 
 /// The host's NAT configuration. All tenants' routed networks share the same entries, so its size
-/// does not grow with the number of such tenants.
+/// does not grow with the number of such tenants, except for those with a raised connection limit.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct HostNatConfig {
     /// The gateway addresses of the NAT networks, each with its network and bridge.

@@ -34,6 +34,7 @@ pub(crate) enum AddressReuseCause {
     Outage,
 }
 
+/// Reads the blocklist, and prefers the copy in /run that a failed write has left.
 pub(crate) fn read_reused_ip_blocklist_file(ctx: &Context) -> Result<BlockedHostsByReusedIp> {
     let unsaved = FabricFileName::Blocked
         .read_json(&per_boot_state_dir_path(&ctx.state_dir, "blocked"))

@@ -1,4 +1,7 @@
-//! Reads the mesh: the other hosts of a fabric, and which host runs each container.
+//! Reads the mesh: the hosts of a fabric, and the containers and services on the other hosts.
+//!
+//! After the store is restored from a backup, each host republishes its own records. Until it has,
+//! the host is "awaited", and this host's saved copy of its records stays in the mesh.
 
 pub mod blocked_addresses;
 pub mod member;
@@ -117,8 +120,8 @@ fn merge_awaited_hosts_drop_own_entries(
     mesh
 }
 
-/// Returns all hosts, and the location of each container in `networks`. Reads the store or, during
-/// an outage, the agent's last copy.
+/// Returns all hosts, and the host of each of the other hosts' containers in `networks`. Reads the
+/// store or, during an outage, the agent's last copy.
 pub fn read_hosts_and_container_locations(
     ctx: &Context,
     networks: &[&NetworkName],
@@ -132,7 +135,8 @@ pub(crate) fn read_hosts_and_container_names(ctx: &Context) -> Result<MeshSnapsh
 }
 
 /// Returns all hosts, the services, and the services' backends on other hosts. Also works on a host
-/// that is in no fabric.
+/// that is in no fabric. If the store lacks this host, as after a wipe, takes the services from the
+/// saved mesh.
 pub fn read_with_services(ctx: &Context) -> Result<MeshSnapshot> {
     let mut snapshot = read_from_store_or_cache(ctx, &[], Some(OptionalMeshData::Services))?;
     if ctx.fabric_overlay().is_none() {
@@ -149,6 +153,7 @@ pub fn read_with_services(ctx: &Context) -> Result<MeshSnapshot> {
 /// The parts of a mesh that are only read on request, because they require reading all attachments.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum OptionalMeshData {
+    /// The names by which access lists refer to the other hosts' containers.
     Members,
     Services,
 }
@@ -207,6 +212,7 @@ fn read_from_store_or_cache(
         awaited.drop_resolved_hosts(&mesh.hosts, has_republished, unix_now_secs());
     }
 
+    // Read the requested parts of the mesh.
     for name in networks {
         let entries = kv.get_prefix(&keys::network_addresses_prefix(name))?;
         let entries = entries.iter().map(|entry| (&entry.key[..], &entry.value));
@@ -255,9 +261,11 @@ fn iter_key_values(pairs: &[(Vec<u8>, Vec<u8>)]) -> impl Iterator<Item = (&[u8],
 /// The mesh of all tenants, copied from the agent's cache. Addresses and attachments are copied
 /// undecoded, so that the cache is not locked while they are decoded.
 pub struct UndecodedMesh {
+    /// The hosts, and the state of the store. The rest of the mesh is filled in by `decode`.
     saved: MeshStateFileContents,
     addresses: BTreeMap<NetworkName, KeyValuePairs>,
     attachments: KeyValuePairs,
+    /// Whether to decode the containers' names for access lists.
     with_members: bool,
     /// The raw store entries for services, fabric-wide ports and drains.
     services: KeyValuePairs,
@@ -266,6 +274,8 @@ pub struct UndecodedMesh {
 }
 
 impl UndecodedMesh {
+    /// Copies the mesh's entries from the agent's cache. Attachments are copied only if
+    /// `with_members` is set, or if there are services, fabric-wide ports or drains.
     pub fn copy_from_cache(
         contents: &CacheContents,
         state_dir: &Path,
@@ -407,8 +417,9 @@ pub fn read_cached_attachments_if_discovery_used(state_dir: &Path) -> SavedRemot
         .unwrap_or_default()
 }
 
-/// Saves the mesh and the other hosts' attachments in the state directory. They are needed after a
-/// store restore, and if the host boots while the store is unreachable.
+/// Saves the mesh and the other hosts' attachments in the state directory, unless the host is in no
+/// fabric. They are needed after a store restore, and if the host boots while the store is
+/// unreachable.
 pub fn write_mesh_and_attachment_caches(
     state_dir: &Path,
     mesh: &MeshStateFileContents,

@@ -20,12 +20,12 @@ pub struct Mesh {
     /// For each network, the name of the host that has each address.
     #[serde(rename = "places")]
     pub locations: BTreeMap<NetworkName, BTreeMap<IpAddr, String>>,
-    /// The names of the other hosts' containers, by tenant and address. Empty unless the mesh was
-    /// read for access lists.
+    /// The names of the other hosts' containers, by tenant and address. A read from the store fills
+    /// this only for access lists.
     #[serde(default)]
     pub members: BTreeMap<TenantName, BTreeMap<IpAddr, AttachmentIdAndAccessListNames>>,
-    /// The services, and their backends on the other hosts. Empty unless the mesh was read for the
-    /// service table.
+    /// The services, and their backends on the other hosts. A read from the store fills this only
+    /// for the service table; the cached or saved mesh always has it.
     #[serde(default)]
     pub services: MeshServices,
 }

@@ -1,4 +1,5 @@
-//! Reads and changes the store's record of fabric-wide ports, which every host opens.
+//! Reads and changes the store's record of fabric-wide ports, which every host opens. A claim is an
+//! entry of that record, and assigns a port to a service.
 //!
 //! A port is claimed after its backend's record is written. So a claim without a backend record is
 //! stale, and any host may remove it. If a live claim is removed by mistake, the backend's host
@@ -15,8 +16,8 @@ use netpipe_registry::service::FabricPortClaims;
 use netpipe_registry::{host, keys};
 use netpipe_spec::{PortProtocol, escape_and_truncate};
 
-/// Returns the fabric-wide ports that this host must open, with one small store read. Outside a
-/// fabric there are none.
+/// Returns the fabric-wide ports that this host must open, normally with one small store read.
+/// Outside a fabric there are none.
 pub fn read_fabric_port_claims(ctx: &Context) -> Result<FabricPortClaims> {
     if ctx.fabric_overlay().is_none() {
         return Ok(FabricPortClaims::default());
@@ -36,6 +37,7 @@ pub fn read_fabric_port_claims(ctx: &Context) -> Result<FabricPortClaims> {
         Err(error) => return Err(error),
     };
 
+    // Keep the saved claims that a wiped or restored store may have lost.
     let missing_from_store = saved.difference(&claims);
     if !missing_from_store.is_empty() && may_store_be_incomplete(ctx)? {
         claims.add_unclaimed(missing_from_store);
@@ -212,7 +214,8 @@ pub fn restore_missing_claims(ctx: &Context) -> Result<()> {
     outcome
 }
 
-/// Removes the port claims that no backend on any host publishes, and returns them.
+/// Removes the port claims that no backend on any host publishes, and returns them. Removes nothing
+/// while the store is unreachable or may be incomplete.
 pub fn delete_unused_claims(ctx: &Context) -> Result<FabricPortClaims> {
     while let Some(registry) = ctx.records.up_to_date_registry()? {
         ctx.interrupt.fail_if_interrupted()?;

@@ -37,17 +37,21 @@ impl MeshStateFileContents {
     }
 }
 
+/// The hosts that have yet to republish their records after a store restore.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostsPendingRepublish {
     /// The time of the restore, in seconds since the Unix epoch.
     restored: u64,
+    /// The part of the mesh from before the restore that belongs to those hosts.
     mesh: Mesh,
-    /// The hosts that have not appeared in the store since the restore. If any other host is
-    /// missing from the store, it has been removed from the fabric.
+    /// The awaited hosts that have not appeared in the store since the restore. If any other host
+    /// is missing from the store, it has been removed from the fabric.
     unknown: BTreeSet<String>,
 }
 
 impl HostsPendingRepublish {
+    /// Reads the hosts that are awaited for this restore from their state file, or else derives
+    /// them from the saved mesh.
     pub fn read(state_dir: &Path, restored: &RestoreRecord) -> Self {
         let read_file = || {
             serde_json::from_str::<Self>(&FabricFileName::Awaited.read_if_exists(state_dir).ok()??)
@@ -91,14 +95,15 @@ impl HostsPendingRepublish {
     }
 
     /// Stops waiting for the hosts that have republished their records, were removed or replaced,
-    /// or have been absent for too long.
+    /// or have been missing from the store for too long. `stored` are the hosts in the store, and
+    /// `now` is in seconds since the Unix epoch.
     pub fn drop_resolved_hosts(
         &mut self,
         stored: &FabricHosts,
         has_republished: impl Fn(&str) -> bool,
         now: u64,
     ) {
-        let numbers = BTreeSet::from_iter(stored.0.values().map(|(node, _)| node.number));
+        let stored_numbers = BTreeSet::from_iter(stored.0.values().map(|(node, _)| node.number));
         let is_recent = now < self.restored.saturating_add(LOSS_RECOVERY_PERIOD_SECS);
         self.unknown.retain(|name| !stored.0.contains_key(name));
 
@@ -113,7 +118,9 @@ impl HostsPendingRepublish {
             .retain(|name, (before, _)| match stored.0.get(name) {
                 Some((node, _)) => node.key == before.key && !has_republished(name),
                 None => {
-                    is_recent && self.unknown.contains(name) && !numbers.contains(&before.number)
+                    is_recent
+                        && self.unknown.contains(name)
+                        && !stored_numbers.contains(&before.number)
                 }
             });
 
@@ -149,6 +156,7 @@ impl HostsPendingRepublish {
             stored_vtep.clone_from(vtep);
         }
 
+        // A saved address wins, unless the store assigns the address to a host that is not awaited.
         for (network, before) in &self.mesh.locations {
             let locations = mesh.locations.entry(network.clone()).or_default();
             for (ip, host) in before {

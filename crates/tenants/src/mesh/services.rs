@@ -52,8 +52,11 @@ impl MeshBackend {
 /// The services of all tenants. The agent saves them as part of the mesh.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MeshServices {
+    /// The virtual addresses of each tenant's services.
     pub addresses: BTreeMap<TenantName, BTreeSet<IpAddr>>,
+    /// The fabric-wide ports, which every host opens.
     pub ports: Vec<FabricServicePortRange>,
+    /// The names of the drained hosts.
     pub drained: BTreeSet<String>,
     /// The healthy backends on the other hosts, including hosts that are drained or unreachable.
     pub backends: Vec<MeshBackend>,

@@ -1,6 +1,7 @@
 //! Compares the host's NAT with the desired state: the nftables table, the accept rules in
-//! iptables' FORWARD chain, the forwarding sysctls, the exits, and the gateway addresses on
-//! bridges.
+//! iptables' FORWARD chain, the forwarding sysctls, the tenants' exits, and the gateway addresses
+//! on bridges. The undo state is a file that lists the addresses and sysctls that NAT has changed
+//! on the host, so that they can be restored.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,9 +35,10 @@ fn is_route_localnet_sysctl(key: &str) -> bool {
     key.ends_with("/route_localnet")
 }
 
-/// Returns the `route_localnet` sysctl of each bridge that leads to a port published on 127.0.0.1.
-/// The bridge needs the sysctl to accept replies. While it is set, only an nftables rule protects
-/// the host's loopback from the bridge, so it is set only as long as such a port exists.
+/// Returns the `route_localnet` sysctl of each bridge that leads to a port published on 127.0.0.1
+/// or on all addresses. The bridge needs the sysctl to accept replies. While it is set, only an
+/// nftables rule protects the host's loopback from the bridge, so it is set only as long as such a
+/// port exists.
 fn required_route_localnet_sysctls(
     nat: &HostNatConfig,
     forwards: &BTreeSet<PortForward>,
@@ -65,14 +67,14 @@ pub(crate) fn plan_nat_changes(
     full_comparison: bool,
 ) -> Result<ConvergePlan> {
     let nat = managed_networks.nat_config();
-    let before = NatUndoState::read(ctx)?;
+    let old_undo_state = NatUndoState::read(ctx)?;
     let is_needed = nat.is_needed();
     // Ignore a read error on a host without NAT: it may lack the permission to read nftables.
     let mut existing = match nft_diff::read_table(NAT_TABLE, full_comparison) {
-        Err(_) if !is_needed && before.is_none() => None,
+        Err(_) if !is_needed && old_undo_state.is_none() => None,
         existing => existing?,
     };
-    if !is_needed && existing.is_none() && before.is_none() {
+    if !is_needed && existing.is_none() && old_undo_state.is_none() {
         return Ok(ConvergePlan::default());
     }
 
@@ -98,6 +100,7 @@ pub(crate) fn plan_nat_changes(
         return Ok(ConvergePlan::default());
     }
 
+    // Plan the bridges' gateway addresses. Planning updates `undo_state` along the way.
     let forwards = if full_comparison {
         Some(list_host_port_forwards(
             ctx,
@@ -107,7 +110,7 @@ pub(crate) fn plan_nat_changes(
     } else {
         None
     };
-    let mut undo_state = match &before {
+    let mut undo_state = match &old_undo_state {
         Some(state) => state.clone(),
         None => NatUndoState::empty(ctx)?,
     };
@@ -116,7 +119,8 @@ pub(crate) fn plan_nat_changes(
         plan_bridge_gateway_addresses(ctx, &mut host, &nat, &mut undo_state)?;
 
     // Collect the sysctls that forwarding, ports on 127.0.0.1 and exits need.
-    let mut sysctls = forwarding::required_forwarding_sysctls(&mut host, &nat, before.as_ref())?;
+    let mut sysctls =
+        forwarding::required_forwarding_sysctls(&mut host, &nat, old_undo_state.as_ref())?;
     if let Some(forwards) = &forwards {
         sysctls.extend(required_route_localnet_sysctls(&nat, forwards));
     }
@@ -152,7 +156,7 @@ pub(crate) fn plan_nat_changes(
     )?);
 
     // Plan the remaining changes outside nftables: unused bridges, iptables rules and routes.
-    if let Some(before) = &before {
+    if let Some(before) = &old_undo_state {
         other_changes.extend(plan_former_bridge_deletions(ctx, &mut host, &nat, before)?);
     }
     if !is_foreign_table {
@@ -170,7 +174,7 @@ pub(crate) fn plan_nat_changes(
     if is_needed {
         let bridges = match &existing {
             Some(existing) if !full_comparison => EngineBridgeFilter::from_nft_table(existing),
-            _ => EngineBridgeFilter::from_host_bridges(ctx, &nat, before.as_ref())?,
+            _ => EngineBridgeFilter::from_host_bridges(ctx, &nat, old_undo_state.as_ref())?,
         };
         let mut table = build_desired_nat_table(
             ctx,
@@ -193,7 +197,7 @@ pub(crate) fn plan_nat_changes(
 
     let keeps_undo_state =
         is_needed || !undo_state.enabled_sysctls.is_empty() || !undo_state.ipv6.is_empty();
-    let nat_undo_states = [before, keeps_undo_state.then_some(undo_state)];
+    let nat_undo_states = [old_undo_state, keeps_undo_state.then_some(undo_state)];
     Ok(ConvergePlan {
         changes,
         nat_undo_states,
@@ -240,11 +244,11 @@ pub(crate) fn plan_published_port_changes(
     mut forwards: BTreeSet<PortForward>,
 ) -> Result<ConvergePlan> {
     let nat = managed_networks.nat_config();
-    let before = NatUndoState::read(ctx)?;
+    let old_undo_state = NatUndoState::read(ctx)?;
     if !nat.is_needed() {
         return Ok(ConvergePlan::default());
     }
-    let Some(mut undo_state) = before.clone() else {
+    let Some(mut undo_state) = old_undo_state.clone() else {
         return Ok(ConvergePlan::default());
     };
 
@@ -273,7 +277,7 @@ pub(crate) fn plan_published_port_changes(
             table = build_table_with(EngineBridgeFilter::from_host_bridges(
                 ctx,
                 &nat,
-                before.as_ref(),
+                old_undo_state.as_ref(),
             )?)?;
             desired_tunnel_guard_elements(ctx, existing.as_ref())?
         }
@@ -283,7 +287,7 @@ pub(crate) fn plan_published_port_changes(
     let table_change = plan_nat_table_change(&nat, existing, table);
     Ok(ConvergePlan {
         changes: table_change.into_iter().chain(sysctl_changes).collect(),
-        nat_undo_states: [before, Some(undo_state)],
+        nat_undo_states: [old_undo_state, Some(undo_state)],
     })
 }
 
@@ -424,7 +428,7 @@ fn plan_bridge_gateway_addresses(
     undo_state: &mut NatUndoState,
 ) -> Result<(Vec<PlannedChange>, BTreeSet<IfName>)> {
     let mut changes = Vec::new();
-    let mut failed = BTreeSet::new();
+    let mut failed_bridges = BTreeSet::new();
 
     let desired = BTreeSet::from_iter(nat.gateways.iter().map(|(_, link, ip)| (link, ip)));
     let is_obsolete = |(link, ip): &(IfName, IpNetwork)| !desired.contains(&(link, ip));
@@ -454,10 +458,10 @@ fn plan_bridge_gateway_addresses(
         }
 
         if steps.is_err() {
-            failed.insert(link.clone());
+            failed_bridges.insert(link.clone());
         }
         let description = format!("the gateway {ip} of network `{network}` is not up on `{link}`");
         changes.extend(PlannedChange::for_network(network, description, steps));
     }
-    Ok((changes, failed))
+    Ok((changes, failed_bridges))
 }

@@ -24,6 +24,7 @@ use netpipe_sys::firewall::{
 use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
 
+/// The nftables set of the blocked bridges or, with an unguarded Docker, of the allowed bridges.
 pub(super) const BRIDGES_SET: &str = "bridges";
 const CNI_FORWARD_CHAIN: &str = "CNI-FORWARD";
 const BRIDGE_ALLOWLIST_CHAIN: &str = "only_listed_bridges";
@@ -35,6 +36,7 @@ pub struct EngineBridgeFilter {
     /// lists the allowed bridges instead of the blocked bridges, so that a new Docker network is
     /// blocked from the start.
     has_unguarded_docker: bool,
+    /// The elements of `BRIDGES_SET`.
     pub(super) elements: Vec<SetElement>,
 }
 
@@ -59,6 +61,8 @@ impl EngineBridgeFilter {
         nat: &HostNatConfig,
         undo_state: Option<&NatUndoState>,
     ) -> Result<Self> {
+        // Read the subnets behind each link, except netpipe's gateways and IPv6's link-local
+        // subnet.
         let mut host = ctx.open_host_netlink()?;
         let mut simulator = FirewallSimulator::open()?;
         let mut host_subnets = HostSubnets::read(&mut host, &mut simulator)?;
@@ -73,24 +77,29 @@ impl EngineBridgeFilter {
                 .retain(|(_, subnet)| subnet.network() != skipped.network());
         }
 
-        let mut allowed = Vec::from_iter(nat.gateways.iter().map(|(_, link, _)| link.to_string()));
+        // Sort the bridges into allowed and blocked. Only one of the two lists is used in the end.
+        let mut allowed_bridges =
+            Vec::from_iter(nat.gateways.iter().map(|(_, link, _)| link.to_string()));
         let podman_bridges =
             LazyCell::new(|| PodmanNetworkDirs::detect_under_root(Path::new("/")).list_bridges());
-        let mut blocked = Vec::new();
+        let mut blocked_bridges = Vec::new();
         let mut owners = Vec::new();
         for link in
             link::list_bridges(&mut host).or_fail_with(|| "cannot list the bridges".into())?
         {
-            let samples = host_subnets.sample_ips_on_link(link.index);
+            let sample_ips = host_subnets.sample_ips_on_link(link.index);
             // An engine may share the bridge of the host's LAN or a netpipe bridge, which must stay
             // reachable.
             let is_shared = host_subnets.default_route_links.contains(&link.index)
-                || allowed.contains(&link.name);
+                || allowed_bridges.contains(&link.name);
 
-            let mut owner = identify_bridge_owner_by_rules(&mut simulator, &link.name, &samples)?
-                .or_else(|| identify_bridge_owner_by_name(&link.name));
+            // Identify the engine by its firewall rules, else by the bridge's name, else by the
+            // bridge's ports or Podman's files.
+            let mut owner =
+                identify_bridge_owner_by_rules(&mut simulator, &link.name, &sample_ips)?
+                    .or_else(|| identify_bridge_owner_by_name(&link.name));
             let may_belong_to_engine =
-                !samples.is_empty() && !is_shared && !links::has_owner_mark(&link);
+                !sample_ips.is_empty() && !is_shared && !links::has_owner_mark(&link);
             if owner.is_none() && may_belong_to_engine {
                 if has_docker_veth_port(&mut host, &link)? {
                     owner = Some(BridgeOwner::UnguardedDocker);
@@ -102,16 +111,18 @@ impl EngineBridgeFilter {
                 owners.push(owner);
             }
 
-            // The NAT table already blocks these bridges by name pattern.
+            // The first matching arm decides. A bridge in neither list is blocked by the allowlist,
+            // but not by the blocklist. The NAT table already blocks `docker*` and `podman*` by
+            // name.
             let is_blocked_by_name = ["docker", "podman"]
                 .iter()
                 .any(|prefix| link.name.starts_with(prefix));
             match owner {
-                _ if is_shared => allowed.push(link.name),
-                None if samples.is_empty() => {}
-                None | Some(BridgeOwner::GuardedDocker) => allowed.push(link.name),
+                _ if is_shared => allowed_bridges.push(link.name),
+                None if sample_ips.is_empty() => {}
+                None | Some(BridgeOwner::GuardedDocker) => allowed_bridges.push(link.name),
                 Some(_) if is_blocked_by_name => {}
-                Some(_) => blocked.push(link.name),
+                Some(_) => blocked_bridges.push(link.name),
             }
         }
 
@@ -120,9 +131,9 @@ impl EngineBridgeFilter {
         let has_unguarded_docker = owners.contains(&BridgeOwner::UnguardedDocker)
             && !owners.contains(&BridgeOwner::GuardedDocker);
         let listed = if has_unguarded_docker {
-            allowed
+            allowed_bridges
         } else {
-            blocked
+            blocked_bridges
         };
         let element = |name| SetElement::new(BRIDGES_SET, &[NftValue::Link(name)], &[]);
         Ok(Self {
@@ -131,6 +142,7 @@ impl EngineBridgeFilter {
         })
     }
 
+    /// Builds the chain that drops packets to a blocked bridge.
     pub(super) fn build_drop_chain(&self) -> NftChain {
         let set = BRIDGES_SET.into();
         let key = vec![SetKeyField::Link(Destination)];
@@ -148,6 +160,8 @@ impl EngineBridgeFilter {
 /// The destinations behind the host's links. Links are identified by their index.
 #[derive(Default)]
 struct HostSubnets {
+    /// Each address and route destination of the host, and each known CNI container's address, with
+    /// its link.
     by_link: Vec<(u32, IpNetwork)>,
     default_route_links: Vec<u32>,
 }
@@ -183,6 +197,7 @@ impl HostSubnets {
         Ok(subnets)
     }
 
+    /// Returns addresses behind `link`, with which to simulate the firewall.
     fn sample_ips_on_link(&self, link: u32) -> Vec<IpAddr> {
         self.by_link
             .iter()
@@ -199,6 +214,7 @@ fn list_cni_container_ips(
     simulator: &mut FirewallSimulator,
     sample_ip: IpAddr,
 ) -> Result<Vec<IpAddr>> {
+    // The empty link names match no rule for a particular link.
     let flow = SimulatedFlow::new_routed("", sample_ip, "", sample_ip);
     let verdicts = simulator.certain_verdicts_in_chain(&flow, "filter", "FORWARD")?;
     if !verdicts.contains(&NftVerdict::Jump(CNI_FORWARD_CHAIN.into())) {

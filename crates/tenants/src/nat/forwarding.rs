@@ -1,8 +1,9 @@
 //! Enables IP forwarding on the host while NAT needs it, and disables it afterwards.
 //!
-//! netpipe leaves the global forwarding sysctl to the container engines, because Docker sets the
-//! FORWARD policy to DROP only if it finds that sysctl off. So forwarding is enabled on individual
-//! links, and the host's NAT table stops those links from routing other traffic.
+//! netpipe leaves the global IPv4 forwarding sysctl to the container engines, because Docker sets
+//! the FORWARD policy to DROP only if it finds that sysctl off. So forwarding is enabled on
+//! individual links, and the host's NAT table stops those links from routing other traffic. IPv6
+//! forwarding is enabled globally on kernels that cannot enable it per link.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -117,7 +118,8 @@ fn plan_sysctl_enable(key: &str) -> PlannedChange {
 }
 
 /// Plans to turn on the `needed` sysctls, and to turn off those that netpipe turned on earlier and
-/// no longer needs. Only sysctls for which `may_turn_off` is true are turned off.
+/// that neither NAT nor a direct route needs. Only sysctls for which `may_turn_off` is true are
+/// turned off. Updates `undo_state` to match.
 pub(crate) fn plan_sysctl_changes(
     ctx: &Context,
     needed: &BTreeMap<String, IfName>,
@@ -236,19 +238,19 @@ pub(crate) fn plan_global_ipv6_forwarding(
         return Ok(None);
     }
 
-    let route = direct_route::list_readable_records(ctx)?
+    let ipv6_route = direct_route::list_readable_records(ctx)?
         .into_iter()
-        .find(|route| route.subnet.is_ipv6());
+        .find(|ipv6_route| ipv6_route.subnet.is_ipv6());
     let needs_forwarding = nat.needs_forwarding(true);
     let turns_on = needs_forwarding && is_sysctl_off(global_sysctl_key(true));
-    let must_stay_on = needs_forwarding || route.is_some();
+    let must_stay_on = needs_forwarding || ipv6_route.is_some();
     if !turns_on && must_stay_on {
         // A direct route may have turned forwarding on, so take over the sysctl values that it
         // saved.
         if undo_state.ipv6.is_empty()
-            && let Some(route) = route
+            && let Some(ipv6_route) = ipv6_route
         {
-            undo_state.ipv6 = route.saved;
+            undo_state.ipv6 = ipv6_route.saved;
         }
         return Ok(None);
     }

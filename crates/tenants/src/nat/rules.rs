@@ -204,6 +204,8 @@ impl HostNatConfig {
         rules
     }
 
+    /// Builds the rules of the `forward` chain. `engine_chain` is the name of the chain that drops
+    /// packets to the engines' bridges.
     fn build_forward_rules(
         &self,
         nat_only: &LinksForwardingOnlyForNat,
@@ -266,6 +268,8 @@ impl HostNatConfig {
             );
         }
 
+        // If netpipe enabled IPv6 forwarding globally, forward only for containers and direct
+        // routes.
         if let Some(direct_route_links) = &nat_only.all_ipv6_but {
             rules.extend(self.build_container_ipv6_rules(direct_route_links));
             rules.push(
@@ -308,9 +312,9 @@ impl HostNatConfig {
     }
 
     /// Builds the rules that stop other programs from masquerading a tenant's clients, whose real
-    /// addresses the access lists need. Clients with private addresses may still be masqueraded.
-    /// Without masquerading, a client whose address falls in one of the tenant's own subnets would
-    /// get no replies.
+    /// addresses the access lists need. Clients with private addresses, except Tailscale's, may
+    /// still be masqueraded. Without masquerading, a client whose address falls in one of the
+    /// tenant's own subnets would get no replies.
     fn build_keep_source_ip_rules(&self) -> Vec<NftRule> {
         let mut exempt = vec![
             match_not_ifname(Destination, UPLINK_IFNAME_PATTERN),

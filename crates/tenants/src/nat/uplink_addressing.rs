@@ -1,5 +1,6 @@
 //! Chooses the [range](TenantSnatRange) of source addresses that tenants' packets have on the host,
-//! and moves existing tenants to it.
+//! and moves existing tenants to it. Until a range is chosen, the packets have the link-local
+//! address of the router's uplink.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -27,16 +28,16 @@ use netpipe_sys::route::{policy_routing, static_route};
 /// or one half of a VPN's split default route.
 const MIN_NON_DEFAULT_PREFIX_LEN: u8 = 8;
 
-/// Returns whether the tenants' address range has yet to be chosen. The choice is postponed while
-/// an outdated agent runs, which would restore the link-local addresses.
+/// Returns whether the tenants' address range is needed, and has yet to be chosen. The choice is
+/// postponed while an outdated agent runs, which would restore the link-local addresses.
 pub(crate) fn needs_range_choice(ctx: &Context, managed_networks: &ManagedNetworks) -> bool {
     tenant_snat_range::read_saved(ctx).is_none()
         && managed_networks.nat_config().has_ipv4_tenant_uplinks()
         && !agent::is_agent_0_2_or_older_running(&ctx.state_dir)
 }
 
-/// Chooses and saves the tenants' address range if none is saved yet, and returns whether it did.
-/// The caller must hold the routes lock.
+/// Chooses and saves the tenants' address range if `needs_range_choice` is true, and returns
+/// whether it did. The caller must hold the routes lock.
 pub(crate) fn choose_and_store_range(
     ctx: &Context,
     managed_networks: &mut ManagedNetworks,
@@ -60,7 +61,8 @@ pub(crate) fn choose_and_store_range(
     Ok(true)
 }
 
-/// Deletes the saved address range once no tenant on the host needs it.
+/// Deletes the saved address range once no tenant has outbound access over IPv4. Keeps the range
+/// while a router exists whose tenant has no network records.
 pub(crate) fn release_range_if_unused(
     ctx: &Context,
     managed_networks: &ManagedNetworks,

@@ -29,6 +29,7 @@ impl fmt::Display for NetworkBridgeOrTunnelName {
 pub enum ObjectUser {
     Command,
     Topology(TopologyName),
+    /// A Compose service that uses netpipe as its provider.
     Provider {
         host: String,
         project: ComposeName,
@@ -38,6 +39,7 @@ pub enum ObjectUser {
     Driver(String),
     /// An engine's address pool, by its entry in the network's record.
     Pool(String),
+    /// A record that mentions the object's name, but that this release cannot read.
     Unreadable,
 }
 
@@ -73,9 +75,12 @@ impl fmt::Display for ObjectUser {
 pub struct RecordedObjectUsers {
     /// The topology that owns the object and may change it, if any.
     pub owner: Option<TopologyName>,
+    /// The other topologies that use the object, and whether it is permanent or goes with its last
+    /// user.
     pub sharing: SharedObjectOwnership,
 }
 
+/// All users of one object: those in its own record, and those found in other records.
 #[derive(Debug, Clone, Default)]
 pub struct ObjectUsage {
     pub recorded: RecordedObjectUsers,
@@ -111,13 +116,14 @@ impl ObjectUsage {
         !sharing.permanent && (owner.is_some() || sharing.inherited || self.is_created_by_engine)
     }
 
-    /// Returns whether the object is removed when `user` releases it.
+    /// Returns whether the object is removed when `user` releases it. `is_creator` says whether the
+    /// object was created for `user`.
     pub fn is_removed_when_released_by(&self, user: &ObjectUser, is_creator: bool) -> bool {
         (is_creator || self.recorded.sharing.inherited) && self.users_besides(user).is_empty()
     }
 
     /// Returns the recorded users after `topology` has claimed the object. `None` means that a
-    /// command claims it.
+    /// command claims it. An object that outlives its last user records no claims.
     pub(crate) fn users_after_claim(&self, topology: Option<&TopologyName>) -> RecordedObjectUsers {
         let mut users = self.recorded.clone();
         if !self.is_removed_with_last_user() {

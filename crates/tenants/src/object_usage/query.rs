@@ -101,7 +101,7 @@ impl<'a> ObjectUsageReader<'a> {
         record: Option<&NetworkBridgeOrTunnelRecord>,
     ) -> Result<ObjectUsage> {
         let ctx = self.ctx;
-        let engines = self.read_engine_records(object)?;
+        let engine_records = self.read_engine_records(object)?;
         let mut usage = ObjectUsage {
             recorded: record
                 .map(NetworkBridgeOrTunnelRecord::recorded_users)
@@ -109,9 +109,9 @@ impl<'a> ObjectUsageReader<'a> {
             ..ObjectUsage::default()
         };
 
-        add_compose_users(&mut usage, &engines.services, object);
+        add_compose_users(&mut usage, &engine_records.services, object);
 
-        for docker in &engines.docker_networks {
+        for docker in &engine_records.docker_networks {
             let is_user = match (object, record) {
                 (_, Some(NetworkBridgeOrTunnelRecord::Network(name, network))) => {
                     docker_network_uses_netpipe_network(docker, name, network)
@@ -137,7 +137,7 @@ impl<'a> ObjectUsageReader<'a> {
                 name.as_str()
             }
         };
-        if engines.unreadable_records_mention(name) {
+        if engine_records.unreadable_records_mention(name) {
             usage.engines.push(ObjectUser::Unreadable);
         }
         Ok(usage)
@@ -216,7 +216,7 @@ pub fn network_objects_of_compose_service(
 }
 
 /// Returns the tunnels, bridge and networks that a Docker network uses, each with whether it was
-/// created for the Docker network.
+/// created for the Docker network. That flag is always false for a network.
 pub fn links_and_networks_of_docker_network(
     ctx: &Context,
     docker: &DockerNetworkRecord,
@@ -245,6 +245,8 @@ fn is_created_by_docker_network(
     }
 }
 
+/// Returns the tunnels and the host's link that a Docker network uses. The link is listed as a
+/// bridge, whatever its kind.
 fn links_of_docker_network(
     ctx: &Context,
     docker: &DockerNetworkRecord,

@@ -15,9 +15,12 @@ use netpipe_spec::{PortMapping, PortProtocol, ServiceName, TenantName};
 use netpipe_sys::firewall::IpFamily;
 use netpipe_sys::firewall::L4Protocol;
 
+/// The port forwards of one host, by the nftables table to which they belong.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct PortForwardMaps {
+    /// The forwards in the host's NAT table.
     pub host: BTreeSet<PortForward>,
+    /// The forwards in each tenant's router to containers that are not service backends.
     pub routers: BTreeMap<TenantName, BTreeSet<PortForward>>,
     /// The forwards to service backends in each tenant's router. They belong in the service table,
     /// and several backends may share one port.
@@ -89,8 +92,9 @@ struct PortPublishers<'u> {
 type HostPortKey = (bool, L4Protocol, u16, Option<IpAddr>);
 
 impl ManagedNetworks {
-    /// Groups the attachments by the host ports that they publish. If an inconsistent store has
-    /// given a port to two attachments, the first keeps it.
+    /// Groups the attachments by the host ports that they publish. Leaves out detaching
+    /// attachments, and networks without outbound access. If an inconsistent store has given a port
+    /// to two attachments, the first keeps it.
     fn publishers_by_host_port<'u>(
         &'u self,
         attachments: &'u [AttachmentRecord],
@@ -142,6 +146,7 @@ impl ManagedNetworks {
             .collect();
 
         for (&(ipv6, transport, host_port, _), publishers) in &by_port {
+            // Without a tenant, the host forwards directly to the container.
             let (_, forward) = publishers.forwards[0];
             let tenant_and_number = publishers
                 .tenant
@@ -154,15 +159,16 @@ impl ManagedNetworks {
             // Two host addresses may publish the same port to one tenant. The second then gets a
             // different port on the uplink.
             let at_router = |port| (publishers.tenant, ipv6, transport, port);
-            let spare = (1..=u16::MAX)
+            let spare_ports = (1..=u16::MAX)
                 .rev()
                 .filter(|port| !requested.contains(&at_router(*port)));
-            let mut ports = std::iter::once(host_port).chain(spare);
+            let mut ports = std::iter::once(host_port).chain(spare_ports);
             let Some(port) = ports.find(|port| !assigned.contains(&at_router(*port))) else {
                 continue;
             };
             assigned.insert(at_router(port));
 
+            // Forward from the host to the router, and from the router to the container.
             let uplink_address = SocketAddr::new(
                 self.snat_range
                     .tenant_address(*number, IpFamily::from_is_ipv6(ipv6)),

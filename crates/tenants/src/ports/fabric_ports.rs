@@ -92,11 +92,12 @@ impl LocalFabricPorts {
             return Ok(local_ports);
         }
 
-        let mut sockets = BTreeSet::new();
+        // Find the claimed ports to which a local socket is bound.
+        let mut bound_ports = BTreeSet::new();
         for protocol in PortProtocol::ALL {
             let is_claimed = |port| claims.0.contains_key(&(protocol, port));
             let ports = listeners::list_bound_ports_matching(to_l4_protocol(protocol), &is_claimed);
-            sockets.extend(ports.into_iter().map(|port| (protocol, port)));
+            bound_ports.extend(ports.into_iter().map(|port| (protocol, port)));
         }
 
         let is_in_nat_table = |forward: &PortForward| {
@@ -111,7 +112,7 @@ impl LocalFabricPorts {
                 Some(record) => (Some(port_claims::describe_attachment(record)), false),
                 // Keep a port that is already forwarded to the service: otherwise any user of the
                 // host could take the port away from the service by binding a socket.
-                None if sockets.contains(&(protocol, port)) => (
+                None if bound_ports.contains(&(protocol, port)) => (
                     Some(UNNAMED_SOCKET_OWNER_TEXT.to_owned()),
                     forwards.iter().any(is_in_nat_table),
                 ),
@@ -191,7 +192,7 @@ pub fn find_ports_taken_on_this_host(ctx: &Context) -> Result<Vec<FabricPortConf
 
 /// Plans the change to a router's ingress table, which serves the fabric-wide ports. `hosts` is
 /// `None` if the tenant has no fabric-wide port, and `netns` is `None` if the router does not exist
-/// yet.
+/// yet. `is_current` is false if the list of hosts may be stale.
 pub(crate) fn plan_ingress_table_change(
     ctx: &Context,
     TenantNameAndManagedNetworks {

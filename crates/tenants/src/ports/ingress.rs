@@ -1,7 +1,7 @@
-//! Builds the rules and routes for fabric-wide ports in a tenant's router. The router at which a
-//! connection arrives sends it to a backend on any host, keeping the client's address. The
-//! backend's router records the ingress host in the connmark, and sends the replies back through
-//! that host.
+//! Builds the rules and routes for fabric-wide ports in a tenant's router. The ingress host is the
+//! one at which a client's connection arrives. Its router sends the connection to a backend on any
+//! host, keeping the client's address. The backend's router records the ingress host in the
+//! connmark, and sends the replies back through that host.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -191,11 +191,15 @@ fn build_external_client_rules(zones: &'static str) -> Vec<NftRule> {
     ]
 }
 
+/// Builds the rule that copies a published port's connmark to the fwmark of each reply, which
+/// selects the route back to the ingress host.
 fn build_reply_fwmark_rule() -> NftRule {
     let is_reply = NftExpr::Connection(ConntrackExpr::SentBy(Destination));
     rule!("the way back" => is_reply, match_published_port_connmark(), NftExpr::Mark(FwmarkExpr::FromConnection), Accept)
 }
 
+/// Builds the rules that mark replies, and that send the packets of other hosts' clients to the
+/// chain `senders`.
 fn build_prerouting_set_mark_nft_rules(senders: &'static str) -> Vec<NftRule> {
     let sent_by_client = || NftExpr::Connection(ConntrackExpr::SentBy(Source));
     let next_hops = names::build_ip_network(
@@ -216,6 +220,8 @@ fn build_prerouting_set_mark_nft_rules(senders: &'static str) -> Vec<NftRule> {
     rules
 }
 
+/// Builds the chain that records, in the connmark, which host has sent a packet. Drops packets from
+/// unknown hosts.
 fn build_ingress_connmark_chain(overlay: &LocalOverlayConfig, hosts: &FabricHosts) -> NftChain {
     let record_sender = |number| {
         let from = NftExpr::Mark(FwmarkExpr::SentFrom(names::host_overlay_mac(number)));

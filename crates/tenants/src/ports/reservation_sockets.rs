@@ -138,7 +138,8 @@ fn list_ports_to_bind(ctx: &Context, published: &[AttachmentRecord]) -> Result<P
         .collect())
 }
 
-/// Returns whether the agent has a socket for each of the `published` ports, and no other sockets.
+/// Returns whether the agent has a socket for each port that it should bind, given the `published`
+/// attachments, and no other sockets.
 pub fn sockets_match_published_ports(
     ctx: &Context,
     published: &[AttachmentRecord],
@@ -165,6 +166,7 @@ pub fn sync_sockets_with_published_ports(
 
     let mut desired = list_ports_to_bind(ctx, published)?;
     let mut sockets = lock_ignoring_poison(sockets);
+    // Take over the sockets that the previous agent has left in systemd's store.
     let names = fd_store::list_unclaimed_names(fd_store::RESERVED_PORT_FD_PREFIX).into_iter();
     let claim =
         |name: String| fd_store::claim_inherited_fd(&name).map(|(socket, _)| (name, socket));
@@ -179,6 +181,7 @@ pub fn sync_sockets_with_published_ports(
             .any(|&(protocol, address)| fd_store_name(protocol, address) == *name)
     });
 
+    // Reuse each existing socket, and bind the missing ones.
     for (&(protocol, address), socket) in &mut desired {
         let existing = sockets.remove(&(protocol, address)).flatten();
         let existing = existing.or_else(|| inherited.remove(&fd_store_name(protocol, address)));

@@ -1,4 +1,6 @@
-//! Compares a tenant's router with the desired state, and plans the changes.
+//! Compares a tenant's router, which is a network namespace, with the desired state, and plans the
+//! changes. The router's uplink is its veth pair to the host, a VLAN link is a veth pair into a
+//! VLAN of a host bridge, and a port is the router's end of a container's veth pair.
 
 use std::collections::BTreeSet;
 
@@ -67,8 +69,9 @@ pub(crate) fn router_has_links_and_nft_table(
     Ok(table.is_some_and(|table| table.diff_against_desired(&desired.table).is_none()))
 }
 
-/// Returns whether the router's link `index` is a container's port or the loopback, and has exactly
-/// its desired addresses and routes. The cost does not grow with the number of other ports.
+/// Returns whether the router's link `index` is a container's port with exactly its desired
+/// addresses and routes, or is the loopback with no unexpected address and with its service routes.
+/// The cost does not grow with the number of other ports.
 pub fn is_container_veth_or_lo_in_sync(
     ctx: &Context,
     tenant: &TenantName,
@@ -129,11 +132,14 @@ pub(crate) enum RouterCreateOrRemovePolicy {
     /// Removes a router without networks as `Force` does, but compares only the base rules of the
     /// access list table and the service table. Used to repair one attachment.
     Repair,
-    /// Creates a missing router even if nothing needs it yet.
+    /// Creates a missing router even if nothing needs it yet. Compares all services, but only the
+    /// base rules of the access list table.
     Create,
 }
 
-/// Plans the changes that a tenant's router needs, in order.
+/// Plans the changes that a tenant's router needs, in order. `removed_networks` are deleted
+/// networks whose VLAN links may still exist. If the tenant has no networks, plans the router's
+/// removal.
 pub(crate) fn plan_router_changes(
     ctx: &Context,
     managed_networks: &ManagedNetworks,
@@ -158,6 +164,7 @@ pub(crate) fn plan_router_changes(
         Some(handle) => handle.read_snapshot()?,
         None => RouterNetlinkDump::default(),
     };
+    // Delete the surplus links first, and the whole router if the tenant has no networks.
     let desired = managed_networks.build_desired_router(tenant, store);
     let mut changes = plan_extra_link_deletion(
         ctx,
@@ -175,6 +182,7 @@ pub(crate) fn plan_router_changes(
         return Ok(plan_router_removal(name, &router_state, changes, force));
     };
 
+    // Create the namespace if it is missing, and plan its contents.
     if handle.is_none() {
         changes.push(netns_diff::plan_empty_netns_creation(&name));
     }
@@ -266,7 +274,8 @@ fn plan_extra_link_deletion(
 }
 
 /// Plans the removal of a router. The veth pairs are deleted before the namespace, because an open
-/// socket in the namespace would keep them alive.
+/// socket in the namespace would keep them alive. Unless `force` is set, a router that has
+/// containers yields only a change that holds an error.
 fn plan_router_removal(
     name: String,
     router_state: &RouterNetlinkDump,
@@ -438,7 +447,7 @@ fn add_desired_routes_to_other_hosts(
 }
 
 /// Plans the router's uplink and its links into VLANs. Records in `diff` which of them are
-/// recreated, and which cannot be configured.
+/// recreated, and drops from `diff` the settings of those that could not be planned.
 fn plan_veth_pairs_to_host(
     ctx: &Context,
     host: &mut NetlinkSocket,
@@ -525,6 +534,7 @@ fn plan_small_nft_tables(
         )?);
     }
 
+    // `true`: if an agent runs, leave the table's published ports to it.
     changes.push(host_member::host_gateway::plan_router_dnat_table_change(
         ctx,
         tenant_networks,
@@ -580,6 +590,7 @@ fn plan_uplink_changes(
         ));
     }
 
+    // A link that is about to be created needs all of its settings.
     let Some(link) = host_end.link else {
         for object in &router.outside {
             changes.push(
@@ -649,7 +660,8 @@ fn plan_uplink_changes(
 }
 
 /// Returns all of the host's attachments that publish ports. Returns an empty list without reading
-/// them if the tenant has no attachments, which keeps creating a tenant fast.
+/// them if no attachment uses the router's uplink or bridges, which keeps creating a tenant fast.
+/// `number` is the tenant's number.
 fn read_port_publishing_attachments(
     ctx: &Context,
     number: Option<&u16>,

@@ -76,9 +76,9 @@ pub(crate) fn remember_if_limit_was_hit(router: &Netns, number: u16) {
     }
 }
 
-/// Splits `limit` into a number of groups and the connections per group. The number of groups is
-/// odd, so that a client that alternates between short and long connections does not leave half of
-/// the groups empty.
+/// Splits `limit` into a number of groups and the connections per group, rounding down. The number
+/// of groups is odd, so that a client that alternates between short and long connections does not
+/// leave half of the groups empty.
 fn split_limit_into_buckets(limit: u32) -> (u32, u32) {
     let groups = (limit / CONNECTIONS_PER_BUCKET) | 1;
     (groups, limit / groups)

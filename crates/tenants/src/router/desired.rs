@@ -20,8 +20,10 @@ use netpipe_sys::firewall::{NftExpr, NftTable};
 /// A veth pair between a router and the host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RouterToHostVethPair {
+    /// The name of the router's end.
     pub inside: IfName,
     pub inside_mac: Mac,
+    /// The name of the host's end.
     pub outside: IfName,
     /// The MAC of the host's end. It identifies the link as netpipe's until the link has its owner
     /// mark.
@@ -66,6 +68,7 @@ pub struct RouterVlanLink {
 /// `desired_objects_for_container_port` adds.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DesiredRouter {
+    /// The name of the router's network namespace.
     pub netns: String,
     /// The owner mark that the router's links on the host have as their alias.
     pub mark: String,
@@ -82,8 +85,10 @@ pub struct DesiredRouter {
     pub outside: BTreeSet<NetnsConfigObject>,
     /// The tenant's subnets that have outbound access through NAT.
     pub translated: Vec<IpNetwork>,
+    /// The router's main nftables table, without its set elements.
     pub table: NftTable,
-    /// The router's ARP and bridge tables, which have rules but no set elements.
+    /// The router's small tables for ARP, neighbours and bridged frames, which have rules but no
+    /// set elements.
     pub rules_only_tables: Vec<NftTable>,
 }
 
@@ -216,6 +221,7 @@ impl ManagedNetworks {
         } = self.build_network_parts(tenant, number, &mark, store);
         inside.insert(NetnsConfigObject::Up(names::lo_ifname()));
 
+        // Sort the subnets by whether they have outbound access.
         let mut translated = Vec::new();
         let mut internal = Vec::new();
         for (_, spec) in self.networks_of_tenant(tenant) {
@@ -229,6 +235,7 @@ impl ManagedNetworks {
         let has_ipv6 = translated.iter().chain(&internal).any(IpNetwork::is_ipv6);
         inside.extend(desired_sysctls(has_ipv6));
 
+        // Add the uplink, if any subnet has outbound access.
         let new_uplink = || {
             RouterToHostVethPair::new(
                 &mark,
@@ -271,6 +278,8 @@ impl ManagedNetworks {
         })
     }
 
+    /// Adds the uplink's addresses, routes and settings to the desired state of the router's end
+    /// (`inside`) and of the host's end (`outside`). `subnets` are those with outbound access.
     fn collect_uplink_objects(
         &self,
         pair: &RouterToHostVethPair,

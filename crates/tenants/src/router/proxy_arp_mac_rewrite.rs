@@ -23,48 +23,51 @@ pub(crate) fn build_nft_tables<'s>(
     store: StoreId,
     routed: impl Iterator<Item = &'s NetworkSpec>,
 ) -> [NftTable; 2] {
-    let mut same_network = Vec::new();
-    let mut gateways = Vec::new();
-    let mut answers = Vec::new();
+    let mut same_network_rules = Vec::new();
+    let mut gateway_rules = Vec::new();
+    let mut rewrite_rules = Vec::new();
 
+    // For each network, build the rules that accept frames within it, and the rules that rewrite
+    // ARP replies for all of its addresses except the gateway.
     for spec in routed {
         let subnets = || spec.subnets.iter().copied().filter(IpNetwork::is_ipv4);
         for (from, to) in subnets().flat_map(|from| subnets().map(move |to| (from, to))) {
             let from = Within(Source, from);
             let to = Within(Destination, to);
-            same_network.push(rule!("one network" => to, from, NftExpr::SetPacketTypeHost, Accept));
+            same_network_rules
+                .push(rule!("one network" => to, from, NftExpr::SetPacketTypeHost, Accept));
         }
         for gateway in &spec.gateways {
             if let std::net::IpAddr::V4(ip) = *gateway {
-                gateways.push(rule!("the gateway" => NftExpr::ArpSender(ip, 32), Accept));
+                gateway_rules.push(rule!("the gateway" => NftExpr::ArpSender(ip, 32), Accept));
             }
         }
         for subnet in subnets() {
             if let IpNetwork::V4(subnet) = subnet {
                 let sender = NftExpr::ArpSender(subnet.ip(), subnet.prefix());
-                answers.push(rule!("neighbours" => sender, NftExpr::SetArpSender(PROXY_ARP_MAC)));
+                rewrite_rules
+                    .push(rule!("neighbours" => sender, NftExpr::SetArpSender(PROXY_ARP_MAC)));
             }
         }
     }
 
-    same_network.push(rule!("a container is no gateway" => NftExpr::Drop));
-    let same_network = regular_chain("inside", same_network);
-    let dispatch =
-        rule!("neighbours" => NftExpr::ToMac(PROXY_ARP_MAC), NftExpr::Jump(same_network.name));
-    let frames = vec![
+    same_network_rules.push(rule!("a container is no gateway" => NftExpr::Drop));
+    let same_network_chain = regular_chain("inside", same_network_rules);
+    let dispatch = rule!("neighbours" => NftExpr::ToMac(PROXY_ARP_MAC), NftExpr::Jump(same_network_chain.name));
+    let frame_chains = vec![
         base_chain("frames", NfHook::Prerouting, RAW_PRIORITY, vec![dispatch]),
-        same_network,
+        same_network_chain,
     ];
 
-    let answers = vec![base_chain(
+    let arp_chains = vec![base_chain(
         "answers",
         NfHook::Output,
         FILTER_PRIORITY,
-        [gateways, answers].concat(),
+        [gateway_rules, rewrite_rules].concat(),
     )];
     let arp = NftTable {
         family: NftFamily::Arp,
-        ..build_table(NEIGHBOURS_NFT_TABLE, store, answers)
+        ..build_table(NEIGHBOURS_NFT_TABLE, store, arp_chains)
     };
-    [build_table(NEIGHBOURS_NFT_TABLE, store, frames), arp]
+    [build_table(NEIGHBOURS_NFT_TABLE, store, frame_chains), arp]
 }

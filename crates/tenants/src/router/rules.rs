@@ -56,8 +56,11 @@ pub(crate) struct RouterTableInputs<'t> {
     pub internal: &'t [IpNetwork],
     /// The source address for the router's IPv4 NAT. `None` means the uplink's own address.
     pub private: Option<Ipv4Addr>,
+    /// The conntrack helpers that are loaded on the host.
     pub helpers: &'t [ConntrackHelper],
+    /// This host's overlay configuration. `None` outside a fabric.
     pub overlay: Option<&'t LocalOverlayConfig>,
+    /// The chain that limits the tenant's connections, and the set in which it counts them.
     pub limit: (NftChain, NftSet),
 }
 

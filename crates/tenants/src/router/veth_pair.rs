@@ -18,6 +18,9 @@ pub(crate) struct HostVethEndPlan {
     pub steps: Vec<Step>,
 }
 
+/// Plans a veth pair between the router and the host. Keeps a pair that is connected, and replaces
+/// a leftover host end of this store. Fails with a conflict if a foreign link has the host end's
+/// name.
 pub(crate) fn plan_veth_pair(
     host: &mut NetlinkSocket,
     router: &DesiredRouter,
@@ -27,7 +30,7 @@ pub(crate) fn plan_veth_pair(
 ) -> Result<HostVethEndPlan> {
     let name = &pair.outside;
     let existing = links::find(host, name)?;
-    let inside = router_state
+    let router_end = router_state
         .links
         .values()
         .find(|link| link.name == pair.inside.as_str());
@@ -35,7 +38,8 @@ pub(crate) fn plan_veth_pair(
 
     let mut steps = Vec::new();
     if let Some(link) = existing {
-        let is_connected_to_router = inside.is_some_and(|inside| inside.peer == Some(link.index))
+        let is_connected_to_router = router_end
+            .is_some_and(|router_end| router_end.peer == Some(link.index))
             && link.peer_in_other_netns;
         if is_connected_to_router {
             if link.alias.as_ref() != Some(&router.mark) {

@@ -28,9 +28,9 @@ use netpipe_sys::{bridge_vlan, firewall};
 /// The bridges that earlier changes of the same plan already create or set up.
 pub(crate) type AlreadyPlannedBridges = BTreeSet<IfName>;
 
-/// Returns a network's bridge, and the steps that create it or bring it up. A missing bridge is
-/// created as an automatic bridge, as for an attachment, so it is removed once it has no port and
-/// no address.
+/// Returns a network's bridge, and the steps that create it or bring it up, unless the bridge is
+/// already in `planned_bridges`. A missing bridge is created as an automatic bridge, as for an
+/// attachment, so it is removed once it has no port and no address.
 pub(crate) fn plan_bridge_setup(
     ctx: &Context,
     host: &mut NetlinkSocket,
@@ -77,7 +77,7 @@ pub(crate) fn plan_bridge_setup(
 }
 
 /// Plans the change that a router's link into a VLAN needs. Also returns whether the veth pair is
-/// created or recreated.
+/// created or recreated. That is true as well if planning fails before the pair is examined.
 pub(crate) fn plan_veth_into_bridge_vlan(
     ctx: &Context,
     host: &mut NetlinkSocket,
@@ -99,14 +99,19 @@ pub(crate) fn plan_veth_into_bridge_vlan(
         )?;
         is_new = host_end.link.is_none();
 
-        let (before, after) = match &attach_point {
+        let (steps_before, steps_after) = match &attach_point {
             AttachPoint::Ovs(switch) => (
                 Vec::new(),
                 add_veth_to_ovs_vlan_steps(ctx, router, vlan_link, switch, is_new)?,
             ),
             _ => linux_bridge_port_steps(host, vlan_link, &attach_point, host_end.link.as_ref())?,
         };
-        steps.extend(before.into_iter().chain(host_end.steps).chain(after));
+        steps.extend(
+            steps_before
+                .into_iter()
+                .chain(host_end.steps)
+                .chain(steps_after),
+        );
         // Bring the link up last, so that no frame passes while the port is in another VLAN.
         if host_end.link.is_none_or(|link| !link.up) {
             steps.push(Step::new_link_up(NetnsSide::Host, &vlan_link.pair.outside));
@@ -141,9 +146,10 @@ fn linux_bridge_port_steps(
     let name = &vlan_link.bridge;
     let port = &vlan_link.pair.outside;
     let link = attach_point.host_link();
-    let mut before = Vec::new();
-    let mut after = Vec::new();
+    let mut steps_before = Vec::new();
+    let mut steps_after = Vec::new();
 
+    // Prepare the bridge: VLAN filtering, and the firewall's accept rules.
     if !link.is_some_and(|link| link.vlan_filtering) {
         vlan_filtering::check_can_enable(host, attach_point, false).map_err(|error| {
             if link.is_some_and(bridge::is_created_by_netpipe) {
@@ -152,7 +158,7 @@ fn linux_bridge_port_steps(
             let command = format!("ip link set {name} type bridge vlan_filtering 1");
             error.replace_hints(format!("turn it on: {command}"))
         })?;
-        before.push(Step::Vlan(VlanStep::new_enable_filtering(name)));
+        steps_before.push(Step::Vlan(VlanStep::new_enable_filtering(name)));
     }
 
     let rules = firewall::missing_bridge_accept_rules(
@@ -160,19 +166,20 @@ fn linux_bridge_port_steps(
         link.map(|link| link.nf_call).unwrap_or_default(),
     )?;
     if !rules.is_empty() {
-        before.push(Step::AddRules(rules));
+        steps_before.push(Step::AddRules(rules));
     }
 
+    // Make the host end a port of the bridge, and set the port's VLANs.
     let attached_end = host_end.filter(|host_end| {
         host_end.master.is_some() && host_end.master == link.map(|link| link.index)
     });
     let mut was_up = false;
-    let current = if let Some(host_end) = attached_end {
+    let current_vlans = if let Some(host_end) = attached_end {
         bridge_vlan::get_port_vlans(host, host_end.index)
             .or_fail_with(|| format!("cannot read the VLANs of `{port}`"))?
     } else {
         was_up = host_end.is_some_and(|host_end| host_end.up);
-        after.push(Step::SetMaster {
+        steps_after.push(Step::SetMaster {
             name: port.clone(),
             master: Some(name.clone()),
             before: None,
@@ -181,12 +188,12 @@ fn linux_bridge_port_steps(
     };
 
     let desired = PortVlans::for_access_port(vlan_link.vlan);
-    if current != desired {
-        after.push(Step::Vlan(VlanStep::SetPortVlans {
+    if current_vlans != desired {
+        steps_after.push(Step::Vlan(VlanStep::SetPortVlans {
             port: port.clone(),
             is_bridge_itself: false,
             desired,
-            before: current,
+            before: current_vlans,
         }));
     }
 
@@ -198,10 +205,10 @@ fn linux_bridge_port_steps(
                 up,
             })
         };
-        before.push(set_up(false));
-        after.push(set_up(true));
+        steps_before.push(set_up(false));
+        steps_after.push(set_up(true));
     }
-    Ok((before, after))
+    Ok((steps_before, steps_after))
 }
 
 fn add_veth_to_ovs_vlan_steps(

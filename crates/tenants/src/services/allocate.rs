@@ -1,5 +1,6 @@
-//! Finds or creates the services of a backend, and removes services without backends. Every code
-//! path that makes an attachment a backend calls [`ensure_backend_services`].
+//! Finds or creates the services of a backend, and removes services without backends. A service is
+//! a set of virtual addresses whose connections a tenant's routers balance over its backends, which
+//! are attachments. Code that makes an attachment a backend must call [`ensure_backend_services`].
 
 use std::net::IpAddr;
 
@@ -116,8 +117,8 @@ pub fn check_named_network_allows_backends(
     check_network_allows_backends(ctx, names, network.zip(spec.as_ref()))
 }
 
-/// Checks, for a dry run, everything that [`ensure_backend_services`] would reject. `used` has the
-/// backend's own addresses.
+/// Checks, for a dry run, that [`ensure_backend_services`] could create the missing services in
+/// `network`. `used` has the backend's own addresses.
 pub fn check_services_can_be_allocated(
     ctx: &Context,
     names: &[ServiceName],
@@ -173,7 +174,7 @@ fn find_attachment_network<'n>(
 
 /// Finds or creates each service of a backend, and fills in the services' addresses in `record`. If
 /// the store has lost a service, it is recreated with the addresses in `record`, provided that they
-/// are free. On failure, no new service remains.
+/// are free. On failure, tries to remove the new services again.
 ///
 /// The caller writes the record, and then calls [`recreate_services_if_removed`].
 pub fn ensure_backend_services(
@@ -294,8 +295,9 @@ fn find_or_create_service(
     Err(Error::failed("other processes keep taking the chosen addresses").with_hint("try again"))
 }
 
-/// Chooses a service's addresses: the highest free address of each IP family, far from the
-/// addresses that `auto` and most users choose.
+/// Chooses a service's addresses: one free address of each IP family, from the top of its subnet,
+/// far from the addresses that `auto` and most users choose. `lost_races` counts the earlier
+/// choices that another process took first.
 fn choose_service_addresses(
     ctx: &Context,
     service: &ServiceName,

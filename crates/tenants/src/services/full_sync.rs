@@ -1,4 +1,5 @@
-//! Compares a router's whole service table with the records of all hosts.
+//! Compares a router's whole service table with the records of all hosts. A frontend is a service
+//! address or a published port, whose connections the table balances over backends.
 
 use std::cell::OnceCell;
 use std::collections::BTreeSet;
@@ -50,8 +51,8 @@ pub(crate) fn plan_service_changes(
 }
 
 /// Checks cheaply whether the service table agrees with the router's links and routes. Returns true
-/// if each virtual IP (service address) in the table has its route, and each active local backend
-/// still has its veth port in the router.
+/// if exactly the table's IPv4 virtual IPs (service addresses) have service routes, and each active
+/// local backend among `attachments` still has its veth port in the router.
 pub fn vips_have_routes_and_backends_veths(
     netns: Option<&Netns>,
     router_state: &RouterNetlinkDump,
@@ -128,6 +129,8 @@ fn tenant_has_no_services(router: &RouterSnapshot<'_>, ctx: &Context) -> Result<
     Ok(kv.get(&keys::node_enrolment_key(&ctx.host))?.is_some())
 }
 
+/// Returns the tenant's frontends with their remote and local backends. If the mesh may be stale,
+/// builds on the frontends in `snapshot`, which is the kernel's table.
 fn desired_frontends(
     router: &RouterSnapshot<'_>,
     ctx: &Context,
@@ -180,11 +183,11 @@ fn plan_tenant_nft_table_and_routes(
 
     tracing::debug!(tenant = %router.tenant, "comparing all services");
     let store = ctx.store_id()?;
-    let mut routes = BTreeSet::new();
+    let mut desired_routes = BTreeSet::new();
     let change = SERVICES_TABLE.plan_full_sync(store, router.tenant, table, |actual| {
         let mesh_snapshot = get_or_read_mesh(ctx, mesh_cache)?;
         let frontends = desired_frontends(router, ctx, mesh_snapshot, actual)?;
-        routes = frontends.service_address_routes();
+        desired_routes = frontends.service_address_routes();
         if frontends.0.is_empty() {
             return Ok(None);
         }
@@ -196,9 +199,12 @@ fn plan_tenant_nft_table_and_routes(
     })?;
 
     let netns_name = names::router_netns_name(router.tenant, store);
-    let before = table::existing_service_routes(router.router_state);
+    let existing_routes = table::existing_service_routes(router.router_state);
     Ok(table::plan_table_and_route_changes(
-        change, netns_name, &before, &routes,
+        change,
+        netns_name,
+        &existing_routes,
+        &desired_routes,
     ))
 }
 

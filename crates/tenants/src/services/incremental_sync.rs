@@ -176,9 +176,9 @@ impl PartialTableReader {
     }
 }
 
-/// Applies an incremental plan to a service table. If the plan fails, because another program has
-/// changed the table, or if it asks for a full comparison, converges the whole table instead. The
-/// caller must hold the services lock.
+/// Applies an incremental plan to a service table. If the plan fails, perhaps because another
+/// program has changed the table, or if it asks for a full comparison, converges the whole table
+/// instead. The caller must hold the services lock.
 fn apply_or_resync_table(
     ctx: &Context,
     tenant: &TenantName,
@@ -227,28 +227,29 @@ fn desired_attachment_frontends(
     records: &[&AttachmentRecord],
 ) -> Result<BackendsByFrontend> {
     let registry = ctx.registry()?;
-    let mut current = Vec::new();
+    let mut current_records = Vec::new();
     for owner in BTreeSet::from_iter(records.iter().map(|record| &record.owner)) {
         if let Some(record) = registry.attachment(owner)? {
-            current.push(record);
+            current_records.push(record);
         }
     }
 
-    let changed = Vec::from_iter(records.iter().copied().chain(&current));
+    // Read the frontends that the attachments had before, and those that they have now.
+    let old_and_current_records = Vec::from_iter(records.iter().copied().chain(&current_records));
     let backends = Vec::from_iter(
-        changed
+        old_and_current_records
             .iter()
             .filter_map(|record| MeshBackend::from_record(record)),
     );
     let owners = BTreeSet::from_iter(
-        changed
+        old_and_current_records
             .iter()
             .map(|record| BackendOwnerHash::for_local_attachment(record)),
     );
 
     // Read all shared ports, because one attachment's ports may shift other attachments to
     // different uplink ports.
-    let has_local_ports = changed
+    let has_local_ports = old_and_current_records
         .iter()
         .any(|record| attachment_has_non_fabric_ports(record));
     if has_local_ports {
@@ -270,9 +271,10 @@ fn desired_attachment_frontends(
         record.tenant.as_ref() == Some(tenant) && !is_detached
     };
     let eligibility =
-        reader.check_backend_eligibility(current.iter().filter(is_live), is_drained)?;
+        reader.check_backend_eligibility(current_records.iter().filter(is_live), is_drained)?;
     local_backends::add_to_frontends(&mut frontends, &eligibility);
 
+    // Rebuild all frontends of shared host ports.
     if has_local_ports {
         let published = registry.attachments_publishing_ports()?;
         let eligibility =
@@ -372,14 +374,14 @@ pub(crate) fn apply_mesh_changes_to_frontends(
     tenant: &TenantName,
     changes: &[MeshChange],
 ) -> Result<bool> {
-    let touched = Vec::from_iter(changes.iter().flat_map(|change| match change {
+    let affected_frontends = Vec::from_iter(changes.iter().flat_map(|change| match change {
         MeshChange::ServiceOpened(ip) => vec![Frontend::Address(*ip)],
         MeshChange::BackendJoined(backend) | MeshChange::BackendLeft(backend) => {
             backend.frontends().collect()
         }
         _ => Vec::new(),
     }));
-    if touched.is_empty() {
+    if affected_frontends.is_empty() {
         return Ok(false);
     }
 
@@ -388,7 +390,7 @@ pub(crate) fn apply_mesh_changes_to_frontends(
     let _lock = ctx.lock_services()?;
     let plan = PartialTableReader::plan_frontend_changes(ctx, tenant, |reader| {
         let mut frontends = reader
-            .read_frontends(touched)
+            .read_frontends(affected_frontends)
             .or_fail_with(SERVICES_TABLE.read_error_message())?;
         edit_frontends(ctx, &mut frontends, changes);
         Ok(frontends)

@@ -1,4 +1,5 @@
-//! Adds this host's backends to a router's frontends.
+//! Adds this host's backends to a router's frontends, which are the service addresses and published
+//! ports that clients connect to.
 
 use std::collections::BTreeMap;
 

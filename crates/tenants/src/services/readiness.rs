@@ -17,7 +17,8 @@ pub fn is_healthy_record_of_old_boot(record: &AttachmentRecord, boot: &str) -> b
     record.gets_new_connections() && record.boot_id != boot
 }
 
-/// Returns whether every backend that the store lists as healthy really is healthy in this boot.
+/// Returns whether no record from an earlier boot still presents one of this host's containers as
+/// healthy.
 ///
 /// During an outage the store cannot be corrected, so it is enough that a backend has restarted
 /// with the same addresses and services. Containers that are only listed for discovery need not

@@ -27,7 +27,7 @@ pub(super) const SERVICES_TABLE: PatchableNftTableDefinition = PatchableNftTable
     },
 };
 
-/// Returns the routes that a router currently has for service addresses.
+/// Returns the routes that a router currently has for service addresses: its routes through `lo`.
 pub(crate) fn existing_service_routes(
     router_state: &RouterNetlinkDump,
 ) -> BTreeSet<NetnsConfigObject> {

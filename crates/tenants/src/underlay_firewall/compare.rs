@@ -88,6 +88,8 @@ fn external_etcd_addresses(membership: &FabricMembership) -> Vec<SocketAddr> {
         .collect()
 }
 
+/// Returns the host's links that have a subnet which contains a host of the fabric, including this
+/// host.
 fn find_fabric_lan_links(
     ctx: &Context,
     membership: &FabricMembership,

@@ -114,7 +114,7 @@ fn match_fabric_host_destination(family: IpFamily) -> NftExpr {
 }
 
 /// Builds a rule that matches the fabric's tunnel packets, followed by `extra_terms`. Returns
-/// `None` for WireGuard, which authenticates its senders itself.
+/// `None` for WireGuard, which authenticates its senders itself, and for VXLAN without a port.
 fn rule_for_tunnel_packets(
     overlay: &LocalOverlayConfig,
     comment: &'static str,
@@ -201,32 +201,32 @@ pub fn build_host_nft_table(
     store: StoreId,
 ) -> NftTable {
     let family = IpFamily::from_ip(overlay.local);
-    let senders = build_nft_address_set("hosts", family);
-    let forged = build_anti_spoof_chain();
-    let routed = build_drop_from_containers_chain();
-    let services = build_tenant_to_peer_host_chain(overlay, control_plane);
+    let senders_set = build_nft_address_set("hosts", family);
+    let anti_spoof_chain = build_anti_spoof_chain();
+    let from_containers_chain = build_drop_from_containers_chain();
+    let tenant_to_host_chain = build_tenant_to_peer_host_chain(overlay, control_plane);
 
     let mut sets =
         Vec::from(IpFamily::ALL.map(|family| build_nft_address_set("addresses", family)));
 
-    let arriving = [NftExpr::NoTrack, Jump(forged.name)];
+    let arriving = [NftExpr::NoTrack, Jump(anti_spoof_chain.name)];
     let source = Vec::from_iter(rule_for_tunnel_packets(overlay, "the way back", &arriving));
     let output = build_output_rules(overlay, control_plane);
-    let input = build_input_rules(overlay, &senders, control_plane, &mut sets);
-    let forward = build_forward_rules(control_plane, services.name);
-    let leaving = build_rules_after_snat(overlay, routed.name);
+    let input = build_input_rules(overlay, &senders_set, control_plane, &mut sets);
+    let forward = build_forward_rules(control_plane, tenant_to_host_chain.name);
+    let leaving = build_rules_after_snat(overlay, from_containers_chain.name);
 
     // WireGuard authenticates its senders itself, so it has no rules that check them.
     let checks_senders = !source.is_empty();
     let mut elements = build_host_address_elements(hosts);
     if checks_senders {
-        elements.extend(build_sender_elements(overlay, hosts, &senders));
+        elements.extend(build_sender_elements(overlay, hosts, &senders_set));
     }
     for name in &control_plane.lans {
         let key = [NftValue::Link(name.to_string())];
         elements.insert(SetElement::new(LAN_LINKS_SET, &key, &[]));
     }
-    sets.push(senders);
+    sets.push(senders_set);
     sets.push(NftSet::new(LAN_LINKS_SET, &[NftDataType::Link], &[]));
 
     let chains = vec![
@@ -240,9 +240,9 @@ pub fn build_host_nft_table(
             AFTER_SRCNAT_PRIORITY,
             leaving,
         ),
-        forged,
-        routed,
-        services,
+        anti_spoof_chain,
+        from_containers_chain,
+        tenant_to_host_chain,
     ];
     NftTable {
         sets,
@@ -405,6 +405,7 @@ fn build_input_rules(
         rules.push(rule!("the host's own services" => is_from_tenant, Drop));
     }
 
+    // Limit the connections from each address to the built-in store.
     let ports = control_plane.store_ports.into_iter().flatten();
     for ((port, limit), stem) in ports
         .zip(MAX_STORE_CONNECTIONS_PER_IP)

@@ -26,13 +26,16 @@ use netpipe_sys::firewall::{
 };
 
 const FORWARD_CHAIN: &str = "forward";
+/// The chain that sends a packet to its server's inbound list, or on to `OUTBOUND_CHAIN`.
 const DISPATCH_CHAIN: &str = "judge";
+/// The chain that sends a packet that leaves the tenant to its client's outbound list.
 const OUTBOUND_CHAIN: &str = "leaving";
 
 /// The priority of the access list table's base chain. It runs after the `forward` chain of the
 /// router's main table, so that a packet dropped by network isolation is not logged as denied.
 const FORWARD_CHAIN_PRIORITY: i32 = FILTER_PRIORITY + 10;
 
+/// Returns the table's fixed part: the base chain, and the sets without their elements.
 pub fn build_nft_table_skeleton(store: StoreId) -> NftTable {
     let base = base_chain(
         FORWARD_CHAIN,
@@ -91,9 +94,9 @@ pub fn base_chain_and_set_count() -> usize {
         + all_set_definitions().len()
 }
 
-/// Builds the chains and set elements that the access lists of all attachments share.
-/// `kept_defaults` names networks' default lists whose chains already exist, so only the jumps to
-/// those chains are built.
+/// Builds the chains and set elements that the access lists of all attachments share, except the
+/// chains that write the deny log. `kept_defaults` names networks' default lists whose chains
+/// already exist, so only the jumps to those chains are built.
 pub fn build_base_ruleset(
     managed_networks: &ManagedNetworks,
     tenant: &TenantName,
@@ -233,6 +236,7 @@ fn build_rules_for_servers_behind(
     })
 }
 
+/// Builds the rules that send a packet to the container's own list, if the address has one.
 fn container_list_dispatch_rules(direction: AccessDirection) -> [NftRule; 2] {
     IpFamily::ALL.map(|family| {
         let key = vec![SetKeyField::Peer(family, direction.filtered_connection_end())];

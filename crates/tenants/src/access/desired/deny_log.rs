@@ -37,8 +37,11 @@ pub struct DeniedFlowLogEntry {
     pub is_watched: bool,
     /// Whether the client connected through a published port, on any host.
     pub is_from_outside: bool,
+    /// The client's address.
     pub from: IpAddr,
+    /// The server's address.
     pub to: IpAddr,
+    /// The IP protocol number.
     pub protocol: u8,
     /// The port on which the server listens; 0 unless the protocol is TCP or UDP.
     pub port: u16,
@@ -60,10 +63,10 @@ pub struct DeniedPacketTotals {
 }
 
 impl DeniedPacketTotals {
-    /// Sums the packet counters of the chains that handle unmatched packets. `packets` returns the
-    /// counter of a chain's first rule.
+    /// Sums the packet counters of the chains that handle unmatched packets. `read_counter` returns
+    /// the counter of a chain's first rule.
     pub fn from_chain_counters<E>(
-        mut packets: impl FnMut(&str) -> Result<u64, E>,
+        mut read_counter: impl FnMut(&str) -> Result<u64, E>,
     ) -> Result<Self, E> {
         let mut totals = Self::default();
         for (action, family) in all_unmatched_packet_actions() {
@@ -72,7 +75,7 @@ impl DeniedPacketTotals {
                 AccessDirection::In => &mut totals.inbound,
                 AccessDirection::Out => &mut totals.outbound,
             };
-            *total += packets(&action.chain_name(family))?;
+            *total += read_counter(&action.chain_name(family))?;
         }
         Ok(totals)
     }
@@ -109,6 +112,7 @@ impl UnmatchedPacketAction {
         NftSet::name_with_family_suffix(&format!("{verb}-{}", self.direction.as_str()), family)
     }
 
+    /// Builds the rules that count and log an unmatched packet, and then give the verdict.
     fn build_verdict_rules(self, family: IpFamily) -> Vec<NftRule> {
         let jump_to_log = NftVerdict::Jump(format!("note-{}", self.chain_name(family)));
         let mut rules = vec![rule!("no entry" => NftExpr::Count, NftExpr::Verdict(jump_to_log))];
@@ -136,7 +140,7 @@ impl UnmatchedPacketAction {
     }
 
     /// Builds the rules that add a flow to the deny log, unless the flow is new and its list has
-    /// exceeded the logging rate.
+    /// exceeded the logging rate. `published_port_flag` is `VIA_PUBLISHED_PORT_FLAG` or 0.
     fn build_logging_rules(self, family: IpFamily, published_port_flag: u32) -> Vec<NftRule> {
         let mut flags = published_port_flag;
         if self.direction == AccessDirection::Out {

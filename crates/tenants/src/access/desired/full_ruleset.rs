@@ -39,6 +39,7 @@ pub fn has_access_lists<'r>(
 pub struct AccessTableInputs<'f> {
     pub managed_networks: &'f ManagedNetworks,
     pub tenant: &'f TenantName,
+    /// The host's addresses, which define the keywords `lan` and `host`.
     pub lan: HostLanAddresses,
     /// The tenant's attachments on this host.
     pub records: Vec<AttachmentRecord>,
@@ -57,8 +58,12 @@ pub struct AccessTableInputs<'f> {
 /// How strongly an attachment claims an address. Earlier fields weigh more.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct ClaimRank {
+    /// Whether the record is unfinished and not detaching, so its link may not exist yet.
     is_starting: bool,
+    /// Whether the router's route to the address leads to the attachment's port.
     is_routed: bool,
+    /// Whether the router has the attachment's port. A record that names no port counts as having
+    /// one, unless it is detaching.
     has_link: bool,
 }
 
@@ -152,18 +157,26 @@ impl AccessTableInputs<'_> {
         );
         let keeps_chains =
             self.preserve_chains_without_records(snapshot, &local_attachments, &unknown_ips);
-        let kept = self.preserve_lost_network_defaults(snapshot);
-        if !has_lists && !keeps_chains && kept.is_empty() {
+        let kept_defaults = self.preserve_lost_network_defaults(snapshot);
+        if !has_lists && !keeps_chains && kept_defaults.is_empty() {
             return None;
         }
 
+        // Leave the elements of the unknown addresses as they are.
         snapshot.elements.retain(|element| {
             member_address_in_element(element).is_none_or(|ip| !unknown_ips.contains(&ip))
         });
         let mut ownerships = self.remote_ownerships(snapshot);
         ownerships.retain(|ip, _| !unknown_ips.contains(ip));
 
-        let mut ruleset = build_base_ruleset(self.managed_networks, self.tenant, &self.lan, &kept);
+        // Build the shared chains, then the chains of each local address, then all owners and
+        // names.
+        let mut ruleset = build_base_ruleset(
+            self.managed_networks,
+            self.tenant,
+            &self.lan,
+            &kept_defaults,
+        );
         ruleset.chains.extend(build_log_only_chains());
         for (ip, record) in local_attachments {
             ownerships.insert(

@@ -24,6 +24,8 @@ pub const PRIVATE_SUBNETS: [(IpAddr, u8); 5] = [
     (IpAddr::V6(Ipv6Addr::new(0xfc00, 0, 0, 0, 0, 0, 0, 0)), 7),
 ];
 
+/// The host's addresses. `lan` means their subnets and the private ranges, and `host` means the
+/// addresses themselves and `HOST_LOOPBACK_SNAT_ADDRESS`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HostLanAddresses {
     /// The host's addresses, each with its prefix length.
@@ -49,6 +51,7 @@ pub(super) fn all_tenant_router_uplinks_subnet(family: IpFamily) -> IpNetwork {
 }
 
 impl HostLanAddresses {
+    /// Collects the host's addresses, except loopback, link-local and uplink addresses.
     pub fn new(host_addresses: impl IntoIterator<Item = IpNetwork>) -> Self {
         let is_lan_address = |address: &IpNetwork| match address.ip() {
             IpAddr::V4(ip) => !ip.is_loopback() && !ip.is_link_local(),
@@ -118,9 +121,9 @@ impl HostLanAddresses {
         let subnets = self
             .subnets()
             .filter(|subnet| IpFamily::from_ip(subnet.ip()) == family);
-        let merged = merge_into_ranges(subnets);
+        let ranges = merge_into_ranges(subnets);
 
-        let bound = |bits: u128, value: &[NftValue]| {
+        let bound_element = |bits: u128, value: &[NftValue]| {
             let ip = match family {
                 IpFamily::V4 => Ipv4Addr::from_bits(bits.try_into().ok()?).into(),
                 IpFamily::V6 => Ipv6Addr::from_bits(bits).into(),
@@ -131,16 +134,16 @@ impl HostLanAddresses {
                 value,
             ))
         };
-        let range_end = |bits: u128| bound(bits, &[NftValue::RangeEnd]);
+        let range_end = |bits: u128| bound_element(bits, &[NftValue::RangeEnd]);
 
         // nft marks the gap before the first range with a range end at address 0.
-        let has_gap = merged.first().is_some_and(|(first, _)| *first > 0);
+        let has_gap = ranges.first().is_some_and(|(first, _)| *first > 0);
         let mut elements = Vec::new();
         if has_gap {
             elements.extend(range_end(0));
         }
-        for (first, last) in merged {
-            elements.extend(bound(first, &[]));
+        for (first, last) in ranges {
+            elements.extend(bound_element(first, &[]));
             // A range that ends with the last address has no upper bound.
             elements.extend(last.checked_add(1).and_then(range_end));
         }

@@ -1,5 +1,6 @@
 //! Builds the chain that enforces the access list of one address or subnet, with rules for each
-//! list entry.
+//! list entry. The "reverse check" runs a packet through a list with client and server swapped, for
+//! connections in which both ends may have sent first.
 
 use std::net::IpAddr;
 
@@ -75,6 +76,7 @@ pub fn add_desired_chains_for_attachment_ip(
         return;
     };
 
+    // Select the lists that need a chain for this address.
     let network = record
         .network
         .as_ref()
@@ -92,6 +94,7 @@ pub fn add_desired_chains_for_attachment_ip(
         effective.outbound.as_ref().filter(|_| needs_outbound_chain),
     );
 
+    // Let a backend connect to itself through its service.
     let family = IpFamily::from_ip(ip);
     if record.backend.is_some() {
         let key = [ip; 2].map(NftValue::Address);
@@ -99,6 +102,7 @@ pub fn add_desired_chains_for_attachment_ip(
         ruleset.elements.insert(hairpin_element);
     }
 
+    // Add each list's chain, and the map element that leads to the chain.
     for (direction, rules) in
         access_lists_to_nft_rules(managed_networks.for_tenant(tenant), lists, family)
     {
@@ -224,7 +228,8 @@ fn subnet_match_exprs(
 }
 
 /// Returns the alternative expression lists that match a client from `source`. `side` says which
-/// side of the tracked connection the client is.
+/// side of the tracked connection the client is: `Source` normally, and `Destination` in the
+/// reverse check.
 fn inbound_source_to_nft_matches(
     tenant: TenantNameAndManagedNetworks<'_>,
     source: &InboundSource,
@@ -340,13 +345,15 @@ fn build_udp_simultaneous_open_rules(
     rules
 }
 
+/// Builds the rules for an inbound list's entries. A client that may reach some ports may also send
+/// ICMP, such as pings.
 fn inbound_list_to_nft_rules(
     tenant: TenantNameAndManagedNetworks<'_>,
     list: &InboundList,
     family: IpFamily,
 ) -> Vec<NftRule> {
     let mut rules = Vec::new();
-    let mut pings = Vec::new();
+    let mut ping_rules = Vec::new();
     for entry in &list.entries {
         for client in entry
             .from
@@ -369,12 +376,12 @@ fn inbound_list_to_nft_rules(
                 "ping",
                 &[&[NftExpr::Protocol(icmp_protocol_number(family))], &client],
             );
-            if !pings.contains(&ping) {
-                pings.push(ping);
+            if !ping_rules.contains(&ping) {
+                ping_rules.push(ping);
             }
         }
     }
-    rules.extend(pings);
+    rules.extend(ping_rules);
     rules
 }
 

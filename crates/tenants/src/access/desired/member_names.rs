@@ -1,7 +1,8 @@
-//! Stores the names of a tenant's containers as elements of one nftables set.
+//! Stores the names by which access lists refer to a tenant's containers, as hashes in one nftables
+//! set per IP family.
 //!
-//! The kernel cannot look up that set's elements by address. So a separate map serves as an index:
-//! for each address, it has the owner at position 0 and the names from position 1 on.
+//! The kernel cannot look up that set's elements by address. So the owner map serves as an index:
+//! for each address, it has the owning attachment at position 0 and the names from position 1 on.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -25,6 +26,7 @@ const OWNER_POSITION: u32 = 0;
 /// Identifies the attachment that owns an address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AddressOwnerHash {
+    /// The hash of the name of the attachment's port on the router, which survives a rename.
     router_port_hash: u32,
     /// The hash of the attachment's ID, in which one bit is replaced by `IS_LOCAL_BIT`.
     id_hash: u32,
@@ -49,6 +51,8 @@ impl AddressOwnerHash {
         }
     }
 
+    /// Returns whether this is the hash of the attachment `owner`. `is_local` says whether that
+    /// attachment is on this host.
     pub fn matches_attachment(self, owner: &AttachmentId, is_local: bool) -> bool {
         self.id_hash == Self::hash_attachment_id(owner, is_local)
     }
@@ -151,6 +155,7 @@ impl AddressOwnerAndNames {
         })
     }
 
+    /// Returns the elements for `ip` in both the owner map and the set of names.
     pub fn build_set_elements(&self, ip: IpAddr) -> Vec<SetElement> {
         let owner_digest = NameHash([self.owner.router_port_hash, self.owner.id_hash]);
         let digests = std::iter::once(&owner_digest).chain(&self.names);
@@ -165,8 +170,8 @@ impl AddressOwnerAndNames {
     }
 }
 
-/// Returns the addresses that `patch` takes from their owners, or gives to new owners. Renaming an
-/// owner does not count as a change.
+/// Returns the addresses that `patch` takes from their owners, or gives to new owners. Owners are
+/// compared by their router port, so renaming an owner does not count as a change.
 pub fn find_ips_changing_owner_in_patch(patch: &NftTablePatch) -> VacatedAndTakenAddresses {
     let ips_and_ports = |elements: &[SetElement]| -> BTreeSet<_> {
         AddressOwnerAndNames::parse_map_elements(elements)

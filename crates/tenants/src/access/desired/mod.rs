@@ -1,7 +1,8 @@
 //! Builds the nftables table that enforces a tenant's access lists in its router, as a pure
 //! function of the records.
 //!
-//! docs/design/access.md explains the design.
+//! A container's address has an inbound and an outbound list, or else its network's default lists.
+//! In watch mode, a list only logs what it would deny. docs/design/access.md explains the design.
 
 mod base_ruleset;
 mod deny_log;

@@ -21,8 +21,8 @@ pub const RESOLVED_IP_TIMEOUT: Duration = Duration::from_hours(7 * 24);
 /// so an element's remaining time shows whether it is in use.
 const USED_ENTRY_TIMEOUT_SECS: u32 = 30 * 24 * 60 * 60;
 
-/// The maximum number of resolved addresses per tenant and host. The kernel uses the lower 16 bits
-/// as a hint for how much to preallocate, so they are zero.
+/// The capacity of a router's set of resolved addresses, per IP family. The kernel uses the lower
+/// 16 bits as a hint for how much to preallocate, so they are zero.
 const MAX_ENTRIES: u32 = 1 << 20;
 
 /// The connmark bit that is set on connections allowed by a DNS name. Marks without this bit are
@@ -53,6 +53,7 @@ impl AllowedDnsAnswer {
     pub fn to_set_element(&self) -> Option<SetElement> {
         let Self { domain, client, .. } = self;
         let family = IpFamily::from_ip(self.client);
+        // For a name, hash the name into the key, and fill the address field with the client.
         let (text, address) = match &self.answer {
             ResolvedIpOrCnameTarget::Address(address) => (domain.to_string(), *address),
             ResolvedIpOrCnameTarget::Name(name) => (format!("{domain} {name}"), *client),

@@ -21,7 +21,9 @@ use netpipe_sys::firewall::{
     ConntrackExpr, FwmarkExpr, IpFamily, L4Protocol, NftExpr, NftRule, SetKeyField,
 };
 
+/// The chain that checks a packet against the inbound list of the connection's client.
 const REVERSE_CHECK_CHAIN: &str = "crossing";
+/// The chain for packets that fail the reverse check.
 const REVERSE_DENIED_CHAIN: &str = "unadmitted";
 pub(super) const CHAIN_COUNT: usize = 2;
 
@@ -59,15 +61,17 @@ pub(super) fn build_non_tcp_jumps_to_reverse_check() -> Vec<NftRule> {
         icmp_protocol_number(IpFamily::V6),
     ];
 
-    let mut leaving = rule!("both may send first" => overlay(Destination), sent_by(Source));
-    leaving
+    let mut outgoing_rule = rule!("both may send first" => overlay(Destination), sent_by(Source));
+    outgoing_rule
         .terms
         .extend(exempt_protocols.map(NftExpr::NotProtocol));
-    leaving.terms.push(goto_verdict(REVERSE_CHECK_CHAIN.into()));
+    outgoing_rule
+        .terms
+        .push(goto_verdict(REVERSE_CHECK_CHAIN.into()));
 
     // This router has decremented a flagged packet's TTL before the packet reaches this chain.
     let flagged_ttl = NOT_A_REPLY_TTL - 1;
-    let mut rules = vec![leaving];
+    let mut rules = vec![outgoing_rule];
     for family in IpFamily::ALL {
         let is_flagged = NftExpr::Hops(family, flagged_ttl, flagged_ttl);
         let goto_check = goto_verdict(REVERSE_CHECK_CHAIN.into());

@@ -1,4 +1,5 @@
-//! Resolves a tenant's exit to a source address, a link and routes on this host.
+//! Resolves a tenant's exit, which is the link or the addresses that the user chose for its
+//! outbound traffic, to a source address, a link and routes on this host.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -20,7 +21,7 @@ pub struct HostRoutingState {
     /// names.
     pub links: Vec<Link>,
     pub addresses: Vec<InterfaceAddress>,
-    /// The routes of all tables except netpipe's, those of the main table first.
+    /// The routes of the main table, followed by those of the other tables except the exits' own.
     pub routes: Vec<Route>,
     /// The index of the link through which the host itself reaches the internet: `[IPv4, IPv6]`.
     /// `None` if there is no route.
@@ -39,8 +40,10 @@ pub struct EgressSourceIpAndLink {
 #[derive(Debug, PartialEq, Eq)]
 pub struct EgressLink {
     pub link: IfName,
+    /// The routes for the exit's routing table, in the order in which they can be added.
     pub routes: Vec<Route>,
-    /// Whether the link is an Ethernet link on which the host has no gateway.
+    /// Whether the link is an Ethernet link that has neither a default route nor a route through a
+    /// gateway.
     pub lacks_gateway: bool,
     pub has_carrier: bool,
 }
@@ -50,6 +53,7 @@ pub struct EgressLink {
 pub enum ExitUnavailable {
     NoLink(IfName),
     Down(String),
+    /// The exit's link has no usable address of this IP family.
     NoAddressOn(IfName),
     /// The exit lists no address of this IP family.
     NoAddressOfFamily,
@@ -91,6 +95,7 @@ impl HostRoutingState {
         })
     }
 
+    /// Resolves an exit that names a link. The source is one of the link's addresses.
     fn resolve_link_exit(
         &self,
         name: &IfName,
@@ -137,9 +142,9 @@ impl HostRoutingState {
         })
     }
 
-    /// Resolves an exit that lists source addresses. If the address is on a secondary internet
-    /// link, packets must leave through that link, because the primary link's provider would drop
-    /// them.
+    /// Resolves an exit that lists source addresses, to the first of them that is on a link that is
+    /// up. If that link is a secondary internet link, packets must leave through it, because the
+    /// primary link's provider would drop them.
     fn resolve_address_exit(
         &self,
         addresses: &[IpAddr],
@@ -184,8 +189,8 @@ impl HostRoutingState {
     }
 
     /// Builds the exit's routes through `link`: copies of the link's own routes, and a default
-    /// route through the gateway of the link's widest route. Returns `None` if the link's name is
-    /// not a valid `IfName`.
+    /// route through the gateway, if any, of the link's widest route. Returns `None` if the link's
+    /// name is not a valid `IfName`.
     fn compute_egress_link_routes(&self, link: &Link, ipv6: bool) -> Option<EgressLink> {
         let copy_route = |destination, original: Option<&Route>| Route {
             onlink: original.is_some_and(|route| route.onlink),
@@ -199,7 +204,7 @@ impl HostRoutingState {
 
         let is_default_or_via_gateway =
             |route: &&Route| route.is_default() || route.gateway.is_some();
-        let widest = self
+        let widest_route = self
             .routes_on_link(link, ipv6)
             .filter(is_default_or_via_gateway)
             .min_by_key(|route| route.destination.prefix());
@@ -207,7 +212,7 @@ impl HostRoutingState {
 
         let mut routes: Vec<Route> = Vec::new();
         // Copy no routes for a tunnel without gateways: its default route covers all other routes.
-        if is_ethernet || widest.is_some_and(|route| route.gateway.is_some()) {
+        if is_ethernet || widest_route.is_some_and(|route| route.gateway.is_some()) {
             let mut link_routes = Vec::from_iter(
                 self.routes_on_link(link, ipv6)
                     .filter(|route| !route.is_default()),
@@ -230,11 +235,14 @@ impl HostRoutingState {
         } else {
             Ipv4Addr::UNSPECIFIED.into()
         };
-        routes.push(copy_route(names::build_ip_network(unspecified, 0), widest));
+        routes.push(copy_route(
+            names::build_ip_network(unspecified, 0),
+            widest_route,
+        ));
         Some(EgressLink {
             link: link.name.parse().ok()?,
             routes,
-            lacks_gateway: is_ethernet && widest.is_none(),
+            lacks_gateway: is_ethernet && widest_route.is_none(),
             has_carrier: link.carrier,
         })
     }

@@ -1,5 +1,6 @@
-//! Computes the host's configuration for the tenants' exits: the egress path of each IP family,
-//! with its routes, routing rules and nftables rules.
+//! Computes the host's configuration for the tenants' exits. An exit is the source address or the
+//! link that a tenant's outbound traffic must use. In each IP family, it resolves to an egress
+//! path, with routes, routing rules and nftables rules.
 //!
 //! docs/design/routers.md explains why a missing piece never lets a packet bypass the exit.
 
@@ -39,10 +40,13 @@ pub fn is_exit_routing_table(table: u32) -> bool {
 #[derive(Debug)]
 pub struct ResolvedExit {
     pub tenant: TenantName,
+    /// The tenant's number.
     pub number: u16,
+    /// The exit as the user specified it.
     pub exit: TenantExitSelector,
     /// The source address that the tenant's packets have when they reach the host.
     pub address: IpAddr,
+    /// The source address and link with which the packets leave the host, or why there is none.
     pub egress_path: Result<EgressSourceIpAndLink, ExitUnavailable>,
 }
 

@@ -29,6 +29,7 @@ const TENANT_UPLINKS_SET: &str = "tenants";
 /// The nftables set that pairs each tenant's uplink with the source address of its exit.
 const SOURCE_ADDRESSES_SET: &str = "sources";
 
+/// The chain that accepts packets to this host's containers, which are exempt from the exit.
 const LOCAL_CONTAINERS_CHAIN: &str = "on_host";
 
 /// The priority of the chain that sets the exits' fwmark. It runs after DNAT and after wg-quick
@@ -91,8 +92,9 @@ fn build_nft_rules_setting_fwmark(exits: &[ResolvedExit]) -> Vec<NftRule> {
     rules
 }
 
-/// Builds the rules that reject each packet of a tenant that is not about to leave through the
-/// tenant's exit, however it was routed.
+/// Builds the rules that reject a tenant's packets that are not about to leave through the tenant's
+/// exit, however they were routed. Replies to inbound connections, and connections to the published
+/// ports of this host's containers, are exempt.
 fn build_forward_only_via_exit_rules(exits: &[ResolvedExit]) -> Vec<NftRule> {
     let tcp = NftExpr::Protocol(L4Protocol::Tcp as u8);
     let (offset, bit) = TCP_SYN_OFFSET_AND_MASK;
@@ -155,8 +157,8 @@ fn build_snat_chain(exits: &[ResolvedExit]) -> NftChain {
     )
 }
 
-/// Builds the rules that drop a tenant's packets whose source is not the exit's address, and all of
-/// its packets once the host has lost that address.
+/// Builds the rules that drop a tenant's outbound packets whose source is not the exit's address,
+/// and all of its outbound packets once the host has lost that address.
 fn build_wrong_snat_drop_rules() -> Vec<NftRule> {
     // Accept packets to a router: the kernel's neighbour discovery on an uplink appears to have
     // arrived through that uplink.

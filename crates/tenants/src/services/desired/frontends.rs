@@ -93,6 +93,7 @@ impl BackendsByFrontend {
             .collect()
     }
 
+    /// Returns the routes that make the router answer ARP for the IPv4 service addresses.
     pub fn service_address_routes(&self) -> BTreeSet<NetnsConfigObject> {
         self.0
             .keys()
@@ -100,9 +101,9 @@ impl BackendsByFrontend {
             .collect()
     }
 
-    /// Builds the frontends' set elements and balancer chains. The chains in `snapshot` for other
-    /// backend counts are kept, because an update of one frontend cannot tell whether another
-    /// frontend needs them.
+    /// Builds the frontends' set elements, and the balancer chains, which choose among a given
+    /// number of backends. The chains in `snapshot` for other backend counts are kept, because an
+    /// update of one frontend cannot tell whether another frontend needs them.
     pub fn build_chains_and_elements(
         &self,
         snapshot: &NftTableSnapshot,

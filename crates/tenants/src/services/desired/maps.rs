@@ -78,6 +78,8 @@ impl FrontendNftMaps {
         }
     }
 
+    /// Defines the map called `stem`. Its key is the frontend, followed by a backend's position if
+    /// `position` gives a type for that.
     fn build_map_definition(
         self,
         stem: &str,
@@ -166,6 +168,7 @@ impl Frontend {
         let (frontend, rest) = match &element.key[..] {
             [NftValue::Address(ip), rest @ ..] => (Self::Address(*ip), rest),
             [NftValue::Protocol(number), NftValue::Port(port), rest @ ..] => {
+                // A port's key does not show its IP family, but the map's name ends in 4 or 6.
                 let family = if element.set.ends_with('4') {
                     IpFamily::V4
                 } else {
@@ -249,6 +252,7 @@ pub(super) fn hairpin_set(family: IpFamily) -> NftSet {
 pub struct BackendOwnerHash {
     /// A hash of the attachment's host, or `THIS_HOST`.
     pub(super) host: u32,
+    /// A hash of a local attachment's router port, or of a remote attachment's ID.
     pub(super) attachment: u32,
 }
 

@@ -1,5 +1,6 @@
 //! Builds the chains of the service table. They are all NAT chains, so only the first packet of a
-//! connection passes through them.
+//! connection passes through them. A hairpin is a connection that is balanced back to the backend
+//! that opened it.
 
 use super::TABLE_NAME;
 use super::maps::{FrontendKind, FrontendNftMaps, hairpin_set};
@@ -99,6 +100,8 @@ fn build_random_dnat_rules(comment: &'static str, count: u32) -> impl Iterator<I
 
 /// Builds the two chains that every service table has: backend selection and hairpin SNAT.
 pub fn build_dnat_and_hairpin_chains() -> DesiredChainsAndElements {
+    // Look up the frontend's number of backends, store it in the packet's mark, and jump to the
+    // balancer chain for that number.
     let count_rule = |maps: FrontendNftMaps| {
         let mut terms = vec![match_iifname_for_frontend_kind(maps)];
         if maps.is_keyed_by_port() {
