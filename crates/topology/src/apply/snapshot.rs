@@ -1,4 +1,5 @@
-//! A snapshot of this host's records, read once for all objects in a file.
+//! A snapshot of this host's records, read once for all objects in a topology file. To prune is to
+//! remove the objects or settings that the file omits.
 
 use std::collections::BTreeMap;
 
@@ -19,6 +20,7 @@ pub(super) struct HostRecordsSnapshot<'a> {
     pub ctx: &'a Context,
     pub topology: &'a Topology,
     pub options: &'a ApplyOptions,
+    /// This host's attachments by target, except those that a container engine manages.
     pub attachments: BTreeMap<Target, Vec<AttachmentRecord>>,
     /// The peer ends of veth pairs by target, each with the attachment that owns the pair.
     pub veth_peers: BTreeMap<Target, Vec<(IfName, AttachmentId)>>,
@@ -131,7 +133,8 @@ impl<'a> HostRecordsSnapshot<'a> {
             .map(|(_, record)| record)
     }
 
-    /// Returns the networks as they will be once the file's networks have been applied.
+    /// Returns the registered networks, with the file's networks added or replaced. Networks that
+    /// pruning removes are still included.
     pub fn networks_after_apply(&self) -> Vec<(NetworkName, NetworkSpec)> {
         let mut networks: BTreeMap<_, _> = self.network_specs().into_iter().collect();
         let declared = self.topology.networks.iter();

@@ -26,11 +26,11 @@ pub(super) struct TunnelTask {
 }
 
 fn describe_tunnel(spec: &TunnelSpec) -> String {
-    let first = spec.remote.or(spec.group).or(spec.local);
+    let first_address = spec.remote.or(spec.group).or(spec.local);
     format!(
         "{} to {}",
         spec.kind,
-        join_with_commas(first.iter().chain(&spec.peers))
+        join_with_commas(first_address.iter().chain(&spec.peers))
     )
 }
 
@@ -243,6 +243,7 @@ pub(super) fn dry_run_commands(
         commands.extend(tunnels::dry_run_delete(ctx, name)?);
     }
 
+    // Show the additions to an existing tunnel, or else the tunnel's creation.
     match (existing, new_bridge) {
         (Some(record), _) if task.repairs.is_some() => {
             let steps = PeerAndVlanChange::new(

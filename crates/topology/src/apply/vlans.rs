@@ -74,6 +74,7 @@ pub(super) fn dry_run_commands(
             Ok(dry_run_for_new_port(port, port == bridge, edits))
         }
         Err(error) => Err(error),
+        // `true` makes this a dry run.
         Ok(_) => vlan::replace_port_vlans(host_records.ctx, bridge, port, edits, true),
     }
 }

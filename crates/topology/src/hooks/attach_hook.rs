@@ -1,5 +1,6 @@
 //! Applies an `attach` hook to one running target, replacing outdated links that conflict with the
-//! hook.
+//! hook. A link is outdated if it belongs to the project, but no current hook requests it.
+//! `position` is always the hook's index in the project's record.
 
 use clap::{Args as _, FromArgMatches as _};
 
@@ -108,6 +109,8 @@ impl LockedProjectHooks {
         Ok(request)
     }
 
+    /// Applies the `attach` hook at `position` to one running target. Reuses or overwrites an
+    /// existing link where possible, and makes the project the link's owner if it may be adopted.
     pub fn attach_target(
         &mut self,
         position: usize,
@@ -144,6 +147,7 @@ impl LockedProjectHooks {
             }
         };
 
+        // Remember what has changed, and adopt the link.
         if !matches!(
             outcome.change,
             AttachChangeKind::Unchanged | AttachChangeKind::Repaired
@@ -260,6 +264,8 @@ impl LockedProjectHooks {
             && current_hooks.all(|hook| hook.find_requested_link(&record.owner).is_none())
     }
 
+    /// Decides whether the hook creates a link, adds to one of the target's `records`, or
+    /// overwrites one.
     fn choose_attach_mode<'r>(
         &self,
         position: usize,
@@ -274,9 +280,9 @@ impl LockedProjectHooks {
 
         // A repeated hook only adds settings, because later hooks may have given the hook's link
         // access lists or more addresses.
-        let mut owned = records.iter().filter(|record| self.owns_attachment(record));
-        if let Some((record, claim)) =
-            owned.find_map(|record| Some((record, hook.find_requested_link(&record.owner)?)))
+        let mut owned_records = records.iter().filter(|record| self.owns_attachment(record));
+        if let Some((record, claim)) = owned_records
+            .find_map(|record| Some((record, hook.find_requested_link(&record.owner)?)))
         {
             let mut other_claims = self
                 .list_other_current_hooks(position)
@@ -298,7 +304,8 @@ impl LockedProjectHooks {
     }
 
     /// Returns the existing link that a new or edited hook takes over. The candidates are, best
-    /// first: the `matching` link, a link that blocks the request, and a link on the same segment.
+    /// first: the `matching` link, a link that blocks the request, and an outdated link on the same
+    /// segment. The link's name must fit the request.
     fn find_link_to_overwrite<'r>(
         &self,
         position: usize,

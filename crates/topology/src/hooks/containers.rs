@@ -154,9 +154,9 @@ impl LockedProjectHooks {
         })
     }
 
-    /// Applies a hook to one target. Returns `None` for a container of the project that is not
-    /// running. Retries if the container's process has changed, because `docker compose restart`
-    /// may stop the container while the hook runs.
+    /// Applies a hook to one target. Returns `None` if there is nothing to apply it to, as for a
+    /// container of the project that is not running. Retries if the container's process has
+    /// changed, because `docker compose restart` may stop the container while the hook runs.
     pub fn apply_hook(
         &mut self,
         position: usize,
@@ -246,8 +246,8 @@ impl LockedProjectHooks {
     }
 
     /// Selects the interface that a `shape` hook applies to. An outdated link does not count as a
-    /// second interface. Returns `None` for a replica that has no link because another replica got
-    /// the static address.
+    /// second interface. Returns `None` if the target has no link although an `attach` hook names
+    /// it, as for a replica when another replica got the static address.
     fn select_shaped_interface(
         &self,
         position: usize,

@@ -22,6 +22,7 @@ use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{LinkArg, LinkKind, NetworkName, NetworkSpec, TunnelKind, TunnelSpec};
 use netpipe_tenants::ipam::network;
 
+/// An existing host object that is in a new hook's way, with what is needed to restore it.
 pub(super) enum HostObjectReplacedByHook {
     /// The hook's network, still registered under its former name.
     Network(NetworkName, Box<NetworkSpec>),
@@ -167,7 +168,8 @@ pub(super) fn restore_host_object_after_hook_error(
 
 impl LockedProjectHooks {
     /// Removes the host object and the links that conflict with a request, if only outdated hooks
-    /// of this project use them. The caller must hold [`acquire_hook_objects_file_lock`].
+    /// of this project use them. Returns the removed object, so that it can be restored. The caller
+    /// must hold [`acquire_hook_objects_file_lock`].
     pub fn remove_conflicting_object(
         &mut self,
         position: usize,
@@ -217,6 +219,8 @@ impl LockedProjectHooks {
         self.remove_object_if_outdated(position, displaced)
     }
 
+    /// Removes `displaced`, together with a network's outdated members, and returns it. Returns
+    /// `None` and removes nothing if a current hook or anyone else still uses the object.
     fn remove_object_if_outdated(
         &mut self,
         position: usize,

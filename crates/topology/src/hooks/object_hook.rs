@@ -74,7 +74,8 @@ impl LockedProjectHooks {
     }
 
     /// Gives an existing object exactly the settings of the request, if only this project uses the
-    /// object.
+    /// object. Does nothing if another current hook defines the object too, because the request
+    /// then only adds to it.
     fn apply_edited_object_settings(
         &mut self,
         position: usize,
@@ -154,8 +155,8 @@ impl LockedProjectHooks {
         apply_change()
     }
 
-    /// Returns the attachments in a network if all of them come from outdated hooks, and otherwise
-    /// `None`.
+    /// Returns the network's attachments that come from outdated hooks. Returns `None` if any other
+    /// attachment has an address in the network.
     pub fn list_outdated_members(
         &self,
         position: usize,
@@ -208,7 +209,7 @@ impl LockedProjectHooks {
     }
 
     /// Resets the settings of a bridge that no hook defines any more, but that containers or
-    /// tunnels still use.
+    /// tunnels still use. Does nothing if the bridge has users other than this project.
     pub fn reset_bridge_settings(&self, name: &IfName) -> Result<()> {
         let settings = netpipe_host::bridge::bridge_record::find(&self.ctx, name)?
             .and_then(|record| record.config);
@@ -237,8 +238,8 @@ impl LockedProjectHooks {
     }
 }
 
-/// Adds the tunnel's existing peers and tagged VLANs to the request, except the `dropped` objects.
-/// Returns `None` if the resulting request is invalid.
+/// Adds the tunnel's existing peers and, if its bridge stays the same, its tagged VLANs to the
+/// request, except the `dropped` objects. Returns `None` if the resulting request is invalid.
 fn with_existing_peers_and_vlans(
     spec: &TunnelSpec,
     record: &TunnelRecord,

@@ -30,6 +30,8 @@ struct RequestedAttachment<'s> {
     service: Option<ServiceId>,
 }
 
+/// Checks each of the file's attachments against its network and all other published ports, and
+/// adds the failures to `problems`.
 pub(super) fn check_networks_and_ports(
     host_records: &HostRecordsSnapshot<'_>,
     to_prune: &PruneSet,
@@ -210,6 +212,8 @@ fn check_request_fits_network(
     )
 }
 
+/// Rejects a host port that an `earlier` attachment of the file publishes too, unless the two may
+/// share it.
 fn reject_duplicate_ports(
     attachment: &RequestedAttachment<'_>,
     earlier: &[&RequestedAttachment<'_>],
@@ -240,6 +244,8 @@ fn reject_duplicate_ports(
     Ok(())
 }
 
+/// Rejects the attachment's new ports if an attachment in `port_owners`, another host, or a program
+/// on this host uses them.
 fn reject_ports_in_use(
     host_records: &HostRecordsSnapshot<'_>,
     attachment: &RequestedAttachment<'_>,

@@ -139,7 +139,8 @@ fn resolve_link_altnames(ctx: &Context, mut topology: Topology) -> Result<Topolo
     Ok(topology)
 }
 
-/// Returns mutable references to all names of host links in a file.
+/// Returns mutable references to the names of a file's bridges and their ports, and of the links
+/// that its networks, tunnels, VLANs and attachments are on.
 fn mut_refs_to_host_ifnames_in_file(topology: &mut Topology) -> Vec<&mut IfName> {
     let mut names = Vec::new();
     let networks = topology.networks.iter_mut();

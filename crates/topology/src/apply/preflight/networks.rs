@@ -19,9 +19,10 @@ use netpipe_tenants::ipam::{network, network_update, resolve_request};
 
 type NamedNetworkRecord = (NetworkName, NetworkRecord);
 
-/// Returns the completed networks in the order in which they are applied. Registered networks come
-/// first, because they may release a subnet or VLAN that a new network needs. A network with an
-/// error is returned unchanged.
+/// Returns the completed networks in the order in which they are applied: first those that are
+/// applied before the bridges. In each group, registered networks come first, because they may
+/// release a subnet or VLAN that a new network needs. A network with an error is returned
+/// unchanged.
 pub(super) fn fill_in_subnets_vlans_and_gateways(
     host_records: &HostRecordsSnapshot<'_>,
     to_prune: &PruneSet,
@@ -191,6 +192,8 @@ fn link_ips_and_vlans_as_fake_networks(
         .collect()
 }
 
+/// Completes one network's spec, given the other `networks`, and runs the checks that are possible
+/// before anything is applied.
 fn complete_and_check_spec(
     host_records: &HostRecordsSnapshot<'_>,
     to_prune: &PruneSet,
@@ -269,8 +272,8 @@ fn check_members_can_follow_edit(
         network_update::reject_unmanaging_if_docker_uses(ctx, name, &record.spec, desired)?;
     }
 
-    // Skip the address checks if addresses may still be freed: by pruning, or by a managed network,
-    // which takes them from stopped containers.
+    // Skip the address checks if addresses may still be freed: by moving or pruning attachments, or
+    // by a managed network, which takes them from stopped containers.
     if moved.is_empty() && !record.spec.is_managed() {
         ctx.registry()?
             .require_addresses_in_subnets(name, desired, &released)?;
