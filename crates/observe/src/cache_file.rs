@@ -1,4 +1,5 @@
-//! Cache files in the state directory. A missing or unreadable file is ignored.
+//! Cache files in the state directory. Errors are ignored: a file that cannot be read counts as
+//! absent, and a file that cannot be written is skipped.
 
 use std::fs;
 use std::io::Write as _;

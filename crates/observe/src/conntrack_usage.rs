@@ -10,14 +10,15 @@ pub(super) struct RouterConntrackCounters {
     /// The router's conntrack table usage, including connections within the tenant. `None` if it
     /// could not be read.
     pub usage: Option<ConntrackUsage>,
-    /// The number of packets dropped by any of the router's rules.
+    /// The number of packets dropped by those rules of the router that have counters.
     pub dropped: u64,
-    /// The number of packets dropped by the tenant's connection limit. Each of these packets is the
-    /// first of a connection.
+    /// The number of packets dropped by the tenant's connection limit. Each of these packets would
+    /// have started a connection.
     pub refused: u64,
 }
 
 impl RouterConntrackCounters {
+    /// Reads the counters in a router's namespace. Returns `None` if the rules cannot be read.
     pub fn read(router: &Netns) -> Option<Self> {
         let read_counters = || {
             (

@@ -7,7 +7,8 @@ use netpipe_context::{Context, agent};
 use netpipe_registry::host::{self, AgentRecord};
 use netpipe_tenants::drain;
 
-/// Returns the store's hosts by name, each with its agent's record if the agent is running.
+/// Returns the store's hosts by name, including drained hosts and this host. Each has its agent's
+/// record if the agent is running.
 pub fn list_with_agents(ctx: &Context) -> Result<BTreeMap<String, Option<AgentRecord>>> {
     let kv = ctx.records.kv()?;
     let mut hosts: BTreeMap<_, _> = host::list_host_names(kv)?

@@ -1,6 +1,7 @@
 //! Lists attachments with the state of their links. The lookup is cheap: one dump of the host's
-//! links covers all attachments with a host end, and one dump per router covers its routed
-//! attachments. `netpipe check` does the detailed comparison.
+//! links covers all attachments with a host end (the host's side of a veth pair), and one dump per
+//! tenant router covers the attachments to that router. `netpipe check` does the detailed
+//! comparison.
 
 use std::collections::HashMap;
 
@@ -26,8 +27,10 @@ pub enum KernelLinkState {
     Down,
     /// The host end exists, but is not a port of its bridge.
     Unplugged,
+    /// The link does not exist, or the target is not running.
     Missing,
-    /// The target's engine does not respond, or the attachment is on another host.
+    /// The target cannot be examined, for example because its engine does not respond, or the
+    /// attachment is on another host.
     Unknown,
 }
 
@@ -189,8 +192,8 @@ impl RouterLinkCache {
     }
 }
 
-/// Returns the name of an attachment's bridge or NIC, or the network's name for a routed
-/// attachment.
+/// Returns the name of what an attachment is connected to, such as a bridge or a NIC, or the
+/// network's name for a routed attachment.
 pub fn attach_point_name(record: &AttachmentRecord) -> String {
     match record.kind {
         LinkKind::Routed => record.link_label(),
@@ -210,19 +213,19 @@ pub fn is_detached_from_bridge(
     record: &AttachmentRecord,
     host_links: &HashMap<&str, &Link>,
 ) -> bool {
-    let end = record
+    let host_end = record
         .host_ifname
         .as_ref()
         .and_then(|name| host_links.get(name.as_str()));
-    let bridge = host_links
+    let bridge_index = host_links
         .get(record.link.as_str())
         .map(|bridge| bridge.index);
-    let Some(end) = end else {
+    let Some(host_end) = host_end else {
         return false;
     };
 
-    let is_in_other_bridge = bridge.is_some() && end.master != bridge;
-    record.kind == LinkKind::Bridge && (end.master.is_none() || is_in_other_bridge)
+    let is_in_other_bridge = bridge_index.is_some() && host_end.master != bridge_index;
+    record.kind == LinkKind::Bridge && (host_end.master.is_none() || is_in_other_bridge)
 }
 
 /// Reads the state of an attachment's link inside the target's namespace.
@@ -231,7 +234,7 @@ fn read_link_state_in_target(ctx: &Context, record: &AttachmentRecord) -> Kernel
         return KernelLinkState::Unknown;
     };
 
-    // Another link with the same name counts as missing.
+    // A link that has the recorded name but is not the recorded link counts as missing.
     let is_recorded_link = |link: &Link| {
         let (_, _, mac) = record.primary_link();
         link.matches_mac_or_owner_mark(mac, Some(&record.owner_mark()))

@@ -62,8 +62,8 @@ impl TenantAndNatNetworkList {
             .find(|network| network.contains_ip(ip))
     }
 
-    /// Returns the host-side name of the tenant's uplink, or `None` if all of the tenant's networks
-    /// are internal.
+    /// Returns the host-side name of the tenant's uplink, the veth pair between its router and the
+    /// host. Returns `None` if all of the tenant's networks are internal.
     pub fn tenant_uplink_name(&self, tenant: &TenantName) -> Option<IfName> {
         self.networks_of_tenant(tenant)
             .into_iter()

@@ -47,6 +47,7 @@ pub struct PerHostStatusRow {
 pub struct StoreHealthSummary {
     /// Where the store is: `embedded`, `managers`, or the URLs of an etcd cluster.
     pub place: String,
+    /// Whether the store responds.
     pub answers: bool,
     /// The names of the managers whose copy of the store is up to date.
     pub copies: Vec<String>,
@@ -77,6 +78,7 @@ impl StatusSummary {
             .filter(Finding::is_problem_or_warning)
             .partition(Finding::is_problem);
 
+        // Read the attachments of all hosts, to count containers.
         let registry = ctx.registry().ok();
         let online_registry = match &registry {
             Some(registry) if !ctx.records.is_offline() => Some(registry),
@@ -106,6 +108,7 @@ impl StatusSummary {
         }
         host_names.insert(ctx.host.clone());
 
+        // Build a row for each host.
         let mut hosts = Vec::new();
         for name in host_names {
             let fabric_host = fabric_hosts().find(|host| host.name == name);
@@ -123,6 +126,7 @@ impl StatusSummary {
             });
         }
 
+        // Summarise the networks, the store and the backups.
         let network_specs = online_registry
             .and_then(|registry| registry.readable_networks().ok())
             .unwrap_or_default();

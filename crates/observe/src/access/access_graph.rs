@@ -34,6 +34,7 @@ pub enum AccessNodeKind {
     /// A source in an inbound list that is not a service, such as `lan` or a subnet, or a client
     /// outside the tenant.
     Client,
+    /// A destination outside the tenant, such as a DNS name, an address or `internet`.
     Destination,
 }
 
@@ -68,7 +69,9 @@ pub struct AllowedOrDeniedEdge {
 #[derive(Default)]
 struct AccessGraphBuilder {
     nodes: Vec<AccessNode>,
+    /// The position of each node in `nodes`, by kind and name.
     indices: BTreeMap<(AccessNodeKind, String), usize>,
+    /// The edges, by source index, destination index and verdict.
     edges: BTreeMap<(usize, usize, AccessVerdict), AllowedOrDeniedEdge>,
 }
 
@@ -89,8 +92,8 @@ impl AccessGraphBuilder {
         })
     }
 
-    /// Creates an edge, or adds ports to an existing edge. Empty `ports` means all ports, which
-    /// replaces any listed ports.
+    /// Creates an edge, or adds ports to an existing edge. Empty `ports` means all ports, and an
+    /// edge that has all ports keeps them. The ports may then contain duplicates.
     fn add_or_merge_edge(
         &mut self,
         (from, to): (usize, usize),
@@ -116,6 +119,8 @@ impl AccessGraphBuilder {
         edge
     }
 
+    /// Adds the node of a service. If the replicas' access lists differ, the node shows the first
+    /// list of each direction.
     fn add_service_node(&mut self, name: &str, attachments: &[&AttachmentWithAccessLists]) {
         let index = self.ensure_node(AccessNodeKind::Service, name);
         let node = &mut self.nodes[index];
@@ -135,7 +140,7 @@ impl AccessGraphBuilder {
     }
 
     /// Adds an edge for each entry of a container's access lists. `nodes_by_source` maps each name
-    /// in an inbound list to the service nodes that it matches.
+    /// that an inbound list can use to the service nodes that the name matches.
     fn add_allowed_edges(
         &mut self,
         attachment: &AttachmentWithAccessLists,
@@ -284,7 +289,7 @@ impl CollectedDenyLogs {
         let tenant_flows = flows.iter().filter(|flow| flow.flow.tenant == *tenant);
         builder.add_denied_edges(&Vec::from_iter(tenant_flows));
 
-        // Sort each edge's ports numerically.
+        // Sort each edge's ports numerically, and remove duplicates.
         let mut edges = Vec::from_iter(builder.edges.into_values());
         for edge in &mut edges {
             let sort_key = |text: &String| (text.parse::<PortRange>().ok(), text.clone());

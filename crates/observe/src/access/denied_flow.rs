@@ -12,13 +12,17 @@ use super::tenant_attachments::{
 use netpipe_spec::access::{InboundSource, OutboundPeer, TrafficProtocolPort};
 use netpipe_spec::{Target, TenantName};
 
+/// A logged flow, with the containers and names that its addresses belong to.
 pub(super) struct DeniedFlowWithContainers<'s> {
+    /// The host that logged the flow.
     pub host: &'s str,
     pub flow: &'s LoggedFlow,
     /// The container whose access list logged the flow, or `None` if no container has the logged
     /// address any more.
     pub owner: Option<&'s AttachmentWithAccessLists>,
+    /// The name of `owner`, or the logged address if no name is known.
     pub owner_name: String,
+    /// The other end: the client of an inbound flow, or the destination of an outbound flow.
     pub peer: FlowClientOrDestination,
     pub peer_name: String,
     /// The client, if it is a container of the tenant.
@@ -63,6 +67,7 @@ impl DeniedFlowWithContainers<'_> {
 }
 
 impl CollectedDenyLogs {
+    /// Returns the logged flows of all hosts, except those that the current access lists allow.
     pub(super) fn still_denied_flows(&self) -> Vec<DeniedFlowWithContainers<'_>> {
         // Sum the packets that `netpipe trace` sent, by tenant, source, destination and port.
         let mut probes: BTreeMap<(&TenantName, IpAddr, IpAddr, TrafficProtocolPort), u64> =

@@ -29,6 +29,7 @@ pub struct DeniedTrafficRow {
     pub traffic: TrafficProtocolPort,
     pub packets: u64,
     pub state: AccessVerdict,
+    /// Whether the inbound or the outbound list logged the traffic.
     pub list: AccessDirection,
     /// The name of the container or service whose access list logged the traffic.
     pub of: String,
@@ -38,7 +39,7 @@ pub struct DeniedTrafficRow {
     pub hosts: BTreeSet<String>,
     pub from_addresses: BTreeSet<IpAddr>,
     pub to_addresses: BTreeSet<IpAddr>,
-    /// The seconds since the last packet.
+    /// The seconds since the last packet, or `None` for DNS lookups.
     pub age: Option<u64>,
     /// Whether probes of `netpipe trace` account for all packets of this row.
     pub only_trace: bool,
@@ -103,8 +104,8 @@ impl DeniedTrafficRow {
 }
 
 impl CollectedDenyLogs {
-    /// Returns the traffic between a tenant's current containers that this host denied in the last
-    /// `seconds` seconds.
+    /// Returns the traffic between a tenant's containers that this host denied in the last
+    /// `seconds` seconds and that the lists still deny. Probes of `netpipe trace` are left out.
     pub(crate) fn recent_intra_tenant_denials(
         ctx: &Context,
         seconds: u64,
@@ -132,6 +133,7 @@ impl CollectedDenyLogs {
         self.aggregate_rows(|flow| target.is_none_or(|target| flow.involves_target(target)))
     }
 
+    /// Sums the still denied flows that `include` accepts into rows.
     fn aggregate_rows(
         &self,
         include: impl Fn(&DeniedFlowWithContainers<'_>) -> bool,

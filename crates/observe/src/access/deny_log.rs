@@ -34,6 +34,7 @@ pub(super) struct HostDenyLog {
     version: u32,
     #[serde(rename = "pairs")]
     pub flows: Vec<LoggedFlow>,
+    /// The probes that `netpipe trace` has recently sent from this host.
     pub probes: Vec<SentTraceProbe>,
     /// The logging limits that were reached, each with its tenant. The address identifies a
     /// container whose access list hit the rate limit; `None` means that the router's log is full.
@@ -73,6 +74,8 @@ pub(super) enum LoggedPeer {
     Member(IpAddr),
     /// A client outside the tenant, connecting to a published port.
     Outside(IpAddr, Vec<ExternalClientZone>),
+    /// The destination of outbound traffic, with the names that the container has resolved to it.
+    /// `address` is `None` for a DNS lookup.
     Destination {
         address: Option<IpAddr>,
         names: Vec<DnsAlias>,
@@ -97,6 +100,8 @@ pub fn publish_deny_log(ctx: &Context) -> Result<()> {
 }
 
 impl HostDenyLog {
+    /// Reads this host's log from the tenants' routers, the DNS server and the file of trace
+    /// probes.
     pub fn read(ctx: &Context) -> Result<Self> {
         let mut log = Self {
             version: RECORD_VERSION,
@@ -150,8 +155,8 @@ impl HostDenyLog {
         }
     }
 
-    /// Adds a flow for each DNS name that a list does not allow. With `watch`, omits a lookup if
-    /// the connection that followed it is logged too.
+    /// Adds a flow for each DNS name that an outbound list does not allow. If the list only
+    /// watches, omits a lookup whose name is also the destination of a logged connection.
     fn add_refused_lookups(&mut self, lookups: &[ClientResolvedAndRefusedNames]) {
         let mut connected_names = BTreeSet::new();
         for flow in &self.flows {
@@ -177,9 +182,10 @@ impl HostDenyLog {
         }
     }
 
-    /// Drops the flows that do not fit into a response. The access lists take turns adding a flow,
-    /// so that a port scan of one container does not crowd out the other containers. Each list adds
-    /// its flows inside the tenant first, and busier flows before quieter ones.
+    /// Drops the flows and exited containers that do not fit into a response. The access lists take
+    /// turns adding a flow, so that a port scan of one container does not crowd out the other
+    /// containers. Each list adds its flows inside the tenant first, and busier flows before
+    /// quieter ones.
     fn truncate_for_response(mut self) -> Self {
         let priority = |flow: &LoggedFlow| {
             let is_outside = !matches!(flow.peer, LoggedPeer::Member(_));
@@ -214,8 +220,8 @@ impl HostDenyLog {
     }
 }
 
-/// Returns the address of each container whose list has reached its rate limit for new flows, plus
-/// `None` if a log set of the router is full.
+/// Returns the address of each container whose list has logged enough flows to be rate-limited,
+/// plus `None` if one of the router's nftables log sets is full.
 fn find_log_limit_hits(entries: &[DeniedFlowLogEntry]) -> Vec<Option<IpAddr>> {
     let mut set_sizes = BTreeMap::new();
     let mut list_sizes = BTreeMap::new();
@@ -231,6 +237,7 @@ fn find_log_limit_hits(entries: &[DeniedFlowLogEntry]) -> Vec<Option<IpAddr>> {
             entry.is_from_outside,
         );
         *list_sizes.entry(list).or_insert(0) += 1;
+        // The router has one set for each address family, for traffic with and without a port.
         let is_portless = entry.port == 0;
         let log_set = (container_ip.is_ipv6(), is_portless);
         *set_sizes.entry(log_set).or_insert(0) += 1;
@@ -251,6 +258,8 @@ fn find_log_limit_hits(entries: &[DeniedFlowLogEntry]) -> Vec<Option<IpAddr>> {
     hits
 }
 
+/// Converts an entry of a router's log. `lookups` has the DNS lookups of the entry's source, which
+/// give names to an outbound destination.
 fn log_entry_to_flow(
     tenant: &TenantName,
     entry: &DeniedFlowLogEntry,

@@ -1,5 +1,9 @@
 //! The traffic that access lists have denied or watched, on all hosts.
 //!
+//! An access list is a container's inbound or outbound firewall rules. A list with `watch` logs the
+//! traffic that it does not allow, instead of blocking it. A flow is the logged traffic between one
+//! container and one peer, on one port.
+//!
 //! Each host reports its raw `deny_log`. The querying host resolves the addresses to names, and
 //! evaluates each logged flow again against the current access lists.
 
@@ -34,6 +38,7 @@ pub struct CollectedDenyLogs {
     attachments: TenantAttachmentIndex,
     /// The deny logs, by host name.
     logs: BTreeMap<String, HostDenyLog>,
+    /// The hosts whose logs are missing or incomplete. A host has one entry for each reason.
     pub gaps: Vec<HostWithIncompleteDenyLog>,
 }
 
@@ -85,9 +90,9 @@ impl CollectedDenyLogs {
             .push(HostWithIncompleteDenyLog { host, why: reason });
     }
 
-    /// Fetches the deny logs of the other hosts that have containers in a tenant with access lists.
-    /// Only a host with an access list logs denials, but the remaining hosts may have sent probes
-    /// of `netpipe trace`.
+    /// Fetches the deny logs of the other hosts that have a running agent and containers in a
+    /// tenant with access lists. Only a host with an access list logs denials, but the remaining
+    /// hosts may have sent probes of `netpipe trace`.
     fn fetch_remote_logs(&mut self, ctx: &Context) -> Result<()> {
         let remote_attachments = || {
             self.attachments
@@ -108,6 +113,7 @@ impl CollectedDenyLogs {
             return Ok(());
         }
 
+        // Query the hosts through the store. A failed query becomes a gap, not an error.
         let agents = host::list_running_agents(ctx.records.kv()?)?;
         queried_hosts.retain(|host| agents.contains_key(host));
         let (responses, failure) = match ctx.records.publish_query_and_wait(
@@ -126,7 +132,7 @@ impl CollectedDenyLogs {
             }
         }
 
-        // Record a gap for each host that should have sent a log but did not.
+        // Record a gap for each host that has an access list but sent no readable log.
         for host in hosts_with_lists {
             if self.logs.contains_key(&host) {
                 continue;
@@ -170,6 +176,7 @@ impl CollectedDenyLogs {
         self.attachments.add_ended_containers(relevant);
     }
 
+    /// Adds a gap for each log that has reached a logging limit or was truncated to fit a response.
     fn add_log_limit_gaps(&mut self) {
         let mut gaps = BTreeSet::new();
         for (host, log) in &self.logs {

@@ -53,7 +53,8 @@ struct ServiceGroup<'a> {
 
 impl CollectedDenyLogs {
     /// Returns a suggestion for each service whose lists have `watch` or have denied traffic, and
-    /// for each Compose service that has its own lists.
+    /// for each Compose service that has its own lists. With a `target`, considers only the
+    /// services that match it.
     pub fn suggest_access_lists(&self, target: Option<&Target>) -> Vec<AccessListSuggestion> {
         let mut groups: BTreeMap<_, ServiceGroup<'_>> = BTreeMap::new();
         for attachment in &self.attachments.all {
@@ -97,6 +98,8 @@ impl CollectedDenyLogs {
     }
 }
 
+/// Suggests the lists of one service, whose tenant and name are those of `first_attachment`.
+/// Returns `None` if nothing is watched or logged and the service has no access labels to repeat.
 fn suggest_access_lists_for_service(
     first_attachment: &AttachmentWithAccessLists,
     attachments: &[&AttachmentWithAccessLists],
@@ -204,8 +207,9 @@ fn merge_current_lists_of_replicas<'l, E: Clone + PartialEq + 'l>(
     })
 }
 
-/// Returns whether a suggestion should allow this flow. A removed client is excluded because its
-/// address may be given to any other container.
+/// Returns whether a suggestion should allow this flow. Excludes trace probes, masqueraded clients,
+/// lookups that may come from a search domain, and removed clients, whose address may be given to
+/// any other container.
 fn should_suggest_flow(flow: &DeniedFlowWithContainers<'_>) -> bool {
     !flow.is_only_trace_probes()
         && !flow.is_client_removed
@@ -247,11 +251,13 @@ fn format_suggestion_caveats(flows: &[DeniedFlowWithContainers<'_>]) -> Vec<Stri
     let mut add_note = |reason, text: String| {
         entries_by_reason.entry(reason).or_default().insert(text);
     };
+    // Note each flow that was left out.
     for flow in left_out {
         let (reason, text) = explain_left_out_flow(flow);
         add_note(reason, text);
     }
 
+    // Note the suggested entries that the user should review.
     for flow in &suggested {
         let direction = flow.peer.direction();
         let traffic = flow.flow.traffic;

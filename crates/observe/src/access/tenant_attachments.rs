@@ -77,9 +77,10 @@ pub enum FlowClientOrDestination {
 }
 
 impl FlowClientOrDestination {
-    /// Builds a client that connects to a published port. An uplink's address is never offered as a
-    /// list entry: all of the host's containers share that address, so the entry would allow more
-    /// than it seems to.
+    /// Builds a client that connects to a published port. The client's address is offered as a list
+    /// entry only if the client is on the internet. The address of a router's uplink is never
+    /// offered: all of the host's containers share that address, so the entry would allow more than
+    /// it seems to.
     pub fn external_client(address: IpAddr, zones: &[ExternalClientZone]) -> Self {
         let is_public =
             zones == [ExternalClientZone::Internet] && !is_uplink_or_snat_address(address);
@@ -128,8 +129,8 @@ fn is_uplink_or_snat_address(address: IpAddr) -> bool {
 pub struct AttachmentWithAccessLists {
     pub record: AttachmentRecord,
     pub tenant: TenantName,
-    /// The display name: the Compose service, or else the container's name. A service name that
-    /// several projects use becomes `PROJECT-SERVICE`.
+    /// The display name: the Compose service, else the container's name, else an alias or the
+    /// target. A service name that several projects use becomes `PROJECT-SERVICE`.
     pub label: String,
     /// The effective inbound list, which may be the network's default.
     pub inbound: Option<InboundList>,
@@ -145,6 +146,8 @@ impl AttachmentWithAccessLists {
         self.inbound.is_some() || self.outbound.is_some()
     }
 
+    /// Returns whether the container belongs to a Compose service and has access lists of its own
+    /// that do not come from its image.
     pub fn has_compose_access_labels(&self) -> bool {
         self.record.compose_project_and_service().is_some()
             && !self
@@ -154,6 +157,8 @@ impl AttachmentWithAccessLists {
                 .is_empty()
     }
 
+    /// Returns whether `target` refers to this container: by display name, Compose project, alias,
+    /// a name that access lists use, or an ID prefix.
     pub fn matches_target(&self, target: &Target) -> bool {
         let Target::Container(name) = target else {
             return self.record.owner.target == *target;
@@ -261,7 +266,8 @@ pub struct TenantAttachmentIndex {
     pub all: Vec<AttachmentWithAccessLists>,
     /// The index in `all` of each address's owner.
     index_by_address: BTreeMap<(TenantName, IpAddr), usize>,
-    /// The names of Docker's stopped containers, which keep their addresses.
+    /// The container names of addresses that Docker has reserved. A stopped container keeps its
+    /// address, but has no entry in `all`.
     stopped: BTreeMap<(TenantName, IpAddr), String>,
     managed_networks: TenantAndNatNetworkList,
 }
@@ -284,6 +290,7 @@ impl TenantAttachmentIndex {
         Ok(index)
     }
 
+    /// Adds an attachment to the index. Ignores an attachment that is not in a tenant's network.
     fn add_attachment(&mut self, record: AttachmentRecord) {
         let network = record
             .network
@@ -311,7 +318,8 @@ impl TenantAttachmentIndex {
     }
 
     /// Adds exited containers whose addresses are now free. `records` must list the most recent
-    /// container first. Each added container gets the current access lists of its service.
+    /// container first. Each added container gets the access lists of the newest container of its
+    /// service.
     pub fn add_ended_containers<'r>(
         &mut self,
         records: impl Iterator<Item = &'r AttachmentRecord>,
@@ -399,12 +407,13 @@ impl TenantAttachmentIndex {
             .get(*self.index_by_address.get(&(tenant.clone(), ip))?)
     }
 
-    /// Returns the name of the running or stopped container that has this address in the tenant.
+    /// Returns the name of the container that has this address in the tenant, even if the container
+    /// has stopped.
     pub fn name_by_address(&self, tenant: &TenantName, ip: IpAddr) -> Option<&str> {
-        let running = self
+        let indexed_label = self
             .find_by_address(tenant, ip)
             .map(|attachment| &attachment.label);
-        let name = running.or_else(|| self.stopped.get(&(tenant.clone(), ip)));
+        let name = indexed_label.or_else(|| self.stopped.get(&(tenant.clone(), ip)));
         name.map(String::as_str)
     }
 

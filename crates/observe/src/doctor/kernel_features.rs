@@ -10,7 +10,7 @@ use netpipe_sys::netns::{self, Netns};
 use netpipe_sys::{kernel_module, module_blacklist};
 
 /// Probes each link kind and queueing discipline in a temporary network namespace, and returns a
-/// finding for each.
+/// finding for each. A feature whose module is not loaded is not probed.
 pub fn probe_links_and_qdiscs(used_features: &UsedKernelFeatures) -> Vec<Finding> {
     let mut scratch = match netns::create_unnamed().and_then(ScratchNetns::open) {
         Ok(scratch) => scratch,
@@ -117,6 +117,8 @@ fn unloaded_module_finding(
     })
 }
 
+/// Returns a finding if the host's configuration prevents `module` from loading. `by_alias` says
+/// whether the kernel requests the module through an alias, which a `blacklist` line blocks too.
 fn blocked_module_finding(
     code: FindingCode,
     label: &str,
@@ -169,6 +171,7 @@ fn is_unloaded(feature: NftFeature) -> bool {
     kernel_module::is_installed_but_unloaded(module_of(feature))
 }
 
+/// Checks the nftables features that tenants need, and returns one finding for all of them.
 #[expect(clippy::disallowed_methods, reason = "in a scratch namespace")]
 pub fn probe_required_nftables() -> Finding {
     let (unloaded, loaded): (Vec<_>, Vec<_>) = NftFeature::REQUIRED
@@ -183,6 +186,7 @@ pub fn probe_required_nftables() -> Finding {
         }
     }
 
+    // Try the features whose modules are loaded. None can be tried without nftables itself.
     let find_rejected_feature = || {
         if unloaded.contains(&NftFeature::Tables) {
             return None;

@@ -1,5 +1,8 @@
-//! The checks of `netpipe doctor`, which cover everything that netpipe depends on, and suggest
-//! fixes. The checks test the kernel instead of guessing, and change nothing on the host.
+//! The checks of `netpipe doctor`, which cover what netpipe depends on, and suggest fixes. The
+//! checks test the kernel instead of guessing, and change nothing on the host.
+//!
+//! A finding is the result of one check. A finding that does not "matter" to this host is shown
+//! only with `--all`.
 
 mod kernel_features;
 mod settings;
@@ -29,6 +32,7 @@ pub fn run_all_checks(
         .to_settings_with_fabric()?;
     let ctx = &settings.build_context(StoreAccessMode::Read, interrupt)?;
 
+    // Read from the store which kernel features this host uses.
     let store_finding = store::check_readable(ctx).always_shown();
     let used_features = if store_finding.status == FindingStatus::Ok {
         UsedKernelFeatures::read(ctx).unwrap_or_default()
@@ -36,6 +40,7 @@ pub fn run_all_checks(
         UsedKernelFeatures::default()
     };
 
+    // Check the privileges, the kernel and the settings.
     let mut findings = host_kernel::check_process_capabilities();
     findings.extend(kernel_features::probe_links_and_qdiscs(&used_features));
     findings.push(kernel_features::probe_required_nftables());

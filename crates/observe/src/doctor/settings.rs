@@ -74,6 +74,8 @@ fn format_setting_value(value: &Value) -> String {
     }
 }
 
+/// Returns the value that an unset option has in effect, or `None` if the option has none worth
+/// showing.
 fn default_of_global_option(ctx: &Context, key: &str) -> Option<String> {
     match key {
         "state-dir" => Some(ctx.state_dir.display().to_string()),
@@ -84,6 +86,7 @@ fn default_of_global_option(ctx: &Context, key: &str) -> Option<String> {
     }
 }
 
+/// Returns the source of an explicitly set option: "variable NAME" or "option --NAME".
 fn name_flag_or_env_that_set_option(key: &str) -> String {
     let option = format!("--{key}");
     let is_typed =

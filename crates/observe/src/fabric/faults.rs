@@ -1,4 +1,7 @@
 //! Diagnoses the faults and risks of a fabric, each with a suggested fix.
+//!
+//! A manager is a host that runs a member: one process of the fabric's replicated store. An outage
+//! is a time in which this host cannot reach the store.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::{net::IpAddr, path::Path, time::Duration};
@@ -26,6 +29,7 @@ pub(super) fn new_finding_for_host(
     detail: &str,
     hint: &str,
 ) -> Finding {
+    // The subject is empty, because the finding is about the host as a whole.
     let finding = code.finding("", detail).with_check_name("fabric");
     finding.with_default_host(host).with_fix(hint)
 }
@@ -67,6 +71,8 @@ impl LatestBackupTimes {
             .pop()
             .and_then(|path| path.metadata().ok()?.mtime().try_into().ok());
 
+        // A backup can be restored only with the current CA: ignore a saved backup of another CA,
+        // and daily backups on a host without the CA's key.
         let has_ca_key = FabricFileName::CaKey.path(&ctx.state_dir).exists();
         Ok(Self {
             saved_at: saved
@@ -78,7 +84,7 @@ impl LatestBackupTimes {
 }
 
 /// Returns a warning if the store has only one copy and no recent backup, and another warning if
-/// this manager's daily backups have stopped.
+/// this manager's daily backups have stopped. Returns nothing during an outage.
 pub fn missing_or_stale_backup_findings(
     ctx: &Context,
     membership: &FabricMembership,
@@ -143,8 +149,8 @@ fn read_local_member_crash_reason(state_dir: &Path) -> Option<String> {
     (is_recent && !text.is_empty()).then_some(text)
 }
 
-/// Reads from the store and returns the error, if any. Uses longer timeouts, because the usual
-/// short timeout would hide the real error.
+/// Reads from the store and returns the error, if any. Uses timeouts of one second, because the
+/// usual shorter timeout would hide the real error.
 fn probe_store_for_error(mut remote: SharedStoreConfig, host: &str) -> Option<Error> {
     remote.access.dial_timeout = Duration::from_secs(1);
     remote.access.request_timeout = Duration::from_secs(1);
@@ -155,6 +161,7 @@ fn probe_store_for_error(mut remote: SharedStoreConfig, host: &str) -> Option<Er
         .err()
 }
 
+/// Reads from the store through one manager only, and returns the error's text, if any.
 fn probe_manager_store_for_error(
     state_dir: &Path,
     mut membership: FabricMembership,
@@ -301,9 +308,10 @@ fn diagnose_store_outage(
         return diagnose_member_crash(state_dir, &error, &managers);
     }
 
-    // Query the last reachable manager, which is another host if possible: a wrong clock does not
-    // show when a manager connects to itself. A member that refuses this host's certificate may
-    // close the connection before its reason is read.
+    // Look for a wrong clock. Query the last reachable manager, which is another host if possible:
+    // a wrong clock does not show when a manager connects to itself. A closed connection counts
+    // too, because a member that refuses this host's certificate may close the connection before
+    // its reason is read.
     if etcd.is_none()
         && let Some(manager) = managers
             .iter()
@@ -372,8 +380,8 @@ fn diagnose_member_crash(
     OutageDiagnosis::because(FindingCode::StoreDamaged, &cause, fix)
 }
 
-/// Diagnoses an outage by the first manager that accepts no connection. If all accept, the store
-/// hangs.
+/// Diagnoses an outage from the first manager that accepts no connection. If all managers accept
+/// connections, concludes that the store hangs.
 fn diagnose_manager_connections(
     state_dir: &Path,
     membership: &FabricMembership,
@@ -429,6 +437,8 @@ fn diagnose_manager_connections(
     }
 }
 
+/// Returns the faults of this host's address, of the store and its managers, and of this host's
+/// agent.
 pub(super) fn find_own_host_and_store_faults(
     ctx: &Context,
     membership: &FabricMembership,
@@ -450,6 +460,7 @@ pub(super) fn find_own_host_and_store_faults(
         add(FindingCode::AddressMissing, &detail, fix);
     }
 
+    // Report only the first of the store's faults that applies.
     if ctx.records.is_full() {
         add(
             FindingCode::StoreDown,
@@ -482,6 +493,8 @@ pub(super) fn find_own_host_and_store_faults(
         add(FindingCode::ManagersFail, detail, &fix);
     }
 
+    // Without an agent, nothing repairs the hub (the namespace of the fabric's links), so check the
+    // hub too.
     if agent::running_pid(&ctx.state_dir).is_none() {
         add(FindingCode::AgentDown, NO_AGENT_MESSAGE, START_AGENT_HINT);
         let hub_plan = netpipe_tenants::plan_component_convergence(ctx, &ConvergeComponentId::Hub)?;
@@ -502,8 +515,8 @@ const SEE_AGENT_LOG_HINT: &str =
     "see why there: `journalctl -u netpipe-agent`, or the agent's output";
 const START_AGENT_HINT: &str = "start it: `systemctl start netpipe-agent`, or `netpipe agent`";
 
-/// The packet loss at which a tunnel counts as faulty. TCP is hardly usable at this rate, and the
-/// loss in one unlucky burst of probes stays below it.
+/// The packet loss at which a tunnel counts as faulty. TCP is hardly usable at this rate, and
+/// random loss in one burst of probes is unlikely to reach it.
 const LOSS_THRESHOLD_PERCENT: u16 = 15;
 
 /// Returns a finding if the tunnel to a host works, but loses many packets.
@@ -522,7 +535,8 @@ pub fn packet_loss_finding(host: &FabricHostStatus) -> Option<Finding> {
     ))
 }
 
-/// Returns a finding with a fix if the host's status shows a fault.
+/// Returns a finding with a fix if the host's status shows a failed probe, a failing store member
+/// or a missing agent. Packet loss is left to `packet_loss_finding`.
 pub fn explain_fault_in_host_status(
     overlay: &LocalOverlayConfig,
     host: &FabricHostStatus,

@@ -1,5 +1,8 @@
 //! The state of a fabric as this host sees it: each host's records, and the results of probing the
 //! tunnels.
+//!
+//! A manager is a host that runs a member of the fabric's store, and a voter is a manager whose
+//! member votes in Raft. The hub is the network namespace from which a host probes the other hosts.
 
 mod faults;
 mod settle;
@@ -48,6 +51,7 @@ const BUILT_IN_STORE_LABEL: &str = "members";
 #[derive(Debug, Clone, Serialize)]
 pub struct FabricStatus {
     pub transport: FabricTransport,
+    /// The fabric's UDP port for tunnel traffic. `None` for GRE.
     pub port: Option<u16>,
     /// The MTU of containers on this host.
     pub mtu: u32,
@@ -112,8 +116,11 @@ impl FabricHostRole {
 /// Which probes passed through the tunnel to a host and back.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize)]
 pub struct HostTunnelProbeResult {
+    /// Whether a small ping returned. If not, nothing else was probed.
     pub small: bool,
+    /// Whether an unfragmented ping of the full MTU returned.
     pub full: bool,
+    /// Whether a TCP connection attempt got any reply.
     pub tcp: bool,
     pub round_trip_ms: Option<f64>,
     /// The size of the largest packet that passes, measured only if a full-size packet does not.
@@ -128,10 +135,11 @@ impl HostTunnelProbeResult {
     }
 }
 
-/// Probes the tunnel to one host. The calling thread must be in the hub's namespace. With
-/// `measure`, also measures the packet loss if full-size packets pass, and otherwise the path MTU.
-fn probe_tunnel_to_host(number: u16, mtu: u32, measure: bool) -> HostTunnelProbeResult {
-    let next_hop = names::overlay_next_hop_ip_of_host(number, IpFamily::V4);
+/// Probes the tunnel to the host that has `number` in the fabric. The calling thread must be in the
+/// hub's namespace. With `measure`, also measures the packet loss if full-size packets pass, or the
+/// path MTU if they do not.
+fn probe_tunnel_to_host(host_number: u16, mtu: u32, measure: bool) -> HostTunnelProbeResult {
+    let next_hop = names::overlay_next_hop_ip_of_host(host_number, IpFamily::V4);
     let Some(round_trip) = reachability::measure_unfragmented_rtt(next_hop, SMALL_PROBE_BYTES)
     else {
         return HostTunnelProbeResult::default();
@@ -255,7 +263,8 @@ fn list_recorded_hosts(
 }
 
 /// Lists all hosts of the fabric, and probes each other host once if `should_probe` returns true
-/// for it. Returns an empty list without a fabric.
+/// for it. `measure` adds a measurement of the packet loss or the path MTU. Returns an empty list
+/// without a fabric.
 pub fn list_and_probe_hosts(
     ctx: &Context,
     measure: bool,
@@ -273,9 +282,9 @@ pub fn list_and_probe_hosts(
     Ok(hosts.into_iter().map(|(_, host)| host).collect())
 }
 
-/// Probes the other hosts and returns the fabric's status. With `max_hosts`, probes only that many
-/// hosts with a running agent. An unresponsive host is retried until `timeout`, because it may not
-/// have learnt of this host yet.
+/// Probes the other hosts and returns the fabric's status. With `max_hosts`, probes at most that
+/// many hosts, and only those with a running agent. An unresponsive host is retried until
+/// `timeout`, because it may not have learnt of this host yet.
 pub fn probe_hosts_and_collect_status(
     ctx: &Context,
     membership: &FabricMembership,
@@ -301,6 +310,7 @@ pub fn probe_hosts_and_collect_status(
         probe_which_voters_are_caught_up(ctx, membership, &mut hosts);
     }
 
+    // Collect the faults of this host, of the store, and of each other host.
     let mut faults = faults::find_own_host_and_store_faults(ctx, membership, &hosts)?;
     faults.extend(
         hosts
@@ -330,7 +340,8 @@ pub fn probe_hosts_and_collect_status(
     })
 }
 
-/// Returns a finding for each reachable manager that is not a voter yet.
+/// Returns a finding for each manager that is not a voter yet, unless the manager is known to be
+/// unreachable.
 fn find_managers_without_vote(
     membership: &FabricMembership,
     hosts: &[FabricHostStatus],
@@ -366,7 +377,7 @@ pub fn find_tunnel_faults(ctx: &Context) -> Result<Vec<Finding>> {
     Ok(hosts.iter().filter_map(tunnel_fault).collect())
 }
 
-/// Queries the voters' store members and sets `member_keeps_up`. Unreachable managers are skipped:
+/// Queries the voters' store members and sets `member_keeps_up`. Unreachable voters are skipped:
 /// they already have a fault, and would only cause another timeout.
 fn probe_which_voters_are_caught_up(
     ctx: &Context,

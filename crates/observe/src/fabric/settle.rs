@@ -1,6 +1,6 @@
-//! Decides how long a status report waits. A report waits while the store's voters are changing, so
-//! that it shows no transient fault right after a join. It does not wait for a store that has lost
-//! its quorum.
+//! Decides how long a status report waits. A report waits while the store's voters (the managers
+//! that vote in Raft) are changing, so that it shows no transient fault right after a join. It
+//! waits only briefly for a store that has lost its quorum.
 
 use std::net::{SocketAddr, TcpStream};
 use std::sync::mpsc;
@@ -22,9 +22,9 @@ const AGENT_RESTART_GRACE: Duration = Duration::from_secs(5);
 /// How long after its creation a restored or recovered store counts as new.
 const NEW_STORE_SECS: u64 = 60;
 
-/// Returns whether the current faults may clear without intervention: either the hosts are moving
-/// to a restored or recovered store, or all tunnels work and the voters are changing or have just
-/// changed.
+/// Returns whether the current faults may clear without intervention. That is so if the store is
+/// new (as after a restore or a recovery) and each host has a working tunnel or a running agent, or
+/// if all tunnels work and the voters are changing or have just changed.
 pub fn is_store_restore_or_voter_change_recent(ctx: &Context, status: &FabricStatus) -> bool {
     let hosts = || status.hosts.iter();
     let membership_age = || {
@@ -62,19 +62,20 @@ pub fn is_store_restore_or_voter_change_recent(ctx: &Context, status: &FabricSta
         && (has_manager_without_vote || agents_may_be_restarting)
 }
 
-/// Probes all hosts, and retries while the store's voters are changing. For example, when a third
-/// host joins, the store gains two voters and the agents restart. `reopen` must return a context
-/// with the latest membership.
+/// Probes all hosts, and retries while the faults may be due to a new store or to changing voters.
+/// For example, when a third host joins, the store gains two voters and the agents restart.
+/// `reopen` must return a context with the latest membership.
 pub fn wait_for_settled_status(
     ctx: &Context,
     membership: &FabricMembership,
     reopen: impl Fn() -> Result<Context>,
 ) -> Result<FabricStatus> {
-    let deadline = (ctx.interrupt).retry_timer(VOTER_PROMOTION_TIMEOUT, Duration::from_millis(500));
+    let retry_timer =
+        (ctx.interrupt).retry_timer(VOTER_PROMOTION_TIMEOUT, Duration::from_millis(500));
     let mut status = probe_hosts_and_collect_status(ctx, membership, None, Duration::ZERO)?;
     while !status.faults.is_empty()
         && is_store_restore_or_voter_change_recent(ctx, &status)
-        && deadline.sleep_before_retry()?
+        && retry_timer.sleep_before_retry()?
     {
         let ctx = reopen()?;
         let Some(membership) = &ctx.membership else {
@@ -88,8 +89,8 @@ pub fn wait_for_settled_status(
 /// A manager that has not accepted a connection within this time counts as down.
 const MANAGER_CONNECT_TIMEOUT: Duration = Duration::from_millis(600);
 
-/// Sets the timeout for probing the store. The timeout is short if at least half of the managers
-/// are down, because no leader can be elected then.
+/// Sets the timeout for probing the fabric's own store. The timeout is short if at least half of
+/// the managers are unreachable, because no leader can be elected then.
 pub fn shorten_timeout_if_no_quorum(settings: &mut ResolvedHostOptions) {
     let membership = settings
         .membership

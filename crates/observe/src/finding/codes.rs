@@ -22,8 +22,8 @@ pub struct FindingCodeDefinition {
     /// How long a finding must persist before it counts. Normal operation causes some findings
     /// briefly.
     pub min_duration: Duration,
-    /// The codes of root causes that hide this finding. A cause must be on the same host, and must
-    /// have the same subject or no subject.
+    /// The codes of root causes that hide this finding. A cause must be a problem, must be on the
+    /// same host (unless either finding has no host), and must have the same subject or no subject.
     pub explained_by: &'static [FindingCode],
 }
 
@@ -34,6 +34,7 @@ macro_rules! define_finding_codes {
         #[serde(rename_all = "kebab-case")]
         pub enum FindingCode { $($(#[$serde])? $code),* }
 
+        /// The definition of each code, indexed by the code's discriminant.
         pub(super) static FINDING_CODE_RULES: &[(FindingCode, FindingCodeDefinition)] = &[$((FindingCode::$code, FindingCodeDefinition {
             check: $check,
             severity: Severity::$severity,

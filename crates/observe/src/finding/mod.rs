@@ -1,4 +1,6 @@
-//! The result of a check, in the form that all commands, the metrics and other hosts use.
+//! A finding: the result of one check, in the form that commands, the metrics and other hosts use.
+//!
+//! A problem makes `netpipe status` fail. A warning, also called a risk, does not.
 
 mod codes;
 
@@ -32,9 +34,11 @@ pub struct Finding {
     pub subject: String,
     /// The affected host, or `None` if the finding applies to all hosts.
     pub host: Option<String>,
+    /// The name of the check that produced the finding.
     pub check: String,
     /// The finding's status. Together with `is_risk`, it gives the severity.
     pub status: FindingStatus,
+    /// Whether the finding is only a warning, which does not count as a problem.
     #[serde(rename = "risk")]
     pub is_risk: bool,
     #[serde(alias = "what")]
@@ -67,6 +71,8 @@ impl FindingCode {
         definition
     }
 
+    /// Creates a finding with this code. The code's definition supplies the severity and the
+    /// check's name.
     pub(crate) fn finding(
         self,
         subject: impl std::fmt::Display,
@@ -100,12 +106,14 @@ impl FindingCode {
         }
     }
 
+    /// Returns `other` if `condition` is true, and otherwise this code.
     pub(crate) fn replaced_if(self, condition: bool, other: Self) -> Self {
         if condition { other } else { self }
     }
 }
 
 impl Finding {
+    /// Creates the finding of a check that passed. By default, `doctor` shows it only with `--all`.
     pub(crate) fn ok(check: impl Into<String>, detail: impl Into<String>) -> Self {
         Self {
             code: None,
@@ -142,6 +150,8 @@ impl Finding {
         self.is_problem_or_warning() && !self.is_risk
     }
 
+    /// Returns whether this finding is a problem that explains `effect`, so that `effect` need not
+    /// be shown.
     pub(crate) fn is_cause_of(&self, effect: &Self) -> bool {
         let (Some(cause_code), Some(effect_code)) = (self.code, effect.code) else {
             return false;
@@ -232,7 +242,7 @@ mod tests {
         }
     }
 
-    /// In a cycle of `explained_by`, all findings would hide each other.
+    /// A cycle in `explained_by` would make all findings of the cycle hide each other.
     #[test]
     fn no_code_explains_itself() {
         for (code, definition) in FINDING_CODE_RULES {

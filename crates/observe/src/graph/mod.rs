@@ -27,6 +27,7 @@ struct GraphBuilder<'a> {
     local_host: &'a str,
     nodes: BTreeMap<(NodeKind, String), GraphNode>,
     edges: Vec<GraphEdge>,
+    /// The state of each link in this host's namespace, by name.
     link_states: HashMap<String, GraphElementState>,
     /// The names of this host's Linux bridges.
     bridges: HashSet<String>,
@@ -48,7 +49,8 @@ pub fn build_network_graph(ctx: &Context) -> Result<NetworkGraph> {
         builder.ensure_bridge_node(&ctx.host, &bridge.link.name, LinkKind::Bridge);
     }
 
-    // Add the attachments: this host's with their kernel state, and the others as recorded.
+    // Add the attachments: this host's with their kernel state, and those of other hosts as
+    // recorded.
     for listed in list::local_attachments(ctx, None)? {
         let kernel = match listed.peer {
             Some((_, KernelLinkState::Missing)) => KernelLinkState::Missing,
@@ -68,7 +70,7 @@ pub fn build_network_graph(ctx: &Context) -> Result<NetworkGraph> {
         }
     }
 
-    // Add everything that the attachments lead to.
+    // Add the routers, services, bridge ports and tunnels.
     routers::add_routers_and_uplinks(ctx, &mut builder);
     for service in &services.all {
         builder.add_service_nodes(service);
@@ -80,7 +82,7 @@ pub fn build_network_graph(ctx: &Context) -> Result<NetworkGraph> {
     tunnels::add_tunnel_nodes_and_edges(&mut builder, &tunnel_ends);
     fabric::probe_hosts_and_add_to_graph(ctx, &mut builder)?;
 
-    // Add details to nodes that exist by now.
+    // Add the addresses of this host's bridges, and mark the hosts without an agent.
     for bridge in &bridges {
         let id = format!("bridge:{}/{}", ctx.host, bridge.link.name);
         if let Some(node) = builder.node_mut(NodeKind::Bridge, &id) {
@@ -131,8 +133,8 @@ impl<'a> GraphBuilder<'a> {
                 bridges.insert(link.name.clone());
             }
 
-            // netpipe manages both ends of a router's link, so a missing carrier means that the
-            // link is down.
+            // netpipe manages both ends of a router's link, so for such a link a missing carrier
+            // counts as down too.
             let is_router_link = link
                 .alias
                 .as_deref()
@@ -163,6 +165,8 @@ impl<'a> GraphBuilder<'a> {
         self.nodes.entry(key).or_insert(node)
     }
 
+    /// Returns the node `KIND:HOST/NAME`, adding it and its host if they are missing. `state`
+    /// applies only to a new node.
     fn ensure_node_on_host(
         &mut self,
         kind: NodeKind,
@@ -193,7 +197,8 @@ impl<'a> GraphBuilder<'a> {
     fn ensure_bridge_node(&mut self, host: &str, name: &str, kind: LinkKind) -> String {
         let state = match kind {
             _ if host != self.local_host => GraphElementState::Recorded,
-            // A bridge of the userspace datapath has no kernel link.
+            // An Open vSwitch bridge may have no kernel link (with the userspace datapath), so
+            // assume that it is up.
             LinkKind::Ovs => GraphElementState::Up,
             _ => self.link_state(name),
         };
@@ -234,6 +239,7 @@ impl<'a> GraphBuilder<'a> {
         self.edges.push(GraphEdge::new(kind, from, to, state));
     }
 
+    /// Adds the node of a NIC that was moved into a container, and returns its ID.
     fn ensure_moved_nic_node(
         &mut self,
         host: &str,
@@ -257,19 +263,24 @@ impl<'a> GraphBuilder<'a> {
         node.id.clone()
     }
 
+    /// Adds the node of a VLAN on the bridge or NIC whose node ID is `parent`, and returns the VLAN
+    /// node's ID.
     fn ensure_vlan_node(
         &mut self,
-        parent: &str,
+        parent_id: &str,
         host: &str,
         vlan: &str,
         network: Option<&str>,
     ) -> String {
-        let name = format!("{}/{vlan}", parent.rsplit('/').next().unwrap_or_default());
-        let parent_node = self.nodes.values().find(|node| node.id == parent);
+        let name = format!(
+            "{}/{vlan}",
+            parent_id.rsplit('/').next().unwrap_or_default()
+        );
+        let parent_node = self.nodes.values().find(|node| node.id == parent_id);
         let state = parent_node.map(|node| node.state).unwrap_or_default();
         let node = self.ensure_node_on_host(NodeKind::Vlan, host, &name, state);
         node.name = vlan.to_owned();
-        node.parent = Some(parent.to_owned());
+        node.parent = Some(parent_id.to_owned());
         node.state = state;
         if node.network.is_none() {
             node.network = network.map(str::to_owned);
@@ -302,6 +313,7 @@ impl<'a> GraphBuilder<'a> {
         }
     }
 
+    /// Adds an attachment's edge, and the nodes at both of its ends.
     fn add_attachment_edge(&mut self, record: &AttachmentRecord, state: GraphElementState) {
         let host = record.owner.host.clone();
         let network = record.network.as_ref().map(|name| name.as_str());
@@ -332,6 +344,8 @@ impl<'a> GraphBuilder<'a> {
             ..GraphEdge::new(EdgeKind::Attachment, &from, "", state)
         };
 
+        // The edge leads to the attachment's access VLAN, to its parent node, or to the other
+        // container of a veth pair.
         edge.to = match (&parent, &record.vlan) {
             (Some(parent), Some(PortVlanMode::Access(id))) => {
                 Some(self.ensure_vlan_node(parent, &host, &id.to_string(), network))

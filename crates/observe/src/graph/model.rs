@@ -145,7 +145,10 @@ pub enum EdgeKind {
     /// A veth pair between two containers.
     #[serde(rename = "wire")]
     VethPair,
+    /// An edge from a tunnel, NIC, uplink or service to the bridge, VLAN, router or network that it
+    /// is connected to.
     Port,
+    /// An edge from a tunnel to its remote end.
     Tunnel,
     /// An edge from a router's network to the bridge VLAN that carries the network.
     #[serde(rename = "leg")]
@@ -160,6 +163,7 @@ pub struct GraphEdge {
     /// The destination node's ID. `None` for an unconnected interface.
     pub to: Option<String>,
     pub state: GraphElementState,
+    /// The kind of an attachment's link, such as `bridge` or `macvlan`.
     pub link: Option<&'static str>,
     pub ifname: Option<String>,
     /// For a veth pair, the interface at the other end.
@@ -169,6 +173,7 @@ pub struct GraphEdge {
     pub peer_addresses: Vec<String>,
     pub vlan: Option<String>,
     pub network: Option<String>,
+    /// The attachment's traffic shaping, as text.
     pub shape: Option<String>,
     /// The published ports of an attachment.
     #[serde(skip_serializing_if = "Vec::is_empty")]

@@ -11,8 +11,9 @@ use netpipe_plan::router::names;
 use netpipe_spec::LinkKind;
 use netpipe_tenants::lookup::{host_needs_tenant_router, open_router_netns};
 
-/// Adds this host's managed networks, including those without containers, and the uplinks of all
-/// hosts' routers.
+/// Adds this host's routers with their networks, including networks without containers, and the
+/// uplinks of all routers and of this host's NAT bridges. An uplink is the connection to the
+/// outside.
 pub(super) fn add_routers_and_uplinks(ctx: &Context, builder: &mut GraphBuilder<'_>) {
     add_local_routers(ctx, builder);
     add_uplinks_of_remote_routers(builder);
@@ -39,9 +40,9 @@ fn add_local_routers(ctx: &Context, builder: &mut GraphBuilder<'_>) {
         if let Some(uplink) = managed_networks.tenant_uplink_name(tenant) {
             let router =
                 builder.ensure_node_on_host(NodeKind::Router, local_host, tenant.as_str(), state);
-            let router = router.id.clone();
-            let state = builder.link_state(uplink.as_str());
-            builder.add_uplink_node(local_host, uplink.as_str(), &router, state, None);
+            let router_id = router.id.clone();
+            let uplink_state = builder.link_state(uplink.as_str());
+            builder.add_uplink_node(local_host, uplink.as_str(), &router_id, uplink_state, None);
         }
     }
 }
@@ -100,14 +101,14 @@ impl GraphBuilder<'_> {
         let router = self.ensure_node_on_host(NodeKind::Router, host, tenant.as_str(), state);
         router.state = state;
         router.about = Some("router".into());
-        let router = router.id.clone();
+        let router_id = router.id.clone();
 
         let internal = spec.internal.then(|| "internal".to_owned());
         let subnets = spec.subnets.iter().map(ToString::to_string);
         let about: Vec<_> = internal.into_iter().chain(subnets).collect();
         let node = self.ensure_node_on_host(NodeKind::Network, host, name, state);
         node.state = state;
-        node.parent = Some(router);
+        node.parent = Some(router_id);
         node.about = Some(about.join(", "));
         node.network = Some(name.to_owned());
         Some(node.id.clone())
@@ -129,6 +130,8 @@ impl GraphBuilder<'_> {
         self.ensure_bridge_node(self.local_host, name, kind)
     }
 
+    /// If a tenant's network is on a bridge's VLAN, adds the edge from the network's node `from` to
+    /// that VLAN.
     fn add_vlan_link_edge(&mut self, ctx: &Context, from: &str, network: &TenantOrNatNetwork) {
         let (Some(bridge), Some(vlan)) = (&network.spec.bridge, network.spec.vlan) else {
             return;

@@ -11,11 +11,14 @@ use netpipe_host::tunnel;
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{LinkKind, PortVlanMode, TunnelEncapParams};
 
+/// One host's end of a tunnel.
 pub(super) struct GraphTunnelEnd {
     host: String,
     name: String,
     encap: TunnelEncapParams,
+    /// The remote addresses in addition to `encap.remote`.
     peers: Vec<IpAddr>,
+    /// The name and kind of the bridge that the tunnel is a port of.
     bridge: Option<(String, LinkKind)>,
     vlan: Option<String>,
     addresses: Vec<String>,
@@ -125,7 +128,7 @@ pub(super) fn list_ends_of_all_hosts(
     Ok(ends)
 }
 
-/// Adds a tunnel end, and the edge to its bridge or VLAN.
+/// Adds a tunnel end, and the edge to its bridge or VLAN if it has one.
 fn add_end_to_graph(builder: &mut GraphBuilder<'_>, end: &GraphTunnelEnd) {
     let node = builder.ensure_node_on_host(NodeKind::Tunnel, &end.host, &end.name, end.state);
     node.about = Some(end.description());
@@ -189,9 +192,10 @@ fn add_edge_to_foreign_peer(builder: &mut GraphBuilder<'_>, end: &GraphTunnelEnd
     builder.add_edge(EdgeKind::Tunnel, &end.node_id(), &id, end.state);
 }
 
-/// Returns whether packets that `end` sends to `remote` arrive at `other`. The two ends must match
-/// in kind and key. `remote` must be the multicast group or the local address of `other`; if
-/// `other` has no local address, the local address of any tunnel on its host counts.
+/// Returns whether packets that `end` sends to `remote` arrive at `other`. The two ends must be on
+/// different hosts, and match in kind and key. `remote` must be the multicast group or the local
+/// address of `other`; if `other` has no local address, the local address of any tunnel on its host
+/// counts.
 fn tunnel_reaches_end(
     end: &GraphTunnelEnd,
     remote: IpAddr,

@@ -13,6 +13,7 @@ const RECENT_DENIAL_SECS: u64 = 300;
 
 const MAX_REPORTED_DENIALS: usize = 8;
 
+/// Finds names and networks in inbound lists that the list's tenant does not have.
 pub fn find_unknown_clients(ctx: &Context) -> Result<Vec<Finding>> {
     let fix = "correct the list (for a label, recreate the container), or start the container that it \
          names";
@@ -34,7 +35,8 @@ pub fn find_ineffective_labels(ctx: &Context) -> Result<Vec<Finding>> {
     ))
 }
 
-/// Finds containers that Podman started, but whose labels netpipe could not read.
+/// Finds containers that Podman started during this boot, whose labels netpipe could not read, and
+/// that have no access lists otherwise.
 pub fn find_unread_podman_labels(ctx: &Context) -> Result<Vec<Finding>> {
     let fix = "restart it with its lists as options, or as annotations with a device: --network \
          NETWORK:in=LIST,out=LIST; `in=any` states that it needs none";

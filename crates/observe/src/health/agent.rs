@@ -32,6 +32,8 @@ pub fn run_in_thread_with_timeout<T: Send + 'static>(
     receiver.recv_timeout(QUERY_TIMEOUT).ok()
 }
 
+/// Checks the agent and its DNS server, and adds the agent's pauses, failed repairs and warnings.
+/// `has_store` says whether the store could be opened.
 pub fn check_agent_and_dns(ctx: &Context, paths: &SetupPaths, has_store: bool) -> Vec<Finding> {
     let status = match agent::query_status_with_timeout(&ctx.state_dir, QUERY_TIMEOUT) {
         Ok(status) => status,
@@ -106,7 +108,8 @@ fn explain_unresponsive_agent(
     }
 }
 
-/// Checks that the agent's `process` uses the same store as this command.
+/// Checks that the agent uses the same store as this command. `process` describes the agent for
+/// messages, and `store` is the store that the agent reports, or empty if unknown.
 fn check_agent_store(ctx: &Context, process: &str, store: &str) -> Finding {
     if store.is_empty() || store == ctx.settings.describe_store() {
         return Finding::ok(CHECK_NAME, process).always_shown();
@@ -149,6 +152,8 @@ fn failed_repair_finding(mut problem: UnrepairedProblemReport) -> Finding {
     report_to_finding(FindingCode::RepairFailed, problem, fix)
 }
 
+/// Converts a problem or warning that the agent reports. The finding needs no recheck if the agent
+/// has seen it for long enough, unless it concerns the store.
 fn report_to_finding(
     code: FindingCode,
     report: UnrepairedProblemReport,

@@ -43,7 +43,8 @@ pub fn check_vlan_snooping_and_fragment_loss(ctx: &Context) -> Result<Vec<Findin
     Ok(findings)
 }
 
-/// Returns the cause and a fix if the bridge's trunks lose fragmented datagrams.
+/// Returns the cause and a fix if the bridge's trunks lose fragmented datagrams. `has_table` says
+/// whether netpipe's nftables table that exempts VLANs from connection tracking exists.
 fn explain_trunk_fragment_loss(
     bridge: &VlanFilteringBridge,
     has_table: bool,

@@ -23,6 +23,7 @@ struct CertificateFile {
     path: PathBuf,
     is_ca: bool,
     contents: Vec<CertNamesAndExpiry>,
+    /// The hint on how to renew this file.
     remedy: String,
 }
 
@@ -97,8 +98,9 @@ fn has_built_in_store(ctx: &Context) -> bool {
         .is_some_and(|membership| membership.etcd.is_none())
 }
 
-/// Checks the expiry of the certificates that the store's members present. The members' machines
-/// may not run netpipe, so nothing checks the files there.
+/// Checks the expiry of the certificates that the members of an external or separately run store
+/// present. The members' machines may not run netpipe, so nothing checks the files there. This
+/// host's own member is skipped, because its files are checked.
 pub fn check_store_server_expiry(ctx: &Context, members: &[MemberCertsAndQuota]) -> Vec<Finding> {
     if has_built_in_store(ctx) {
         return Vec::new();
@@ -125,6 +127,8 @@ pub fn check_store_server_expiry(ctx: &Context, members: &[MemberCertsAndQuota])
         .collect()
 }
 
+/// Reads the certificate files that this host uses: those of its store member, of its store client,
+/// and of its fabric.
 fn read_all_certificate_files(ctx: &Context) -> Vec<CertificateFile> {
     let mut files = read_local_member_cert_files(ctx);
     if let Some(remote) = ctx.records.shared_store_config()
@@ -222,6 +226,8 @@ fn earliest_expiry_of_used_cas(
         .or_else(|| bundle.iter().map(|ca| ca.expires_at).max())
 }
 
+/// Returns the finding code and a phrase for a certificate that has expired or expires within 30
+/// days, and otherwise `None`. Both times are in seconds since the Unix epoch.
 fn classify_expiry(expires_at: u64, now: u64) -> Option<(FindingCode, String)> {
     let Some(seconds_left) = expires_at.checked_sub(now) else {
         return Some((FindingCode::CertificateExpired, "has expired".into()));

@@ -1,4 +1,7 @@
 //! Finds the Compose projects whose hooks have not all taken effect.
+//!
+//! A hook is a netpipe command that Compose runs in the project's netpipe container, the sidecar. A
+//! run is one pass through all hooks of a sidecar.
 
 use std::collections::BTreeMap;
 
@@ -90,6 +93,7 @@ fn find_unfinished_run<'h>(
 }
 
 /// Returns the name of the first container of each service that Compose hooks should have attached.
+/// The names follow Compose's default, `PROJECT-SERVICE-1`.
 pub(super) fn list_hook_target_containers(
     ctx: &Context,
     containers: &[ListedContainer],
@@ -122,8 +126,8 @@ pub(super) fn list_hook_target_containers(
     Ok(names)
 }
 
-/// For the sidecar of a Compose project, returns the name of the first container of each service in
-/// its `depends_on`. Returns `None` for other containers.
+/// For the Compose service named `netpipe` (the sidecar), returns the name of the first container
+/// of each service in its `depends_on`. Returns `None` for other containers.
 fn list_sidecar_depends_on_containers(container: &ListedContainer) -> Option<Vec<String>> {
     let (project, _) = compose_project_and_service(&container.labels)
         .filter(|(_, service)| service.as_str() == "netpipe")?;

@@ -28,7 +28,7 @@ fn add_name_to_multimap<'r>(
     groups.entry(key).or_default().insert(name);
 }
 
-/// Who uses which name, for the containers of all Compose projects.
+/// An index of the names that the containers of all Compose projects use.
 #[derive(Default)]
 struct NameUsage<'r> {
     /// The projects that have backends of a load-balanced service, by tenant and service.
@@ -51,8 +51,8 @@ fn find_service_name_clashes(records: &[AttachmentRecord]) -> Vec<Finding> {
 }
 
 fn collect_name_usage(records: &[AttachmentRecord]) -> NameUsage<'_> {
-    // Collect the backends by project and service, because a container is a backend on only one of
-    // its links in a tenant.
+    // Identify the backends by project and Compose service instead of by record, because a
+    // container is a backend on only one of its links in a tenant.
     let backends: BTreeSet<_> = records
         .iter()
         .filter(|record| record.backend.is_some())
@@ -134,8 +134,9 @@ fn find_ambiguous_dns_names(usage: &NameUsage<'_>) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (key, projects) in &usage.projects_in_network {
         let (network, name) = *key;
-        // Report a clash only if some project has a possible client in the network. On a proxy's
-        // network, many projects have a service `web`, but no container looks up that name.
+        // Report a clash only if one of the projects has another service in the network, which may
+        // be a client. On a proxy's network, many projects have a service `web`, but no container
+        // looks up that name.
         let has_client = projects
             .iter()
             .any(|project| usage.project_services[&(network, *project)].len() > 1);

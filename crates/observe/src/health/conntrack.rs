@@ -29,6 +29,7 @@ pub fn check_table_and_tenant_limits(ctx: &Context) -> Result<Vec<Finding>> {
     let drops_by_uplink = connection_rate_limit::read_drops_by_uplink()
         .or_fail_with(|| "cannot read the counters".into())?;
     for (tenant, number) in &managed_networks.tenants {
+        // Check the conntrack table of the tenant's router.
         let router = lookup::open_router_netns(ctx, tenant)?;
         let counters = router.as_ref().and_then(RouterConntrackCounters::read);
         let usage = counters.as_ref().and_then(|counters| counters.usage);
@@ -41,6 +42,7 @@ pub fn check_table_and_tenant_limits(ctx: &Context) -> Result<Vec<Finding>> {
             findings.push(finding.with_fix(enlarge_table_hint(usage)));
         }
 
+        // Check the tenant's limits on the number and the rate of connections.
         let limit = managed_networks.max_connections(tenant);
         let limit_drops = counters.map_or(0, |counters| counters.refused);
         let rate_drops = drops_by_uplink
@@ -75,6 +77,8 @@ pub fn check_table_and_tenant_limits(ctx: &Context) -> Result<Vec<Finding>> {
     Ok(findings)
 }
 
+/// Checks whether the host's conntrack table is nearly full, or one tenant's limit exceeds half of
+/// the table. Returns `None` if the table has room and there is no tenant.
 fn check_host_table_usage(
     usage: ConntrackUsage,
     managed_networks: &ManagedNetworks,

@@ -1,5 +1,5 @@
-//! Finds containers on netpipe's networks that should be running, but have crashed, stopped or lost
-//! their network.
+//! Finds containers on netpipe's networks that have crashed, are unhealthy, have stopped, or have
+//! lost their network.
 
 use super::compose_hooks::{find_failed_or_unfinished_hooks, list_hook_target_containers};
 use super::listening_ports::probe_and_describe_closed_tcp_port;
@@ -19,6 +19,7 @@ const RECREATE_HINT: &str = "with Compose, use `up -d --force-recreate` instead"
 const RERUN_HOOKS_HINT: &str = "in its project, correct any error in `docker compose logs netpipe`, and run the hooks \
      again: docker compose up -d --force-recreate netpipe";
 
+/// Checks the engine's containers that use netpipe, and the hooks of their Compose projects.
 pub fn find_crashed_or_unhealthy_containers(ctx: &Context) -> Result<Vec<Finding>> {
     let mut engine = ctx.connect_engine()?;
     let interrupt = &ctx.interrupt;
@@ -51,7 +52,8 @@ pub fn find_crashed_or_unhealthy_containers(ctx: &Context) -> Result<Vec<Finding
         let is_labelled = container.labels.keys().any(|label| is_netpipe_label(label));
 
         // Decide from the status text in the container list where possible. This saves an engine
-        // request for each container that has been running well for a while.
+        // request for each container that has been running well for a minute or more ("Up 5
+        // minutes" instead of "Up 5 seconds").
         let is_steady = container.state == "running"
             && unhealthy.iter().all(|other| other.id != container.id)
             && !status.contains("second");
@@ -154,6 +156,8 @@ pub fn find_disconnected_by_netpipe(ctx: &Context) -> Result<Vec<Finding>> {
         .collect())
 }
 
+/// Returns the finding for a container that is crashing, has failed, is unhealthy or paused, or has
+/// a closed port. `closed_port` describes a needed port on which the container does not listen.
 fn crashed_or_unhealthy_finding(
     name: &str,
     run_state: ContainerRunState,

@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use crate::finding::{Finding, FindingCode, FindingId};
 
-/// A new problem extends the wait until both this time and `NEW_PROBLEM_ROUNDS` rounds have passed.
-/// Without that limit, one transient problem after another could prolong the wait on a busy host.
+/// Problems that appear within this time, or within the first `NEW_PROBLEM_ROUNDS` rounds, extend
+/// the wait. Without that limit, one transient problem after another could prolong the wait on a
+/// busy host.
 const NEW_PROBLEM_WINDOW: Duration = Duration::from_secs(10);
 const NEW_PROBLEM_ROUNDS: usize = 4;
 
@@ -22,14 +23,14 @@ pub struct ProblemDebouncer {
     /// entry is removed when the problem clears.
     first_seen: BTreeMap<FindingId, Duration>,
     rounds: usize,
-    /// The time of the latest round in which a new problem still extends the wait.
+    /// The time of the latest round whose new problems extend the wait. Later problems do not.
     last_admitted_round: Duration,
 }
 
 impl ProblemDebouncer {
-    /// Records a round of checks, and returns the pause before the next round, or `None` if the
-    /// result is final. If the final round has only problems that are too new to count, they become
-    /// warnings.
+    /// Records a round of checks that ended `now` after the first round began. Returns the pause
+    /// before the next round, or `None` if the result is final. If the final round has only
+    /// problems that are too new to count, they become warnings.
     pub fn record_check_round(
         &mut self,
         findings: &mut [Finding],

@@ -1,4 +1,5 @@
-//! Checks that this host can use the exits of its tenants.
+//! Checks that this host can use the exits of its tenants. An exit is the address or link through
+//! which a tenant's outbound traffic must leave.
 
 use crate::finding::{Finding, FindingCode};
 use netpipe_base::Result;

@@ -36,6 +36,8 @@ pub fn find_old_hosts_and_ip_reuse_blocks(ctx: &Context) -> Result<Vec<Finding>>
     Ok(findings)
 }
 
+/// Converts the fabric's status into findings: its faults (or one `ok` finding), its warnings, and
+/// a warning about unencrypted traffic.
 pub fn status_to_findings(status: &Result<fabric::FabricStatus>) -> Vec<Finding> {
     let status = match status {
         Ok(status) => status,

@@ -28,7 +28,8 @@ pub fn find_blocked_traffic(ctx: &Context, has_store: bool) -> Result<Vec<Findin
     }
 
     // Without a bridge, check a placeholder bridge. Its findings are hidden by default, because
-    // they concern only a bridge that may be added later.
+    // they concern only a bridge that may be added later. To tell them apart, remember the blockers
+    // found so far.
     let blockers_without_bridge = bridges.is_empty().then(|| collector.blockers.clone());
     if bridges.is_empty() {
         bridges.insert("BRIDGE".to_owned(), Vec::new());

@@ -42,8 +42,8 @@ pub fn check_process_capabilities() -> Vec<Finding> {
     Capability::ALL.into_iter().map(check).collect()
 }
 
-/// Checks that network namespaces have cookies, and that named network namespaces are visible in
-/// other mount namespaces.
+/// Checks that the kernel gives network namespaces a unique ID (a cookie), and that named network
+/// namespaces are visible in other mount namespaces.
 pub fn check_netns_cookie_and_mount() -> Vec<Finding> {
     let cookie = match netns::current_netns_cookie() {
         0 => FindingCode::HostUnusable

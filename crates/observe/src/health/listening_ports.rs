@@ -13,8 +13,8 @@ const EMBEDDED_DNS_IP: [u8; 4] = [127, 0, 0, 11];
 
 const MAX_LISTED_LISTENERS: usize = 4;
 
-/// Returns a description if the container refuses TCP connections on a port that it publishes or
-/// allows. Returns `None` otherwise, and also if the container has just exited.
+/// Returns a description if the container refuses TCP connections on a published or allowed port
+/// that it certainly needs. Returns `None` otherwise, and also if the container has just exited.
 pub fn probe_and_describe_closed_tcp_port(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -52,7 +52,8 @@ pub fn probe_and_describe_closed_tcp_port(
 }
 
 /// Returns a port that is certainly needed but has no listener, and why it is needed. Many
-/// containers publish or allow more ports than they use, so a single closed port proves nothing.
+/// containers publish or allow more ports than they use, so one closed port among several proves
+/// nothing.
 fn find_port_without_listener(
     published: &[PortMapping],
     list: Option<&InboundList>,
@@ -67,7 +68,7 @@ fn find_port_without_listener(
         return Some((port, "it publishes"));
     }
 
-    // Skip a container without listeners: a worker may share a server's labels.
+    // Skip a container without listeners: it may be a worker that shares its labels with a server.
     if listening.is_empty() {
         return None;
     }

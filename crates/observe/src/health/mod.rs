@@ -1,5 +1,8 @@
 //! The health checks shared by `status`, `doctor`, `check`, `top`, `fabric status`,
 //! `fabric upgrade` and the metrics.
+//!
+//! Each check returns findings. Each host examines itself, and the querying host merges the
+//! findings of all hosts. A root cause is a finding that no other finding explains.
 
 mod access_lists;
 mod agent;
@@ -58,11 +61,13 @@ pub struct HealthReport {
 }
 
 impl HealthReport {
-    /// Checks this host, probes the other hosts and queries their agents. The three steps run
-    /// concurrently, so that a dead host costs only one timeout.
+    /// Checks this host, probes the fabric's other hosts and, unless the scope is `OwnView`,
+    /// queries their agents. These steps run concurrently, so that a dead host costs only one
+    /// timeout.
     pub fn collect(ctx: &Context, paths: &SetupPaths, check_scope: HealthCheckScope) -> Self {
         let settings = &*ctx.settings;
         let interrupt = &ctx.interrupt;
+        // The probe thread fills in the unreachable hosts for the query thread.
         let unreachable_hosts = &OnceLock::new();
         let open_context = || settings.build_context(StoreAccessMode::Report, interrupt.clone());
         let probe_fabric = |membership| {
@@ -91,6 +96,7 @@ impl HealthReport {
         });
         let (local_findings, services) = local_results;
 
+        // Merge the findings: first the fabric's, then this host's, then those of the other hosts.
         let fabric_findings = fabric_status
             .iter()
             .flat_map(fabric::status_to_findings)
@@ -113,14 +119,15 @@ impl HealthReport {
         }
     }
 
-    /// Runs `collect`, and retries while new managers are becoming voters in the store. `ctx` is
-    /// rebuilt for each retry, because the store's addresses may change.
+    /// Runs `collect`, and retries for a while if its problems may be due to a new store or to
+    /// managers that are becoming voters. `ctx` is rebuilt for each retry, because the store's
+    /// addresses may change.
     pub fn collect_when_settled(
         options: &HostGlobalOptions,
         ctx: &mut Context,
         paths: &SetupPaths,
     ) -> Result<Self> {
-        let deadline =
+        let retry_timer =
             (ctx.interrupt).retry_timer(VOTER_PROMOTION_TIMEOUT, Duration::from_millis(500));
         // Repeat the whole report, not only the fabric probe: the agents may restart just after a
         // probe without faults.
@@ -133,7 +140,7 @@ impl HealthReport {
                 }
                 _ => false,
             };
-            if !is_settling || !deadline.sleep_before_retry()? {
+            if !is_settling || !retry_timer.sleep_before_retry()? {
                 return Ok(health);
             }
             *ctx = options.build_context(StoreAccessMode::Report, ctx.interrupt.clone())?;
@@ -195,7 +202,8 @@ impl HealthReport {
             .collect()
     }
 
-    /// Returns the findings that no other finding explains.
+    /// Returns the findings that no other finding explains, with each mistake in an access list
+    /// only once.
     pub fn root_causes(&self) -> Vec<Finding> {
         let mut causes = self.findings.clone();
         causes.retain(|effect| !self.findings.iter().any(|cause| cause.is_cause_of(effect)));
@@ -269,8 +277,8 @@ fn group_remote_findings(
     }
 }
 
-/// Concatenates the groups, dropping findings that an earlier group has already reported. Within
-/// one group, several findings may share an ID.
+/// Concatenates the groups, dropping problems and warnings that an earlier group has already
+/// reported. Within one group, several findings may share an ID.
 fn merge_finding_groups(groups: Vec<Vec<Finding>>) -> Vec<Finding> {
     let mut findings = Vec::new();
     for mut group in groups {
@@ -291,6 +299,8 @@ fn check_host_and_shared_state(
     let mut services_status = AllServicesStatus::default();
     let mut findings = this_host::run_all_checks(ctx, paths, store_error.is_none(), check_scope);
 
+    // Report a store that cannot be opened or reached. Check the shared state only if the store
+    // works.
     match (store_error, ctx.records.outage_error()) {
         // In a fabric, the fabric's findings already report the outage with a fix.
         (None, Some(_)) if ctx.membership.is_some() => {}

@@ -21,6 +21,8 @@ pub fn check_for_interference(ctx: &Context) -> Result<Vec<Finding>> {
         .collect())
 }
 
+/// Collects advice on each of netpipe's links and bridge ports that a network manager may
+/// reconfigure.
 fn collect_advice_to_unmanage_links(ctx: &Context) -> Result<Vec<NetworkManagerAdvice>> {
     let registry = ctx.registry()?;
     let mut advice = Vec::new();
@@ -33,7 +35,7 @@ fn collect_advice_to_unmanage_links(ctx: &Context) -> Result<Vec<NetworkManagerA
         }
     }
 
-    // Check the ports of the remaining bridges.
+    // Check the configured ports of the bridges that have not taken over a NIC's addresses.
     let bridges =
         registry.list_records::<BridgeRecord>(&keys::one_host_bridges_prefix(&ctx.host))?;
     let mut bridges: Vec<_> = bridges.into_iter().flatten().collect();

@@ -12,21 +12,24 @@ use netpipe_sys::{addr::InterfaceAddress, firewall, listeners};
 use netpipe_tenants::ports::desired::to_l4_protocol;
 
 /// Finds published ports that IPv6 clients cannot reach, because the container has only IPv4. Users
-/// may not expect this, because Docker proxies IPv6 clients on its own networks.
+/// may not expect this, because Docker proxies IPv6 clients on its own networks. `host_addresses`
+/// are the host's IPv6 addresses, and `has_ipv4_route` says whether the host has an IPv4 default
+/// route.
 fn find_ports_of_ipv4_only_containers(
     host_addresses: &[InterfaceAddress],
-    has_ipv4: bool,
+    has_ipv4_route: bool,
     mut records: Vec<AttachmentRecord>,
 ) -> Option<Finding> {
-    let public: ipnetwork::IpNetwork = "2000::/3".parse().ok()?;
+    let global_unicast: ipnetwork::IpNetwork = "2000::/3".parse().ok()?;
     let has_public_ipv6 = host_addresses
         .iter()
-        .any(|address| public.contains(address.ip.ip()));
-    let is_ipv6_only = !has_ipv4 && !host_addresses.is_empty();
+        .any(|address| global_unicast.contains(address.ip.ip()));
+    let is_ipv6_only = !has_ipv4_route && !host_addresses.is_empty();
     if !has_public_ipv6 && !is_ipv6_only {
         return None;
     }
 
+    // Keep the attachments that publish a port for IPv6 but have only IPv4 addresses.
     records.retain(|record| {
         record
             .publish
@@ -61,14 +64,14 @@ pub fn check_port_conflicts_and_default_route(ctx: &Context) -> Result<Vec<Findi
     let read_family = |ipv6| links::list_addresses_and_routes(&mut ctx.open_host_netlink()?, ipv6);
     let (_, ipv4_routes) = read_family(false)?;
     let (ipv6_addresses, ipv6_routes) = read_family(true).unwrap_or_default();
-    let has_ipv4 = ipv4_routes.iter().any(Route::is_default);
+    let has_ipv4_route = ipv4_routes.iter().any(Route::is_default);
     if ipv6_routes.iter().any(Route::is_default) {
         findings.extend(find_ports_of_ipv4_only_containers(
             &ipv6_addresses,
-            has_ipv4,
+            has_ipv4_route,
             records.clone(),
         ));
-    } else if !has_ipv4 {
+    } else if !has_ipv4_route {
         let detail =
             "the host has no default route, so only nearby clients reach its published ports";
         let fix = "ip route add default via GATEWAY";

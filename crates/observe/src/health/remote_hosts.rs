@@ -23,13 +23,14 @@ use netpipe_spec::escape_and_truncate;
 /// only its tunnel is blocked, and its response then names the cause.
 const UNREACHABLE_HOST_TIMEOUT: Duration = Duration::from_millis(1400);
 
-/// The maximum number of findings in a response.
+/// The maximum number of findings in a response's `checks`.
 const MAX_FINDINGS_PER_RESPONSE: usize = 64;
 
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 struct HealthResponse {
     version: u32,
+    /// The problems and warnings of the responding host itself.
     checks: Vec<Finding>,
     /// The faults of the responding host's tunnels to the other hosts.
     #[serde(serialize_with = "serialize_as_brief_json")]
@@ -57,6 +58,7 @@ pub fn run_checks_and_publish_findings(ctx: &Context) -> Result<()> {
         let mut checks = this_host::run_all_checks(
             ctx,
             &SetupPaths::for_this_host(),
+            // The `true` is `has_store`: a query has just arrived through the store.
             true,
             HealthCheckScope::Full,
         );
@@ -148,7 +150,9 @@ impl HealthResponses {
     }
 
     /// Returns a list of findings for each other host. `faults` are the fabric faults that this
-    /// host found itself; findings that only repeat them are omitted.
+    /// host found itself. Omits the faults of tunnels to `local_host`, which this host probes
+    /// itself, and of tunnels from or to a host in `faults`. A host in `faults` that did not
+    /// respond gets no further finding.
     pub fn into_findings_per_host(self, local_host: &str, faults: &[Finding]) -> Vec<Vec<Finding>> {
         let has_known_fault = |host: &str| {
             faults
@@ -193,7 +197,8 @@ impl HealthResponse {
     /// Returns the response's findings. Omits the faults of the tunnel to a peer if `is_redundant`
     /// returns true for the peer's name.
     fn into_findings(self, is_redundant: impl Fn(&str) -> bool) -> Vec<Finding> {
-        // All unknown codes become `Other`, so tell their findings apart by the check's name.
+        // All unknown codes become `Other`, so tell their findings apart by prefixing the subject
+        // with the check's name.
         let mut findings = self.checks;
         for finding in &mut findings {
             if finding.code == Some(FindingCode::Other) {
@@ -201,7 +206,8 @@ impl HealthResponse {
             }
         }
 
-        // In a tunnel's fault, `host` is the peer. Make that the subject.
+        // In a tunnel's fault, `host` names the remote end of the tunnel. Make that name the
+        // subject.
         for mut finding in self.tunnels {
             let peer = finding.host.take().unwrap_or_default();
             if is_redundant(&peer) {

@@ -1,5 +1,8 @@
-//! Finds services that refuse connections, drained hosts, and containers that are missing from
+//! Finds services without healthy backends, drained hosts, and containers that are missing from
 //! discovery.
+//!
+//! Discovery is the read-only Docker API through which a client container lists the containers of
+//! its networks on all hosts. A listing is the description of a container that discovery serves.
 
 use super::containers::failed_health_check_hint;
 use crate::finding::{Finding, FindingCode};
@@ -10,6 +13,7 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::service::BackendState;
 use netpipe_spec::escape_and_truncate;
 
+/// The maximum number of containers that are reported as missing from discovery.
 const MAX_UNLISTED_CONTAINERS: usize = 8;
 
 const CHECK_NAME: &str = "services";
@@ -93,8 +97,8 @@ fn fix_for_backend(service: &ServiceView, backend: &BackendView) -> Option<Strin
 }
 
 /// Returns one finding for the service if it has no healthy backend, or else one finding for each
-/// failed backend. Stopped backends are skipped, because only a backend's own host knows whether a
-/// user stopped it.
+/// unhealthy, paused or unreachable backend. Stopped backends are skipped, because only a backend's
+/// own host knows whether a user stopped it.
 fn failed_backend_findings(service: &ServiceView) -> Vec<Finding> {
     let name = &service.name;
     let tenant = &service.tenant;

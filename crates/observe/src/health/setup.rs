@@ -42,7 +42,7 @@ pub fn check_installed_hooks_and_units(
 
     let engine = ctx.connect_engine();
     match engine.and_then(|mut engine| engine.query_info(&ctx.interrupt)) {
-        Ok(engine) if engine.is_snap() => {
+        Ok(engine_info) if engine_info.is_snap() => {
             let detail = "Docker's snap cannot run netpipe, so `--device netpipe/net=…` and the label \
                  `netpipe.attach` do not work";
             findings.push(
@@ -51,9 +51,9 @@ pub fn check_installed_hooks_and_units(
                 ),
             );
         }
-        Ok(engine) => {
-            findings.push(check_engine_reads_cdi(&engine, paths));
-            findings.extend(check_netpipe_runtime_in_docker(&engine));
+        Ok(engine_info) => {
+            findings.push(check_engine_reads_cdi(&engine_info, paths));
+            findings.extend(check_netpipe_runtime_in_docker(&engine_info));
         }
         Err(error) => {
             findings.push(FindingCode::HostSetup.finding_from_error(DEVICES_CHECK_NAME, &error));
@@ -62,8 +62,8 @@ pub fn check_installed_hooks_and_units(
     findings
 }
 
-/// Checks a hook or unit file: the file and the program that it names must exist, only its owner
-/// may write it, and it must have no legacy options.
+/// Checks a hook, CDI or unit file: the program that it names must exist, only its owner may write
+/// it, and it must have no legacy options. A missing file gives only an informational finding.
 fn check_file_and_its_program_exist(name: &str, path: &Path) -> Finding {
     let path_text = path.display();
     match setup::read_program_path_from_hook_or_unit(path) {
@@ -138,8 +138,8 @@ fn check_systemd_units(paths: &SetupPaths, has_member: bool) -> Vec<Finding> {
     findings
 }
 
-/// Returns one finding for a unit. A masked unit is reported first, then a fault in the unit's
-/// file, and then the unit's state. `unit` is `None` if systemd was not queried.
+/// Returns at most one finding for a unit. A masked unit is reported first, then a fault in the
+/// unit's file, and then the unit's state. `unit` is `None` if systemd was not queried.
 fn check_unit(name: &str, path: &Path, unit: Option<&UnitStatus>) -> Option<Finding> {
     let file_finding =
         (name != AGENT_SOCKET_UNIT).then(|| check_file_and_its_program_exist(name, path));
@@ -177,7 +177,7 @@ fn unit_state_to_finding(unit: &UnitStatus) -> Finding {
         .with_fix(fix)
 }
 
-/// Checks that the engine reads netpipe's CDI file.
+/// Checks that the engine reads netpipe's CDI (Container Device Interface) file.
 fn check_engine_reads_cdi(engine: &EngineInfo, paths: &SetupPaths) -> Finding {
     let (support, advice) = setup::describe_engine_cdi_support(engine);
     if let Some(advice) = advice {

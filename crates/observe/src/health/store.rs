@@ -16,7 +16,7 @@ const LOW_DISK_SPACE_BYTES: u64 = 64 << 20;
 /// The free disk space, in bytes, below which a commit to the store may fail.
 const CRITICAL_DISK_SPACE_BYTES: u64 = 1 << 20;
 
-/// Checks that the store opens. Creates nothing.
+/// Checks that the store can be read. Creates nothing.
 pub fn check_readable(ctx: &Context) -> Finding {
     match ctx.records.check_embedded_store_allowed() {
         Ok(()) => check_shared_store(ctx).unwrap_or_else(|| check_embedded_store(&ctx.state_dir)),

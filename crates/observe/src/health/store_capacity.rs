@@ -10,9 +10,10 @@ use netpipe_store::{RangeRequest, format_free_space_commands};
 
 const NEARLY_FULL_PERCENT: f64 = 80.0;
 
+/// Returns a finding if the shared store is full, or if a member has used most of its quota.
 pub fn check_quota_usage(ctx: &Context, members: &[MemberCertsAndQuota]) -> Option<Finding> {
     let remote = ctx.records.shared_store_config()?;
-    let percent = members
+    let used_percent = members
         .iter()
         .filter_map(|member| member.usage)
         .map(|usage| 100.0 * usage.used / usage.quota)
@@ -24,11 +25,12 @@ pub fn check_quota_usage(ctx: &Context, members: &[MemberCertsAndQuota]) -> Opti
         .cache
         .as_ref()
         .is_some_and(|cache| cache.is_store_unresponsive());
-    let may_be_full = is_unresponsive && percent > 0.0;
-    if percent < NEARLY_FULL_PERCENT && !ctx.records.is_full() && !may_be_full {
+    let may_be_full = is_unresponsive && used_percent > 0.0;
+    if used_percent < NEARLY_FULL_PERCENT && !ctx.records.is_full() && !may_be_full {
         return None;
     }
 
+    // Ask the store whether it is full, and for the revision that the fix would compact to.
     let kv = remote.connect(&ctx.host, Some(ELECTION_TIMEOUT)).ok()?;
     let revision = kv
         .range(&RangeRequest::for_key(keys::host_last_write_key(&ctx.host)))
@@ -39,10 +41,10 @@ pub fn check_quota_usage(ctx: &Context, members: &[MemberCertsAndQuota]) -> Opti
             FindingCode::StoreFull,
             "is full (its quota or a member's disk), so nothing new can be recorded".into(),
         )
-    } else if percent >= NEARLY_FULL_PERCENT {
+    } else if used_percent >= NEARLY_FULL_PERCENT {
         (
             FindingCode::StoreNearlyFull,
-            format!("is nearly full, at {percent:.0} % of its quota"),
+            format!("is nearly full, at {used_percent:.0} % of its quota"),
         )
     } else {
         return None;

@@ -43,9 +43,10 @@ pub fn run_all_checks(
     let is_online = has_store && !ctx.records.is_offline();
     let compares_records = has_store && check_scope != HealthCheckScope::WithoutRecords;
 
+    // Check the prerequisites: the disk, the certificates, the engine, the setup and the agent.
     let mut findings = store::check_state_dir_access_and_space(&ctx.state_dir);
     findings.extend(certificates::check_file_expiry(ctx));
-    let (engine_finding, scope) = check_engine_responds(ctx);
+    let (engine_finding, reconcile_scope) = check_engine_responds(ctx);
     let engine_responds = engine_finding.status == FindingStatus::Ok;
     findings.push(engine_finding.always_shown());
     findings.extend(setup::check_installed_hooks_and_units(
@@ -55,6 +56,8 @@ pub fn run_all_checks(
     ));
     findings.extend(agent::check_agent_and_dns(ctx, paths, has_store));
 
+    // Check the containers before the records, because a crashed container explains its missing
+    // link.
     let has_containers = engine_responds && has_store;
     if has_containers {
         findings.extend(Finding::from_check_result(
@@ -65,10 +68,11 @@ pub fn run_all_checks(
     if compares_records {
         findings.extend(Finding::from_check_result(
             "records",
-            check_records_against_kernel(ctx, scope, &findings),
+            check_records_against_kernel(ctx, reconcile_scope, &findings),
         ));
     }
 
+    // Run the remaining checks whose prerequisites are met.
     let has_dns = findings
         .iter()
         .all(|finding| finding.code != Some(FindingCode::DnsDown));
@@ -154,15 +158,16 @@ pub fn run_all_checks(
         .collect()
 }
 
-/// Returns one finding for each kind of object that `netpipe check` would report, with unused
-/// objects in a separate finding. Ignores objects that already have a problem in
-/// `earlier_findings`.
+/// Returns one finding for each kind of object that `netpipe check` would report. Unused objects,
+/// such as the links of stopped containers, get a separate finding. Ignores objects that already
+/// have a problem in `earlier_findings`.
 fn check_records_against_kernel(
     ctx: &Context,
     scope: ReconcileScope<'_>,
     earlier_findings: &[Finding],
 ) -> Result<Vec<Finding>> {
     let mut drift_by_kind = BTreeMap::<_, Vec<_>>::new();
+    // Only compare: `false` disables the repair, and the closure ignores the progress.
     for outcome in netpipe_reconcile::check_or_repair_scope(ctx, scope, false, |_, _| {})? {
         let is_transient = outcome.is_docker_starting_or_stopping();
         let label = outcome.object.label();
@@ -253,6 +258,7 @@ fn check_engine_responds(ctx: &Context) -> (Finding, ReconcileScope<'static>) {
     (fault, ReconcileScope::Host)
 }
 
+/// Returns the engine's version, or `None` if the engine does not answer in time.
 fn query_engine_version(socket: String) -> Option<Result<String>> {
     agent::run_in_thread_with_timeout(move || {
         EngineClient::from_url(Some(&socket))?.version(&Interrupt::default())

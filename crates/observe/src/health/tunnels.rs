@@ -65,7 +65,8 @@ fn find_unrecorded_vlans(ctx: &Context) -> Result<Vec<Finding>> {
 }
 
 /// Downgrades the finding of a silent tunnel to a warning, unless the remote host is in
-/// `examined_hosts` and has all its links in use. Only in that case does silence prove a fault.
+/// `examined_hosts` and reports no unused or differing link. Only in that case does silence prove a
+/// fault: a tunnel to a host whose containers are stopped is silent too.
 pub fn downgrade_unproven_silent_tunnels(
     findings: &mut [Finding],
     mut examined_hosts: Vec<Option<String>>,
@@ -93,6 +94,7 @@ pub fn downgrade_unproven_silent_tunnels(
     }
 }
 
+/// Probes each bridge for loops, and each remote of each tunnel for faults.
 fn probe_for_loops_and_broken_tunnels(
     ctx: &Context,
     snapshot: &TunnelAndBridgeSnapshot,
@@ -117,7 +119,7 @@ fn probe_for_loops_and_broken_tunnels(
         (faults, loops.join().unwrap_or_default())
     });
 
-    // Report only the loops: a broadcast storm makes the other probes fail.
+    // If there are loops, report only those: a broadcast storm makes the other probes fail.
     if !loops.is_empty() {
         return loops;
     }
@@ -160,8 +162,8 @@ fn run_fault_probes_in_threads<T: Sync>(
         .collect()
 }
 
-/// Detects a bridging loop from the records alone. Probes cannot find a loop while one of the hosts
-/// in the loop is off.
+/// Detects a bridging loop from the records alone, unless a bridge that the broadcast reaches has
+/// STP. Probes cannot find a loop while one of the hosts in the loop is off.
 fn predict_loop_from_records(
     ctx: &Context,
     snapshot: &TunnelAndBridgeSnapshot,

@@ -1,5 +1,7 @@
-//! Checks the host's routes and routing rules against the source NAT addresses that the tenants'
-//! traffic has on the host.
+//! Checks the host's routes and routing rules against the tenants' source NAT (SNAT) addresses.
+//!
+//! A tenant's router translates outbound traffic to one address from the SNAT range, and sends the
+//! traffic to the host through a veth pair, the uplink.
 
 use std::net::IpAddr;
 
@@ -23,6 +25,8 @@ const CHECK_NAME: &str = "uplinks";
 /// ignored, because it is unlikely to have a machine at that address.
 const MIN_CONFLICT_PREFIX_LEN: u8 = 16;
 
+/// Finds routing rules that miss a tenant's translated traffic, and host routes that overlap a
+/// tenant's SNAT address.
 pub fn check_snat_range_route_conflicts(ctx: &Context) -> Result<Vec<Finding>> {
     let managed_networks = &lookup::read_managed_networks(ctx)?;
     if !managed_networks.nat_config().has_ipv4_tenant_uplinks() {
@@ -44,6 +48,7 @@ pub fn check_snat_range_route_conflicts(ctx: &Context) -> Result<Vec<Finding>> {
         "rm {} && netpipe check --repair",
         tenant_snat_range::state_file_path(ctx).display()
     );
+    // Find the first tenant whose SNAT address lies inside one of the host's routes.
     let mut destinations = uplink_addressing::list_host_route_destinations(ctx)?;
     destinations.retain(|destination| {
         range.is_private() && destination.prefix() >= MIN_CONFLICT_PREFIX_LEN

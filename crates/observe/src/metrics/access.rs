@@ -46,6 +46,7 @@ pub(super) fn append_access_list_metrics(
         }
     }
 
+    // Count the containers of each group.
     let mut counts = Vec::new();
     for (&(tenant, list, watch), targets) in &containers {
         let mode = if watch { "watch" } else { "enforce" };

@@ -18,8 +18,8 @@ use netpipe_context::Context;
 use netpipe_store::prometheus::MetricsTextBuilder;
 use netpipe_sys::procfile::OpenFileCache;
 
-/// Renders the current metrics. A part that cannot be read is omitted with a warning. `files` lets
-/// a long-running caller keep kernel files open between scrapes.
+/// Renders the current metrics. If one of netpipe's own metric groups cannot be read, it is omitted
+/// with a warning. `files` lets a long-running caller keep kernel files open between scrapes.
 pub fn collect_as_prometheus_text(
     ctx: &Context,
     files: &Arc<OpenFileCache>,

@@ -49,15 +49,17 @@ fn append_attachment_and_tenant_metrics(
 ) -> Result<()> {
     let attachments =
         list::read_attachment_link_states(ctx, ctx.registry()?.attachments()?.records)?;
-    let mut states: BTreeMap<&str, u32> = [("active", 0)].into();
+    let mut counts_by_state: BTreeMap<&str, u32> = [("active", 0)].into();
     for attachment in &attachments {
-        *states.entry(attachment.record.state_label()).or_default() += 1;
+        *counts_by_state
+            .entry(attachment.record.state_label())
+            .or_default() += 1;
     }
 
     let name = "netpipe_attachments";
     let help = "Recorded attachments of this host by state.";
     text.write_header(MetricKind::Gauge, name, help);
-    for (state, count) in states {
+    for (state, count) in counts_by_state {
         text.write_sample(name, &MetricLabels::from_pairs(&[("state", state)]), count);
     }
 
@@ -105,6 +107,7 @@ fn append_dhcp_lease_metrics(
     }
 }
 
+/// Appends the total and the free number of addresses of each network, by address family.
 fn append_address_pool_metrics(ctx: &Context, text: &mut MetricsTextBuilder) -> Result<()> {
     let mut pools = Vec::new();
     let networks = network::list(ctx)?;
@@ -157,8 +160,9 @@ fn append_address_pool_metrics(ctx: &Context, text: &mut MetricsTextBuilder) -> 
     Ok(())
 }
 
-/// Counts the free addresses of one family in a network. The result is a float, because the count
-/// for IPv6 can overflow an integer.
+/// Counts the addresses of one family that a network can still allocate: those that are not
+/// excluded, not a gateway and not in `used_ips`. The result is a float, because the count for IPv6
+/// can overflow an integer.
 fn count_free_addresses(spec: &NetworkSpec, used_ips: &[IpAddr], is_v4: bool) -> f64 {
     let allocatable = allocatable_ranges(spec, is_v4);
     let excluded = merge_overlapping_ranges(
@@ -219,7 +223,8 @@ impl NumericIpRange {
     }
 }
 
-/// Returns the disjoint ranges from which a network allocates addresses.
+/// Returns the disjoint ranges from which a network allocates addresses: each subnet's configured
+/// ranges, or the whole subnet if it has none.
 fn allocatable_ranges(spec: &NetworkSpec, is_v4: bool) -> Vec<NumericIpRange> {
     let subnets = spec
         .subnets
@@ -228,7 +233,7 @@ fn allocatable_ranges(spec: &NetworkSpec, is_v4: bool) -> Vec<NumericIpRange> {
     merge_overlapping_ranges(subnets.flat_map(|subnet| {
         let first = ip_to_u128(subnet.network());
         let last = ip_to_u128(subnet.broadcast());
-        // Exclude IPv4's network and broadcast addresses.
+        // Exclude IPv4's network and broadcast addresses, which a /31 or /32 does not have.
         let usable = if is_v4 && subnet.prefix() < 31 {
             NumericIpRange {
                 first: first + 1,
@@ -294,6 +299,7 @@ fn append_tunnel_up_metric(ctx: &Context, text: &mut MetricsTextBuilder) -> Resu
         .iter()
         .filter(|record| !record.ovs)
     {
+        // A tunnel can consist of several links, and is up only if all of them are.
         let mut up = true;
         for link_record in record.per_link_records() {
             let link = links::find(&mut ctx.open_host_netlink()?, &link_record.name)?;

@@ -25,7 +25,8 @@ struct TenantMetrics<'a> {
     uplink: Option<&'a InterfaceStats>,
     router_counters: Option<RouterConntrackCounters>,
     max_connections: u32,
-    /// The number of connections that the host dropped because the tenant opened them too fast.
+    /// The number of connections that the host has recently dropped because the tenant opened them
+    /// too fast.
     rate_limited: u64,
 }
 
@@ -138,10 +139,10 @@ fn collect_tenant_metrics<'a>(
 ) -> Result<Vec<(MetricLabels, TenantMetrics<'a>)>> {
     let limits = lookup::read_managed_networks(ctx)?;
     let drops_by_uplink = connection_rate_limit::read_drops_by_uplink().unwrap_or_default();
-    let mut targets: HashMap<&TenantName, BTreeSet<&Target>> = HashMap::new();
+    let mut targets_by_tenant: HashMap<&TenantName, BTreeSet<&Target>> = HashMap::new();
     for (_, ListedAttachment { record, .. }) in attachments {
         if let Some(tenant) = &record.tenant {
-            targets
+            targets_by_tenant
                 .entry(tenant)
                 .or_default()
                 .insert(&record.owner.target);
@@ -163,7 +164,7 @@ fn collect_tenant_metrics<'a>(
         let metrics = TenantMetrics {
             rate_limited: rate_limited.unwrap_or(0),
             networks: managed_networks.networks_of_tenant(name).len(),
-            containers: targets.get(name).map_or(0, BTreeSet::len),
+            containers: targets_by_tenant.get(name).map_or(0, BTreeSet::len),
             has_router,
             uplink,
             router_counters: router.as_ref().and_then(RouterConntrackCounters::read),

@@ -1,5 +1,6 @@
-//! The services of all tenants, as this host sees them. All commands that show services use these
-//! types, whose field names are the keys of `--json`.
+//! The services of all tenants, as this host sees them. A service is a load-balanced name and
+//! address for containers, which are called its backends. The field names of the views are the keys
+//! of `--json`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -27,7 +28,9 @@ use netpipe_tenants::mesh::{self, unreachable_hosts};
 pub struct AllServicesStatus {
     /// All services, sorted by tenant and name.
     pub all: Vec<ServiceView>,
+    /// The names of the drained hosts, whose backends get no new connections.
     pub drained: BTreeSet<String>,
+    /// The state of each attachment that is a backend.
     states: BTreeMap<AttachmentId, BackendState>,
 }
 
@@ -53,6 +56,7 @@ pub struct ServicePortTakenOnHost {
     pub host: String,
     pub protocol: PortProtocol,
     pub port: u16,
+    /// A description of what uses the port.
     pub holder: String,
 }
 
@@ -110,6 +114,7 @@ impl AllServicesStatus {
             states,
         };
 
+        // During an outage, add the other hosts' backends and drains that the agent last saved.
         if ctx.records.is_offline() {
             let saved = mesh::read_saved_mesh(&ctx.state_dir)
                 .unwrap_or_default()
@@ -121,7 +126,8 @@ impl AllServicesStatus {
     }
 
     /// Adds the backends on other hosts while the store is offline. The local copy of the records
-    /// lacks those backends, but the agent has saved the healthy backends for the routers.
+    /// lacks those backends, but the agent has saved the healthy ones in a file, from which it
+    /// configures the routers.
     fn add_cached_remote_backends(
         &mut self,
         saved: &[MeshBackend],
@@ -166,8 +172,8 @@ impl AllServicesStatus {
         self.states.get(owner).copied()
     }
 
-    /// Removes all services from `self.all` except the service called `name`. Fails if no service
-    /// or several services match.
+    /// Removes all services from `self.all` except the service called `name`, in `tenant` if that
+    /// is given. Fails if no service or several services match.
     pub fn retain_named_service(&mut self, name: &str, tenant: Option<&TenantName>) -> Result<()> {
         let bare_name: ServiceName = name.split('.').next().unwrap_or(name).parse()?;
         let services = &mut self.all;
@@ -207,8 +213,8 @@ impl AllServicesStatus {
     }
 
     /// Queries hosts for their connection counts and port conflicts, and warns about each host that
-    /// does not respond. Only the backends' hosts are queried, unless a port is published on all
-    /// hosts.
+    /// does not respond, unless the store is offline. Only the backends' hosts are queried, unless
+    /// a port is published on all hosts.
     pub fn fetch_host_reports(&mut self, ctx: &Context) -> Result<()> {
         let backends = self.all.iter().flat_map(|service| &service.backends);
         let mut hosts = BTreeSet::from_iter(backends.map(|backend| backend.host.clone()));
@@ -233,6 +239,8 @@ impl AllServicesStatus {
         Ok(())
     }
 
+    /// Stores the connection counts that `host` reports for its own backends, and its port
+    /// conflicts.
     fn merge_host_report(&mut self, host: &str, mut report: HostConnectionCountsReport) {
         report
             .connections

@@ -25,6 +25,7 @@ use netpipe_sys::procfile::OpenFileCache;
 #[derive(Debug, Default)]
 pub(super) struct AttachmentsByTarget {
     records: HashMap<String, HashMap<String, AttachmentRecord>>,
+    /// The distinct targets that have an attachment.
     targets: Vec<Target>,
     /// The recorded containers by their ids.
     containers: HashMap<String, Target>,
@@ -119,6 +120,7 @@ pub(super) struct ContainerCounterSource {
     /// counters are read. `None` if there is no process, or if the traffic of the network namespace
     /// is counted for the host or for another container.
     process: Option<PathBuf>,
+    /// The open network namespace of a target that has no cgroup.
     netns: Option<Netns>,
 }
 
@@ -128,6 +130,8 @@ const CONTAINER_ID_LEN: usize = 64;
 /// The prefix of an LXC container's cgroup.
 const LXC_CGROUP_PREFIX: &str = "lxc.payload.";
 
+/// Returns the source key of the container that a cgroup belongs to: the container's ID, or
+/// `cgroup:NAME` for LXC. Returns `None` for any other cgroup.
 fn cgroup_to_container_key(group: &Path) -> Option<String> {
     let name = group.file_name()?.to_str()?;
     // Slices and services are not containers: a Podman pod or a unit has its containers below it,
@@ -152,8 +156,8 @@ fn cgroup_to_container_key(group: &Path) -> Option<String> {
 }
 
 /// Returns whether `group` is the cgroup of a Podman pod, which the cgroupfs manager names after
-/// the pod's ID. Docker's many cgroups have similar names, and are ruled out without listing their
-/// children.
+/// the pod's ID. Docker's many cgroups have similar names, and are ruled out by their path, without
+/// listing their children.
 fn is_podman_pod_cgroup(root: &Path, group: &Path) -> bool {
     let is_member = |child: &PathBuf| {
         let name = child.file_name().and_then(|name| name.to_str());
@@ -189,7 +193,8 @@ struct ContainerProcess {
     pid: Option<u32>,
 }
 
-/// Finds the cgroups of all containers. If several hierarchies have a container, the first counts.
+/// Finds the cgroups of all containers. If a container is in several cgroup hierarchies, the first
+/// one counts.
 fn find_container_cgroups() -> Vec<ContainerCgroup> {
     let mut groups = HashMap::new();
     for root in cgroup::v2_and_v1_devices_mount_points().unwrap_or_default() {
@@ -226,6 +231,7 @@ fn find_container_process(files: &OpenFileCache, group: &ContainerCgroup) -> Con
     }
 }
 
+/// Returns a counter source for each container that has a cgroup.
 fn find_container_cgroups_and_procs(
     files: &OpenFileCache,
     attachments: &AttachmentsByTarget,
@@ -270,6 +276,8 @@ fn find_container_cgroups_and_procs(
     sources
 }
 
+/// Returns the counter sources of all containers with a cgroup, and of the other namespaces that
+/// netpipe has attached.
 pub(super) fn find_cgroups_and_namespaces(
     ctx: &Context,
     files: &OpenFileCache,
@@ -306,6 +314,8 @@ pub(super) struct ContainerCounterSample {
 }
 
 impl ContainerCounterSample {
+    /// Returns whether no counter has decreased since `before`, and `before` has every interface of
+    /// this sample.
     fn has_no_reset_since(&self, before: &Self) -> bool {
         let cpu_time = |sample: &Self| sample.usage.map(|usage| usage.cpu);
         let has_not_decreased = |now: &InterfaceCounters| {
@@ -420,8 +430,8 @@ const CONTAINERS_PER_THREAD: usize = 64;
 const MAX_THREADS: usize = 8;
 
 /// Maps `work` over `items` in parallel, and returns the results in any order, together with the
-/// result of `first`. The calling thread runs `first` before it joins the work. Threads help
-/// because the kernel sums its counters on each read, which is slow.
+/// result of `first`. The calling thread runs `first`, and then takes part in the mapping. Threads
+/// help because the kernel sums its counters on each read, which is slow.
 fn parallel_map<T: Sync, U: Send, V>(
     items: &[T],
     work: impl Fn(&T) -> U + Sync,

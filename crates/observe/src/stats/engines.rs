@@ -32,8 +32,8 @@ pub(super) struct EngineContainersAndImages {
 }
 
 impl EngineContainersAndImages {
-    /// Queries an engine's containers and images, unless the engine's events prove that the cached
-    /// response is still valid.
+    /// Queries an engine's containers and images, unless the cached response is recent and the
+    /// engine's events prove that it is still valid.
     fn fetch_with_cache(
         engine: String,
         with_images: bool,
@@ -118,8 +118,9 @@ pub(super) fn spawn_fetch_and_cache_containers<'scope>(
     Ok(queries.collect())
 }
 
-/// Lists the sockets of all engines. An idle socket-activated engine is skipped, because it runs no
-/// containers and a query would start it.
+/// Lists the sockets of all engines, or of the configured one. Unless an engine is configured, an
+/// idle socket-activated engine is skipped, because it runs no containers and a query would start
+/// it.
 fn list_engine_sockets(ctx: &Context) -> Result<Vec<PathBuf>> {
     let mut sockets = engine_socket::sockets_to_watch(ctx.engine.as_deref())?;
     if ctx.engine.is_none() {

@@ -146,7 +146,8 @@ impl HostStats {
     }
 }
 
-/// Returns the host's interfaces with counters only, which needs no link dump.
+/// Returns the counters of the host's interfaces, except those with a name that netpipe generated
+/// for a container's link. This needs no netlink requests.
 fn interface_totals_without_rates(now: &HostCounterSample) -> Vec<InterfaceStats> {
     now.counters
         .iter()
@@ -158,8 +159,8 @@ fn interface_totals_without_rates(now: &HostCounterSample) -> Vec<InterfaceStats
 /// Disk file systems that have an anonymous device number (major 0).
 const ANONYMOUS_DEVICE_FS_TYPES: [&str; 3] = ["bcachefs", "btrfs", "zfs"];
 
-/// Reads the size and usage of the local file systems. Other mounts are skipped: a network file
-/// system may hang, and `statvfs` would trigger an automount.
+/// Reads the size and usage of the local file systems, each only once. Other mounts are skipped: a
+/// network file system may hang, and `statvfs` would trigger an automount.
 fn read_filesystem_stats(with_tmpfs: bool) -> Vec<FilesystemStats> {
     let mounted = mounts::list().unwrap_or_default();
     // A later mount at the same path hides the earlier one.
@@ -214,7 +215,8 @@ fn mount_device_number(mount: &mounts::MountInfo) -> (i32, i32) {
     (major_number.cast_signed(), minor_number.cast_signed())
 }
 
-/// Lists the host's links, except those that netpipe or Docker named as a container's host end.
+/// Lists the host's links, except those whose name shows that netpipe or Docker created them as the
+/// host's end of a container's veth pair.
 fn list_non_container_links(ctx: &Context, now: &HostCounterSample) -> Result<Vec<Link>> {
     // Docker names a host end `veth`, followed by seven random hex digits.
     let is_random = |rest: &str| rest.len() == 7 && rest.bytes().all(|c| c.is_ascii_hexdigit());

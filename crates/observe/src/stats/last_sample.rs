@@ -1,5 +1,6 @@
 //! Saves the counters of the last `netpipe stats` in the state directory. Rates since that saved
-//! sample are more accurate than rates over a short interval, and save taking a second sample.
+//! sample are more accurate than rates over a short interval, and the next command needs only one
+//! sample of its own.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -25,10 +26,13 @@ type SavedInterfaceCounters = (String, [u64; 4]);
 
 #[derive(Serialize, Deserialize)]
 struct SavedSample {
+    /// The ID of the boot in which the sample was taken.
     boot: String,
     /// When the sample was taken, as time since boot.
     at: Duration,
+    /// The total and idle ticks of all processors.
     ticks: Option<(u64, u64)>,
+    /// The counters of the host's interfaces.
     host: Vec<SavedInterfaceCounters>,
     /// The usage of each container, by `ContainerCounterSource::key`.
     used: HashMap<String, SavedContainerUsage>,

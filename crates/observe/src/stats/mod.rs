@@ -4,6 +4,9 @@
 //! A rate needs two samples of a counter. If the previous command saved a recent sample, this
 //! command takes only the second sample, while it queries the engines. Otherwise it takes both
 //! samples.
+//!
+//! The inventory is the list of running containers, with the cgroup and the network namespace (the
+//! source) from which each container's counters are read.
 
 mod counter_sources;
 mod engines;
@@ -185,6 +188,8 @@ fn round_to_one_decimal(value: f64) -> f64 {
 /// The consumer of the samples, which determines what is read.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum SamplingMode {
+    /// Samples for `netpipe stats`: all counters with rates. Each sample is also saved for the next
+    /// command.
     Stats,
     /// Samples for `netpipe top`: the containers' rates, and only the CPU and memory of the host.
     Screen,
@@ -199,8 +204,10 @@ pub struct StatsSampler<'a> {
     targets: Vec<Target>,
     controllers: CgroupControllerMounts,
     files: Arc<OpenFileCache>,
+    /// The previous sample, from which the rates are computed.
     previous: Option<CounterSnapshot>,
-    /// A sample taken while the engines were queried.
+    /// A sample taken while the engines were queried, which the current report uses as its second
+    /// sample.
     early_sample: Option<CounterSnapshot>,
     /// The containers for which all counters are read; for the rest, only CPU time is read. `None`
     /// means all containers.
@@ -208,6 +215,7 @@ pub struct StatsSampler<'a> {
     mode: SamplingMode,
     /// The cached container inventory, for callers that sample every second.
     inventory_cache: Option<InventoryCache>,
+    /// Whether the last sample queried the engines instead of using the cached inventory.
     queried_engines: bool,
 }
 
@@ -265,8 +273,8 @@ impl<'a> StatsSampler<'a> {
         })
     }
 
-    /// Limits the reading of all counters to `containers`; the other containers report only
-    /// processor time. `None` reads all counters of all containers.
+    /// Limits the reading of all counters to `containers` and to newly started containers; the
+    /// others report only processor time. `None` reads all counters of all containers.
     pub fn set_detailed_containers(&mut self, containers: Option<HashSet<String>>) {
         self.detailed_containers = containers;
     }
@@ -276,6 +284,7 @@ impl<'a> StatsSampler<'a> {
         self.queried_engines
     }
 
+    /// Takes a sample, and returns the report with the rates since the previous sample.
     pub fn sample(&mut self) -> Result<StatsReport> {
         let cached = self.take_cached_inventory()?;
         self.queried_engines = cached.is_none();
@@ -311,6 +320,8 @@ impl<'a> StatsSampler<'a> {
         Some(self.previous.as_ref()?.taken_at.elapsed())
     }
 
+    /// Reads the counters of all containers, after waiting until `MIN_SAMPLE_INTERVAL` has passed
+    /// since the previous sample.
     fn read_counters(&self, inventory: &ContainerInventory) -> Result<CounterSnapshot> {
         if let Some(elapsed) = self.time_since_previous_sample()
             && let Some(remaining) = MIN_SAMPLE_INTERVAL.checked_sub(elapsed)
@@ -391,7 +402,7 @@ impl<'a> StatsSampler<'a> {
         }
     }
 
-    /// Finds the running containers, and takes the first sample while the engines are queried.
+    /// Finds the running containers, and takes an early sample while the engines are queried.
     fn collect_inventory(&mut self) -> Result<ContainerInventory> {
         std::thread::scope(|scope| {
             let queries = engines::spawn_fetch_and_cache_containers(
@@ -428,8 +439,8 @@ impl<'a> StatsSampler<'a> {
         })
     }
 
-    /// Keeps only the requested containers. A name may match several containers, because two
-    /// engines may each have a container of that name.
+    /// Keeps only the requested containers, and fails if a name or ID matches none. A name may
+    /// match several containers, because two engines may each have a container of that name.
     fn filter_requested_containers(
         &self,
         mut containers: Vec<ContainerStats>,
@@ -501,6 +512,7 @@ struct ContainerInventory {
 }
 
 impl ContainerInventory {
+    /// Returns the name of the container or namespace with this source key.
     fn container_name(&self, key: &str) -> Option<&String> {
         let unlisted_name = || self.sources.get(key)?.target.as_ref();
         self.names.get(key).or_else(unlisted_name)
@@ -563,12 +575,13 @@ struct UsageSamplePair<'a> {
 }
 
 impl UsageSamplePair<'_> {
-    /// Returns whether the earlier counters were carried over from an older sample, and so give no
-    /// rate.
+    /// Returns whether the earlier counters other than CPU time were carried over from an older
+    /// sample, and so give no rate.
     fn is_previous_stale(&self) -> bool {
         self.before.is_some_and(|before| !before.is_detailed)
     }
 
+    /// Returns the container's CPU, memory and disk usage, or `None` if its cgroup was not read.
     fn compute_load(&self) -> Option<ContainerResourceUsage> {
         let now = self.now?.usage?;
         let mut before = self.before.and_then(|before| before.usage);
@@ -698,10 +711,13 @@ impl ContainerStats {
 
 impl ContainerResourceUsage {
     fn new(now: &CgroupUsage, before: Option<&CgroupUsage>, seconds: f64) -> Self {
-        let cpu = before.map_or(Duration::ZERO, |before| now.cpu.saturating_sub(before.cpu));
+        let cpu_time_used =
+            before.map_or(Duration::ZERO, |before| now.cpu.saturating_sub(before.cpu));
         let disk_bytes = |usage: &CgroupUsage| usage.disk.read + usage.disk.written;
         Self {
-            cpu_percent: round_to_one_decimal(cpu.as_secs_f64() / seconds.max(0.001) * 100.0),
+            cpu_percent: round_to_one_decimal(
+                cpu_time_used.as_secs_f64() / seconds.max(0.001) * 100.0,
+            ),
             cpu_seconds: now.cpu.as_secs_f64(),
             memory_bytes: now.memory.working_set(),
             memory_limit_bytes: now.memory.limit,

@@ -60,6 +60,8 @@ impl AccessListCheck<'_> {
         self.attachment.verdict_for(&self.peer, self.traffic)
     }
 
+    /// Names the list for messages, and says if it is the network's default or was narrowed by the
+    /// image's labels.
     fn describe_list(&self) -> String {
         let attachment = self.attachment;
         let direction = self.peer.direction();
@@ -136,8 +138,8 @@ impl AccessListCheck<'_> {
         }
     }
 
-    /// Returns whether this is an outbound list with DNS names. For such a list, the kernel allows
-    /// addresses that the records do not show.
+    /// Returns whether this is an outbound list with DNS names. For such a list, the kernel also
+    /// allows the addresses that the names have resolved to, which the records do not show.
     fn has_dns_names(&self) -> bool {
         let mut domains = self
             .attachment
@@ -248,7 +250,8 @@ impl<'a> AccessListsOnPath<'a> {
     }
 
     /// Returns the missing entry of the list that denied the connection, or else of a list that
-    /// would deny the connection without `watch`.
+    /// would deny the connection without `watch`. If the probes have passed (`has_passed`), only a
+    /// watching list counts.
     pub fn find_missing_entry(&self, has_passed: bool) -> Option<MissingAccessEntry> {
         let denying = if has_passed {
             None
@@ -299,11 +302,11 @@ impl<'a> AccessListsOnPath<'a> {
 
 impl<'a> PathWalker<'a> {
     /// Finds the access lists that apply to the path. `published` is the attachment and address
-    /// behind a published port of this host, and `name` is the traced DNS name.
+    /// behind a published port of this host, and `dns_name` is the traced DNS name.
     pub(super) fn find_access_lists_on_path(
         &self,
         published: Option<(&AttachmentRecord, SocketAddr)>,
-        name: Option<&str>,
+        dns_name: Option<&str>,
         port: Option<u16>,
     ) -> AccessListsOnPath<'a> {
         let topology = self.topology;
@@ -336,6 +339,7 @@ impl<'a> PathWalker<'a> {
             .source_attachment_via_router(&egress)
             .map(|source_attachment| source_attachment.tenant)
         {
+            // Within a tenant, only the destination's inbound list applies.
             if topology
                 .managed_networks
                 .find_by_address(tenant, ip)
@@ -350,6 +354,7 @@ impl<'a> PathWalker<'a> {
                 return AccessListsOnPath(checks);
             }
 
+            // Traffic that leaves the tenant passes the source's outbound list.
             let resolved_names = || {
                 let names = lookup_report::query_resolved_and_refused_names(&self.ctx.state_dir)
                     .into_iter()
@@ -359,9 +364,9 @@ impl<'a> PathWalker<'a> {
             };
             let to = FlowClientOrDestination::Destination(OutboundPeer {
                 address: Some(ip),
-                names: name
+                names: dns_name
                     .and_then(normalize_dns_name)
-                    .map_or_else(resolved_names, |name| vec![name]),
+                    .map_or_else(resolved_names, |dns_name| vec![dns_name]),
                 is_lan: lan.contains(ip),
             });
             checks.extend(
@@ -371,6 +376,7 @@ impl<'a> PathWalker<'a> {
             );
         }
 
+        // A published port adds the inbound list of the container behind the port.
         checks.extend(match published {
             Some((record, inner)) => self.find_list_behind_local_port(record, source, inner, &lan),
             None => port.and_then(|port| self.find_list_behind_remote_port(port)),
@@ -378,6 +384,8 @@ impl<'a> PathWalker<'a> {
         AccessListsOnPath(checks)
     }
 
+    /// Finds the inbound list behind a published port of this host. `inner` is the container's
+    /// address and port.
     fn find_list_behind_local_port(
         &self,
         record: &AttachmentRecord,
@@ -468,7 +476,7 @@ fn normalize_dns_name(name: &str) -> Option<DnsAlias> {
 
 /// Resolves a name from the source's outbound list through the tenant's DNS server, as the source
 /// would: only a lookup at that server opens the name's addresses in the firewall. Returns an empty
-/// list if the name is not in the outbound list.
+/// list if the name is not in the outbound list, or the lookup fails.
 pub(super) fn resolve_listed_name_via_tenant_dns(
     topology: &HostTopology<'_>,
     name: &str,

@@ -1,4 +1,5 @@
-//! Traces the path within one segment: host ends, their bridge, its VLANs and its packet filters.
+//! Traces the path within one layer 2 segment: the containers' host ends (the host's side of their
+//! veth pairs), their bridge, its VLANs and its packet filters.
 
 use std::net::IpAddr;
 
@@ -36,8 +37,8 @@ fn stp_state_name(state: u8) -> &'static str {
 }
 
 impl PathWalker<'_> {
-    /// Follows the path from the container's interface over its bridge to the owner of the next
-    /// hop.
+    /// Follows the path from the container's interface over its bridge. If `next_hop` is a gateway
+    /// rather than the destination, stops at the bridge.
     pub(super) fn walk_across_bridge(
         &mut self,
         egress: &EgressRoute,
@@ -121,6 +122,8 @@ impl PathWalker<'_> {
         }
     }
 
+    /// Returns the blockage between the host and the macvlan or ipvlan `inner`, whose parent NIC is
+    /// `parent`.
     pub(super) fn missing_host_shim_blockage(
         &self,
         end: &TraceEndpointNetns,
@@ -138,6 +141,8 @@ impl PathWalker<'_> {
         Blockage::new(&self.ctx.host, reason, hint)
     }
 
+    /// Checks that a bridge port and its bridge are up, and that the port is in the forwarding
+    /// state.
     pub(super) fn check_port_forwards(&self, port: &TracedBridgePort) -> Option<Blockage> {
         let host = &self.ctx.host;
         let end = &port.host_end;
@@ -174,6 +179,8 @@ impl PathWalker<'_> {
         Some(Blockage::new(host, reason, hint))
     }
 
+    /// Checks the destination's link and bridge port, and that the source's port can reach that
+    /// port.
     fn check_destination_bridge_port(
         &self,
         source_link: &Link,

@@ -65,6 +65,8 @@ pub(super) fn resolve_name_in_source_netns(
         .ok()?
 }
 
+/// Sends one query over UDP, and returns the addresses in the reply. Returns `None` if the server
+/// does not respond or reports a failure.
 fn resolve_name_at_server(server: IpAddr, name: &str, kind: TYPE) -> Option<Vec<IpAddr>> {
     let mut query = Packet::new_query(reachability::own_echo_id());
     query.set_flags(PacketFlag::RECURSION_DESIRED);

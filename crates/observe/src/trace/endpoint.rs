@@ -19,6 +19,7 @@ pub(super) struct TraceEndpointNetns {
     pub netns: Netns,
     pub netns_state: NetnsSnapshot,
     pub is_host: bool,
+    /// The PID of the container's process, or `None` if the endpoint is not a container.
     pub container_pid: Option<u32>,
     /// The command prefix that runs a program in this namespace, such as `netpipe exec web --`.
     exec_prefix: String,
@@ -119,7 +120,8 @@ impl TraceEndpointNetns {
     }
 
     pub fn non_builtin_links(&self) -> impl Iterator<Item = &Link> {
-        // Skip the fallback devices that the kernel creates in each namespace.
+        // Skip the loopback, and the fallback tunnel devices that the kernel creates in each
+        // namespace, which are down and have no peer.
         let is_real = |link: &&Link| {
             !link.is_loopback() && (link.up || link.peer.is_some() || link.kind.is_none())
         };
@@ -146,7 +148,8 @@ impl TraceEndpointNetns {
         self.check_link_usable(link).map_or(Ok(link), Err)
     }
 
-    /// Returns a blockage if an interface cannot send or receive.
+    /// Returns a blockage if an interface is down, has no carrier, or has an address that another
+    /// machine also uses.
     pub fn check_link_usable(&self, link: &Link) -> Option<Blockage> {
         if !link.up {
             return Some(self.link_down_blockage(link));

@@ -96,6 +96,8 @@ pub(super) fn resolve_destinations(
     }
 }
 
+/// Finds the owner of `ip` that the source would reach: a container on any host, or this host.
+/// Without an owner, the destination has only the address.
 pub(super) fn destination_for_address(
     topology: &HostTopology<'_>,
     ip: IpAddr,
@@ -114,7 +116,7 @@ pub(super) fn destination_for_address(
     });
     let is_remote = |record: &AttachmentRecord| record.owner.host != ctx.host;
 
-    let end = match owner.as_ref().filter(|record| !is_remote(record)) {
+    let local_endpoint = match owner.as_ref().filter(|record| !is_remote(record)) {
         Some(record) => TraceEndpointNetns::open_target(ctx, &record.current_target()).ok(),
         None if is_tenant_address => None,
         None => Some(TraceEndpointNetns::open_host(ctx)?)
@@ -122,18 +124,19 @@ pub(super) fn destination_for_address(
     };
 
     Ok(TraceDestination {
-        name: end
-            .as_ref()
-            .map_or_else(|| ip.to_string(), |end| end.name.clone()),
+        name: local_endpoint.as_ref().map_or_else(
+            || ip.to_string(),
+            |local_endpoint| local_endpoint.name.clone(),
+        ),
         address: ip,
-        remote_attachment: owner.filter(|record| is_remote(record) && end.is_none()),
-        netns: end,
+        remote_attachment: owner.filter(|record| is_remote(record) && local_endpoint.is_none()),
+        netns: local_endpoint,
     })
 }
 
 /// Resolves a name to destinations. If the source is a tenant's container, the tenant's DNS names
 /// come first, because a local container of that name may belong to another tenant. Next come the
-/// targets of this host and of other hosts, names without a tenant, and external DNS.
+/// targets of this host and of other hosts, DNS names without a tenant, aliases, and external DNS.
 fn resolve_name_to_destinations(
     topology: &HostTopology<'_>,
     target: &Target,
@@ -204,9 +207,9 @@ fn resolve_name_to_destinations(
     Err(error)
 }
 
-/// Converts resolved addresses to destinations. A stopped replica that still has its DNS name
-/// becomes a destination whose trace fails. If all replicas have stopped, returns the error of the
-/// first replica.
+/// Converts resolved addresses to destinations. A stopped local replica that still has its DNS name
+/// becomes a destination whose trace fails. If all replicas are local and have stopped, returns the
+/// error of the first replica.
 fn addresses_to_destinations(
     ctx: &Context,
     answers: Vec<AddressWithAttachment>,
@@ -252,8 +255,8 @@ fn find_attachments_with_address(ctx: &Context, ip: IpAddr) -> Result<Vec<Attach
         .collect())
 }
 
-/// Picks the attachment nearest to the source: preferably in one of the source's networks, and
-/// otherwise on this host.
+/// Picks the attachment nearest to the source: preferably in one of the source's networks, then one
+/// that probably shares a link with the source, and then one on this host.
 fn pick_attachment_nearest_source(
     topology: &HostTopology<'_>,
     from: &TraceEndpointNetns,
@@ -321,7 +324,7 @@ fn pick_nearest_endpoint_address(
 /// The reasons against tracing to one of an endpoint's addresses. Earlier fields weigh more.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct AddressDistance {
-    /// The address is in another tenant than the source's packets travel in.
+    /// The address belongs to a tenant that the source's packets do not enter.
     is_isolated: bool,
     /// The address is the host's, on a link to a tenant's router.
     is_uplink: bool,
@@ -329,6 +332,7 @@ struct AddressDistance {
     is_outside: bool,
     /// The address is in none of the source's subnets.
     is_off_link: bool,
+    /// The address is in the source's subnet, but on another bridge or VLAN.
     is_other_segment: bool,
 }
 

@@ -29,6 +29,7 @@ impl PathWalker<'_> {
         };
         self.flow = Some(flow);
 
+        // If both directions are blocked, join their fixes into one command line.
         let blocker = match (forward, reply) {
             (Some(mut forward), Some(reply)) if forward.is_command && reply.is_command => {
                 forward.fix = format!("{} && {}", strip_shell_comment(&forward.fix), reply.fix);

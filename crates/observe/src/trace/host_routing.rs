@@ -30,7 +30,7 @@ impl PathWalker<'_> {
         let network = record.and_then(|record| self.topology.managed_network_of(record));
         let has_nat = network
             .is_some_and(|network| network.spec.nat && network.spec.gateways.contains(&gateway));
-        let Some(entry) = host.link_by_address(gateway).cloned() else {
+        let Some(ingress_link) = host.link_by_address(gateway).cloned() else {
             if has_nat {
                 let reason = format!("the gateway {gateway} is missing on its bridge");
                 return Ok(Some(Blockage::with_repair_hint(&self.ctx.host, reason)));
@@ -39,11 +39,12 @@ impl PathWalker<'_> {
             return Ok(None);
         };
 
+        // Check that the host forwards the packets and has a route to the destination.
         let host_name = self.ctx.host.clone();
         let is_host_address = host.link_by_address(self.address).is_some();
         if !is_host_address
             && let Some(key) =
-                forwarding::find_disabled_sysctl(IpFamily::from_ip(gateway), &entry.name)
+                forwarding::find_disabled_sysctl(IpFamily::from_ip(gateway), &ingress_link.name)
         {
             let reason = "this host does not forward packets";
             return Ok(Some(Blockage::new(
@@ -53,52 +54,62 @@ impl PathWalker<'_> {
             )));
         }
 
-        let onward = match host.look_up_route(self.address, self.to, self.topology) {
-            Ok(onward) => onward,
+        let onward_route = match host.look_up_route(self.address, self.to, self.topology) {
+            Ok(onward_route) => onward_route,
             Err(blockage) => return Ok(Some(self.check_subnet_mismatch().unwrap_or(blockage))),
         };
 
         // The kernel routes the host's own addresses over `lo`; show the link that has the address.
-        let exit = &host
+        let egress_name = &host
             .link_by_address(self.address)
-            .unwrap_or(&onward.link)
+            .unwrap_or(&onward_route.link)
             .name
             .clone();
-        let detail = if *exit == entry.name {
+        let detail = if *egress_name == ingress_link.name {
             self.address.to_string()
         } else if has_nat && self.to.is_none() {
             format!(
-                "routed from {} to {exit}{}",
-                entry.name,
-                onward.format_nat_suffix()
+                "routed from {} to {egress_name}{}",
+                ingress_link.name,
+                onward_route.format_nat_suffix()
             )
         } else {
-            format!("routed from {} to {exit}", entry.name)
+            format!("routed from {} to {egress_name}", ingress_link.name)
         };
-        self.add_hop(&host_name, exit, detail);
+        self.add_hop(&host_name, egress_name, detail);
 
         let Some(source) = egress.source else {
-            return Ok(self.walk_host_to_container(&onward));
+            return Ok(self.walk_host_to_container(&onward_route));
         };
         // Walk on even if `rp_filter` drops the packets, but report that blockage first.
-        let rp_filter_blockage = self.check_rp_filter(source, &entry)?;
-        let onward_blockage = self.walk_host_to_container(&onward);
+        let rp_filter_blockage = self.check_rp_filter(source, &ingress_link)?;
+        let onward_blockage = self.walk_host_to_container(&onward_route);
         if let Some(blockage) = rp_filter_blockage.or(onward_blockage) {
             return Ok(Some(blockage));
         }
 
-        self.host_egress = self.to.is_none().then_some(onward);
+        // Finally simulate the host's firewall.
+        self.host_egress = self.to.is_none().then_some(onward_route);
         if is_host_address {
-            self.check_host_firewall(build_ping_flow_to_host(&entry, source, self.address))
+            self.check_host_firewall(build_ping_flow_to_host(&ingress_link, source, self.address))
         } else {
-            self.check_host_firewall(self.build_forwarded_flow(&entry.name, source, exit))
+            self.check_host_firewall(self.build_forwarded_flow(
+                &ingress_link.name,
+                source,
+                egress_name,
+            ))
         }
     }
 
     /// Builds the flow of routed packets. For a direct route, the firewall's allow rule is scoped
     /// to the route's subnet.
-    fn build_forwarded_flow(&self, entry: &str, source: IpAddr, exit: &str) -> SimulatedFlow {
-        let mut flow = SimulatedFlow::new_routed(entry, source, exit, self.address);
+    fn build_forwarded_flow(
+        &self,
+        ingress_name: &str,
+        source: IpAddr,
+        egress_name: &str,
+    ) -> SimulatedFlow {
+        let mut flow = SimulatedFlow::new_routed(ingress_name, source, egress_name, self.address);
         let mut routes = direct_route::list_readable_records(self.ctx)
             .into_iter()
             .flatten();
@@ -138,8 +149,8 @@ impl PathWalker<'_> {
 
     /// Detects strict `rp_filter`, which drops a packet if the reply would leave by another
     /// interface than the packet arrived on.
-    fn check_rp_filter(&self, source: IpAddr, entry: &Link) -> Result<Option<Blockage>> {
-        let name = &entry.name;
+    fn check_rp_filter(&self, source: IpAddr, ingress_link: &Link) -> Result<Option<Blockage>> {
+        let name = &ingress_link.name;
         let key = |name: &str| format!("net/ipv4/conf/{name}/rp_filter");
         let settings = [name.as_str(), "all"]
             .into_iter()
@@ -153,7 +164,7 @@ impl PathWalker<'_> {
 
         let return_route =
             route_get::lookup_route_to_ip(&mut self.ctx.open_host_netlink()?, source, None);
-        if !return_route.is_ok_and(|route| route.link != entry.index) {
+        if !return_route.is_ok_and(|route| route.link != ingress_link.index) {
             return Ok(None);
         }
 
@@ -195,16 +206,16 @@ impl PathWalker<'_> {
 
         // A macvlan does not answer the host on its own parent NIC. Keep that explanation in case
         // no reply arrives.
-        let exit = &egress.link;
+        let host_link = &egress.link;
         if egress.gateway.is_none()
             && topology
                 .find_parent_nic(inner)
-                .is_some_and(|parent| parent.index == exit.index)
+                .is_some_and(|parent| parent.index == host_link.index)
         {
-            self.if_unanswered = Some(self.missing_host_shim_blockage(to, inner, exit));
+            self.if_unanswered = Some(self.missing_host_shim_blockage(to, inner, host_link));
         }
 
-        if topology.find_host_veth_end(inner)?.index == exit.index {
+        if topology.find_host_veth_end(inner)?.index == host_link.index {
             return None;
         }
         let port = match topology.find_bridge_port(inner)? {
@@ -212,13 +223,13 @@ impl PathWalker<'_> {
             Err(blockage) => return Some(blockage),
         };
         // The host's address may be on a VLAN interface of the bridge.
-        if [Some(exit.index), exit.peer].contains(&Some(port.bridge.index)) {
+        if [Some(host_link.index), host_link.peer].contains(&Some(port.bridge.index)) {
             return self.check_port_forwards(&port);
         }
 
         let reason = format!(
             "packets to {} leave by `{}`, and `{}` is on `{}`",
-            self.address, exit.name, to.name, port.bridge.name
+            self.address, host_link.name, to.name, port.bridge.name
         );
         let hint = to
             .missing_bridge_address_hint(self.address, topology)
@@ -229,27 +240,28 @@ impl PathWalker<'_> {
     }
 
     /// Probes the destination from the host, to find out whether packets are lost beyond the host.
-    /// `egress` is the container's route, and `exit` is the host's route.
+    /// `egress` is the container's route, and `host_route` is the host's route.
     pub(super) fn probe_beyond_host(
         &self,
         egress: &EgressRoute,
-        exit: &EgressRoute,
+        host_route: &EgressRoute,
     ) -> Result<Option<Blockage>> {
         let host = &self.ctx.host;
         let to = self.address;
-        let link = &exit.link;
+        let link = &host_route.link;
         if reachability::answers_ping(to, 8) {
-            return Ok(self.check_missing_masquerade(egress, exit));
+            return Ok(self.check_missing_masquerade(egress, host_route));
         }
 
-        let next_hop = exit.gateway.unwrap_or(to);
+        let next_hop = host_route.gateway.unwrap_or(to);
         let source = link
             .mac
             .map(|mac| arp_probe::ProbeSourceInterface::new(link.index, mac));
         let probe =
             |source| arp_probe::probe_addresses_in_use(source, &[next_hop], &self.ctx.interrupt);
-        let answers = source.map(probe).transpose()?;
-        let reason = if answers.is_some_and(|answers| answers.responders.is_empty()) {
+        let probe_result = source.map(probe).transpose()?;
+        let reason = if probe_result.is_some_and(|probe_result| probe_result.responders.is_empty())
+        {
             format!("no ARP or NDP reply on `{}` from {next_hop}", link.name)
         } else {
             format!(
@@ -268,11 +280,11 @@ impl PathWalker<'_> {
     fn check_missing_masquerade(
         &self,
         egress: &EgressRoute,
-        exit: &EgressRoute,
+        host_route: &EgressRoute,
     ) -> Option<Blockage> {
         let to = self.address;
         let source = egress.source?;
-        let link = &exit.link.name;
+        let link = &host_route.link.name;
         if conntrack::is_ping_source_natted(source, to, reachability::own_echo_id()).ok()? {
             return None;
         }
@@ -291,7 +303,7 @@ impl PathWalker<'_> {
              `{link}`, and the other side may have no return route"
         );
 
-        let via = exit.source?;
+        let via = host_route.source?;
         let program = if to.is_ipv4() {
             "iptables"
         } else {
@@ -305,7 +317,7 @@ impl PathWalker<'_> {
             None => format!(
                 "{program} -t nat -A POSTROUTING -s {subnet} -o {link} -j MASQUERADE # or on {}: \
                  ip route add {subnet} via {via}",
-                exit.gateway.unwrap_or(to)
+                host_route.gateway.unwrap_or(to)
             ),
         };
         Some(Blockage::new(&self.ctx.host, reason, hint).without_drift_repair_hint())

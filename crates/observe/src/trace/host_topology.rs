@@ -1,4 +1,7 @@
 //! This host's side of a trace: which bridge, VLAN or NIC a container's interface is plugged into.
+//!
+//! In this module, `inner` is an interface inside a container, and its host end is the other side
+//! of its veth pair.
 
 use std::cell::OnceCell;
 use std::fmt;
@@ -85,8 +88,10 @@ impl fmt::Display for TracedL2Segment {
 }
 
 impl<'a> HostTopology<'a> {
+    /// Reads this host's links and records, after waiting briefly for containers that are still
+    /// starting. Records that cannot be read are left empty.
     pub fn read(ctx: &'a Context) -> Result<Self> {
-        let deadline = ctx
+        let retry_timer = ctx
             .interrupt
             .retry_timer(CONTAINER_START_TIMEOUT, CONTAINER_START_TIMEOUT / 50);
         let records = loop {
@@ -95,7 +100,7 @@ impl<'a> HostTopology<'a> {
             // trace.
             let records = listing.map(|listing| listing.records).unwrap_or_default();
             let is_any_starting = records.iter().any(AttachmentRecord::awaits_engine_move);
-            if !is_any_starting || !deadline.sleep_before_retry()? {
+            if !is_any_starting || !retry_timer.sleep_before_retry()? {
                 break records;
             }
         };
@@ -335,7 +340,8 @@ impl<'a> HostTopology<'a> {
         candidates.find(|ip| address.ip.contains(*ip))
     }
 
-    /// Returns a command that attaches `target` to the same link as `beside`.
+    /// Returns a command that attaches `target` to the same network or link as `beside`, or a
+    /// command with placeholders if that link is unknown.
     pub fn attach_command_hint(&self, target: &str, beside: Option<&TraceEndpointNetns>) -> String {
         let record = beside.and_then(|end| self.attachments_of(end).next());
         let Some(record) = record.filter(|record| record.peer.is_none()) else {

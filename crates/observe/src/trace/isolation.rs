@@ -39,7 +39,8 @@ impl HostTopology<'_> {
         self.managed_networks.find_by_name(record.network.as_ref()?)
     }
 
-    /// Returns the tenant through which an endpoint's packets to `ip` travel.
+    /// Returns the tenant through which an endpoint's packets to `ip` travel. Without a route,
+    /// guesses one of the endpoint's tenants, preferably one that has a network with `ip`.
     pub fn tenant_on_route_to<'s>(
         &'s self,
         end: &'s TraceEndpointNetns,
@@ -135,11 +136,13 @@ impl HostTopology<'_> {
 }
 
 impl PathWalker<'_> {
-    /// Detects a destination that is outside the tenant through which the packets travel.
+    /// Detects a destination, called `name`, that is outside the tenant through which the packets
+    /// travel.
     pub(super) fn check_tenant_isolation(&self, name: &str, port: Option<u16>) -> Option<Blockage> {
         let topology = self.topology;
         let from = self.from;
         let ip = self.address;
+        // Find the destination's attachment, and the tenants of both ends.
         let destination = match self.to {
             Some(to) if to.netns.is_same(&from.netns) => return None,
             Some(to) => topology
@@ -287,6 +290,7 @@ impl PathWalker<'_> {
         destination: &AttachmentRecord,
         port: Option<u16>,
     ) -> String {
+        // Find the published mapping of `port`, or the first mapping if no port was given.
         let published = destination
             .publish
             .iter()
@@ -308,8 +312,8 @@ impl PathWalker<'_> {
                      netpipe attach host net:{network}"
                 )
             }
-            Some((inner, outer)) => format!(
-                "its port {inner} is published: netpipe trace {} host {outer}",
+            Some((container_port, host_port)) => format!(
+                "its port {container_port} is published: netpipe trace {} host {host_port}",
                 self.from.name
             ),
             None => {

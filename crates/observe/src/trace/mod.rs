@@ -1,7 +1,10 @@
 //! Traces the path from one container, host or address to another, and finds where it is blocked.
 //!
-//! The trace first follows the kernel's configuration: interfaces, ports, VLANs, routes and
-//! routers. Then it sends probes, and the rules' counters show which rule dropped the probes.
+//! The trace first walks the kernel's configuration: interfaces, ports, VLANs, routes and routers.
+//! Then it sends probes, and the rules' counters show which rule dropped the probes. A blockage
+//! says where and why the packets stop.
+//!
+//! Start reading at `trace_and_probe_path`, then `Tracer::trace_destination`.
 
 mod access_lists;
 mod bridged;
@@ -73,7 +76,9 @@ pub struct TraceResult {
     /// The destination's host, or `None` if the destination is outside the known hosts and
     /// containers.
     pub host: Option<String>,
+    /// The source address of the packets, or `None` if the trace found no route.
     pub source: Option<IpAddr>,
+    /// The destination address that was traced.
     pub address: IpAddr,
     pub reached: bool,
     /// The hops of the path, in order.
@@ -168,6 +173,7 @@ struct PathWalker<'a> {
     remote_attachment: Option<&'a AttachmentRecord>,
     /// Whether the destination was given as an address, so that any machine may answer for it.
     is_address_only: bool,
+    /// The destination address.
     address: IpAddr,
     hops: Vec<TraceHop>,
     /// The traffic as the host's firewall sees it. `None` if the path does not pass that firewall.
@@ -180,8 +186,8 @@ struct PathWalker<'a> {
     tunnel_probers: Vec<TunnelProber<'a>>,
     /// The last tenant router on the path.
     router: Option<TraceEndpointNetns>,
-    /// Whether the router does proxy ARP for all the source's neighbours, so that an ARP reply
-    /// proves nothing.
+    /// Whether the router answers ARP for all of the source's neighbours (proxy ARP), so that an
+    /// ARP reply proves nothing.
     is_proxied: bool,
     /// Whether the path is blocked by design, as between tenants.
     is_blocked_by_design: bool,
@@ -280,16 +286,21 @@ pub fn trace_and_probe_path(
         port,
     };
 
+    // Trace to a service's backends and address. Any other destination is traced address by
+    // address.
     let mut traces = tracer.trace_service(to)?;
     if traces.is_empty() {
         traces = tracer.trace_each_address(to)?;
     }
 
+    // Report the service only once, in the top-level result.
     let service = traces.iter().find_map(|trace| trace.service.clone());
     for trace in &mut traces {
         trace.service = None;
     }
 
+    // Put the failed traces first. If all passed, also check that the source can resolve the
+    // destination's name.
     traces.sort_by_key(|trace| trace.reached);
     let mut traces = traces.into_iter();
     let mut first = traces
@@ -334,6 +345,7 @@ impl Tracer<'_> {
                     topology.host_address_for_port(from, destination.address, port);
             }
 
+            // The router may forward a port of its gateway address to this host.
             let socket_address = port.map(|port| SocketAddr::new(destination.address, port));
             if let Some(socket_address) = socket_address
                 && let Some(host_address) =
@@ -351,6 +363,7 @@ impl Tracer<'_> {
                 continue;
             }
 
+            // A published port may lead to a service, whose backends are then traced instead.
             let service_traces = match socket_address {
                 Some(address) => service::trace_published_service_port(topology, from, address)?,
                 None => Vec::new(),
@@ -364,6 +377,7 @@ impl Tracer<'_> {
         Ok(results)
     }
 
+    /// Traces the path to one address of the destination `to`.
     fn trace_destination(
         &self,
         to: &TraceEndpointArg,
@@ -374,6 +388,7 @@ impl Tracer<'_> {
             from,
             port,
         } = *self;
+        // A port of this host may be published by a container, which is then the real destination.
         let is_host = destination.netns.as_ref().is_some_and(|end| end.is_host);
         let published = match port {
             Some(port) if is_host => {
@@ -391,6 +406,7 @@ impl Tracer<'_> {
             &destination,
             matches!(to, TraceEndpointArg::Address(_)),
         );
+        // Find what blocks the path by design: separate tenants or networks, or else access lists.
         let isolation = walker.check_tenant_isolation(&destination.name, port);
         let isolation = isolation
             .or_else(|| walker.check_separate_networks(&destination.name))
@@ -411,6 +427,7 @@ impl Tracer<'_> {
             ),
         };
 
+        // Walk and probe the path.
         let (source, blockage) = match from.look_up_route(destination.address, walker.to, topology)
         {
             _ if let Some(published) = &published => {
@@ -428,6 +445,7 @@ impl Tracer<'_> {
             ),
         };
 
+        // Log the probes, refine the blockage, and drop the hops behind it.
         access_lists.append_to_probe_log(topology);
         let blockage = blockage.map(|blockage| {
             walker.with_other_tenant_explanation(walker.suggest_repair_if_drifted(blockage))
@@ -456,16 +474,18 @@ impl PathWalker<'_> {
         access_lists: &AccessListsOnPath<'_>,
         port: Option<u16>,
     ) -> Result<Option<Blockage>> {
-        let predicted = self.walk_configured_path(egress)?;
+        let predicted_blockage = self.walk_configured_path(egress)?;
         if let Some(blockage) = self.probe_for_bridge_loop(egress) {
             return Ok(Some(blockage));
         }
 
         self.may_ping = access_lists.allow_pings();
-        let leaves_source = predicted
+        let leaves_source = predicted_blockage
             .as_ref()
             .is_none_or(|blockage| blockage.at != self.from.name);
-        let blockage = match (predicted, access_lists.first_denial(), port) {
+        // An intended blockage is only confirmed. If the lists allow no pings, only the TCP port is
+        // probed.
+        let blockage = match (predicted_blockage, access_lists.first_denial(), port) {
             (Some(blockage), ..) if self.is_blocked_by_design => {
                 self.probe_intended_blockage(blockage, port)?
             }
@@ -476,7 +496,9 @@ impl PathWalker<'_> {
             (None, _, Some(port)) if !self.may_ping => {
                 probing::probe_tcp_port_for_blockage(self, Some(egress), port)?
             }
-            (predicted, ..) => probing::probe_path_and_explain_loss(self, egress, predicted, port)?,
+            (predicted_blockage, ..) => {
+                probing::probe_path_and_explain_loss(self, egress, predicted_blockage, port)?
+            }
         };
 
         if blockage.is_none() && !self.has_destination_hop() {
@@ -485,7 +507,8 @@ impl PathWalker<'_> {
         Ok(blockage)
     }
 
-    /// Removes the hops that the packets do not reach.
+    /// Removes the hops that the packets do not reach: all hops behind an access list that denies
+    /// the traffic (`is_denied`), and otherwise only the destination's hop.
     fn truncate_hops_at_blockage(
         &mut self,
         blockage: &Blockage,
@@ -511,12 +534,14 @@ impl PathWalker<'_> {
     }
 
     /// Traces to one of the source's own addresses, so that the packets never leave its namespace.
+    /// That is a blockage if the destination is another container with the same address.
     fn trace_to_own_address(&mut self, link: &Link, port: Option<u16>) -> Result<Option<Blockage>> {
         let name = &self.from.name;
         let address = self.address;
         self.add_hop(name, &link.name, address.to_string());
 
-        // Containers may share a namespace, with each other or with the host.
+        // If the destination is in another namespace, find out whether its network is separate from
+        // the source's. Containers may also share a namespace, with each other or with the host.
         let is_other_netns =
             |to: &&TraceEndpointNetns| !self.is_address_only && !to.netns.is_same(&self.from.netns);
         let source_segment = self.topology.find_segment(link);
@@ -595,7 +620,8 @@ impl PathWalker<'_> {
         blockage
     }
 
-    /// Replaces the hint with a repair command if an endpoint differs from its record.
+    /// Replaces the hint with a repair command if an endpoint differs from its record, unless the
+    /// blockage keeps its own hint.
     fn suggest_repair_if_drifted(&self, blockage: Blockage) -> Blockage {
         let ends = [Some(self.from), self.to];
         let has_drift = |end: &&TraceEndpointNetns| {
@@ -607,7 +633,8 @@ impl PathWalker<'_> {
                 .iter()
                 .flatten()
                 .flat_map(|attachment| &attachment.drift);
-            // A missing accept rule for the bridge explains only drops by the firewall.
+            // A missing accept rule for the bridge can explain only a drop by the firewall, so
+            // ignore that drift otherwise.
             drift.any(|drift| blockage.is_certain || !matches!(drift, Drift::NoRule(_)))
         };
 

@@ -86,6 +86,8 @@ pub(super) fn resolve_in_tenantless_networks(
     match_dns_records_to_attachments(topology, dns_records.unwrap_or_default(), from)
 }
 
+/// Pairs each distinct DNS record that the source can use with the attachment that has its address.
+/// Records without an attachment, such as a service's, are dropped.
 fn match_dns_records_to_attachments(
     topology: &HostTopology<'_>,
     mut dns_records: Vec<&NameRecord>,
@@ -119,7 +121,7 @@ fn match_dns_records_to_attachments(
         .read_all_hosts_records()?
         .attachments
         .records;
-    let ends: Vec<_> = records
+    let attachments: Vec<_> = records
         .into_iter()
         .flat_map(|record| [record.peer_view(), Some(record)])
         .flatten()
@@ -131,7 +133,10 @@ fn match_dns_records_to_attachments(
                 && record.tenant == dns_record.tenant
                 && attachment_has_address(record, dns_record.address)
         };
-        Some((dns_record.address, ends.iter().find(has_address)?.clone()))
+        Some((
+            dns_record.address,
+            attachments.iter().find(has_address)?.clone(),
+        ))
     };
     Ok(dns_records
         .into_iter()
@@ -140,7 +145,7 @@ fn match_dns_records_to_attachments(
 }
 
 /// Resolves a name that contains a dot. Uses the tenant's DNS server if the source's outbound list
-/// has the name, and otherwise the host's resolver.
+/// has the name and that server knows it, and otherwise the host's resolver.
 pub(super) fn resolve_external_name(
     topology: &HostTopology<'_>,
     name: &str,
@@ -175,6 +180,7 @@ pub(super) fn check_source_can_resolve(
         return Ok(None);
     };
 
+    // Find the addresses that the records give for the name.
     let mut expected = resolve_tenant_addresses(topology, name, from)?;
     let servers = dns_client::first_three_resolv_conf_servers(&conf);
     if expected.is_empty() && conf.netpipe_server.is_some() {
@@ -212,6 +218,7 @@ pub(super) fn check_source_can_resolve(
         return Ok(is_wrong(&hosts_file_addresses).then(|| to_blockage(reason, hint.into())));
     }
 
+    // Query the source's DNS servers, unless the name is neither in the records nor external.
     let is_external_name = || {
         name.contains('.')
             && !name.contains('@')
@@ -287,8 +294,9 @@ fn filter_by_source_family(mut addresses: Vec<IpAddr>, from: &TraceEndpointNetns
     addresses
 }
 
-/// Returns an error if the name belongs to a stopped container in one of the source's tenants. A
-/// stopped Docker container has no attachment, but its address reservations still name it.
+/// Returns an error if the name belongs to a stopped container in one of the source's networks or
+/// tenants. A stopped Docker container has no attachment, but its address reservations still name
+/// it.
 pub(super) fn stopped_container_error(
     topology: &HostTopology<'_>,
     target: &Target,

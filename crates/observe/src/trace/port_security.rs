@@ -1,4 +1,5 @@
-//! Detects packets and replies that port security drops.
+//! Detects packets and replies that port security drops. Port security lets a container send only
+//! from the MAC and IP addresses that netpipe has given it.
 
 use std::net::IpAddr;
 
@@ -46,6 +47,8 @@ impl PathWalker<'_> {
         })
     }
 
+    /// Returns a blockage if port security drops what `end` sends on `link` from the address
+    /// `source`.
     fn check_port_security(
         &self,
         end: &TraceEndpointNetns,

@@ -54,6 +54,7 @@ pub(super) fn probe_path_and_explain_loss(
         return Ok(None);
     }
 
+    // Look for a rule whose counter shows the drops, unless the predicted cause is already certain.
     let is_certain = predicted
         .as_ref()
         .is_some_and(|blockage| blockage.is_certain);
@@ -82,7 +83,8 @@ pub(super) fn probe_path_and_explain_loss(
     Ok(Some(blockage.with_proof(proof)))
 }
 
-/// Explains lost packets for which the configuration gives no reason.
+/// Explains lost packets for which the configuration gives no reason, by testing the possible
+/// causes in turn.
 fn diagnose_unexplained_loss(walker: &PathWalker<'_>, egress: &EgressRoute) -> Result<Blockage> {
     let from = walker.from;
     let to = walker.address;
@@ -111,8 +113,8 @@ fn diagnose_unexplained_loss(walker: &PathWalker<'_>, egress: &EgressRoute) -> R
     if let Some(blockage) = check_echo_ignore_sysctl(walker) {
         return Ok(blockage);
     }
-    if let Some(exit) = &walker.host_egress
-        && let Some(blockage) = walker.probe_beyond_host(egress, exit)?
+    if let Some(host_route) = &walker.host_egress
+        && let Some(blockage) = walker.probe_beyond_host(egress, host_route)?
     {
         return Ok(blockage);
     }
@@ -271,7 +273,7 @@ impl DropCounters {
     }
 
     /// Returns the rules and reverse path filters that have dropped at least `min_drops` packets
-    /// since this sample, each with the name of its namespace.
+    /// between this sample and `now`, each with the name of its namespace.
     fn find_increased(&self, now: Self, min_drops: u64) -> Vec<(String, DropCause)> {
         let mut causes = Vec::new();
         for (before, after) in self.0.iter().zip(now.0) {
@@ -342,6 +344,8 @@ impl DropCause {
     }
 }
 
+/// Explains the drops of a firewall rule in the namespace called `at`. The rule's table and chain
+/// show whether it belongs to netpipe, to Docker or to the user.
 fn drop_rule_to_blockage(at: &str, rule: &DropRule, walker: &PathWalker<'_>) -> Blockage {
     let chain = format!("chain `{}` of table `{}`", rule.chain, rule.table);
     // Docker 28 and later drop packets to containers before routing.
@@ -450,8 +454,9 @@ fn first_engine_network_of_destination(walker: &PathWalker<'_>) -> Option<String
     Some(container.endpoints.into_iter().next()?.network)
 }
 
-/// Detects another machine that answers for the destination's address, in addition to the
-/// destination or instead of it. This can happen because another VLAN may use the same addresses.
+/// After a ping has passed, detects another machine that answers for the destination's address, in
+/// addition to the destination or instead of it. Another VLAN, for example, may use the same
+/// addresses.
 fn probe_for_duplicate_address(
     walker: &PathWalker<'_>,
     egress: &EgressRoute,
@@ -481,6 +486,8 @@ fn probe_for_duplicate_address(
         ));
     }
 
+    // One machine answered. If that was not the destination, report the predicted blockage after
+    // all.
     let destination_mac = walker
         .to
         .and_then(|to| to.link_by_address(walker.address)?.mac);
@@ -512,7 +519,8 @@ fn probe_for_duplicate_address(
     Ok(predicted.map(|blockage| blockage.with_proof(proof)))
 }
 
-/// Returns the MACs that answer ARP or neighbour discovery for the next hop.
+/// Returns the MACs that answer ARP or neighbour discovery for `next_hop`. Returns none if the
+/// route leads to another gateway, or the link has no MAC.
 fn probe_next_hop_macs(
     walker: &PathWalker<'_>,
     egress: &EgressRoute,
@@ -532,6 +540,8 @@ fn probe_next_hop_macs(
     walker.from.netns.run_inside(probe)?
 }
 
+/// Returns a blockage if the gateway or, without one, the destination does not answer ARP or
+/// neighbour discovery.
 fn probe_for_silent_next_hop(
     walker: &PathWalker<'_>,
     egress: &EgressRoute,
@@ -673,6 +683,8 @@ fn probe_path_mtu(walker: &PathWalker<'_>, below: u32) -> Result<u32> {
     Ok(largest)
 }
 
+/// Connects to the destination's TCP `port`. Returns a blockage that explains why the connection
+/// failed, or `None` if it was accepted.
 pub(super) fn probe_tcp_port_for_blockage(
     walker: &PathWalker<'_>,
     egress: Option<&EgressRoute>,
@@ -688,6 +700,8 @@ pub(super) fn probe_tcp_port_for_blockage(
 
     let before = DropCounters::read_along_path(walker)?;
     let outcome = connect()?;
+    // Look for a specific cause: a firewall's policy, a rule's counter, a full conntrack table, or
+    // isolation.
     if outcome != TcpProbeResult::Accepted
         && let Some(blockage) = walker
             .check_firewalls_for_port(egress, port)?
@@ -710,6 +724,7 @@ pub(super) fn probe_tcp_port_for_blockage(
         return Ok(Some(blockage));
     }
 
+    // Otherwise describe the result of the connection itself.
     let name = walker
         .to
         .map_or_else(|| walker.address.to_string(), |to| to.name.clone());

@@ -16,7 +16,9 @@ use netpipe_tenants::host_member::host_gateway;
 /// A published port of the host, and the container's address and port behind it.
 pub(super) struct TracedPortMapping<'a> {
     pub record: &'a AttachmentRecord,
+    /// The host's address and port, to which the client connects.
     outer: SocketAddr,
+    /// The container's address and port, to which NAT forwards the connection.
     pub inner: SocketAddr,
 }
 
@@ -24,8 +26,9 @@ fn publishes_tcp_port(mapping: &PortMapping, port: u16) -> bool {
     mapping.protocol == PortProtocol::Tcp && mapping.host_ports().contains(&port)
 }
 
-/// Returns the container's address and port to which `outer` is forwarded, or `None` if the
-/// attachment does not publish `outer`. `outer` is an address and port of the attachment's host.
+/// Returns the container's address and port to which TCP connections to `outer` are forwarded, or
+/// `None` if the attachment does not publish `outer`. `outer` is an address and port of the
+/// attachment's host.
 pub(super) fn attachment_dnat_address(
     record: &AttachmentRecord,
     outer: SocketAddr,
@@ -116,8 +119,8 @@ impl HostTopology<'_> {
         }
     }
 
-    /// Returns the address to trace for `host:PORT`: `usual`, unless the port is published only on
-    /// other addresses.
+    /// Returns the address to trace for `host:PORT`: the host's default address `usual`, unless the
+    /// port is published only on other addresses.
     pub fn host_address_for_port(
         &self,
         from: &TraceEndpointNetns,
@@ -155,6 +158,7 @@ impl<'a> PathWalker<'a> {
             Err(blockage) => return Ok((None, Some(self.blame_missing_router(blockage)))),
         };
 
+        // Walk from the source to the host.
         let mut predicted = None;
         if !from.is_host {
             self.add_first_hop(&egress);
@@ -170,6 +174,7 @@ impl<'a> PathWalker<'a> {
             };
         }
 
+        // Walk from the host's port to the container, and then probe the port.
         let to = TraceEndpointNetns::open_target(self.ctx, &port.record.owner.target).ok();
         if predicted.is_none() {
             self.router = TraceEndpointNetns::open_tenant_router(self.ctx, port.record)?;
@@ -189,8 +194,8 @@ impl<'a> PathWalker<'a> {
         let inner = port.inner;
         let host = self.ctx.host.as_str();
         let name = record.owner.target.to_string();
-        let outer = port.outer.port();
-        let nat_detail = format!("port {outer} is published: NAT to {inner}");
+        let host_port = port.outer.port();
+        let nat_detail = format!("port {host_port} is published: NAT to {inner}");
 
         match self.to_tenant_attachment(record) {
             None => self.add_hop(host, record.link.as_str(), nat_detail),
@@ -200,7 +205,7 @@ impl<'a> PathWalker<'a> {
                 }
                 if let Some(uplink) = attachment.network.uplink_name() {
                     self.check_uplink(attachment, &uplink)?;
-                    let detail = format!("port {outer} is published: NAT to the router");
+                    let detail = format!("port {host_port} is published: NAT to the router");
                     self.add_hop(host, uplink.as_str(), detail);
                 }
                 if to.is_some() {
@@ -216,7 +221,7 @@ impl<'a> PathWalker<'a> {
         }
 
         let to = to.ok_or_else(|| {
-            let reason = format!("port {outer} is forwarded to `{name}`, which is not running");
+            let reason = format!("port {host_port} is forwarded to `{name}`, which is not running");
             let hint = format!("start it, or free the port: netpipe detach {name}");
             Blockage::new(host, reason, hint).without_drift_repair_hint()
         })?;
@@ -225,9 +230,9 @@ impl<'a> PathWalker<'a> {
         Ok(())
     }
 
-    /// Connects to the published port, and returns a blockage if that fails. After a failure, also
-    /// connects from the container's gateway, which shows on which side of the gateway the cause
-    /// lies.
+    /// Connects to the published port, and returns a blockage if that fails. If no cause was
+    /// predicted, then also connects from the container's gateway, which shows on which side of the
+    /// gateway the cause lies.
     fn probe_published_port(
         &self,
         port: &TracedPortMapping<'_>,

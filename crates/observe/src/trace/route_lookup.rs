@@ -11,7 +11,9 @@ use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::route::route_get;
 
 impl TraceEndpointNetns {
-    /// Returns the route to an address, or a blockage that explains why there is none.
+    /// Returns the route to an address, or a blockage that explains why there is none. `other` is
+    /// the endpoint that has the address, if it is on this host, and serves only to improve the
+    /// explanation.
     ///
     /// The kernel does the lookup, so policy rules, multipath routes and VRFs are honoured.
     pub fn look_up_route(
@@ -58,6 +60,7 @@ impl TraceEndpointNetns {
         is_missing.then(|| format!("netpipe bridge add {bridge} --address {placeholder}"))
     }
 
+    /// Explains why there is no route to `to`, by trying the most basic causes first.
     fn diagnose_missing_route(
         &self,
         to: IpAddr,
@@ -71,6 +74,7 @@ impl TraceEndpointNetns {
             return Blockage::new(name, format!("this host has no route to {to}"), hint);
         }
 
+        // Look for a missing or down interface, and for a missing address.
         let Some(link) = self.non_builtin_links().next() else {
             let hint = topology.attach_command_hint(name, other);
             return Blockage::new(name, "it has no network interface", hint);
@@ -96,6 +100,7 @@ impl TraceEndpointNetns {
             return Blockage::new(name, reason, hint);
         };
 
+        // The addresses are in place, so a route is missing.
         let destination_address = other.and_then(|other| other.find_address(to));
         if let Some(on_link) = self
             .global_addresses()

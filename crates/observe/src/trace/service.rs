@@ -1,9 +1,9 @@
 //! Traces a connection to a service: to the service's address, or to a port of a host that the
 //! service's backends publish.
 //!
-//! The router picks a backend at random, so one probe proves little. Each healthy backend is
-//! therefore traced separately, and the service's own address is probed only if all backends are
-//! reachable.
+//! The router picks a backend at random, so one probe proves little. For a service's address, each
+//! healthy backend is therefore traced separately, and the address itself is probed only if all
+//! backends are reachable. A frontend is an address at which a client reaches the service.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -54,6 +54,8 @@ impl Tracer<'_> {
         Ok(traces)
     }
 
+    /// Traces to each healthy backend of `service` in the family of `ip`. If all are reached, puts
+    /// the trace to the service's address `ip` first.
     fn trace_backends(&self, service: &ServiceView, ip: IpAddr) -> Result<Vec<TraceResult>> {
         let Self {
             topology,
@@ -142,6 +144,8 @@ pub(super) fn trace_published_service_port(
         return Ok(Vec::new());
     };
 
+    // Look for a port conflict, a lack of healthy backends, or a denying access list. Otherwise
+    // probe the port.
     let frontend = TracedFrontend {
         topology,
         from,
@@ -221,7 +225,7 @@ fn tag_first_trace_with_service(
     traces
 }
 
-/// Adds a hint to a "not found" error if the name is a service of a tenant that the source is not
+/// Adds a hint to `error` if the destination's name is a service of a tenant that the source is not
 /// in.
 pub(super) fn add_other_tenant_hint(
     topology: &HostTopology<'_>,

@@ -1,4 +1,5 @@
-//! Traces the path from a tenant's uplink to its exit.
+//! Traces the path from a tenant's uplink (the link from its router to the host) to its exit: the
+//! address or link through which the tenant's outbound traffic must leave.
 
 use super::{Blockage, PathWalker};
 use netpipe_base::Result;
@@ -21,44 +22,49 @@ impl PathWalker<'_> {
         }))
     }
 
+    /// Follows the path from the uplink through the host and out by the exit. Returns a blockage if
+    /// the exit is faulty, the host has no route, or the host's firewall blocks the traffic.
     pub(super) fn walk_through_exit(
         &mut self,
-        outbound: &ResolvedExit,
+        tenant_exit: &ResolvedExit,
     ) -> Result<Option<Blockage>> {
-        let ip = self.address;
+        let destination = self.address;
         let topology = self.topology;
         let host = self.ctx.host.as_str();
-        let fault = ExitFault::detect(outbound).map(|fault| {
+        // If the exit has no usable path, its fault is certainly the cause.
+        let fault = ExitFault::detect(tenant_exit).map(|fault| {
             Blockage::new(host, fault.message, fault.hint).without_drift_repair_hint()
         });
-        let Ok(route) = &outbound.egress_path else {
+        let Ok(exit_path) = &tenant_exit.egress_path else {
             return Ok(fault.map(|blockage| Blockage {
                 is_certain: true,
                 ..blockage
             }));
         };
 
-        let link = match &route.required_link {
-            Some(bound) => bound.link.to_string(),
-            None => match topology.host.look_up_route(ip, self.to, topology) {
-                Ok(egress) => egress.link.name,
+        // Find the outgoing link: the one that the exit requires, or else the one on the host's
+        // route.
+        let outgoing_link = match &exit_path.required_link {
+            Some(required) => required.link.to_string(),
+            None => match topology.host.look_up_route(destination, self.to, topology) {
+                Ok(host_route) => host_route.link.name,
                 Err(blockage) => return Ok(Some(blockage.without_drift_repair_hint())),
             },
         };
 
-        let uplink = outbound.uplink_name();
-        let tenant = &outbound.tenant;
+        let uplink = tenant_exit.uplink_name();
+        let tenant = &tenant_exit.tenant;
         let detail = format!(
-            "routed from {uplink} to {link}, NAT to {}, the exit of {tenant}",
-            route.source
+            "routed from {uplink} to {outgoing_link}, NAT to {}, the exit of {tenant}",
+            exit_path.source
         );
-        self.add_hop(host, &link, detail);
+        self.add_hop(host, &outgoing_link, detail);
 
         let blockage = self.check_host_firewall(SimulatedFlow::new_routed(
             uplink.as_str(),
-            outbound.address,
-            &link,
-            ip,
+            tenant_exit.address,
+            &outgoing_link,
+            destination,
         ))?;
         Ok(blockage.or(fault))
     }

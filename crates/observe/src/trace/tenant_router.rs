@@ -1,5 +1,6 @@
 //! Traces the path through a tenant's router: into its networks, or outward through the router's
-//! NAT and the host's NAT.
+//! NAT and the host's NAT. The router is a network namespace, and its uplink is the veth pair that
+//! connects it to the host.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -154,8 +155,8 @@ impl<'a> PathWalker<'a> {
         }
     }
 
-    /// Probes the fabric's tunnel to the destination's host, if the path uses that tunnel. Returns
-    /// a blockage if the tunnel has a fault.
+    /// Probes the fabric's tunnel to the destination's host, if the destination is a tenant's
+    /// container on another host. Returns a blockage if that host or its tunnel has a fault.
     pub(super) fn probe_fabric_tunnel(&self) -> Result<Option<Blockage>> {
         let remote = self
             .remote_attachment
@@ -346,6 +347,7 @@ impl<'a> PathWalker<'a> {
         };
         let is_host_address = topology.host.link_by_address(ip).is_some();
 
+        // Tenants may not reach link-local addresses.
         if is_link_local && !is_host_address {
             let reason = format!("{ip} is link-local, and tenants are blocked from such addresses");
             let hint =
@@ -357,6 +359,7 @@ impl<'a> PathWalker<'a> {
             )));
         }
 
+        // Leave the router. Tenants may not reach the host's own addresses either.
         let (uplink, source) = match self.walk_out_of_router(attachment) {
             Ok(uplink_and_source) => uplink_and_source,
             Err(blockage) => return Ok(Some(blockage)),
@@ -376,38 +379,39 @@ impl<'a> PathWalker<'a> {
             )));
         }
 
+        // The host forwards the packets, by the tenant's exit or by its own routes.
         if forwarding::find_disabled_sysctl(IpFamily::from_ip(ip), uplink.as_str()).is_some() {
             return Ok(Some(Blockage::with_repair_hint(
                 host,
                 "this host does not forward packets",
             )));
         }
-        if let Some(outbound) = self.find_tenant_exit(attachment.tenant)? {
-            return self.walk_through_exit(&outbound);
+        if let Some(tenant_exit) = self.find_tenant_exit(attachment.tenant)? {
+            return self.walk_through_exit(&tenant_exit);
         }
 
-        let onward = match topology.host.look_up_route(ip, self.to, topology) {
-            Ok(onward) => onward,
+        let onward_route = match topology.host.look_up_route(ip, self.to, topology) {
+            Ok(onward_route) => onward_route,
             Err(blockage) => return Ok(Some(blockage.without_drift_repair_hint())),
         };
-        let exit = onward.link.name.clone();
+        let egress_name = onward_route.link.name.clone();
         self.add_hop(
             host,
-            &exit,
+            &egress_name,
             format!(
-                "routed from {uplink} to {exit}{}",
-                onward.format_nat_suffix()
+                "routed from {uplink} to {egress_name}{}",
+                onward_route.format_nat_suffix()
             ),
         );
 
-        if let Some(blockage) = self.walk_host_to_container(&onward) {
+        if let Some(blockage) = self.walk_host_to_container(&onward_route) {
             return Ok(Some(blockage));
         }
-        self.host_egress = self.to.is_none().then_some(onward);
+        self.host_egress = self.to.is_none().then_some(onward_route);
         self.check_host_firewall(SimulatedFlow::new_routed(
             uplink.as_str(),
             source,
-            &exit,
+            &egress_name,
             ip,
         ))
     }
@@ -423,8 +427,8 @@ impl<'a> PathWalker<'a> {
         Blockage::new(location, reason, hint).without_drift_repair_hint()
     }
 
-    /// Probes a path that is blocked by design, to confirm the blockage. Drop counters are not
-    /// read, because they would add nothing to the known reason.
+    /// Probes a path that is blocked by design, and returns the blockage only if the probe fails
+    /// too. Drop counters are not read, because they would add nothing to the known reason.
     pub(super) fn probe_intended_blockage(
         &self,
         blockage: Blockage,

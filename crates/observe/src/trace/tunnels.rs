@@ -1,4 +1,7 @@
 //! Follows a path from a bridge through its tunnels to another host.
+//!
+//! A bridge's uplink is a port that leads off the host: a tunnel or a NIC. A prober tests one
+//! tunnel towards one of its remote addresses.
 
 use super::endpoint::EgressRoute;
 use super::firewall_check::firewall_blocker_to_blockage;
@@ -48,6 +51,8 @@ impl PathWalker<'_> {
         let best = probers.iter().map(rank).max();
         probers.retain(|prober| Some(rank(prober)) == best);
 
+        // Check that the tunnels match their records, and that the bridge forwards the VLAN to an
+        // uplink.
         let drift = probers
             .iter()
             .find_map(|prober| self.check_tunnel_drift(prober));
@@ -61,17 +66,17 @@ impl PathWalker<'_> {
             return Ok(uplink_blockage);
         }
 
-        let Some(first) = probers.first() else {
+        let Some(first_prober) = probers.first() else {
             return Ok(None);
         };
-        if !first.local_end.carries_vlan(vlan) {
+        if !first_prober.local_end.carries_vlan(vlan) {
             return Ok(None);
         }
 
         // If the records say that a broadcast misses the destination, look for the cause in them.
         let reached = snapshot
             .topology
-            .simulate_broadcast(first.local_end.host_bridge_vlan(vlan));
+            .simulate_broadcast(first_prober.local_end.host_bridge_vlan(vlan));
         let reaches_destination = self
             .remote_attachment
             .is_some_and(|remote| reached.contains(&attachment_host_bridge_vlan(remote)));
@@ -83,14 +88,14 @@ impl PathWalker<'_> {
             };
             let mut faults = Vec::from_iter(probers.iter().flat_map(compare));
             faults.retain(|fault| fault.vlan.is_none_or(|id| id == vlan));
-            // Keep faults that are only risks if the destination is known: only then can a risk
-            // explain why the destination is not reached.
+            // Keep faults that are only risks if the destination's attachment is known: only then
+            // can a risk explain why the destination is not reached.
             faults.retain(|fault| !fault.is_risk || self.remote_attachment.is_some());
             let remote_end = self
                 .destination_tunnel_end()
-                .filter(|end| !is_direct(first) && end.local_address().is_some());
+                .filter(|end| !is_direct(first_prober) && end.local_address().is_some());
             if let Some(end) = remote_end {
-                faults.push(missing_peer_fault(first.local_end, end));
+                faults.push(missing_peer_fault(first_prober.local_end, end));
             }
             if let Some(fault) = faults.into_iter().min_by_key(|fault| fault.is_risk) {
                 return Ok(Some(self.tunnel_fault_to_blockage(fault)));
@@ -98,25 +103,33 @@ impl PathWalker<'_> {
         }
 
         if self.remote_attachment.is_some() {
-            let detail = format!("tunnel to {}", first.remote);
-            self.add_hop(&ctx.host, first.local_end.record.name.as_str(), detail);
+            let detail = format!("tunnel to {}", first_prober.remote);
+            self.add_hop(
+                &ctx.host,
+                first_prober.local_end.record.name.as_str(),
+                detail,
+            );
         }
         let blockage = probers
             .iter()
             .find_map(|prober| self.check_underlay_firewall(prober).transpose());
 
-        // The remote end may exist without a record: if it was created by hand, or by release 0.4.0
-        // in Open vSwitch.
+        // Prepare the explanation for the case that the probes get no reply. A missing remote end
+        // is only a guess, because the end may exist without a record: if it was created by hand,
+        // or by release 0.4.0 in Open vSwitch.
         let unpaired_destination = self.remote_attachment.filter(|remote| {
             remote.kind == LinkKind::Bridge && self.destination_tunnel_end().is_none()
         });
         let likely_fault = unpaired_destination.map(|remote| {
-            missing_remote_end_fault(first.local_end, &remote.owner.host, Some(&remote.link))
+            missing_remote_end_fault(
+                first_prober.local_end,
+                &remote.owner.host,
+                Some(&remote.link),
+            )
         });
-        self.if_unanswered =
-            Some(self.tunnel_fault_to_blockage(
-                likely_fault.unwrap_or_else(|| self.no_answer_fault(first)),
-            ));
+        self.if_unanswered = Some(self.tunnel_fault_to_blockage(
+            likely_fault.unwrap_or_else(|| self.no_answer_fault(first_prober)),
+        ));
         if unpaired_destination.is_none() {
             self.tunnel_probers.extend(probers);
         }
@@ -284,6 +297,8 @@ impl PathWalker<'_> {
         let port = likely.map_or(uplink.name.as_str(), |prober| {
             prober.local_end.record.name.as_str()
         });
+        // Frames are lost if no uplink carries the VLAN, if none is forwarding, or if all are
+        // isolated from the port.
         let (detail, hint) = if !live_bridge
             .uplinks()
             .any(|uplink| uplink.carries_vlan(vlan))

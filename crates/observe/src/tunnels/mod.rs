@@ -21,6 +21,8 @@ use netpipe_sys::{fdb, link};
 use probe::TunnelProber;
 use topology::{TunnelEnd, TunnelTopology};
 
+/// The tunnels and bridge attachments of all hosts as recorded, and the live state of this host's
+/// bridges.
 #[derive(Default)]
 pub struct TunnelAndBridgeSnapshot {
     pub topology: TunnelTopology,
@@ -75,6 +77,8 @@ impl TunnelAndBridgeSnapshot {
             |name: &IfName| Some((name.clone(), LiveBridge::read(ctx, name.as_str())?));
         snapshot.bridges = names.into_iter().filter_map(read_bridge).collect();
 
+        // Add the tunnel ends of all hosts. For this host's ends, take the VLANs from the live
+        // port.
         let all_records = ctx.registry()?.read_all_hosts_records()?;
         let remote_records = all_records
             .tunnels
@@ -93,6 +97,7 @@ impl TunnelAndBridgeSnapshot {
             snapshot.topology.ends.push(TunnelEnd { record, vlans });
         }
 
+        // Keep the attachments on bridges, except those with a VLAN trunk.
         snapshot.topology.attachments = all_records.attachments.records;
         snapshot.topology.attachments.retain(|record| {
             matches!(record.kind, LinkKind::Bridge | LinkKind::Ovs)
@@ -113,6 +118,7 @@ impl TunnelAndBridgeSnapshot {
         )
     }
 
+    /// Returns a prober for each remote address of each of this host's tunnels.
     pub fn local_tunnels_per_remote<'a>(&'a self, ctx: &'a Context) -> Vec<TunnelProber<'a>> {
         let topology = &self.topology;
         let mut probers = Vec::new();
@@ -145,8 +151,8 @@ pub fn probe_for_loop(bridge: &LiveBridge, interrupt: &Interrupt) -> Option<Tunn
     Some(TunnelFault::new(detail, hint).with_subject(&bridge.link.name))
 }
 
-/// Detects a port that the spanning tree blocks although no other port carries the VLAN. STP is
-/// unaware of VLANs.
+/// Detects a VLAN whose uplinks are all blocked by the spanning tree. That can happen because STP
+/// is unaware of VLANs.
 pub fn find_vlan_cut_off_by_stp(bridge: &LiveBridge, vlan: u16) -> Option<TunnelFault> {
     /// `BR_STATE_BLOCKING` in linux/if_bridge.h.
     const BR_STATE_BLOCKING: u8 = 4;

@@ -24,7 +24,8 @@ const FS_SPACE_METRICS: [IntegerMetricDef<FilesystemStats>; 4] = [
     ("inodes_free", "Number of free inodes.", |fs| fs.free_inodes),
 ];
 
-/// A metric's name suffix, its help text, its value for a whole disk, and its value for a cgroup.
+/// A metric's name suffix, its help text, its value for a whole disk (`None` if only cgroups have
+/// the metric), and its value for a cgroup.
 type IoMetricDef = (
     &'static str,
     &'static str,
@@ -120,6 +121,7 @@ pub(super) fn append_space_and_io_metrics(
     append_io_metrics(&mounted, cgroups, text);
 }
 
+/// Appends the I/O metrics of the mounted disks, and of each cgroup on each block device.
 fn append_io_metrics(
     mounted: &[(MetricLabels, &FilesystemStats)],
     cgroups: &[(MetricLabels, CgroupMeasurements<'_>)],

@@ -27,6 +27,8 @@ struct CgroupMeasurements<'a> {
 }
 
 impl<'a> CgroupMeasurements<'a> {
+    /// Reads a container's measurements. Returns `None` if the container has no cgroup, or its
+    /// usage could not be read.
     fn read_container(
         container: &'a ContainerStats,
         controllers: &CgroupControllerMounts,
@@ -34,7 +36,8 @@ impl<'a> CgroupMeasurements<'a> {
     ) -> Option<Self> {
         let group = container.cgroup.as_ref()?;
         let mut labels = MetricLabels::default();
-        // Prometheus rejects the whole scrape if two labels have the same sanitised name.
+        // Collect the labels in a map to drop duplicates: Prometheus rejects the whole scrape if
+        // two labels have the same sanitised name.
         let container_labels = container
             .labels
             .iter()
@@ -62,6 +65,7 @@ impl<'a> CgroupMeasurements<'a> {
         controllers: &CgroupControllerMounts,
         files: &OpenFileCache,
     ) -> Self {
+        // The empty path is the root cgroup.
         let mut usage = controllers.read_usage(files, Path::new(""));
         if usage.memory.usage == 0 {
             // cgroup v2 reports no usage for the root.
@@ -93,12 +97,15 @@ fn sanitize_label_name(name: &str) -> String {
 
 /// A metric's name (or part of the name), its help text, and a function that extracts its value.
 type IntegerMetricDef<T> = (&'static str, &'static str, fn(&T) -> u64);
+/// A direction's word in the metric's name, its word in the help text, and a function that selects
+/// its counters.
 type TrafficDirectionDef = (
     &'static str,
     &'static str,
     fn(&InterfaceStats) -> &OneWayTrafficStats,
 );
 
+/// A metric's name, its help text, and a function that extracts its value, if the cgroup has one.
 type CgroupMetricDef = (
     &'static str,
     &'static str,
