@@ -1,4 +1,7 @@
 //! The `netpipe agent`, `netpipe dns-server` and `netpipe events` commands.
+//!
+//! The agent is the background service that repairs this host's networks. A pause suspends the
+//! agent's repairs of one object or of the whole host.
 
 use std::path::PathBuf;
 
@@ -175,6 +178,8 @@ impl AgentCommand {
     }
 }
 
+/// Sets up a long-running server's allocator and log. Returns a printer that writes JSON if the log
+/// does.
 fn init_logging_and_tune_malloc(
     format: Option<LogFormat>,
     global: &GlobalOptions,
@@ -211,10 +216,11 @@ impl DnsServerCommand {
         netpipe_sys::process::mark_process_long_running();
 
         let result = global.load_settings().and_then(|settings| {
-            let identity = serde_json::json!(DnsLaunchConfig::new(global, &settings)).to_string();
+            let launch_config_json =
+                serde_json::json!(DnsLaunchConfig::new(global, &settings)).to_string();
             netpipe_dns::server::run_dns_server(
                 settings,
-                identity.into(),
+                launch_config_json.into(),
                 &Interrupt::install_handlers()?,
             )
         });
@@ -414,6 +420,7 @@ fn format_duration(seconds: u64) -> String {
     }
 }
 
+/// Prints an agent event as JSON, or as a line of text that starts with `prefix`.
 fn print_event(event: &AgentEvent, prefix: &str, out: &ConsolePrinter) {
     let parts = [
         &event.host,

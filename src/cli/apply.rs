@@ -1,4 +1,5 @@
-//! The `netpipe apply` command, which applies a topology file.
+//! The `netpipe apply` command, which applies a topology file: a YAML description of networks,
+//! bridges, tunnels and attachments.
 
 use clap::Args;
 use serde_json::{Value, json};
@@ -73,14 +74,15 @@ impl RunCommand for ApplyTopologyCommand {
             return plan::print_plan(&apply::plan(ctx, &topology, &options)?, out).map(drop);
         }
 
-        let bar = out.progress_bar(topology.attachment_count(), "attaching");
+        let progress_bar = out.progress_bar(topology.attachment_count(), "attaching");
         let report = apply::apply(ctx, &topology, &options, &|completed, total| {
-            bar.set_length(total as u64);
-            bar.set_position(completed as u64);
+            progress_bar.set_length(total as u64);
+            progress_bar.set_position(completed as u64);
         });
-        bar.finish_and_clear();
+        progress_bar.finish_and_clear();
         let report = report?;
 
+        // Update the Docker networks that mirror the changed netpipe networks.
         let changed_networks: Vec<_> = report
             .changes
             .iter()
@@ -178,6 +180,7 @@ fn change_to_json((change, result): &(ResourceChange, ChangeResult)) -> Value {
     view
 }
 
+/// Fails if a signal interrupted `apply`, or if any change was not applied.
 fn require_all_applied(report: &ApplyReport) -> Result<()> {
     let total = report.changes.len();
     let applied = report.count_matching(is_applied);

@@ -1,4 +1,7 @@
 //! The `netpipe attach` command, which connects a container to a network.
+//!
+//! The target is the container or network namespace to connect. An attachment is one interface that
+//! netpipe adds to a target, together with the interface's addresses and settings.
 
 use std::time::Duration;
 
@@ -145,13 +148,14 @@ impl RunCommand for AttachCommand {
         self.validate_hold_option()?;
         let request = self.into_request(ctx)?;
 
+        // Let error hints quote and correct the command line that the user typed.
         let ctx = &ctx.for_origin(RequestOrigin::Typed(
             attach_argv::find_positionals_in_process_argv,
         ));
 
         if dry_run && is_exact {
-            let object = ExactObjectRequest::for_attachment(ctx, request, wait)?;
-            return exact_output::print_dry_run(ctx, &object, out);
+            let exact_request = ExactObjectRequest::for_attachment(ctx, request, wait)?;
+            return exact_output::print_dry_run(ctx, &exact_request, out);
         }
         if dry_run {
             let commands = attach::dry_run_attach(ctx, &request, wait)?;
@@ -192,8 +196,9 @@ impl AttachCommand {
         Ok(())
     }
 
-    /// Converts this command into a Compose hook request. With `--wait`, first waits for the
-    /// containers, so that the Compose project is not locked during the wait.
+    /// Converts this command into a request for a Compose hook: a command that netpipe runs for the
+    /// containers of a Compose project. With `--wait`, first waits for the containers, so that the
+    /// project is not locked during the wait.
     pub fn build_hook_request(
         &self,
         ctx: &Context,
@@ -220,14 +225,16 @@ impl AttachCommand {
         }))
     }
 
+    /// Prints each attachment that a Compose hook has made. With `--hold`, also starts renewing the
+    /// attachment's DHCP leases.
     pub fn print_hook_and_renew_leases(
         &self,
         ctx: &Context,
-        effects: &[AttachOrShapeOutcome],
+        hook_outcomes: &[AttachOrShapeOutcome],
         out: &ConsolePrinter,
     ) -> Result<()> {
-        for effect in effects {
-            if let AttachOrShapeOutcome::Attached(outcome) = effect {
+        for hook_outcome in hook_outcomes {
+            if let AttachOrShapeOutcome::Attached(outcome) = hook_outcome {
                 out.print_json(&AttachOutcomeView::from(&**outcome));
                 print_outcome(outcome, out);
                 start_dhcp_renewer_if_asked(ctx, outcome, self.hold, out)?;
@@ -250,6 +257,7 @@ impl AttachCommand {
             .map(|(option, _)| *option)
     }
 
+    /// Resolves the TARGET and LINK arguments, and builds the attach request.
     pub fn into_request(self, ctx: &Context) -> Result<AttachRequest> {
         let target_is_host_word = self.target == TargetArg::HostWord;
         // Only a container can be waited for, so with `--wait` even `host` names a container.
@@ -270,6 +278,8 @@ impl AttachCommand {
     }
 }
 
+/// With `--hold`, renews the attachment's leases in this process or in a background process.
+/// Without `--hold`, only warns if the leases will expire.
 fn start_dhcp_renewer_if_asked(
     ctx: &Context,
     outcome: &AttachOutcome,
@@ -278,6 +288,7 @@ fn start_dhcp_renewer_if_asked(
 ) -> Result<()> {
     match hold {
         Some(process_mode) => {
+            // Print the pending warnings now: a foreground renewer runs until the container stops.
             for warning in ctx.take_warnings() {
                 out.print_warning(&warning);
             }
@@ -293,12 +304,13 @@ fn start_dhcp_renewer_if_asked(
     }
 }
 
+/// Runs `attach --exact`, and prints the outcome and the settings that were corrected.
 fn apply_exact_attachment(
     ctx: &Context,
-    object: ExactObjectRequest,
+    exact_request: ExactObjectRequest,
     out: &ConsolePrinter,
 ) -> Result<AttachOutcome> {
-    let result = object.apply(ctx)?;
+    let result = exact_request.apply(ctx)?;
     let mut outcome = result.attachment.ok_or_else(|| {
         Error::conflict("another command has attached the container in the meantime")
             .with_hint("try again")
@@ -319,6 +331,7 @@ fn apply_exact_attachment(
     Ok(outcome)
 }
 
+/// Prints the warnings of an attach, and one line that says what happened to the attachment.
 pub fn print_outcome(outcome: &AttachOutcome, out: &ConsolePrinter) {
     let record = &outcome.record;
     let peer_text = record.peer.as_ref().map(|peer| {
@@ -340,6 +353,7 @@ pub fn print_outcome(outcome: &AttachOutcome, out: &ConsolePrinter) {
         AttachChangeKind::Unchanged => "unchanged",
     };
 
+    // Format the other parts of the line. A part that does not apply is empty.
     let target = &record.owner.target;
     let ifname = &record.owner.ifname;
     let link = record.link_label();
@@ -370,8 +384,9 @@ pub fn print_outcome(outcome: &AttachOutcome, out: &ConsolePrinter) {
     ));
 }
 
-/// Warns of repairs and of changes to access lists or services. A dry run prints no commands for
-/// these, so its empty output could be mistaken for "unchanged".
+/// Warns of the repairs, and the changes to access lists or services, that a real run would make. A
+/// dry run prints no commands for those changes, so its empty output could be mistaken for
+/// "unchanged".
 fn warn_of_changes_dry_run_omits(ctx: &Context, request: &AttachRequest) {
     let attachments =
         check::list_attachments_with_drift(ctx, &request.target, request.ifname.as_ref())

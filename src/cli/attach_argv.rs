@@ -9,13 +9,13 @@ use netpipe_console::GlobalOptions;
 use netpipe_context::OriginalAttachArgv;
 
 /// Returns this process's command line and the indices of its positional arguments. Returns `None`
-/// in the same cases as `scan_positional_args`, such as for a command other than `attach`.
+/// if the command is not `attach`, is not UTF-8, or may contain a password.
 pub fn find_positionals_in_process_argv() -> Option<OriginalAttachArgv> {
     scan_positional_args(&super::args_with_pipework_verb_from_argv0().collect::<Vec<_>>())
 }
 
-/// Finds the positional arguments in `argv`. Returns `None` if `argv` is not an attach command, is
-/// not UTF-8, or may contain a password (`--kv-user`).
+/// Finds the positional arguments in `argv`. Returns `None` if the first word after the program
+/// name is not `attach`, or if the arguments are not UTF-8 or may contain a password (`--kv-user`).
 pub fn scan_positional_args(argv: &[OsString]) -> Option<OriginalAttachArgv> {
     let args: Vec<String> = argv
         .get(1..)?
@@ -58,8 +58,8 @@ fn option_takes_next_arg(options: &Command, option: &str) -> bool {
         .get_arguments()
         .find(|arg| match option.strip_prefix('-') {
             Some(long) => arg.get_long() == Some(long),
-            // Only a lone letter can take the next argument. In `-ieth1` or `-vv`, the first letter
-            // is followed by its value or by more short options.
+            // Only a lone short option is taken to consume the next argument. In `-ieth1` or `-vv`,
+            // the first letter is followed by its value or by more short options.
             None => option.len() == 1 && arg.get_short() == option.chars().next(),
         });
     definition.is_some_and(|arg| arg.get_action().takes_values() && !arg.is_require_equals_set())

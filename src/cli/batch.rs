@@ -38,11 +38,11 @@ impl RunCommand for BatchAttachCommand {
             requests.push(request);
         }
 
-        let bar = out.progress_bar(requests.len(), "attaching");
+        let progress_bar = out.progress_bar(requests.len(), "attaching");
         let outcomes = batch::attach_all(ctx, &requests, |completed| {
-            bar.set_position(completed as u64);
+            progress_bar.set_position(completed as u64);
         });
-        bar.finish_and_clear();
+        progress_bar.finish_and_clear();
 
         let mut errors = Vec::new();
         let mut attached = Vec::new();

@@ -117,8 +117,8 @@ impl<'a> From<&'a ovs_bridge::OvsBridgeState> for BridgeView<'a> {
     }
 }
 
-/// Lists the Open vSwitch bridges. If Open vSwitch does not respond, warns and returns an empty
-/// list, so that the Linux bridges are still shown.
+/// Lists the Open vSwitch bridges. If they cannot be read, warns and returns an empty list, so that
+/// the Linux bridges are still shown.
 fn list_ovs_bridges(ctx: &Context) -> Vec<ovs_bridge::OvsBridgeState> {
     if !ctx.has_ovs() {
         return Vec::new();
@@ -181,6 +181,7 @@ impl RunCommand for BridgeCommand {
 }
 
 impl BridgeAddArgs {
+    /// Returns the requested bridge in the form of a topology file's entry.
     fn to_topology_item(&self, ctx: &Context) -> Result<BridgeItem> {
         let mut item = self.options.clone().into_bridge_item(&self.name)?;
         item.name = ctx.canonical_link_name(&item.name)?;
@@ -195,12 +196,12 @@ impl BridgeAddArgs {
         name: &IfName,
         out: &ConsolePrinter,
     ) -> Result<()> {
-        let object = ExactObjectRequest::for_bridge(ctx, item)?;
+        let exact_request = ExactObjectRequest::for_bridge(ctx, item)?;
         if self.dry_run {
-            return exact_output::print_dry_run(ctx, &object, out);
+            return exact_output::print_dry_run(ctx, &exact_request, out);
         }
 
-        let result = object.apply(ctx)?;
+        let result = exact_request.apply(ctx)?;
 
         let view = json!({ "name": name });
         exact_output::print_bridge_or_tunnel_outcome(&result, view, &format!("bridge {name}"), out);
@@ -306,7 +307,8 @@ struct OvsPortView<'a> {
     owner: String,
     /// The name of the tool that created the port. `None` if the tool is netpipe or unknown.
     tool: Option<&'static str>,
-    /// Whether the port's link no longer exists on the host, because its container has stopped.
+    /// Whether the port's link no longer exists on the host, for example because its container has
+    /// stopped.
     gone: bool,
     error: Option<&'a str>,
 }

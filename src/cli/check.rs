@@ -1,5 +1,8 @@
 //! The `netpipe check` command, which compares the host with its records and can repair the
 //! differences.
+//!
+//! Drift is a difference between an object and its record. A remedy says what would remove the
+//! drift, such as a repair or starting a container.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -100,7 +103,7 @@ impl RunCommand for CheckDriftCommand {
     }
 }
 
-/// How long `check` repeats itself while Docker is starting or stopping a container.
+/// The longest time for which `check` retries while Docker is starting or stopping a container.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(3);
 const SETTLE_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -109,7 +112,7 @@ fn is_repaired(outcome: &ObjectReconcileOutcome) -> bool {
 }
 
 /// Returns whether to repeat the check because a container is starting or stopping. The check is
-/// never repeated after a repair, because the second check would not report that repair.
+/// never repeated after a successful repair, because the second check would not report that repair.
 fn should_retry(outcomes: &[ObjectReconcileOutcome]) -> bool {
     let is_unsettled = outcomes
         .iter()
@@ -215,32 +218,33 @@ fn format_checked_object_kinds(outcomes: &[ObjectReconcileOutcome]) -> String {
 }
 
 impl CheckDriftCommand {
-    /// Checks or repairs `scope`, and repeats that while a container is starting or stopping.
+    /// Checks or repairs `scope`. While a container is starting or stopping and nothing has been
+    /// repaired, retries for at most `SETTLE_TIMEOUT`.
     fn check_until_containers_settle(
         &self,
         ctx: &Context,
         scope: ReconcileScope<'_>,
         out: &ConsolePrinter,
     ) -> Result<Vec<ObjectReconcileOutcome>> {
-        let bar = std::cell::OnceCell::new();
+        let progress_bar = std::cell::OnceCell::new();
         let progress = |position, total| {
-            let bar = bar.get_or_init(|| out.progress_bar(total, "checking"));
-            bar.set_position(position as u64);
+            let progress_bar = progress_bar.get_or_init(|| out.progress_bar(total, "checking"));
+            progress_bar.set_position(position as u64);
         };
         let check_ctx = ctx.for_origin(RequestOrigin::Check);
         let run_check =
             || netpipe_reconcile::check_or_repair_scope(&check_ctx, scope, self.repair, progress);
 
         let mut outcomes = run_check();
-        let deadline = ctx
+        let retry_timer = ctx
             .interrupt
             .retry_timer(SETTLE_TIMEOUT, SETTLE_RETRY_INTERVAL);
-        while outcomes.as_deref().is_ok_and(should_retry) && deadline.sleep_before_retry()? {
+        while outcomes.as_deref().is_ok_and(should_retry) && retry_timer.sleep_before_retry()? {
             outcomes = run_check();
         }
 
-        if let Some(bar) = bar.get() {
-            bar.finish_and_clear();
+        if let Some(progress_bar) = progress_bar.get() {
+            progress_bar.finish_and_clear();
         }
         outcomes
     }
@@ -265,14 +269,16 @@ impl CheckDriftCommand {
             }
         }
 
-        // Warn of problems outside this host's links, such as a closed firewall or another host
-        // that is down.
+        // Warn of the other problems that `netpipe status` shows, such as a closed firewall or
+        // another host that is down.
         if matches!(scope, ReconcileScope::All) {
             for message in HealthReport::collect_problem_messages(ctx) {
                 out.print_warning(&message);
             }
         }
 
+        // Warn of faulty exits. An exit is the address or link through which a tenant's outbound
+        // traffic must leave.
         if target.is_none() {
             let reports = diagnose::diagnose_exits_on_this_host(ctx, None).unwrap_or_default();
             for fault in reports.iter().flat_map(|report| &report.faults) {
@@ -281,6 +287,8 @@ impl CheckDriftCommand {
         }
     }
 
+    /// Warns of each drifted target that has NET_ADMIN: the target may have changed its network on
+    /// purpose, and a repair undoes that change.
     fn warn_of_net_admin_targets(
         &self,
         ctx: &Context,
@@ -328,6 +336,7 @@ impl CheckDriftCommand {
         row
     }
 
+    /// Fails if any object has drift that was not repaired. The error's hints name the remedies.
     fn require_no_drift(&self, outcomes: &[ObjectReconcileOutcome]) -> Result<()> {
         let has_drift = |outcome: &&ObjectReconcileOutcome| {
             !outcome.diff.lines.is_empty() && !is_repaired(outcome)

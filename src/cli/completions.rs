@@ -58,6 +58,7 @@ impl CompletionsCommand {
     }
 }
 
+/// Returns the completion script for the shell called `name`.
 pub(super) fn generate_script(name: &str) -> Result<String> {
     let shells = Shells::builtins();
     let shell = shells
@@ -65,6 +66,8 @@ pub(super) fn generate_script(name: &str) -> Result<String> {
         .ok_or_else(|| Error::usage("no such shell"))?;
 
     let mut script = Vec::new();
+    // The three names are the script's identifier, the command to complete, and the program that
+    // lists the candidates.
     shell
         .write_registration(
             COMPLETION_ENV_VAR,
@@ -119,7 +122,8 @@ fn build_completion_command() -> clap::Command {
 /// A function that lists the names of one kind of object on this host.
 type ListNamesFn = fn(&Context) -> Vec<String>;
 
-/// Adds completion of object names to the arguments of `command` and of its subcommands.
+/// Adds completion of object names to the arguments of `command` and of its subcommands. `parent`
+/// is the name of the parent command, or empty for the root.
 fn add_name_completers(command: clap::Command, parent: &str) -> clap::Command {
     let name = command.get_name().to_owned();
     let command = command.mut_args(|arg| add_name_completer(arg, &name, parent));
@@ -145,6 +149,9 @@ fn add_name_completer(arg: clap::Arg, command_name: &str, parent: &str) -> clap:
     }
 }
 
+/// Returns the function that lists the candidates for the argument whose clap ID is `argument`.
+/// `parent` is the command above the argument's command: `tunnel` for `tunnel del`, and `netpipe`
+/// for `trace`.
 fn name_lister_for_arg(parent: &str, argument: &str) -> Option<ListNamesFn> {
     Some(match (parent, argument) {
         (_, "target" | "targets") => completion::list_container_and_netns_names,
@@ -202,6 +209,8 @@ fn read_object_names_as_candidates(list_names: ListNamesFn) -> Vec<CompletionCan
         .collect()
 }
 
+/// Opens the store read-only and calls `list_names`. Returns no names if the store cannot be
+/// opened.
 fn read_candidate_names(list_names: ListNamesFn) -> Vec<String> {
     // Parse a dummy command line, so that the global options get their defaults from the
     // environment.

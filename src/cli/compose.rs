@@ -1,4 +1,5 @@
-//! The `netpipe compose` command, through which Docker Compose uses netpipe as a provider.
+//! The `netpipe compose` command, through which Docker Compose uses netpipe as a provider: a
+//! program that Compose calls to bring a service up or down, instead of running a container.
 
 use std::ffi::{OsStr, OsString};
 
@@ -104,8 +105,9 @@ define_json_view! {
     }
 }
 
-/// Returns the arguments for clap, and whether Compose is the caller. For a call from Compose,
-/// drops options with an empty value, which result from an empty variable in compose.yaml.
+/// Returns the arguments for clap, and whether they look like a call from Compose (`compose` with
+/// `up`, `down` or `stop`). For such a call, drops options with an empty value, except
+/// `--project…`. An empty variable in compose.yaml produces those options.
 pub fn strip_empty_provider_options(mut args: Vec<OsString>) -> (Vec<OsString>, bool) {
     let arg_at = |index: usize| args.get(index).and_then(|arg| arg.to_str());
     let is_verb = |arg: &OsString| ["up", "down", "stop"].iter().any(|verb| arg == verb);
@@ -215,6 +217,7 @@ fn require_project_name(project: Option<ComposeName>) -> Result<ComposeName> {
     })
 }
 
+/// Returns the commands that `down --dry-run` prints, or none if the service has no record.
 fn list_service_teardown_commands(
     ctx: &Context,
     project: &ComposeName,

@@ -1,4 +1,7 @@
 //! The `netpipe denied` command, which shows the traffic that access lists have denied.
+//!
+//! An access list is a container's or a network's `--in` or `--out` firewall rules. A gap is a part
+//! of the deny logs that could not be collected, such as the log of a host that did not respond.
 
 use clap::Args;
 use serde_json::{Value, json};
@@ -105,6 +108,8 @@ fn print_suggestions(deny_logs: &CollectedDenyLogs, target: Option<&Target>, out
     }
 }
 
+/// Returns the message for an empty result, which depends on whether the logs have gaps and whether
+/// any access list exists.
 fn format_nothing_denied(deny_logs: &CollectedDenyLogs, target: Option<&Target>) -> String {
     let target_text = target
         .map(|target| format!(" from or to {target}"))
@@ -209,7 +214,8 @@ fn service_name(suggestion: &AccessListSuggestion) -> &str {
         .unwrap_or(&suggestion.service)
 }
 
-/// Appends one service's labels. A suggestion that is a command is written as comments instead.
+/// Appends one service's labels. If the suggestion has a `netpipe` command to run, appends that
+/// command as a YAML comment instead.
 fn push_service_yaml(lines: &mut Vec<String>, suggestion: &AccessListSuggestion) {
     if let Some(command) = &suggestion.command {
         for line in std::iter::once(command).chain(&suggestion.notes) {
@@ -233,7 +239,7 @@ fn push_service_yaml(lines: &mut Vec<String>, suggestion: &AccessListSuggestion)
     }
 }
 
-/// Quotes a service name if YAML would not parse the bare name as a string.
+/// Quotes a service name, unless the name is a simple word that YAML certainly parses as a string.
 fn quote_yaml_key(name: &str) -> String {
     let yaml_keywords = ["y", "n", "yes", "no", "on", "off", "true", "false", "null"];
     let is_plain = name.starts_with(|c: char| c.is_ascii_alphabetic())

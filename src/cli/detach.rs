@@ -45,8 +45,11 @@ pub struct DetachCommand {
 
 /// The attachments that the arguments of `detach` select, or the reason why they select none.
 enum DetachScope {
+    /// A target and the selection of its interfaces.
     Interfaces(Target, InterfaceSelector),
+    /// A target that has no interface matching the IFNAME argument.
     NoInterface(Target),
+    /// An address or a host interface name that matches no attachment.
     NoTarget(AttachmentSearchTerm),
 }
 
@@ -83,6 +86,8 @@ impl DetachCommand {
         Ok(DetachScope::Interfaces(target, selector))
     }
 
+    /// Selects the attachment that has `name` as its address or host interface name. With `--all`,
+    /// selects all interfaces of that attachment's target. Returns `None` if nothing matches.
     fn select_by_name(
         &self,
         ctx: &Context,
@@ -106,6 +111,8 @@ impl RunCommand for DetachCommand {
     }
 
     fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
+        // In a Compose hook, TARGET may name a Compose service. Detach each container of that
+        // service.
         let containers = match &self.target {
             TargetOrSearchTerm::Target(TargetArg::Exact(target)) => {
                 ctx.compose_service_containers(target)

@@ -105,8 +105,8 @@ impl RunCommand for DhcpCommand {
                 } else {
                     RenewerProcessMode::Foreground
                 };
-                let owner = attachment.resolve_attachment_id(ctx)?;
-                run_or_spawn_lease_renewer(ctx, out, &owner, process_mode)
+                let attachment_id = attachment.resolve_attachment_id(ctx)?;
+                run_or_spawn_lease_renewer(ctx, out, &attachment_id, process_mode)
             }
             Self::Renew(attachment) => {
                 let record = dhcp::renew_leases(ctx, &attachment.resolve_attachment_id(ctx)?)?;
@@ -141,24 +141,27 @@ fn print_leased_addresses(record: &AttachmentRecord, verb: &str, out: &ConsolePr
     out.print_json_or_line(&AttachmentView::from(record), &line);
 }
 
+/// Keeps an attachment's leases renewed. In foreground mode, blocks until the renewal ends; in
+/// background mode, starts a renewer process and returns.
 pub fn run_or_spawn_lease_renewer(
     ctx: &Context,
     out: &ConsolePrinter,
-    owner: &AttachmentId,
+    attachment_id: &AttachmentId,
     process_mode: RenewerProcessMode,
 ) -> Result<()> {
-    let target = &owner.target;
-    let ifname = &owner.ifname;
+    let target = &attachment_id.target;
+    let ifname = &attachment_id.ifname;
 
     if process_mode == RenewerProcessMode::Background {
-        let pid = renewer_process::start_in_background(ctx, owner)?;
+        let pid = renewer_process::start_in_background(ctx, attachment_id)?;
         let view = json!({ "target": target.to_string(), "ifname": ifname, "holder": pid });
         let line = format!("holding: {target} {ifname} by process {pid}");
         out.print_json_or_line(&view, &line);
         return Ok(());
     }
 
-    let exit_reason = renewer_process::run_in_foreground(ctx, owner, &|text| out.print_line(text))?;
+    let exit_reason =
+        renewer_process::run_in_foreground(ctx, attachment_id, &|text| out.print_line(text))?;
     let view = json!({ "target": target.to_string(), "ifname": ifname, "end": exit_reason });
     let reason = match exit_reason {
         RenewerExitReason::Gone => "its target no longer exists",
@@ -203,7 +206,8 @@ fn print_leases(ctx: &Context, out: &ConsolePrinter, target: Option<&Target>) ->
             ]
         };
 
-        // The table also has a row for each requested kind that has no lease.
+        // Add a table row for each lease, and a row of dashes for each requested kind of lease that
+        // was not obtained.
         for kind in &record.leasing.requested_kinds {
             let mut leases = record.leasing.leases_of_kind(*kind).peekable();
             if leases.peek().is_none() {
@@ -212,6 +216,7 @@ fn print_leases(ctx: &Context, out: &ConsolePrinter, target: Option<&Target>) ->
             table_rows.extend(leases.map(|lease| format_row(*kind, Some(lease))));
         }
 
+        // The JSON output lists only actual leases.
         for lease in &record.leasing.leases {
             let seconds_left = lease.remaining_secs(now);
             views.push(LeaseView {

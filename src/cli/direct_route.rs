@@ -84,6 +84,7 @@ fn parse_container_subnet(text: &str) -> std::result::Result<IpNetwork, String> 
         ))
     };
 
+    // `RouteSpec` would accept options such as `,via=…` after the destination.
     if text.contains(',') {
         return reject("it is not an address with a prefix length");
     }

@@ -132,6 +132,8 @@ impl ListDnsRecordsCommand {
         Ok(())
     }
 
+    /// Returns the records in `table` that match the NAME argument (a name, an address or
+    /// `tasks.SERVICE`), or all records if NAME was omitted.
     fn find_matching_records<'n>(
         &self,
         tables: &NameTablesByTenant,
@@ -151,6 +153,8 @@ impl ListDnsRecordsCommand {
     }
 }
 
+/// Prints each of the host's listen addresses at which netpipe's DNS server responds. If none
+/// responds and no tenant is served either, prints the likely reason.
 fn probe_and_print_listen_addresses(
     ctx: &Context,
     out: &ConsolePrinter,

@@ -1,4 +1,7 @@
 //! The `netpipe host drain` command, which stops new service connections to a host's backends.
+//!
+//! A service is a load-balanced address, and its backends are the containers that receive its
+//! connections.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -76,8 +79,8 @@ impl DrainArgs {
         let mut timeout = self
             .timeout
             .map_or(DEFAULT_DRAIN_TIMEOUT, Duration::from_secs);
-        // With `--close`, wait at least `PROXY_GRACE_PERIOD`: a proxy that has not yet noticed
-        // the drain would reconnect.
+        // With `--close`, wait at least `PROXY_GRACE_PERIOD` before closing connections: a proxy
+        // that has not yet noticed the drain would reconnect.
         if self.close {
             timeout = timeout.max(PROXY_GRACE_PERIOD);
         }
@@ -88,8 +91,9 @@ impl DrainArgs {
         }
     }
 
-    /// Waits for the connections of a drained host to close, and fails if any remain. `changed`
-    /// says whether this command started the drain.
+    /// Waits for the connections of a drained host to end, and with `--close` closes those that are
+    /// left. Fails if any remain or they cannot be counted. `changed` says whether this command
+    /// changed the drain record.
     fn wait_and_report(
         &self,
         ctx: &Context,
@@ -105,24 +109,27 @@ impl DrainArgs {
             "the host stays drained; repeat the command to wait again, or end the drain: \
              {undo_command}"
         );
+        // Wait for the connections to end.
         let wait_options = self.wait_options();
         let mut remaining = wait_options
             .wait_until_drained(ctx, host, &impact.awaited)
             .map_err(|error| error.with_hint(&still_drained_hint))?;
-        let mut closed = 0;
+        let mut closed_count = 0;
         require_still_drained(ctx, host)?;
 
         if self.close && remaining.count() != Some(0) {
             let result = close_connections_on_drained_host(ctx, host, &impact.awaited);
-            (closed, remaining) = result.map_err(|error| error.with_hint(&still_drained_hint))?;
-            let plural = if closed == 1 { "" } else { "s" };
-            ConsolePrinter::print_notice(&format!("closed: {closed} connection{plural}"));
+            (closed_count, remaining) =
+                result.map_err(|error| error.with_hint(&still_drained_hint))?;
+            let plural = if closed_count == 1 { "" } else { "s" };
+            ConsolePrinter::print_notice(&format!("closed: {closed_count} connection{plural}"));
         }
 
         let mut view = drain_result_to_json(host, changed, impact, &remaining);
-        view["closed"] = closed.into();
+        view["closed"] = closed_count.into();
         out.print_json(&view);
 
+        // Fail unless the connections were counted and none is left.
         if remaining.count() != Some(0) {
             let seconds = wait_options.timeout.as_secs();
             let open_connections = remaining.describe();
@@ -221,7 +228,8 @@ fn require_still_drained(ctx: &Context, host: &str) -> Result<()> {
     }
 }
 
-/// Drains this host during a shutdown. Waits only for backends that another host can replace.
+/// Drains this host during a shutdown, and waits only for backends that another host can replace.
+/// Does nothing if there is no such backend, or if systemd is starting or running normally.
 fn drain_for_shutdown(
     ctx: &Context,
     out: &ConsolePrinter,
@@ -250,6 +258,7 @@ fn drain_for_shutdown(
         return print_unchanged("this host has no backend that another host can replace");
     }
 
+    // The boot ID limits the drain to this boot.
     let changed = drain::begin_host_drain(ctx, &ctx.host, Some(ctx.boot_id()?))?;
     let remaining = wait_options.wait_until_drained(ctx, &ctx.host, replaceable_backends)?;
     if remaining.count() != Some(0) {
@@ -267,8 +276,9 @@ fn drain_for_shutdown(
     Ok(())
 }
 
-/// Returns `false` if this host certainly has no service backends. Reads only the local copy of the
-/// records, so that a host without backends does not wait for a store that has already shut down.
+/// Returns `false` if the local copy of the records shows no service backends on this host. Reads
+/// only that copy, so that a host without backends does not wait for a store that has already shut
+/// down.
 fn host_may_have_backends(ctx: &Context) -> bool {
     let local_copy = ctx.records.open_local_copy();
     let backends = local_copy.and_then(|kv| {

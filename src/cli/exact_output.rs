@@ -1,4 +1,6 @@
 //! The output of `--exact`, which `attach`, `bridge add`, `network add` and `tunnel add` share.
+//! That option changes an existing object to match the command, and removes the settings that the
+//! command omits.
 
 use serde_json::{Value, json};
 
@@ -11,10 +13,10 @@ use netpipe_topology::apply::{ChangeAction, ExactApplyOutcome, ExactObjectReques
 /// remains a shell script.
 pub fn print_dry_run(
     ctx: &Context,
-    object: &ExactObjectRequest,
+    exact_request: &ExactObjectRequest,
     out: &ConsolePrinter,
 ) -> Result<()> {
-    let dry_run = object.dry_run(ctx)?;
+    let dry_run = exact_request.dry_run(ctx)?;
     if !dry_run.differences.is_empty() {
         out.print_line("# would correct these differences:");
     }

@@ -8,8 +8,8 @@ use clap::{Args, FromArgMatches, Subcommand};
 use super::{Cli, Command, pipework};
 use netpipe_console::GlobalOptions;
 
-/// Parses a command line by the fast path. Returns `None` for help requests and invalid usage,
-/// which need clap's full definition.
+/// Parses a command line by the fast path. Returns `None` if clap's full definition is needed: for
+/// help requests, invalid usage, subcommand aliases, and options before the subcommand.
 pub(crate) fn try_parse_args(args: &[OsString]) -> Option<Cli> {
     let args = args.get(1..)?;
     match args.first()?.to_str()? {
@@ -67,6 +67,7 @@ pub(crate) fn try_parse_args(args: &[OsString]) -> Option<Cli> {
     }
 }
 
+/// Parses a command whose arguments are a clap `Args` struct.
 fn parse_command_without_subcommands<A: Args>(
     args: &[OsString],
     command: fn(A) -> Command,
@@ -74,7 +75,7 @@ fn parse_command_without_subcommands<A: Args>(
     parse_with_single_subcommand(args, A::augment_args, command)
 }
 
-/// Parses a command that has nested subcommands, such as `bridge add`.
+/// Parses a command whose arguments are a clap `Subcommand` enum, such as `bridge add`.
 fn parse_command_with_subcommands<S: Subcommand>(
     args: &[OsString],
     command: fn(S) -> Command,
@@ -82,6 +83,8 @@ fn parse_command_with_subcommands<S: Subcommand>(
     parse_with_single_subcommand(args, S::augment_subcommands, command)
 }
 
+/// Parses `args`, which start at the subcommand's name; clap takes that name as the program name.
+/// `augment` adds the subcommand's arguments to the global options.
 fn parse_with_single_subcommand<T: FromArgMatches>(
     args: &[OsString],
     augment: fn(clap::Command) -> clap::Command,

@@ -37,17 +37,18 @@ impl RunCommand for GcCommand {
             dry_run::enable();
         }
 
-        let bar = out.progress_bar(usize::MAX, "collecting");
+        // The total is not known yet: the progress callback sets it.
+        let progress_bar = out.progress_bar(usize::MAX, "collecting");
         let mut outcome = netpipe_reconcile::prune_objects_and_remove_orphans(
             ctx,
             self.force,
             address_owner::gc_removed_container_addresses,
             |position, total| {
-                bar.set_length(total as u64);
-                bar.set_position(position as u64);
+                progress_bar.set_length(total as u64);
+                progress_bar.set_position(position as u64);
             },
         )?;
-        bar.finish_and_clear();
+        progress_bar.finish_and_clear();
 
         if !self.dry_run {
             let report = netpipe_topology::hooks::clean_up_removed_projects(ctx)?;

@@ -1,7 +1,7 @@
 //! Lays out the command line for help texts, usage lines and manual pages.
 //!
-//! Parsing uses the unmodified clap definition. The layout is applied only for display, because it
-//! must build every subcommand.
+//! Parsing uses the unmodified clap definition. The layout is applied only for display, because
+//! applying it builds every subcommand's definition, which is slow.
 
 use std::ffi::OsString;
 
@@ -14,7 +14,7 @@ const HELP_TEMPLATE: &str = "{about-with-newline}\n{usage-heading} {usage}\n\n\
                         {before-help}{all-args}{after-help}";
 
 /// The headings that group long lists of options. Each line has the form
-/// `subcommand: heading: options`. Unlisted options appear under "Options".
+/// `subcommand: heading: options`. An unlisted option keeps its heading, by default "Options".
 const OPTION_GROUP_HEADINGS: &str = "\
 attach: Addresses and routes: reserved network subnet gateway default-route metric route
 attach: Interface: ifname host-ifname mac mtu sysctl port-security no-port-security
@@ -47,8 +47,8 @@ fn find_option_heading(subcommand: &str, option: &str) -> Option<&'static str> {
     })
 }
 
-/// Applies the help layout: examples come first, long lists of options are grouped, and the shared
-/// store's options appear only on the top-level page.
+/// Applies the help layout: examples come first, and long lists of options are grouped. Of the
+/// shared store's options, a subcommand's page shows only `--kv`.
 pub fn with_help_layout(mut root: Command) -> Command {
     root.build();
     move_examples_before_options(root).mut_subcommands(with_grouped_options_examples_first)
@@ -76,7 +76,8 @@ fn with_grouped_options_examples_first(command: Command) -> Command {
     move_examples_before_options(command).mut_subcommands(with_grouped_options_examples_first)
 }
 
-/// Moves the examples of `after_long_help` to `before_long_help`.
+/// Moves the paragraphs that start with "Example" from the end of the long help to before the
+/// options.
 fn move_examples_before_options(command: Command) -> Command {
     let text = command
         .get_after_long_help()

@@ -66,6 +66,7 @@ pub fn log_if_ignorable_and_get_exit_code(
 
 impl OciHookCommand {
     pub fn run(self, global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
+        // With the hidden option, only edit the container's resolv.conf, as `json` describes.
         if let Some(json) = &self.listing {
             return oci_hook::run_deferred_resolv_conf_edit(json);
         }

@@ -1,4 +1,7 @@
 //! The `netpipe host` commands, which list, drain and remove hosts.
+//!
+//! A fabric is a set of hosts that netpipe has joined with tunnels and a shared store. A manager is
+//! a host of a fabric that keeps a copy of the store and admits hosts.
 
 use clap::Subcommand;
 use serde_json::{Value, json};
@@ -108,6 +111,8 @@ impl RunCommand for HostCommand {
     }
 }
 
+/// Runs `host del`: deletes another host's records and frees its addresses. In a fabric, also
+/// revokes the host.
 fn remove_host_and_its_records(
     ctx: &Context,
     out: &ConsolePrinter,
@@ -115,6 +120,7 @@ fn remove_host_and_its_records(
     dry_run: bool,
     force: bool,
 ) -> Result<()> {
+    // In a fabric, look up the host and the hosts that were removed earlier.
     let registry = ctx.registry()?;
     let mut fabric_host = None;
     let mut removed_hosts = RemovedHosts::default();
@@ -138,8 +144,8 @@ fn remove_host_and_its_records(
 
     let host_exists = !host_records.is_empty() || fabric_host.is_some();
     let was_removed_before = removed_hosts.0.values().any(|record| record.name == host);
-    // Repeating the command for a removed host finishes its removal. Any other unknown name is a
-    // mistake, and must not look like success.
+    // With `--force` in a fabric, reject an unknown name: a mistake must not look like success. The
+    // name of a removed host is accepted, because repeating the command finishes that removal.
     if allow_running && !host_exists && !was_removed_before {
         return Err(Error::not_found(format!(
             "the fabric has no host `{}`",
@@ -148,6 +154,7 @@ fn remove_host_and_its_records(
         .with_hint("see `netpipe fabric status`"));
     }
 
+    // Prepare the report, including the commands that remove the host from other hosts' tunnels.
     let fabric_address = fabric_host.as_ref().map(|(_, vtep)| vtep.address);
     let peer_removals = tunnel::format_peer_removals_for_other_hosts(ctx, host, fabric_address)?;
     let print_report = || {
@@ -200,9 +207,9 @@ fn remove_host_and_its_records(
     }
 }
 
-/// Handles a removed host that has the key of the fabric's CA: rotates the CA with `force`, and
-/// prints a warning without `force`. Returns the result of the rotation as JSON, or null if the CA
-/// was not rotated.
+/// If the removed host has the key of the fabric's CA, rotates the CA with `force`, or prints a
+/// warning without `force`. Returns the result of the rotation as JSON, or null if the CA was not
+/// rotated.
 #[cfg(feature = "cluster")]
 fn rotate_exposed_ca_if_forced(
     ctx: &Context,
@@ -277,7 +284,8 @@ fn print_removal_report(
     report
 }
 
-/// Prints the commands that remove the host from tunnels, and returns them as JSON.
+/// Prints the commands that remove the deleted host from the remaining hosts' tunnels, and returns
+/// the commands as JSON.
 fn print_tunnel_peer_del_commands(
     out: &ConsolePrinter,
     removals: &[PeerRemovalCommandLine],
@@ -312,6 +320,7 @@ fn print_hosts(ctx: &Context, out: &ConsolePrinter) -> Result<()> {
     });
     out.print_json(&views.collect::<Vec<_>>());
 
+    // Print the table. The STATE column appears only if some host is drained or unreachable.
     let has_states = !drained.is_empty() || !unreachable.is_empty();
     let format_state = |host: &String| {
         let mut labels = Vec::new();
@@ -330,7 +339,7 @@ fn print_hosts(ctx: &Context, out: &ConsolePrinter) -> Result<()> {
     };
 
     let rows = hosts.iter().map(|(host, agent)| {
-        let state = match agent {
+        let agent_state = match agent {
             Some(_) => out.colourize(StatusColour::Good, "running"),
             None => out.colourize(StatusColour::Warn, "none"),
         };
@@ -345,7 +354,7 @@ fn print_hosts(ctx: &Context, out: &ConsolePrinter) -> Result<()> {
             .map(|agent| agent.release.clone())
             .unwrap_or_default();
 
-        let mut row = vec![host.clone(), state, since, release];
+        let mut row = vec![host.clone(), agent_state, since, release];
         if has_states {
             row.push(format_state(host));
         }

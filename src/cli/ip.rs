@@ -68,11 +68,13 @@ define_json_view! {
         address: IpAddr = allocation.1,
         owner: Option<&'a AttachmentId> = allocation.2.owner.as_ref(),
         reserved: bool = allocation.2.is_reservation(),
+        /// Whether a container engine made the reservation.
         #[serde(skip)]
         is_engines: bool = allocation.2.is_engine_reservation(),
         #[serde(skip_serializing_if = "Option::is_none")]
         service: Option<&'a str> = allocation.2.service_name(),
         note: Option<&'a str> = allocation.2.note.as_deref(),
+        /// The host's own link, such as a bridge, that has the address.
         #[serde(skip_serializing_if = "Option::is_none")]
         holder: Option<&'a HostLinkId> = allocation.2.host_link.as_ref(),
     }
@@ -163,8 +165,8 @@ pub(super) fn find_address_owner(
 }
 
 pub(super) fn print_address_table(views: &[RegisteredAddressView<'_>], out: &ConsolePrinter) {
-    // The NOTE column may be hidden if it only names Docker containers and services, which OWNER
-    // shows too.
+    // A narrow terminal may hide the NOTE column if the notes only name Docker containers and
+    // services, because the OWNER column shows those too.
     let repeats_owner = |note: &str| {
         matches!(
             ReservationNote::from(note),

@@ -12,6 +12,8 @@ use netpipe_console::output::ConsolePrinter;
 use netpipe_context::Context;
 use netpipe_spec::Target;
 
+/// Defines a subcommand that runs `$command_prefix`, followed by the user's arguments, in a
+/// target's network namespace.
 macro_rules! define_passthrough_command {
     ($name:ident, $command_prefix:literal, $about:literal, $examples:literal) => {
         #[doc = $about]

@@ -1,4 +1,5 @@
-//! The `netpipe list` command, which prints a table of attachments.
+//! The `netpipe list` command, which prints a table of attachments: the network interfaces that
+//! netpipe has given to containers.
 
 use std::collections::BTreeSet;
 
@@ -58,6 +59,7 @@ fn attachment_to_json(
 
 const TABLE_HEADER: &str = "TARGET IFNAME LINK ADDRESSES NETWORK STATE KERNEL";
 
+/// A column's heading, and the function that formats its cell.
 type ColumnSpec = (&'static str, fn(&AttachmentRecord) -> String);
 
 /// The columns that appear only if some attachment has a value for them.
@@ -110,6 +112,8 @@ impl ListAttachmentsCommand {
         Ok(attachments)
     }
 
+    /// Returns the attachments that TARGET, `--tenant` and `--all-hosts` select. A TARGET that
+    /// names no container is tried as an alias.
     fn find_attachments(&self, ctx: &Context) -> Result<Vec<ListedAttachment>> {
         if let Some(name) = &self.tenant {
             tenant::require_local_overview(ctx, name)?;
@@ -204,7 +208,8 @@ impl RunCommand for ListAttachmentsCommand {
 }
 
 /// Returns the columns that a narrow terminal may hide, least useful first. STATE and KERNEL are
-/// included only if no row shows a fault in them.
+/// included only if no row shows a fault in them. TENANT is also included early if it only repeats
+/// NETWORK.
 fn hideable_columns(rows: &[AttachmentRow<'_>], host: &str) -> Vec<&'static str> {
     let all_records =
         |predicate: fn(&AttachmentRecord) -> bool| rows.iter().all(|(record, _)| predicate(record));
@@ -235,6 +240,8 @@ fn hideable_columns(rows: &[AttachmentRow<'_>], host: &str) -> Vec<&'static str>
         .collect()
 }
 
+/// Formats the cells of the fixed columns. `kernel` is the link's state, or `None` for an
+/// attachment on another host.
 fn format_attachment_row(
     record: &AttachmentRecord,
     kernel: Option<KernelLinkState>,

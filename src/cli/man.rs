@@ -76,15 +76,15 @@ fn write_all_pages(dir: &Path) -> Result<()> {
 /// Shows a page with man(1). Returns false if man is missing or fails.
 fn try_display_with_man(page: &str) -> bool {
     let mut man = process::Command::new("man");
-    let Ok(mut man) = man.args(["-l", "-"]).stdin(process::Stdio::piped()).spawn() else {
+    let Ok(mut man_process) = man.args(["-l", "-"]).stdin(process::Stdio::piped()).spawn() else {
         return false;
     };
 
-    if let Some(mut input) = man.stdin.take() {
+    if let Some(mut input) = man_process.stdin.take() {
         // Ignore write errors: the user may quit the pager before it has read the whole page.
         let _ = input.write_all(page.as_bytes());
     }
-    man.wait().is_ok_and(|status| status.success())
+    man_process.wait().is_ok_and(|status| status.success())
 }
 
 fn page_name(command: &Command) -> &str {
@@ -129,7 +129,8 @@ fn render_subcommand_redirect_pages(command: &Command, top: &Command) -> Vec<(St
     pages
 }
 
-/// Renders one manual page. The page has no date, so that the output is reproducible.
+/// Renders one manual page. `parents` has the page names of the command's ancestors, starting at
+/// `netpipe`. The page has no date, so that the output is reproducible.
 fn render_page(command: &Command, parents: &[&str]) -> Result<String> {
     let mut page = format!(
         ".ie \\n(.g .ds Aq \\(aq\n.el .ds Aq '\n\
@@ -140,6 +141,7 @@ fn render_page(command: &Command, parents: &[&str]) -> Result<String> {
 
     page.push_str(&render_clap_section(command, Page::render_name_section)?);
     page.push_str(&render_page_body(command)?);
+    // The top-level page only lists the commands. Any other page describes its subcommands in full.
     if parents.is_empty() {
         let subcommands = render_clap_section(command, Page::render_subcommands_section)?;
         page.push_str(&backquotes_to_bold(&subcommands));
@@ -186,6 +188,7 @@ fn append_subcommand_sections(command: &Command, page: &mut String) -> Result<()
 
 type RenderSectionFn = fn(&Page, &mut dyn std::io::Write) -> std::io::Result<()>;
 
+/// Renders one section of a page with clap_mangen, listing positional arguments under "Arguments".
 fn render_clap_section(command: &Command, render_section: RenderSectionFn) -> Result<String> {
     let with_headings = command.clone().mut_args(|arg| {
         if arg.is_positional() {
@@ -242,8 +245,9 @@ fn render_description(command: &Command) -> String {
     paragraphs.join("\n.PP\n") + "\n"
 }
 
-/// Converts a help footer to roff sections. A line that ends with a colon becomes a heading, and
-/// the lines below the heading keep their layout.
+/// Converts a help footer to roff, with one section for each paragraph. The paragraph's text up to
+/// a line-ending colon is the heading ("Notes" if there is no such colon), and the other lines keep
+/// their layout.
 fn help_footer_to_roff(text: &str) -> String {
     let mut page = String::new();
     for block in text.split("\n\n") {

@@ -1,5 +1,9 @@
-//! The command line. Each subcommand has one file with its arguments, its help text and its
-//! implementation.
+//! The command line. Most subcommands have one file with their arguments, help text and
+//! implementation. Start reading at `main`, then `Command::dispatch`.
+//!
+//! The store is the key-value database that holds netpipe's records. A sidecar is a netpipe
+//! container in a Docker Compose project, and a Compose hook is a netpipe command that Compose runs
+//! in the sidecar.
 
 mod agent;
 mod apply;
@@ -131,6 +135,8 @@ pub struct Cli {
 
 /// A subcommand that works with the records of this host.
 trait RunCommand: Sized {
+    /// The default result of `store_access`, for commands whose mode does not depend on their
+    /// arguments.
     const STORE_ACCESS: StoreAccessMode = StoreAccessMode::Claim;
 
     /// Returns the mode in which the store is opened for this command.
@@ -138,8 +144,10 @@ trait RunCommand: Sized {
         Self::STORE_ACCESS
     }
 
-    /// Returns the objects that this command adds to the host, so that a Compose hook can remove
-    /// them later. Returns `None` if the command adds nothing or its arguments are invalid.
+    /// Returns the host objects that this command requests, such as a bridge, a tunnel or a peer. A
+    /// Compose hook records the objects in order to remove them later; a command outside a hook
+    /// exempts them from that removal. Returns `None` if the command requests no such object or its
+    /// arguments are invalid.
     fn requested_objects(&self, _ctx: &Context) -> Option<HostObjectRequest> {
         None
     }
@@ -252,7 +260,11 @@ define_subcommands! {
 }
 
 impl Command {
+    /// Runs the subcommand. A subcommand that implements `RunCommand` runs as a Compose hook or
+    /// with a new `Context`.
     fn dispatch(self, global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
+        // Run the commands that need no `Context` or build their own. For the others, choose the
+        // signal handling.
         let interrupt = match self {
             Self::Wait(_) if sidecar::is_sidecar_entrypoint() => {
                 return sidecar::wait_for_hooks_then_prune(global, out);
@@ -271,7 +283,8 @@ impl Command {
             Self::Agent(command) => return command.run(global, out),
             Self::DnsServer(command) => return command.run(global),
             Self::Pipework(command) => return command.run(global, out),
-            // `kv` and `service` change only keys in the store, and handle signals themselves.
+            // `kv` and `service` work on the store instead of this host's links, and handle signals
+            // themselves.
             #[cfg(feature = "etcd")]
             Self::Kv(command) => return command.run(global, out, &service::TenantServicePrinter),
             #[cfg(feature = "etcd")]
@@ -346,6 +359,8 @@ fn args_with_pipework_verb_from_argv0() -> impl Iterator<Item = OsString> {
 /// Under this name, netpipe adds its hook to each new container, and then executes runc.
 const RUNC_WRAPPER_NAME: &str = "netpipe-runc";
 
+/// Runs netpipe in the role that the caller selects: shell completer, runc wrapper, CNI or netavark
+/// plugin, or ordinary command.
 pub fn main() -> ExitCode {
     nss::restrict_to_builtin_sources();
     let args: Vec<OsString> = args_with_pipework_verb_from_argv0().collect();
@@ -373,8 +388,8 @@ pub fn main() -> ExitCode {
     })
 }
 
-/// Handles a call as a CNI or netavark plugin and prints the reply. Returns `None` if the program
-/// was not called as a plugin.
+/// If a container engine called this program as a CNI or netavark plugin, handles the call and
+/// prints the reply. Otherwise returns `None`.
 fn run_if_cni_or_netavark_call(args: &[OsString]) -> Option<ExitCode> {
     let reply = netpipe_plugins::handle_plugin_call(args, &|text| {
         ConsolePrinter::new(false).print_warning(text);
@@ -425,6 +440,8 @@ fn report_parse_error(args: &[OsString], error: clap::Error, called_by_compose: 
     hook::log_if_ignorable_and_get_exit_code(args, &error, status)
 }
 
+/// Parses `args`, sets up logging and output, and calls `command`. Prints any error, and returns
+/// the process's exit code.
 fn parse_args_and_run(
     args: Vec<OsString>,
     command: impl FnOnce(Cli, &ConsolePrinter) -> Result<()>,
@@ -437,6 +454,7 @@ fn parse_args_and_run(
         return ExitCode::SUCCESS;
     }
 
+    // Try the fast parser first, which avoids building clap's definition of every subcommand.
     let parsed = match fast_parse::try_parse_args(&args) {
         Some(cli) => Ok(cli),
         None => Cli::try_parse_from(&args),

@@ -37,6 +37,7 @@ pub struct NetnsNameArg {
 define_json_view! {
     NetnsView of named_netns: NamedNetns {
         name: &'a str = &named_netns.name,
+        /// Whether the name refers to a namespace, rather than to a leftover file.
         namespace: bool = named_netns.is_valid,
         attachments: Vec<&'a str> =
             named_netns.attachments.iter().map(|record| record.owner.ifname.as_str()).collect(),

@@ -1,4 +1,8 @@
 //! The `netpipe network` commands, which create, list, show and remove networks.
+//!
+//! A tenant is an isolated group of networks with its own router. A tenant's exit is the address or
+//! link through which its outbound traffic leaves. A managed network is one whose gateway netpipe
+//! provides, for a tenant or with `--nat`.
 
 use clap::{Args, Subcommand};
 use serde_json::json;
@@ -155,8 +159,8 @@ impl RunCommand for NetworkCommand {
 }
 
 impl NetworkAddArgs {
-    /// Returns the network's tenant. Without `--tenant`, `--nat`, `--subnet` and `--bridge`, that is
-    /// a tenant with the network's name.
+    /// Returns the network's tenant. Without `--tenant`, `--nat` and `--subnet`, that is a tenant
+    /// with the network's name; `--bridge` is then an error.
     fn effective_tenant(&self) -> Result<Option<TenantName>> {
         if self.options.tenant.is_some() || self.options.nat || !self.options.subnets.is_empty() {
             return Ok(self.options.tenant.clone());
@@ -280,20 +284,21 @@ impl NetworkAddArgs {
     fn run(self, ctx: &Context, out: &ConsolePrinter) -> Result<()> {
         let mut request = self.options.clone().into_request()?;
         let auto_vlan = request.auto_vlan;
-        let requested = request.spec.clone();
+        let requested_spec = request.spec.clone();
         let mut differences = Vec::new();
 
-        // Apply the request: exactly, as an update of an existing network, or as a new network.
+        // Apply the request: with `--exact`, as an update of an existing network, or as a new
+        // network.
         let action = if self.exact {
             request.spec.tenant = self.effective_tenant()?;
             if self.no_exit {
                 network_defaults::reject_removing_shared_exit(ctx, &self.name, &request.spec)?;
             }
-            let object = ExactObjectRequest::for_network(ctx, self.name.clone(), request)?;
+            let exact_request = ExactObjectRequest::for_network(ctx, self.name.clone(), request)?;
             if self.dry_run {
-                return exact_output::print_dry_run(ctx, &object, out);
+                return exact_output::print_dry_run(ctx, &exact_request, out);
             }
-            let result = object.apply(ctx)?;
+            let result = exact_request.apply(ctx)?;
             differences = result.differences;
             result.action
         } else if let Some(is_updated) = self.update_existing_network(ctx, &request)? {
@@ -305,25 +310,31 @@ impl NetworkAddArgs {
         let created = action == Some(ChangeAction::Add);
         let updated = action == Some(ChangeAction::Change);
 
+        // Update the Docker network that mirrors this network.
         let spec = network::find(ctx, &self.name)?;
         if updated || spec.as_ref().is_some_and(NetworkSpec::is_managed) {
             mirrored_network::sync_changed_networks(ctx, std::slice::from_ref(&self.name));
         }
 
-        // A command that specifies only an access list or an exit is meant to keep the other
-        // settings, so do not warn about them.
-        let is_partial = self.requests_in_place_update(&requested)
+        // Warn of existing access lists and exits that the command omits and that were kept. Do not
+        // warn if the command specifies only settings that are updated in place: such a command is
+        // meant to keep the rest.
+        let is_partial = self.requests_in_place_update(&requested_spec)
             && !self.exact
-            && requested.eq_ignoring_access_and_exit(&NetworkSpec::default());
-        if let Some(stored) = &spec
+            && requested_spec.eq_ignoring_access_and_exit(&NetworkSpec::default());
+        if let Some(stored_spec) = &spec
             && !created
             && !is_partial
         {
             network_defaults::warn_of_kept_access_lists_and_exit(
-                ctx, &self.name, &requested, stored,
+                ctx,
+                &self.name,
+                &requested_spec,
+                stored_spec,
             )?;
         }
 
+        // Print the outcome, with the network's settings if netpipe may have chosen some of them.
         let verb = if created {
             "registered"
         } else if updated {
@@ -427,6 +438,7 @@ fn format_table_header(show_tenant_columns: bool) -> String {
     format!("NETWORK BRIDGE VLAN SUBNETS GATEWAYS RANGES EXCLUDED{extra_columns}")
 }
 
+/// Formats the OUTSIDE column: how the network's traffic reaches the outside.
 pub(super) fn format_nat_or_exit(spec: &NetworkSpec) -> String {
     match (spec.has_outbound_nat(), &spec.exit) {
         (true, Some(exit)) => format!("exit {exit}"),

@@ -1,4 +1,5 @@
-//! How records are shown in tables and as JSON. The JSON field names are a stable interface.
+//! How records are shown in tables and as JSON. A view is a struct that defines a value's `--json`
+//! output; its field names are a stable interface.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -65,11 +66,14 @@ define_json_view! {
         source_macs: &'a [Mac] = nic.map_or(&[], |nic| &nic.sources),
         #[serde(skip_serializing_if = "Option::is_none")]
         port_security: Option<bool> = record.port_security,
+        /// The name of the interface through which the host reaches a macvlan or ipvlan
+        /// (`--host-shim`).
         host_shim: Option<String> = host_shim_name(record),
         #[serde(skip_serializing_if = "Option::is_none")]
         peer: Option<VethPeerView<'a>> = record.peer.as_ref().map(VethPeerView::from),
         #[serde(skip_serializing_if = "Option::is_none")]
         pkey: Option<Pkey> = record.ipoib.pkey,
+        /// For a NIC that was moved into the target, the NIC's original state on the host.
         #[serde(skip_serializing_if = "Option::is_none")]
         home: Option<&'a OriginalNicState> = record.original_nic_state.as_deref(),
         host_ifname: Option<&'a str> = record.host_ifname.as_ref().map(|name| name.as_str()),
@@ -95,6 +99,7 @@ define_json_view! {
         inbound: Option<&'a InboundList> = record.inbound.as_ref(),
         #[serde(rename = "out", skip_serializing_if = "Option::is_none")]
         outbound: Option<&'a OutboundList> = record.outbound.as_ref(),
+        /// The kinds of lease that the attachment requests.
         asks: &'a [LeaseKind] = &record.leasing.requested_kinds,
         leases: &'a [AddressLease] = &record.leasing.leases,
         gateways: &'a [IpAddr] = &record.gateways,

@@ -1,4 +1,5 @@
-//! The `netpipe pipework` command, which accepts the command line of the shell script pipework.
+//! The `netpipe pipework` command, which accepts the command line of the shell script pipework. As
+//! in that script, the guest is the container to connect.
 
 use std::ffi::OsString;
 
@@ -71,7 +72,7 @@ pub struct PipeworkCompatCommand {
 
 impl PipeworkCompatCommand {
     /// Runs the pipework-compatible command. Failures exit with status 1, as in the pipework
-    /// script.
+    /// script, except after a signal or if a program cannot be run.
     pub fn run(self, global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
         self.parse_and_run(global, out)
             .map_err(|error| with_interface_conflict_hint(error).into_generic_failure())
@@ -177,18 +178,18 @@ fn attach_guest(
     Ok(())
 }
 
-/// Starts a background DHCP renewer unless the attachment has one. A renewer from an earlier attach
-/// is still running, unless its link was removed.
+/// Starts a background DHCP renewer unless the attachment has one. If the link was recreated, first
+/// waits for the old link's renewer to exit.
 fn ensure_renewer_is_running(ctx: &Context, outcome: &AttachOutcome) -> Result<()> {
-    let owner = &outcome.record.owner;
+    let attachment_id = &outcome.record.owner;
     let has_no_renewer = if outcome.may_have_stale_renewer() {
-        renewer_process::wait_for_exit(ctx, owner)?
+        renewer_process::wait_for_exit(ctx, attachment_id)?
     } else {
-        renewer_process::find_renewer_pid(ctx, owner).is_none()
+        renewer_process::find_renewer_pid(ctx, attachment_id).is_none()
     };
 
     if has_no_renewer {
-        renewer_process::start_in_background(ctx, owner)?;
+        renewer_process::start_in_background(ctx, attachment_id)?;
     }
     Ok(())
 }

@@ -46,6 +46,7 @@ impl RunCommand for PlanTopologyCommand {
     }
 }
 
+/// Prints one change with its reasons, and then its commands or the error that makes it impossible.
 fn print_planned_change(
     change: &ResourceChange,
     commands: &Result<Vec<String>>,
@@ -83,11 +84,11 @@ fn count_changes(plan: &apply::ApplyPlan, action: ChangeAction) -> usize {
 /// Prints a plan, and returns whether it has any changes. Fails if a change is impossible.
 pub fn print_plan(plan: &apply::ApplyPlan, out: &ConsolePrinter) -> Result<bool> {
     let views: Vec<_> = plan.changes.iter().map(change_to_json).collect();
-    let add = count_changes(plan, ChangeAction::Add);
-    let change = count_changes(plan, ChangeAction::Change);
-    let remove = count_changes(plan, ChangeAction::Remove);
+    let add_count = count_changes(plan, ChangeAction::Add);
+    let change_count = count_changes(plan, ChangeAction::Change);
+    let remove_count = count_changes(plan, ChangeAction::Remove);
     out.print_json(&json!({
-        "add": add, "change": change, "remove": remove,
+        "add": add_count, "change": change_count, "remove": remove_count,
         "unchanged": plan.unchanged, "changes": views, "kept": plan.prunable,
     }));
 
@@ -109,19 +110,19 @@ pub fn print_plan(plan: &apply::ApplyPlan, out: &ConsolePrinter) -> Result<bool>
         }
     }
     out.print_line(&format!(
-        "{add} to add, {change} to change, {remove} to remove, {} unchanged",
+        "{add_count} to add, {change_count} to change, {remove_count} to remove, {} unchanged",
         plan.unchanged
     ));
 
-    let impossible = plan
+    let impossible_count = plan
         .changes
         .iter()
         .filter(|(_, commands)| commands.is_err())
         .count();
-    match impossible {
+    match impossible_count {
         0 => Ok(!plan.changes.is_empty()),
         _ => Err(Error::failed(format!(
-            "{impossible} of {} changes are not possible",
+            "{impossible_count} of {} changes are not possible",
             plan.changes.len()
         ))),
     }

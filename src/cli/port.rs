@@ -90,6 +90,7 @@ define_json_view! {
             Some(_) => Some("netpipe"),
             None => port.is_attachment().then_some("attachment"),
         },
+        /// The addresses that `--take-address` moved from this port to the bridge.
         taken: Vec<IpNetwork> = addresses_moved_to_bridge(record.and_then(|record| record.moved.as_ref())),
     }
 }
@@ -113,6 +114,8 @@ impl BridgePortCommand {
         }
     }
 
+    /// Returns the port that `bridge port add` requests. Returns `None` for the other subcommands,
+    /// or if the names cannot be resolved.
     pub fn requested_port(&self, ctx: &Context) -> Option<HookHostObjectId> {
         let Self::Add(BridgePortAddArgs { place: names, .. }) = self else {
             return None;

@@ -1,5 +1,8 @@
-//! Prints the tenants' services for `netpipe service list` and `show`. The subcommands are defined
-//! in the crate `kv-cli`, because they also handle addresses announced in the store.
+//! Prints the tenants' services for `netpipe service list` and `show`. A service is a load-balanced
+//! name and address for containers, which are called its backends.
+//!
+//! The subcommands are defined in the crate `kv-cli`, because they also handle addresses announced
+//! in the store.
 
 use super::output_view::colourize_backend_state;
 use netpipe_base::Result;
@@ -48,6 +51,8 @@ impl TenantServiceLister for TenantServicePrinter {
     ) -> Result<()> {
         let mut services = AllServicesStatus::read(ctx)?;
         if let Err(error) = services.retain_named_service(name, tenant) {
+            // During an outage the service may only seem to be missing, so report the outage
+            // instead.
             if services.all.is_empty()
                 && let Some(outage) = ctx.records.outage_error()
             {

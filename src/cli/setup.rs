@@ -103,14 +103,16 @@ impl SetupCommand {
         let interrupt = Interrupt::install_handlers()?;
         let manages_units = paths.is_host && !self.no_start && !self.dry_run;
         // During an undo, this guard keeps the mirroring of networks to Docker suspended.
-        let mut _suspended = None;
+        let mut _mirroring_suspension = None;
 
+        // Plan the changes.
         let plan = if self.undo {
             let plan_undo = || SetupPlan::plan_undo(global, paths.clone(), interrupt.clone());
             if manages_units && systemd::is_init_system() {
                 // Ignore Docker's errors here: they must not prevent the undo, which reports the
                 // networks that remain.
-                _suspended = mirrored_network::suspend_and_remove_unused(&plan_undo()?.ctx).ok();
+                _mirroring_suspension =
+                    mirrored_network::suspend_and_remove_unused(&plan_undo()?.ctx).ok();
             }
             plan_undo()?
         } else {
@@ -131,6 +133,7 @@ impl SetupCommand {
         }
         let units = units?;
 
+        // Install or remove the manual pages and completions, and print everything that changed.
         let manual_files = if self.undo {
             Ok(ManPagesAndCompletions::default())
         } else {
@@ -211,6 +214,8 @@ impl SetupCommand {
         }
     }
 
+    /// If the setup moves this host's records to another store, reports the move and, except in a
+    /// dry run, updates the host's networks from the new store.
     fn converge_if_store_moved(&self, plan: &SetupPlan, out: &ConsolePrinter) {
         let Some(count) = plan.count_moving_records() else {
             return;
@@ -249,6 +254,7 @@ impl SetupCommand {
         };
         let uninstaller = Uninstaller::new(global, paths.clone())?;
 
+        // List what will be removed. The `true` makes the sync a dry run.
         let mut removals = uninstaller.describe_removals(&warn)?;
         let no_manual_files = || Ok(ManPagesAndCompletions::default());
         let planned_manual_steps =
@@ -269,6 +275,7 @@ impl SetupCommand {
             confirm_uninstall(out)?;
         }
 
+        // Remove everything, and print the steps that are left for the user.
         let steps = uninstaller.run(&Interrupt::install_handlers()?, &warn)?;
         sync_man_and_completion_files(no_manual_files(), &paths, false, out);
         let report = json!({ "done": removals, "would": [] });
@@ -309,7 +316,7 @@ impl SetupCommand {
     }
 }
 
-/// Asks the user to confirm the removal. Fails if the user declines or there is no terminal.
+/// Asks the user to confirm the uninstall. Fails if the user declines or there is no terminal.
 fn confirm_uninstall(out: &ConsolePrinter) -> Result<()> {
     if !out.is_interactive() {
         let message = "nothing was removed, because there is no terminal to ask for confirmation";
@@ -322,7 +329,8 @@ fn confirm_uninstall(out: &ConsolePrinter) -> Result<()> {
     Ok(())
 }
 
-/// Warns if the undo will unblock the engines' DNS servers in running containers.
+/// Warns if running containers have their engine's DNS server blocked, because the undo lifts that
+/// block.
 fn warn_if_engine_dns_returns(ctx: &Context, out: &ConsolePrinter) {
     let blocks = netpipe_host::dns::fallback::FallbackDnsBlockSymlinkDir::new(&ctx.state_dir);
     if !blocks.tracked_netns_cookies().is_empty() {
@@ -402,15 +410,16 @@ fn require_runc_wrapper_file_exists() -> Result<()> {
     )
 }
 
-/// Prints whether this host's container engine supports CDI devices. Prints nothing if no engine
-/// responds.
+/// Prints whether this host's container engine supports CDI (Container Device Interface) devices.
+/// Prints nothing if the engine cannot be queried.
 fn print_engine_cdi_support(ctx: &Context, out: &ConsolePrinter) {
     let engine = ctx.connect_engine();
-    let Ok(engine) = engine.and_then(|mut engine| engine.query_info(&ctx.interrupt)) else {
+    let Ok(engine_info) = engine.and_then(|mut engine_info| engine_info.query_info(&ctx.interrupt))
+    else {
         return;
     };
 
-    let (support, advice) = setup::describe_engine_cdi_support(&engine);
+    let (support, advice) = setup::describe_engine_cdi_support(&engine_info);
     out.print_line(&match advice {
         Some(advice) => format!("{support}: {advice}"),
         None => support,

@@ -117,6 +117,8 @@ impl ShapeCommand {
         Ok(Some(self.shape.validated()?))
     }
 
+    /// Converts this command into a request for a Compose hook. Returns `None` if the command has
+    /// no TARGET.
     pub fn build_hook_request(
         &self,
         resolve_target: impl Fn(&TargetArg) -> Result<HookTarget>,
@@ -170,14 +172,16 @@ fn print_outcome(outcome: &shape::ShapingOutcome, out: &ConsolePrinter) {
     out.print_json(&json);
 }
 
-pub fn print_compose_hook_outcomes(effects: &[AttachOrShapeOutcome], out: &ConsolePrinter) {
-    for effect in effects {
-        if let AttachOrShapeOutcome::Shaped(outcome) = effect {
+pub fn print_compose_hook_outcomes(hook_outcomes: &[AttachOrShapeOutcome], out: &ConsolePrinter) {
+    for hook_outcome in hook_outcomes {
+        if let AttachOrShapeOutcome::Shaped(outcome) = hook_outcome {
             print_outcome(outcome, out);
         }
     }
 }
 
+/// Prints one interface's recorded shaping, and any difference (drift) between that record and the
+/// kernel.
 fn print_interface_shaping(
     ctx: &Context,
     out: &ConsolePrinter,

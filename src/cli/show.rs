@@ -1,4 +1,5 @@
-//! The `netpipe show` command, which prints the details of attachments.
+//! The `netpipe show` command, which prints the details of attachments, and their drift: the
+//! differences between an attachment's record and the kernel.
 
 use clap::Args;
 
@@ -75,12 +76,14 @@ impl RunCommand for ShowAttachmentsCommand {
 }
 
 impl ShowAttachmentsCommand {
+    /// Returns the attachments that `target` refers to, each with its drift.
     fn find_by_target(&self, ctx: &Context, target: &Target) -> Result<Vec<AttachmentDrift>> {
         // First try the target as an alias, and then as another name that `netpipe ls` prints.
         let mut matches = ctx.find_attachments_by_alias(target)?;
         if !matches.is_empty() && ctx.resolve_target(target, None).is_ok() {
-            // The name belongs to a local container. Keep only the records that still await the
-            // container's name, which is recorded shortly after the start.
+            // The name belongs to a local container. Keep only this host's links that the engine is
+            // not yet known to have moved into a container: their records get the container's name
+            // shortly after the start.
             matches.retain(|record| record.owner.host == ctx.host && record.awaits_engine_move());
         }
 
@@ -100,8 +103,8 @@ impl ShowAttachmentsCommand {
         let mut records = ctx.list_target_interfaces(target)?;
         filter_by_ifname_else_other_fields(&mut records, name);
         match name.to_ifname() {
-            // Prefer `list_attachments_with_drift` for a single interface, because it also reports
-            // an unreadable record.
+            // If at most the named interface matches, use `list_attachments_with_drift`, because it
+            // also reports an unreadable record.
             Some(ifname) if records.iter().all(|record| record.owner.ifname == ifname) => {
                 check::list_attachments_with_drift(ctx, target, Some(&ifname))
             }
@@ -110,7 +113,7 @@ impl ShowAttachmentsCommand {
     }
 
     /// Filters `records` by the `IFNAME` argument, and compares this host's attachments among them
-    /// with the kernel.
+    /// with the kernel. Fails if no record is left; `subject` names the request in that error.
     fn check_selected_for_drift(
         &self,
         ctx: &Context,
@@ -263,6 +266,7 @@ fn print_access_list_fields(
     }
 }
 
+/// Prints all non-empty fields of an attachment, and then its drift. `host` is this host's name.
 fn print_attachment(
     attachment: &AttachmentDrift,
     lookup: &NetworkAclAndServiceStatusLookup,
@@ -278,6 +282,7 @@ fn print_attachment(
         }
     };
 
+    // Print the state and the link.
     if record.owner.host != host {
         print_field("host", escape_and_truncate(&record.owner.host));
     }
@@ -288,6 +293,7 @@ fn print_attachment(
     );
     print_host_link_fields(record, &print_field);
 
+    // Print the interface's addresses, routes and names.
     print_field("mac", record.mac.to_string());
     print_field("mtu", record.mtu.to_string());
     print_field("network", comma_list_or_dash(&record.network));
@@ -302,6 +308,7 @@ fn print_attachment(
         comma_list_or_dash(record.aliases.iter().chain(&record.service)),
     );
 
+    // Print the services that the attachment is a backend of.
     for service in record.services() {
         let addresses = comma_list_or_dash(&service.addresses);
         print_field("service", format!("{} {}", service.name, addresses));
@@ -317,6 +324,7 @@ fn print_attachment(
     print_field("sysctls", comma_list_or_dash(&record.sysctls));
     print_field("shape", comma_list_or_dash(record.shape));
     print_field("rules", comma_list_or_dash(&record.rules));
+    // "replaced" lists the target's original routes that the attachment displaced.
     let replaced = record
         .saved
         .routes

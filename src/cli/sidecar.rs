@@ -1,5 +1,8 @@
-//! Runs netpipe inside a Compose sidecar, where each command is a hook that declares part of the
-//! project's network.
+//! Runs netpipe inside a sidecar: a netpipe container in a Docker Compose project.
+//!
+//! Each hook is a netpipe command that Compose runs in the sidecar to declare a part of the
+//! project's network. netpipe records the hooks, so that it can restore their objects and later
+//! remove them.
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -34,6 +37,7 @@ pub fn is_compose_hook() -> bool {
     env_role_equals("hook")
 }
 
+/// Returns whether this process is the sidecar's main process, rather than one of its hooks.
 pub fn is_sidecar_entrypoint() -> bool {
     env_role_equals("main")
 }
@@ -100,8 +104,8 @@ pub fn enter_host_mount_namespace(options: &mut HostGlobalOptions) -> Result<()>
     Ok(())
 }
 
-/// Runs the sidecar's main process: waits for the last hook, and then removes the objects that no
-/// hook requested.
+/// Runs the sidecar's main process: waits for the last hook. Then, if this run defines the
+/// project's complete set of hooks, removes the objects that no hook requested.
 pub fn wait_for_hooks_then_prune(global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
     let ctx = global.build_context(StoreAccessMode::RESTORE, Interrupt::install_handlers()?)?;
     let Some(session) = OwnComposeSidecarContext::find_for_own_container(&ctx)? else {
@@ -141,6 +145,8 @@ pub fn with_compose_service_lookup_if_hook(
     Ok(ctx)
 }
 
+/// Returns a copy of `ctx` that resolves the project's Compose services as targets. The services
+/// are read through `read_ctx`.
 fn context_with_compose_services(
     session: &OwnComposeSidecarContext,
     read_ctx: &Context,
@@ -154,6 +160,8 @@ fn context_with_compose_services(
     Ok(ctx.with_compose_services(services))
 }
 
+/// Runs `command` in a Compose hook, and records the command if it attaches, shapes, or adds a host
+/// object.
 pub fn run_compose_hook(
     command: Command,
     global: &GlobalOptions,
@@ -177,14 +185,14 @@ pub fn run_compose_hook(
     let restore_ctx = context_with_compose_services(&session, &restore_ctx, &restore_ctx)?;
 
     let objects = command.requested_objects(&restore_ctx);
-    let request = if is_read_only {
+    let hook = if is_read_only {
         None
     } else {
         command_to_recordable_hook(&command, objects.as_ref(), &session, &restore_ctx)?
     };
 
-    let is_recorded = match &request {
-        Some(request) => session.is_hook_recorded(&restore_ctx, request)?,
+    let is_recorded = match &hook {
+        Some(hook) => session.is_hook_recorded(&restore_ctx, hook)?,
         None => false,
     };
     let ctx = if is_recorded {
@@ -193,26 +201,25 @@ pub fn run_compose_hook(
         context_with_compose_services(&session, &restore_ctx, &ctx)?
     };
 
-    run_and_print_warnings(ctx, out, |ctx| match (command, request, objects) {
-        (Command::Attach(attach), Some(request), _) => {
-            let outcomes = session.apply_and_record_link_hook(ctx, request)?;
+    run_and_print_warnings(ctx, out, |ctx| match (command, hook, objects) {
+        (Command::Attach(attach), Some(hook), _) => {
+            let outcomes = session.apply_and_record_link_hook(ctx, hook)?;
             attach.print_hook_and_renew_leases(ctx, &outcomes, out)
         }
-        (Command::Shape(_), Some(request), _) => {
-            let outcomes = session.apply_and_record_link_hook(ctx, request)?;
+        (Command::Shape(_), Some(hook), _) => {
+            let outcomes = session.apply_and_record_link_hook(ctx, hook)?;
             super::shape::print_compose_hook_outcomes(&outcomes, out);
             Ok(())
         }
-        (command, Some(request), Some(objects)) => {
-            session
-                .apply_and_record_object_hook(ctx, request, &objects, |ctx| command.run(ctx, out))
+        (command, Some(hook), Some(objects)) => {
+            session.apply_and_record_object_hook(ctx, hook, &objects, |ctx| command.run(ctx, out))
         }
         (command, ..) => run_unrecorded_command(command, &session, ctx, out),
     })
 }
 
-/// Runs a command that is not recorded as a hook. Then deletes the records of the hooks that the
-/// command has undone.
+/// Runs a command that is not recorded as a hook. If the command can remove objects, then deletes
+/// the records of the hooks that the command has undone.
 fn run_unrecorded_command(
     command: Command,
     session: &OwnComposeSidecarContext,
@@ -296,8 +303,9 @@ fn parse_innermost_subcommand(
     Ok((definition, matches))
 }
 
-/// Returns the arguments that the user passed on the command line, in a canonical spelling. Global
-/// options are omitted, because they may contain secrets.
+/// Returns the arguments of `definition` that the user passed on the command line, in a canonical
+/// spelling: long options, `--`, and then positional arguments. Global options are omitted, because
+/// they may contain secrets.
 fn clap_matches_to_canonical_argv(definition: &clap::Command, matches: &ArgMatches) -> Vec<String> {
     let mut options = Vec::new();
     let mut positionals = vec!["--".to_owned()];

@@ -103,6 +103,8 @@ fn print_new_warnings(ctx: &Context, printed_warnings: &mut HashSet<String>, out
     }
 }
 
+/// Prints the tables of the host, the images, the containers and their interfaces. `has_targets`
+/// says whether the user named targets; the container table is then printed even if it is empty.
 fn print_resource_usage(stats: &stats::StatsReport, has_targets: bool, out: &ConsolePrinter) {
     if let Some(host) = &stats.host {
         print_host_cpu_memory_disk_and_links(host, out);
@@ -150,7 +152,8 @@ fn print_resource_usage(stats: &stats::StatsReport, has_targets: bool, out: &Con
 /// The columns of the interface table that a narrow terminal may hide.
 const HIDEABLE_COLUMNS: &str = "ERRORS LINK VLAN DROPPED";
 
-/// Prints a blank line and a table, or nothing if there are no rows.
+/// Prints a blank line and a table, or nothing if there are no rows. `header` and `hideable` are
+/// column names separated by spaces.
 fn print_table_if_nonempty(
     out: &ConsolePrinter,
     header: &str,

@@ -141,6 +141,7 @@ fn format_host_row(
     ]
 }
 
+/// Returns the label and text of each summary line: store, backup, networks and services.
 fn format_store_and_network_summary(summary: &StatusSummary) -> Vec<(&'static str, String)> {
     let store = &summary.store;
     if !store.answers {

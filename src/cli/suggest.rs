@@ -1,4 +1,7 @@
 //! Suggests a corrected command line after a usage error.
+//!
+//! The positional arguments of `attach` are numbered: 0 is the target, 1 the link, and the
+//! addresses follow.
 
 use std::ffi::OsString;
 use std::net::IpAddr;
@@ -95,6 +98,7 @@ fn diagnose_several_containers(argv: &OriginalAttachArgv) -> Option<Diagnosis> {
         return None;
     }
 
+    // An empty replacement removes the argument.
     let line = argv.format_with_replacements(&[(1, third), (2, "")]);
     Some(Diagnosis {
         problem: format!(
@@ -152,6 +156,8 @@ fn diagnose_missing_equals(argv: &OriginalAttachArgv) -> Option<Diagnosis> {
     None
 }
 
+/// Returns hints for a command line with an unknown subcommand: Docker's `network connect`, an
+/// unknown help topic, or arguments in pipework's syntax. `args` excludes the program name.
 fn pipework_or_docker_syntax_hints(args: &[OsString]) -> Vec<String> {
     let texts: Vec<&str> = args
         .iter()

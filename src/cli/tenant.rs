@@ -1,4 +1,7 @@
 //! The `netpipe tenant` commands, which list, show, change and remove tenants.
+//!
+//! A tenant is an isolated group of networks with its own router. Its exit is the address or link
+//! through which its outbound traffic leaves.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -115,6 +118,8 @@ struct TenantAcrossHosts {
 }
 
 impl TenantAcrossHosts {
+    /// Adds the attachments on other hosts to each of `tenants`. Returns the tenants sorted by
+    /// name.
     fn read(ctx: &Context, tenants: Vec<tenant::LocalTenantOverview>) -> Result<Vec<Self>> {
         let mut by_name = BTreeMap::new();
         for local in tenants {
@@ -162,6 +167,7 @@ define_json_view! {
         router: &'a str = &tenant.router,
         /// The state of the tenant's router on this host: `up`, `missing` or `idle`.
         state: &'static str = router_state_label(tenant),
+        /// The link that connects the router to the host.
         uplink: Option<&'a IfName> = tenant.uplink.as_ref(),
         max_connections: u32 = tenant.max_connections,
         #[serde(skip_serializing_if = "Option::is_none")]
@@ -177,6 +183,7 @@ define_json_view! {
 define_json_view! {
     RemoteHostAttachmentsView of remote_host: RemoteHostAttachments {
         host: &'a str = &remote_host.name,
+        /// Whether the host's agent is running.
         agent: bool = remote_host.has_agent,
         attachments: Vec<AttachmentView<'a>> = remote_host.attachments.iter().map(AttachmentView::from).collect(),
         ports: Vec<&'a PortMapping> = remote_host.attachments.iter().flat_map(|record| &record.publish).collect(),

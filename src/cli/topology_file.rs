@@ -1,4 +1,5 @@
-//! Reads the topology file for `netpipe apply` and `netpipe plan`.
+//! Reads the topology file for `netpipe apply` and `netpipe plan`. The file describes networks,
+//! bridges, tunnels and attachments in YAML.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -66,8 +67,8 @@ impl TopologyApplyArgs {
         }
     }
 
-    /// Reads the topology file and resolves it for this host. Reports all mistakes in the file, not
-    /// only the first.
+    /// Reads the topology file and resolves it for this host. Reports all mistakes that parsing
+    /// finds or, if there are none, all that validation finds.
     pub fn load_topology(&self, ctx: &Context, out: &ConsolePrinter) -> Result<ResolvedTopology> {
         let parsed = Topology::parse(&self.read_file_text()?);
         let mut topology = parsed.map_err(|problems| self.report_problems(problems, out))?;
@@ -79,6 +80,8 @@ impl TopologyApplyArgs {
             .map_err(|problems| self.report_problems(problems, out))
     }
 
+    /// Returns a single problem as the error. If there are several, prints each and returns an
+    /// error that counts them.
     fn report_problems(&self, problems: FileProblems, out: &ConsolePrinter) -> Error {
         let file_name = self.file_display_name();
         let count = problems.count();

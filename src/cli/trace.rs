@@ -71,8 +71,8 @@ impl FromStr for DestinationArg {
     fn from_str(text: &str) -> Result<Self> {
         let without_port = text.parse::<TraceEndpointArg>();
 
-        // If the whole text is a valid endpoint, also split it only when it looks like
-        // `KIND:NAME:PORT`.
+        // Try to split off a port if the whole text is not a valid endpoint, or if the text looks
+        // like `KIND:NAME:PORT`.
         let has_target_prefix = text.matches(':').count() >= 2 && text.parse::<IpAddr>().is_err();
         let with_port = if without_port.is_err() || has_target_prefix {
             split_endpoint_and_port(text)
@@ -103,8 +103,8 @@ fn split_endpoint_and_port(text: &str) -> Option<(TraceEndpointArg, u16)> {
 }
 
 impl DestinationArg {
-    /// Picks one interpretation. If both are possible, the one without a port wins only if that
-    /// endpoint exists.
+    /// Picks one interpretation. If both are possible, the interpretation without a port wins only
+    /// if `exists` accepts its endpoint.
     fn into_endpoint_and_port(
         self,
         exists: impl Fn(&TraceEndpointArg) -> bool,
@@ -157,7 +157,9 @@ fn print_report(trace_result: &trace::TraceResult, port: Option<u16>, out: &Cons
     }
 
     // Name each result's host only if the results are from several hosts.
-    let port = port.map(|port| format!(" port {port}")).unwrap_or_default();
+    let port_text = port
+        .map(|port_text| format!(" port {port_text}"))
+        .unwrap_or_default();
     let results: Vec<_> = std::iter::once(trace_result)
         .chain(&trace_result.others)
         .collect();
@@ -168,7 +170,7 @@ fn print_report(trace_result: &trace::TraceResult, port: Option<u16>, out: &Cons
             _ => String::new(),
         };
         let endpoints = format!(
-            "{} to {} ({}{port}){host}",
+            "{} to {} ({}{port_text}){host}",
             result.from, result.to, result.address
         );
         print_trace_result(result, &endpoints, results.len() > 1, out);
@@ -196,12 +198,14 @@ fn print_report(trace_result: &trace::TraceResult, port: Option<u16>, out: &Cons
     }
 
     if results.len() > 1 {
-        let reached = results.iter().filter(|result| result.reached).count();
+        let reached_count = results.iter().filter(|result| result.reached).count();
         let total = results.len();
-        out.print_line(&format!("reached: {reached} of {total} addresses"));
+        out.print_line(&format!("reached: {reached_count} of {total} addresses"));
     }
 }
 
+/// Prints whether one address was reached, or where and why the packets stopped. `endpoints`
+/// describes the source and the destination.
 fn print_trace_result(
     result: &trace::TraceResult,
     endpoints: &str,

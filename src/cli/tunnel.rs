@@ -197,6 +197,8 @@ impl TunnelAddArgs {
             &[NetworkBridgeOrTunnelName::Tunnel(spec.name.clone())],
         )?;
 
+        // The kernel is not read again, so the view would call the tunnel `missing`. Override that
+        // state.
         let entry = TunnelListEntry {
             record: Some(added.record),
             kernel_tunnel: None,
@@ -212,12 +214,12 @@ impl TunnelAddArgs {
     /// Runs `tunnel add --exact`, which changes an existing tunnel to match `spec`.
     fn run_exact(&self, ctx: &Context, spec: TunnelSpec, out: &ConsolePrinter) -> Result<()> {
         let name = spec.name.clone();
-        let object = ExactObjectRequest::for_tunnel(ctx, spec)?;
+        let exact_request = ExactObjectRequest::for_tunnel(ctx, spec)?;
         if self.dry_run {
-            return exact_output::print_dry_run(ctx, &object, out);
+            return exact_output::print_dry_run(ctx, &exact_request, out);
         }
 
-        let result = object.apply(ctx)?;
+        let result = exact_request.apply(ctx)?;
 
         let entry = tunnel::require_recorded_or_foreign_tunnel(ctx, &name)?;
         let view = json!(TunnelView::from(&entry));
@@ -346,6 +348,8 @@ define_json_view! {
     }
 }
 
+/// Returns a listed tunnel's encapsulation settings: from its Open vSwitch port, else from its
+/// record, else from its kernel link.
 fn encap_params_of_list_entry(entry: &TunnelListEntry) -> &TunnelEncapParams {
     match (&entry.record, &entry.kernel_tunnel, &entry.ovs_port) {
         (.., Some(port)) => &port.encap,
@@ -355,6 +359,7 @@ fn encap_params_of_list_entry(entry: &TunnelListEntry) -> &TunnelEncapParams {
     }
 }
 
+/// The fallback for a list entry that has no record, no kernel link and no Open vSwitch port.
 const PLACEHOLDER_ENCAP: TunnelEncapParams =
     netpipe_sys::tunnel::empty_encap_params(TunnelKind::Gre);
 

@@ -155,6 +155,7 @@ fn change_port_vlans(
         pvid,
         untagged,
     };
+    // The last argument of `vlan::change_port_vlans` selects a dry run.
     if port.dry_run {
         return out.print_dry_run_commands(vlan::change_port_vlans(ctx, op, request, true));
     }

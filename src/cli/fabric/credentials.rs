@@ -1,4 +1,5 @@
-//! The `netpipe fabric token` and `netpipe fabric rotate-ca` commands.
+//! The `netpipe fabric token` and `netpipe fabric rotate-ca` commands. A token lets a host join the
+//! fabric, and the CA (certificate authority) signs the hosts' certificates.
 
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};

@@ -63,6 +63,8 @@ impl FabricAddArgs {
             transport: self.transport,
             interrupt: &Interrupt::install_handlers()?,
         };
+        // `run` fills the report as it goes, so that the hosts added before a failure are still
+        // printed.
         let mut report = FabricAddReport::default();
         let result = add.run(&mut report);
         if report.hosts.is_empty() {
@@ -147,10 +149,10 @@ impl FabricUpgradeArgs {
         }
         for UpgradedHost { host, from, action } in &hosts {
             let host = escape_and_truncate(host);
-            let from = escape_and_truncate(from);
+            let old_version = escape_and_truncate(from);
             out.print_line(&match action {
                 HostDeployOutcome::Unchanged => format!("unchanged: {host} already runs {VERSION}"),
-                _ => format!("upgraded: {host} from {from} to {VERSION}"),
+                _ => format!("upgraded: {host} from {old_version} to {VERSION}"),
             });
         }
         result

@@ -1,4 +1,8 @@
-//! The `netpipe fabric` commands, which create and manage a cluster of hosts.
+//! The `netpipe fabric` commands, which create and manage a fabric: a cluster of hosts that share a
+//! store and are joined by tunnels.
+//!
+//! The underlay is the network between the hosts. Enrolment means making this host part of a
+//! fabric, by creating, joining or restoring the fabric.
 
 pub(super) mod credentials;
 mod deploy;
@@ -31,12 +35,12 @@ use netpipe_tenants::drain::{self, DrainWaitOptions};
 
 const SECONDS_PER_DAY: u64 = 24 * 60 * 60;
 
-/// How many other hosts a newly joined host probes.
+/// The maximum number of other hosts that a newly joined host probes.
 const JOIN_PROBE_COUNT: usize = 16;
 /// How long a newly joined host waits for the probed hosts to learn of the join.
 const JOIN_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The maximum length of a join token that is read from standard input.
+/// The maximum number of bytes that are read from standard input as a join token.
 const MAX_TOKEN_BYTES: u64 = 4096;
 
 /// Manage a fabric: a cluster of hosts that share all tenant networks
@@ -289,7 +293,7 @@ impl FabricCommand {
     }
 }
 
-/// Runs `fabric init`, and prints the join command.
+/// Runs `fabric init`, and prints the outcome, normally with the command by which other hosts join.
 fn init_fabric(
     global: &GlobalOptions,
     out: &ConsolePrinter,
@@ -310,8 +314,8 @@ fn init_fabric(
         enrolment.is_new = true;
     }
 
-    // Create no token if the command only changes `--mtu`: `fabric status` suggests that command,
-    // and users paste its output into bug reports.
+    // Create no token for a text report on `init --mtu` in an existing fabric: `fabric status`
+    // suggests that command, and users paste its output into bug reports.
     let wants_token = enrolment.is_new || !changes_mtu || out.is_json();
     let token = if wants_token
         && let Ok(admin) = FabricAdminClient::open_for_command(&enrolment.ctx, "create a token")
@@ -503,6 +507,8 @@ fn read_join_token_from_arg_or_stdin(arg: &str) -> Result<JoinToken> {
     text.parse()
 }
 
+/// Probes other hosts after `init` or `join`, and prints the outcome and the next steps. `verb` is
+/// the status word for a new enrolment. With a `token`, also prints the join command.
 fn probe_and_print_join_result(
     out: &ConsolePrinter,
     enrolment: &EnrolmentOutcome,
@@ -525,6 +531,7 @@ fn probe_and_print_join_result(
         JOIN_PROBE_TIMEOUT,
     );
     let mut faults = probe_result.map(|status| status.faults).unwrap_or_default();
+    // Warn only of faults that are not attributed to this host.
     faults.retain(|fault| fault.host.as_ref() != Some(&membership.name));
 
     for warning in ctx.take_warnings() {
@@ -538,6 +545,7 @@ fn probe_and_print_join_result(
         ));
     }
 
+    // Print the outcome as JSON or as text.
     let faults = Vec::from_iter(faults.iter().map(Finding::to_brief_json));
     let transport = membership.fabric.transport;
     let mtu = membership.overlay_config().inner_mtu();

@@ -39,7 +39,8 @@ pub fn probe_and_print_fabric_status(global: &GlobalOptions, out: &ConsolePrinte
     }
 }
 
-/// Returns the fabric's part of a health report. The report's other problems become warnings.
+/// Returns the fabric's part of a health report. Other problems that are root causes are added as
+/// warnings.
 fn fabric_status_from_report(health: HealthReport, local_host: &str) -> Result<FabricStatus> {
     let mut other_problems = health.root_causes();
     let mut status = health.fabric.ok_or_else(not_in_fabric_error)??;
@@ -64,11 +65,11 @@ fn print_fabric_status(status: &FabricStatus, local_host: &str, out: &ConsolePri
         faults,
         ..
     } = status;
-    let port = port
+    let port_text = port
         .map(|port| format!(" at UDP port {port}"))
         .unwrap_or_default();
     out.print_line(&format!(
-        "fabric over {transport}{port}, MTU {mtu}; store: {store}"
+        "fabric over {transport}{port_text}, MTU {mtu}; store: {store}"
     ));
     let header = split_column_names("HOST ADDRESS ROLE AGENT SMALL FULL TCP RTT MTU");
     out.print_table(&header, hosts.iter().map(|host| format_host_row(out, host)));

@@ -1,7 +1,6 @@
 //! Assigns each network a colour, which is the same in every output format.
 
-/// Saturated colours that most people can tell apart: Okabe and Ito's palette, plus some
-/// intermediate colours.
+/// Colours that most people can tell apart, partly taken from Okabe and Ito's palette.
 const BASE_PALETTE: [&str; 10] = [
     "#0072b2", "#d55e00", "#009e73", "#aa4499", "#8a6d00", "#332288", "#117733", "#882255",
     "#0f8b8d", "#666666",
@@ -23,6 +22,8 @@ impl<'a> NetworkPalette<'a> {
         Self { networks }
     }
 
+    /// Returns a network's colour as `#rrggbb`. Returns grey for `None` or for a network that is
+    /// not in the list.
     pub fn colour_for(&self, network: Option<&str>) -> String {
         let position = self.networks.iter().position(|name| Some(*name) == network);
         let Some(index) = position else {

@@ -1,4 +1,5 @@
-//! The text and the size of a container's box in the drawing of a host.
+//! The text and the size of a container's box in the drawing of a host. The box shows the
+//! container's name, and a few rows of text for each interface.
 
 use std::collections::HashMap;
 
@@ -17,13 +18,16 @@ const TEXT_INDENT_PX: i32 = 10;
 const IFNAME_GAP_PX: i32 = 8;
 /// The height of a box without rows.
 const EMPTY_HEIGHT_PX: i32 = 28;
-/// The distances from the top of the box to the baselines of the name and of the first row.
+/// The distance from the top of the box to the baseline of the container's name.
 const NAME_BASELINE_PX: i32 = 17;
+/// The distance from the top of the box to the baseline of the first row.
 const FIRST_ROW_BASELINE_PX: i32 = 33;
 
 struct InterfaceTextRow {
+    /// The interface's name in its first row, and empty in its other rows.
     ifname: String,
     text: String,
+    /// Whether the text is secondary, and drawn in a lighter colour.
     faint: bool,
 }
 
@@ -45,7 +49,7 @@ impl InterfaceTextRow {
     }
 }
 
-/// An edge that ends at a container, and its place in the container's box.
+/// An edge of the graph that touches a container, and its place in the container's box.
 pub(super) struct EdgeRow<'g> {
     /// The index of the edge's first text row.
     pub(super) index: usize,
@@ -58,10 +62,12 @@ pub(super) struct ContainerBox<'g> {
     pub(super) node: &'g GraphNode,
     rows: Vec<InterfaceTextRow>,
     pub(super) edge_rows: Vec<EdgeRow<'g>>,
-    /// The ID of the node (such as a bridge) to which the container's first attachment leads.
+    /// The ID of the node (such as a bridge) to which the container's first connected attachment
+    /// leads.
     pub(super) parent_id: Option<&'g str>,
 }
 
+/// Returns a box for each container on `host`, sorted by name.
 pub(super) fn build_container_boxes<'g>(
     graph: &'g NetworkGraph,
     host: &'g str,
@@ -117,6 +123,8 @@ impl<'g> ContainerBox<'g> {
         EMPTY_HEIGHT_PX + ROW_HEIGHT_PX * i32::try_from(self.rows.len()).unwrap_or(0)
     }
 
+    /// Returns the distance from the box's left edge to the addresses, which follow the widest
+    /// interface name.
     fn address_column_offset(&self) -> i32 {
         let widths = self.rows.iter().map(|row| {
             FontStyle::Code
@@ -190,6 +198,7 @@ fn push_truncated_list(
     }
 }
 
+/// Returns the text labels of a box that is drawn in `area`, truncated to fit the box.
 pub(super) fn build_container_box_text_labels(
     container_box: &ContainerBox<'_>,
     area: Rect,

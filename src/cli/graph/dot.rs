@@ -17,6 +17,7 @@ pub fn render(graph: &NetworkGraph) -> String {
          fontname=\"sans-serif\", fontsize=11];\n  edge [fontname=\"sans-serif\", fontsize=9];\n",
     );
 
+    // Put each host's nodes into a cluster, and the nodes without a host outside all clusters.
     for (index, host) in nodes_of_kind(graph, NodeKind::Host).enumerate() {
         let name = quote_string(&host.name);
         let _ = writeln!(out, "  subgraph cluster_{index} {{\n    label={name};");
@@ -30,6 +31,7 @@ pub fn render(graph: &NetworkGraph) -> String {
         let _ = writeln!(out, "  {}", format_node(node, &palette));
     }
 
+    // Connect each child node, such as a VLAN, to its parent device.
     for node in &graph.nodes {
         if let Some(parent) = &node.parent {
             let id = quote_string(&node.id);
@@ -71,6 +73,7 @@ fn format_style_for_state(colour: &str, state: GraphElementState) -> String {
     }
 }
 
+/// Formats an edge. An edge that leads nowhere ends at a point node, whose ID `index` makes unique.
 fn format_edge(
     index: usize,
     edge: &GraphEdge,
@@ -96,8 +99,8 @@ fn format_edge(
     }
 }
 
-/// Quotes text for Graphviz. Backslashes are escaped because they start label escapes, and control
-/// characters are dropped because a NUL ends the file.
+/// Quotes text for Graphviz. Backslashes are escaped because they start label escapes. Control
+/// characters other than a newline are dropped, because a NUL would end the file.
 pub(super) fn quote_string(text: &str) -> String {
     let mut out = String::from("\"");
     for character in text.chars() {

@@ -1,7 +1,11 @@
-//! Lays out one host in three columns: containers; their parent devices (bridges and NICs with
-//! their VLANs, routers with their networks); and, at the inner edge, tunnels, uplinks, services
-//! and NICs that are bridge ports. The inner edge is on the right; hosts in the right-hand column
-//! are mirrored afterwards.
+//! Lays out the drawing of one host in three columns: containers, parent devices, and ports.
+//!
+//! A parent device is a bridge, a NIC or a tenant's router. A segment is a box inside a parent
+//! device: a VLAN, a router's network, or the device's untagged traffic. A port is a tunnel, an
+//! uplink, a service, or a NIC without segments.
+//!
+//! The ports are at the inner edge, which faces the other hosts. That edge is on the right; hosts
+//! in the right-hand column of the image are mirrored afterwards.
 
 use std::collections::HashMap;
 
@@ -54,7 +58,8 @@ impl Column {
 
 pub struct HostDrawing {
     pub diagram: Diagram,
-    /// The point at which a tunnel line meets the host's drawing, keyed by the node ID of the port.
+    /// The point at which a tunnel's line meets the host's drawing, keyed by the node ID of the
+    /// port.
     pub tunnel_anchors: HashMap<String, (i32, i32)>,
 }
 
@@ -70,6 +75,7 @@ struct HostDrawingBuilder<'g> {
     tunnel_anchors: HashMap<String, (i32, i32)>,
 }
 
+/// Draws the host called `name`, with its top left corner at the origin.
 pub fn draw_host<'g>(
     graph: &'g NetworkGraph,
     palette: &'g NetworkPalette<'g>,
@@ -104,8 +110,8 @@ pub fn draw_host<'g>(
         height,
     );
 
-    // Move each tunnel anchor to the host's inner edge, so that no tunnel line crosses the host's
-    // boxes.
+    // Move each tunnel anchor to the right edge of the port column, so that no tunnel line crosses
+    // the host's boxes.
     for (x, _) in builder.tunnel_anchors.values_mut() {
         *x = (*x).max(ports_end);
     }
@@ -174,7 +180,8 @@ pub fn mirror_horizontally(host: &mut HostDrawing) {
     }
 }
 
-/// Returns the point on a box's left edge at which a line from height `y` ends.
+/// Returns the point on a box's left edge that is nearest to the vertical position `y`, keeping
+/// clear of the corners.
 fn left_edge_anchor(target_area: &Rect, y: i32) -> (i32, i32) {
     let min_y = target_area.y + 8;
     let max_y = target_area.bottom() - 8;
@@ -218,18 +225,18 @@ impl<'g> HostDrawingBuilder<'g> {
         let mut y = HEADER_HEIGHT_PX;
         for parent in parents {
             let top = y;
-            let block_index = self.diagram.boxes.len();
+            let parent_box_index = self.diagram.boxes.len();
             y += PARENT_HEADER_HEIGHT_PX;
             for segment in &parent.segments {
                 let attached = containers
                     .iter()
                     .filter(|container| container.parent_id == Some(segment.id.as_str()));
-                let end = self.draw_container_column(attached, container_column, y);
+                let containers_bottom = self.draw_container_column(attached, container_column, y);
                 let area = Rect::new(
                     parent_column.x + SEGMENT_INSET_PX,
                     y,
                     parent_column.width - 2 * SEGMENT_INSET_PX,
-                    (end - y).max(MIN_SEGMENT_HEIGHT_PX),
+                    (containers_bottom - y).max(MIN_SEGMENT_HEIGHT_PX),
                 );
                 self.draw_segment_box(parent, segment, area);
                 y = area.bottom() + BOX_GAP_PX;
@@ -246,17 +253,22 @@ impl<'g> HostDrawingBuilder<'g> {
             let diagram_box = self.lay_out_parent_box(parent.node, area);
             // Insert the parent's box before the boxes of its segments, so that the parent is drawn
             // behind the segments.
-            self.diagram.boxes.insert(block_index, diagram_box);
+            self.diagram.boxes.insert(parent_box_index, diagram_box);
             y = area.bottom() + PARENT_GAP_PX;
         }
 
+        // Draw the containers that are attached to none of the drawn segments.
         let segments = || parents.iter().flat_map(|parent| &parent.segments);
         let is_drawn = |id: &str| segments().any(|segment| segment.id == id);
         let unattached = containers
             .iter()
             .filter(|container| !container.parent_id.is_some_and(is_drawn));
-        let end = self.draw_container_column(unattached, container_column, y);
-        if end > y { end } else { y - PARENT_GAP_PX }
+        let containers_bottom = self.draw_container_column(unattached, container_column, y);
+        if containers_bottom > y {
+            containers_bottom
+        } else {
+            y - PARENT_GAP_PX
+        }
     }
 
     /// Draws containers one below the other, and returns the y coordinate of the bottom.
@@ -278,6 +290,8 @@ impl<'g> HostDrawingBuilder<'g> {
         if y > top { y - BOX_GAP_PX } else { top }
     }
 
+    /// Draws a line from each interface to the box that it is attached to, and an arc for each veth
+    /// pair. `left` is the x coordinate of the container column.
     fn draw_attachment_lines(&mut self, containers: &[ContainerBox<'g>], left: i32) {
         let mut veth_count = 0;
         for row in containers.iter().flat_map(|container| &container.edge_rows) {
@@ -340,8 +354,8 @@ impl<'g> HostDrawingBuilder<'g> {
         });
     }
 
-    /// Draws an arc from each network of a router to the network's VLAN, on the side away from the
-    /// containers.
+    /// Draws an arc from each router network that is on a VLAN to that VLAN's box, on the side away
+    /// from the containers.
     fn draw_router_vlan_links(&mut self) {
         for edge in edges_of_kind(self.graph, EdgeKind::RouterVlanLink) {
             let right_anchor = |id: &str| {
@@ -388,6 +402,7 @@ impl<'g> HostDrawingBuilder<'g> {
         self.diagram.boxes.insert(0, diagram_box);
     }
 
+    /// Draws a segment's box with one or two lines of text, centred vertically.
     fn draw_segment_box(
         &mut self,
         parent: &ParentDeviceBox<'g>,
@@ -457,9 +472,9 @@ impl<'g> HostDrawingBuilder<'g> {
         }
     }
 
-    /// Draws the column of tunnels, uplinks, services and NICs that are bridge ports. Each is
-    /// placed at the height of the box that it connects to, if there is room. Returns the column's
-    /// right and bottom coordinates.
+    /// Draws the column of tunnels, uplinks, services and NICs without segments. Each is placed at
+    /// the height of the box that it connects to, if there is room. Returns the column's right and
+    /// bottom coordinates.
     fn draw_port_column(&mut self, host: &'g str, parents_right: i32) -> (i32, i32) {
         let ports = self.list_ports_top_to_bottom(host);
         let Some(widest) = ports.iter().map(|(_, node)| port_box_width(node)).max() else {
@@ -527,6 +542,7 @@ impl<'g> HostDrawingBuilder<'g> {
         }
     }
 
+    /// Draws a port's box, and the lines from the boxes that the port connects to.
     fn draw_port_box(&mut self, node: &'g GraphNode, area: Rect) {
         let colour = self.palette.colour_for(node.network.as_deref());
         for edge in edges_of_kind(self.graph, EdgeKind::Port).filter(|edge| edge.from == node.id) {
@@ -616,6 +632,8 @@ struct ParentDeviceBox<'g> {
     segments: Vec<&'g GraphNode>,
 }
 
+/// Returns the parent devices of `host` with their segments: bridges first, then routers, then
+/// NICs.
 fn collect_bridges_routers_and_nics<'g>(
     graph: &'g NetworkGraph,
     host: &'g str,
@@ -642,7 +660,8 @@ fn collect_bridges_routers_and_nics<'g>(
                 segments.push(node);
             }
             segments.extend(child_segments);
-            // A NIC without segments is only a bridge port, and is drawn in the port column.
+            // Keep a router or a NIC only if it has segments. A NIC without segments is drawn in
+            // the port column instead.
             if kind == NodeKind::Bridge || !segments.is_empty() {
                 parents.push(ParentDeviceBox { node, segments });
             }
@@ -651,9 +670,9 @@ fn collect_bridges_routers_and_nics<'g>(
     parents
 }
 
-/// Returns the two text lines of a segment's box. For a VLAN, these are its label and its network;
-/// the network is omitted if it has the parent's name. For a router's network, these are its name
-/// and its description.
+/// Returns the two text lines of a segment's box. For a router's network, these are its name and
+/// its description. For any other segment, these are a label such as "VLAN 10" or "untagged", and
+/// the network, which is omitted if it has the parent's name.
 fn format_vlan_or_network_labels(
     parent: &ParentDeviceBox<'_>,
     segment: &GraphNode,
@@ -719,6 +738,7 @@ fn format_kind_and_first_address(node: &GraphNode) -> String {
     }
 }
 
+/// Returns the subtitle of a port's box.
 fn format_port_address_and_kind(node: &GraphNode) -> String {
     let about = node_kind_label(node);
     if let Some(first) = node.addresses.first() {

@@ -1,5 +1,8 @@
-//! Lays out the whole diagram: hosts in two columns whose inner edges face each other, tunnels in
-//! the lane between the columns, and the title and legend at the top.
+//! Lays out the whole diagram: hosts in two columns that face each other, tunnels in the lane
+//! between the columns, and the title and legend at the top.
+//!
+//! A peer is a tunnel's remote endpoint that is not drawn as a host. An anchor is the point at
+//! which a tunnel's line meets a host.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -52,6 +55,7 @@ pub fn lay_out_hosts_and_tunnels(graph: &NetworkGraph, palette: &NetworkPalette<
     let right_width = column_width(1);
     let width = (left_width + lane_width + right_width + 2 * MARGIN_PX).max(MIN_DIAGRAM_WIDTH_PX);
 
+    // Place the hosts below the legend, two in each row, and collect their anchors.
     let mut diagram = draw_title_and_legend(graph, palette, width);
     let mut y = diagram.height;
     let mut anchors = HashMap::new();
@@ -86,6 +90,7 @@ pub fn lay_out_hosts_and_tunnels(graph: &NetworkGraph, palette: &NetworkPalette<
         }
     }
 
+    // Draw the tunnels and the peers in the lane, and size the diagram to fit everything.
     let has_half_filled_row = row_height > 0;
     let bottom = if has_half_filled_row {
         y + row_height
@@ -108,6 +113,7 @@ pub fn lay_out_hosts_and_tunnels(graph: &NetworkGraph, palette: &NetworkPalette<
     diagram
 }
 
+/// Returns the width of the lane between the host columns, which must fit the widest peer's box.
 fn tunnel_lane_width(graph: &NetworkGraph, host_count: usize, peers: &[&GraphNode]) -> i32 {
     let widest = peers.iter().map(|peer| peer_box_width(peer)).max();
     let has_tunnels = graph.edges.iter().any(|edge| edge.kind == EdgeKind::Tunnel);
@@ -140,8 +146,8 @@ struct TunnelAnchor {
 /// The anchor of each tunnel, by node ID.
 type TunnelAnchorPoints = HashMap<String, TunnelAnchor>;
 
-/// Draws the tunnel lines and the boxes of remote endpoints. Returns the y coordinate of the
-/// bottom.
+/// Draws the tunnel lines and the peers' boxes. Returns the y coordinate below the last peer's box,
+/// or the diagram's current height if there is no peer.
 fn draw_tunnels_and_peers<'g>(
     graph: &'g NetworkGraph,
     palette: &NetworkPalette<'_>,
@@ -156,18 +162,19 @@ fn draw_tunnels_and_peers<'g>(
     let mut sorted_peers: Vec<(i32, &GraphNode)> = peers.iter().map(with_preferred_y).collect();
     sorted_peers.sort_by(compare_by_y_then_name);
 
+    // Stack the peers' boxes in the lane, each as near to its tunnels as the boxes above allow.
     let mut peer_areas: BTreeMap<&str, Rect> = BTreeMap::new();
     let mut y = diagram.height;
     for (preferred_y, peer) in sorted_peers {
-        let w = peer_box_width(peer);
+        let box_width = peer_box_width(peer);
         let has_one_column = anchors.values().all(|anchor| anchor.opens_right);
         let indent = if has_one_column {
-            lane_width - w
+            lane_width - box_width
         } else {
-            (lane_width - w) / 2
+            (lane_width - box_width) / 2
         };
         let top = y.max(preferred_y - PEER_HEIGHT_PX / 2);
-        let area = Rect::new(lane_x + indent, top, w, PEER_HEIGHT_PX);
+        let area = Rect::new(lane_x + indent, top, box_width, PEER_HEIGHT_PX);
         y = area.bottom() + PEER_GAP_PX;
         peer_areas.insert(&peer.id, area);
     }
@@ -222,6 +229,8 @@ fn build_peer_box(peer: &GraphNode, area: Rect, palette: &NetworkPalette<'_>) ->
     }
 }
 
+/// Builds a tunnel's line to another host's tunnel or to a peer's box. Returns `None` if either end
+/// is not drawn.
 fn build_tunnel_line(
     graph: &NetworkGraph,
     palette: &NetworkPalette<'_>,
@@ -232,7 +241,7 @@ fn build_tunnel_line(
     let TunnelAnchor { x, y, opens_right } = *anchors.get(&edge.from)?;
     let curve_for = |opens_right: bool| if opens_right { 60 } else { -60 };
     let to = edge.to.as_deref()?;
-    let (to, end_curve) = match (anchors.get(to), peer_areas.get(to)) {
+    let (end_point, end_curve) = match (anchors.get(to), peer_areas.get(to)) {
         (Some(end), _) => ((end.x, end.y), curve_for(end.opens_right)),
         (None, Some(area)) if opens_right => ((area.x, area.center_y()), -30),
         (None, Some(area)) => ((area.right(), area.center_y()), 30),
@@ -242,19 +251,19 @@ fn build_tunnel_line(
     let node = graph.find_node(&edge.from)?;
     let about = node.about.as_deref().unwrap_or_default();
     let remote = edge.to.as_deref().and_then(|to| graph.find_node(to));
-    let remote = remote.map_or("", |remote| remote.name.as_str());
+    let remote_name = remote.map_or("", |remote_name| remote_name.name.as_str());
     Some(ConnectorLine {
         from: (x, y),
-        to,
+        to: end_point,
         curve: (curve_for(opens_right), end_curve),
         thick: true,
         colour: palette.colour_for(node.network.as_deref()),
         state: edge.state,
-        tooltip: format!("{about}\n{} to {remote}", node.name),
+        tooltip: format!("{about}\n{} to {remote_name}", node.name),
     })
 }
 
-fn format_object_counts(graph: &NetworkGraph, networks: usize) -> String {
+fn format_object_counts(graph: &NetworkGraph, network_count: usize) -> String {
     if graph.nodes.is_empty() {
         return "nothing is recorded".to_owned();
     }
@@ -264,7 +273,7 @@ fn format_object_counts(graph: &NetworkGraph, networks: usize) -> String {
             nodes_of_kind(graph, NodeKind::Container).count(),
             "container",
         ),
-        format_count_with_noun(networks, "network"),
+        format_count_with_noun(network_count, "network"),
     ]
     .join(" · ")
 }
@@ -279,7 +288,7 @@ fn draw_title_and_legend(
     let counts = format_object_counts(graph, palette.networks().len());
     let mut diagram = Diagram::default();
 
-    // The title is a box without an area.
+    // The title is a box of size zero, so that only its labels are drawn.
     let x = MARGIN_PX + FontStyle::Name.text_width("netpipe") + 10;
     diagram.boxes.push(DiagramBox {
         kind: DiagramBoxKind::Key,
@@ -331,7 +340,8 @@ struct LegendEntry {
     state: GraphElementState,
 }
 
-/// Returns an entry for each network, and for each faulty state that occurs in the graph.
+/// Returns an entry for each network, and one each for the states "missing" and "down" if the graph
+/// has them.
 fn legend_entries(
     graph: &NetworkGraph,
     palette: &NetworkPalette<'_>,

@@ -118,8 +118,8 @@ fn format_style_for_state(colour: &str, state: GraphElementState) -> String {
 }
 
 /// Quotes text for Mermaid, whose renderers would interpret HTML and Markdown. Newlines become
-/// `<br/>`, and other control characters are dropped. Any other character but letters, digits and
-/// safe punctuation becomes a `#N;` entity.
+/// `<br/>`, and other control characters are dropped. Letters, digits and safe punctuation are
+/// kept; every other character becomes a `#N;` entity.
 pub(super) fn quote_string(text: &str) -> String {
     let mut out = String::from("\"");
     for character in text.chars() {

@@ -154,7 +154,8 @@ fn nodes_on_host<'g>(
         .filter(|node| node.host == host.host && node.id != host.id)
 }
 
-/// Returns a node's title: its name, prefixed with its kind if the name alone would be ambiguous.
+/// Returns a node's title: its name, prefixed with the kind for a VLAN or a service, or "outside"
+/// for an uplink that belongs to no single network.
 fn format_node_title(node: &GraphNode) -> String {
     match node.kind {
         NodeKind::Vlan => format!("VLAN {}", node.name),
@@ -205,7 +206,8 @@ fn edge_network_name<'g>(graph: &'g NetworkGraph, edge: &'g GraphEdge) -> Option
         .or_else(|| graph.find_node(&edge.from)?.network.as_deref())
 }
 
-/// Orders nodes by their preferred y coordinate, and then by name.
+/// Orders pairs of a preferred y coordinate and a node by the coordinate, and then by the node's
+/// name.
 fn compare_by_y_then_name(
     (a_y, a_node): &(i32, &GraphNode),
     (b_y, b_node): &(i32, &GraphNode),

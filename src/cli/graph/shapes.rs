@@ -33,11 +33,16 @@ impl Rect {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DiagramBoxKind {
     Host,
+    /// A bridge, NIC or router that containers can be attached to.
     Parent,
+    /// A VLAN, a router's network or the untagged traffic, inside a `Parent` box.
     Segment,
+    /// A tunnel, an uplink, a service, or a NIC that has no `Parent` box.
     Port,
     Container,
+    /// A tunnel's remote endpoint that is not drawn as a host.
     Peer,
+    /// The title, or an entry of the legend.
     Key,
 }
 

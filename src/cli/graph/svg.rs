@@ -1,5 +1,5 @@
-//! Renders a diagram as SVG 1.1, with real text and a tooltip on each box and line. The image
-//! references no external file, font or script, so it looks the same everywhere.
+//! Renders a diagram as SVG 1.1, with real text and tooltips on the boxes and lines. The image
+//! references no external file, font or script.
 
 use std::fmt::Write as _;
 
@@ -9,6 +9,8 @@ use super::shapes::{ConnectorLine, Diagram, DiagramBox, DiagramBoxKind, TextLabe
 use super::text_metrics::FontStyle;
 use netpipe_observe::graph::model::{GraphElementState, NetworkGraph};
 
+/// The classes `n`, `p`, `s` and `c` are the font styles name, plain, small and code; `f` is faint
+/// text.
 const STYLESHEET: &str = "\
 text{font-family:system-ui,'Segoe UI',Helvetica,Arial,'DejaVu Sans',sans-serif;fill:#1f2328}\
 .n{font-size:12px;font-weight:600}.p{font-size:12px}.s{font-size:10px}\
@@ -71,7 +73,7 @@ fn draw_box(out: &mut String, diagram_box: &DiagramBox) {
     let kind = diagram_box.kind;
     let area = diagram_box.area;
     let colour = &diagram_box.colour;
-    let (radius, fill, opacity, width) = match kind {
+    let (radius, fill, opacity, stroke_width) = match kind {
         DiagramBoxKind::Host => (10, "#f6f8fa", "1", "1"),
         DiagramBoxKind::Parent | DiagramBoxKind::Port => (6, "#ffffff", "1", "1.5"),
         DiagramBoxKind::Segment | DiagramBoxKind::Key => (4, colour.as_str(), "0.16", "1"),
@@ -91,7 +93,7 @@ fn draw_box(out: &mut String, diagram_box: &DiagramBox) {
         let _ = write!(
             out,
             "<rect x=\"{}\" y=\"{}\" width=\"{}\" height=\"{}\" rx=\"{radius}\" fill=\"{fill}\" \
-             fill-opacity=\"{opacity}\" {stroke} stroke-width=\"{width}\"/>",
+             fill-opacity=\"{opacity}\" {stroke} stroke-width=\"{stroke_width}\"/>",
             area.x, area.y, area.w, area.h
         );
     }
@@ -151,7 +153,8 @@ fn draw_line_end_dots(out: &mut String, line: &ConnectorLine) {
     }
 }
 
-/// Escapes text for XML. Characters that XML cannot represent (XML 1.0, section 2.2) are dropped.
+/// Escapes text for XML. Drops control characters other than newline and tab, and U+FFFE and
+/// U+FFFF, most of which XML cannot represent (XML 1.0, section 2.2).
 pub(super) fn escape_xml(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for character in text.chars() {

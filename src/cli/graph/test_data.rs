@@ -79,14 +79,14 @@ fn add_host(graph: &mut NetworkGraph, host_index: usize, host: &str, state: Grap
     let bridge = add_node(graph, sample_node(NodeKind::Bridge, host, "br0", state));
     let nic = add_node(graph, sample_node(NodeKind::Nic, host, "eth1", state));
 
-    for (tenant, (network, vlan, _)) in SAMPLE_TENANTS.into_iter().enumerate() {
+    for (tenant_index, (network, vlan, _)) in SAMPLE_TENANTS.into_iter().enumerate() {
         let segment = GraphNode {
             id: format!("vlan:{host}/br0/{vlan}"),
             parent: Some(bridge.clone()),
             network: Some(network.to_owned()),
             ..sample_node(NodeKind::Vlan, host, vlan, state)
         };
-        let id = add_node(graph, segment);
+        let segment_id = add_node(graph, segment);
 
         let local = host_index + 1;
         let remote = 2 - host_index;
@@ -97,15 +97,20 @@ fn add_host(graph: &mut NetworkGraph, host_index: usize, host: &str, state: Grap
             ..sample_node(NodeKind::Tunnel, host, &format!("vx{vlan}"), state)
         };
         let tunnel = add_node(graph, tunnel);
-        let mut port = GraphEdge::new(EdgeKind::Port, &tunnel, &id, state);
+        let mut port = GraphEdge::new(EdgeKind::Port, &tunnel, &segment_id, state);
         port.vlan = Some(vlan.to_owned());
         graph.edges.push(port);
 
-        for number in 0..CONTAINER_NAMES[tenant].len() {
-            let container = add_container(graph, (host_index, host, state), (tenant, number), &id);
+        for number in 0..CONTAINER_NAMES[tenant_index].len() {
+            let container = add_container(
+                graph,
+                (host_index, host, state),
+                (tenant_index, number),
+                &segment_id,
+            );
             // Each tenant's first container also has a macvlan.
             if number == 0 {
-                let address = format!("192.0.2.{}/24", 100 + tenant * 10 + host_index);
+                let address = format!("192.0.2.{}/24", 100 + tenant_index * 10 + host_index);
                 let mut edge = sample_attachment_edge(&container, Some(&nic), "lan0", &[&address]);
                 edge.link = Some("macvlan");
                 edge.state = state;
@@ -120,15 +125,20 @@ fn add_host(graph: &mut NetworkGraph, host_index: usize, host: &str, state: Grap
     }
 }
 
-/// Adds a tenant's container to a host, attached to the tenant's VLAN.
+/// Adds a tenant's container to a host, attached to the tenant's VLAN. Returns the container's node
+/// ID.
 fn add_container(
     graph: &mut NetworkGraph,
     (host_index, host, state): (usize, &str, GraphElementState),
-    (tenant, number): (usize, usize),
+    (tenant_index, number): (usize, usize),
     segment_id: &str,
 ) -> String {
-    let (network, vlan, subnet) = SAMPLE_TENANTS[tenant];
-    let name = format!("{}{}", CONTAINER_NAMES[tenant][number], host_index + 1);
+    let (network, vlan, subnet) = SAMPLE_TENANTS[tenant_index];
+    let name = format!(
+        "{}{}",
+        CONTAINER_NAMES[tenant_index][number],
+        host_index + 1
+    );
     let container = add_node(graph, sample_node(NodeKind::Container, host, &name, state));
 
     let host_part = number * 2 + host_index + 5;

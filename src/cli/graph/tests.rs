@@ -39,29 +39,33 @@ fn is_nested_in(inner: &DiagramBox, outer: &DiagramBox) -> bool {
 fn assert_no_overlaps(graph: &NetworkGraph) {
     let diagram = lay_out_graph(graph);
     let canvas = Rect::new(0, 0, diagram.width, diagram.height);
-    let (legend, blocks): (Vec<&DiagramBox>, Vec<&DiagramBox>) = diagram
+    let (legend, diagram_boxes): (Vec<&DiagramBox>, Vec<&DiagramBox>) = diagram
         .boxes
         .iter()
-        .partition(|block| block.kind == DiagramBoxKind::Key);
+        .partition(|diagram_box| diagram_box.kind == DiagramBoxKind::Key);
 
-    for (index, block) in blocks.iter().enumerate() {
-        assert!(is_inside(block.area, canvas), "{block:?}");
-        for other in &blocks[index + 1..] {
-            let is_tidy = is_nested_in(other, block)
-                || is_nested_in(block, other)
-                || are_disjoint(block.area, other.area);
-            assert!(is_tidy, "{block:?}\n{other:?}");
+    for (index, diagram_box) in diagram_boxes.iter().enumerate() {
+        assert!(is_inside(diagram_box.area, canvas), "{diagram_box:?}");
+        for other in &diagram_boxes[index + 1..] {
+            let is_tidy = is_nested_in(other, diagram_box)
+                || is_nested_in(diagram_box, other)
+                || are_disjoint(diagram_box.area, other.area);
+            assert!(is_tidy, "{diagram_box:?}\n{other:?}");
         }
 
-        for label in &block.labels {
+        for label in &diagram_box.labels {
             let w = label.font.text_width(&label.text);
             let h = label.font.size_px();
             let text = Rect::new(label.x, label.y - h, w, h);
-            assert!(is_inside(text, block.area), "{label:?} in {:?}", block.area);
+            assert!(
+                is_inside(text, diagram_box.area),
+                "{label:?} in {:?}",
+                diagram_box.area
+            );
         }
     }
 
-    for label in legend.iter().flat_map(|block| &block.labels) {
+    for label in legend.iter().flat_map(|diagram_box| &diagram_box.labels) {
         let end = label.x + label.font.text_width(&label.text);
         assert!(end <= diagram.width, "{label:?}");
     }
@@ -245,7 +249,8 @@ fn is_mermaid_id(text: &str) -> bool {
     text.starts_with('n') && text.chars().all(|c| c.is_ascii_alphanumeric())
 }
 
-/// Returns whether `text` is in double quotes and contains none of Mermaid's delimiters.
+/// Returns whether `text` is in double quotes and contains no further quote, `|`, square bracket or
+/// backquote.
 fn is_safely_quoted(text: &str) -> bool {
     let inner = text
         .strip_prefix('"')
@@ -315,6 +320,7 @@ fn dot_names_everything() {
     for node in &graph.nodes {
         assert!(text.contains(&node.name), "{}", node.name);
     }
+    // The six additional lines connect the sample's VLANs to their bridges.
     assert_eq!(text.matches(" -- ").count(), graph.edges.len() + 6);
 }
 

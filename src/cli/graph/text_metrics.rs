@@ -4,7 +4,9 @@ use std::cmp::Ordering;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FontStyle {
+    /// Semibold, for the names of objects.
     Name,
+    /// Monospace, for interface names and addresses.
     Code,
     Plain,
     Small,
@@ -19,7 +21,8 @@ impl FontStyle {
         }
     }
 
-    /// Returns an upper bound of a character's width in common fonts, in percent of the font size.
+    /// Returns a generous estimate of a character's width in common fonts, in percent of the font
+    /// size.
     fn relative_char_width(self, character: char) -> i32 {
         match (self, character) {
             (_, character) if !character.is_ascii() => 110,
@@ -32,7 +35,7 @@ impl FontStyle {
         }
     }
 
-    /// Returns an upper bound of a text's width, in pixels.
+    /// Returns a generous estimate of a text's width, in pixels.
     pub fn text_width(self, text: &str) -> i32 {
         let hundredths: i32 = text
             .chars()

@@ -93,8 +93,8 @@ fn format_host_summary(host: &HostStats, warning: Option<&str>) -> Vec<Text<'sta
     ]
 }
 
-/// Formats the number of healthy backends of each service. Degraded services come first, because
-/// the line may be truncated.
+/// Formats the number of healthy backends of each service, or returns `None` if there are no
+/// services. Services with unhealthy backends come first, because the line may be truncated.
 fn format_healthy_backend_counts(screen: &ScreenState) -> Option<Text<'static>> {
     let mut services = Vec::from_iter(
         screen
@@ -157,13 +157,14 @@ fn draw_container_table(screen: &ScreenState, frame: &mut Frame<'_>, area: Rect)
             .filter(|(_, column)| is_shown(column))
     };
 
-    let rows = table_rows.iter().map(|line| match line {
+    // Leave an empty row for each group heading, which is drawn afterwards.
+    let rows = table_rows.iter().map(|table_row| match table_row {
         NetworkHeadingOrContainerRow::Group(..) => Row::default().height(1),
         NetworkHeadingOrContainerRow::Container(index) => {
             let container = &screen.containers()[*index];
             let cells = format_container_row(screen, container);
-            let row = Row::new(columns().map(|(index, _)| cells[index].clone()));
-            row.style(match container.state.as_str() {
+            let row_area = Row::new(columns().map(|(index, _)| cells[index].clone()));
+            row_area.style(match container.state.as_str() {
                 "running" => Style::new(),
                 _ => Style::new().add_modifier(Modifier::DIM),
             })
@@ -179,10 +180,13 @@ fn draw_container_table(screen: &ScreenState, frame: &mut Frame<'_>, area: Rect)
     frame.render_stateful_widget(table, area, &mut state);
 
     // Draw the group headings separately, because each spans the whole line.
-    for (line, row) in table_rows.iter().zip(area.rows().skip(1)) {
-        if let NetworkHeadingOrContainerRow::Group(name, count) = line {
+    for (table_row, row_area) in table_rows.iter().zip(area.rows().skip(1)) {
+        if let NetworkHeadingOrContainerRow::Group(name, count) = table_row {
             let bold = colour_style_if_enabled(screen, Color::Cyan).add_modifier(Modifier::BOLD);
-            frame.render_widget(Paragraph::new(format!("{name} ({count})")).style(bold), row);
+            frame.render_widget(
+                Paragraph::new(format!("{name} ({count})")).style(bold),
+                row_area,
+            );
         }
     }
 }

@@ -24,8 +24,8 @@ use netpipe_observe::stats::{InterfaceStats, StatsSampler};
 use netpipe_observe::trace::{self, TraceEndpointArg, TraceResult};
 use screen_state::{KeyPressAction, ScreenState};
 
-/// The pause between health checks. The pause is long because each check makes all hosts examine
-/// themselves.
+/// The pause between health checks. The pause is long because each check makes every host run its
+/// own checks.
 const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 const SIGHUP_EXIT_CODE: i32 = 128 + libc::SIGHUP;
@@ -117,6 +117,8 @@ fn spawn_all_hosts_health_poller(ctx: &Context) -> mpsc::Receiver<String> {
 }
 
 impl TopCommand {
+    /// Samples the statistics once per interval, and handles keys in between, until the user quits.
+    /// Collects all warnings in `seen_warnings`, to be printed after the screen is restored.
     fn run_event_loop(
         &self,
         ctx: &Context,
@@ -136,8 +138,8 @@ impl TopCommand {
                 screen.health = Some(health);
             }
 
-            // Reread the services on every sample, because a change in a backend's health causes no
-            // link event.
+            // If there are services, reread them on every sample, because a change in a backend's
+            // health causes no link event.
             if sampler.has_queried_engines() || !screen.services.is_empty() {
                 let services = AllServicesStatus::read(ctx).unwrap_or_default();
                 screen.set_services(services.all, &ctx.host);
@@ -177,7 +179,7 @@ fn handle_keys_until(
             return Ok(ControlFlow::Continue(()));
         }
 
-        // Any event other than a key is a resize, which only needs a redraw.
+        // For any event other than a key, such as a resize, only redraw.
         let Event::Key(key) = event::read().or_fail_with(draw_failed_message)? else {
             continue;
         };

@@ -19,7 +19,7 @@ pub(super) enum ContainerSortKey {
     Name,
 }
 
-/// The number of screen lines above and below the container rows.
+/// The minimum number of screen lines above and below the container rows.
 const HEADER_AND_FOOTER_LINES: usize = 4;
 
 /// What the event loop must do after a key press.
@@ -33,6 +33,7 @@ pub(super) enum KeyPressAction {
 
 #[derive(Default)]
 pub(super) struct ScreenState {
+    /// Whether the screen may use colours.
     pub colours: bool,
     pub stats: Option<StatsReport>,
     /// The summary line of the latest health check, or `None` until the first check has finished.
@@ -43,17 +44,19 @@ pub(super) struct ScreenState {
     /// parentheses.
     pub backends: HashMap<String, Vec<String>>,
     pub sort: ContainerSortKey,
+    /// Whether the containers are grouped by network.
     pub grouped: bool,
     pub filter: String,
     /// Whether the user is typing the filter text.
     pub is_editing_filter: bool,
     /// The index of the selected row, counting only container rows.
     pub selected: usize,
-    /// The first warning of the latest sample, such as an unresponsive engine, or `None` if there
-    /// was none.
+    /// The first warning of the latest sample that queried the engines or warned, such as an
+    /// unresponsive engine. `None` if that sample had no warning.
     pub warning: Option<String>,
     /// The lines of the trace popup, which is shown until the next key press.
     pub popup: Option<Vec<String>>,
+    /// The recent CPU percentages of each container, oldest first, keyed by target name.
     cpu_samples: HashMap<String, VecDeque<f64>>,
 }
 
@@ -82,6 +85,8 @@ impl ScreenState {
         }
     }
 
+    /// Stores a new sample, extends each container's CPU history, and forgets the history of
+    /// containers that no longer exist.
     pub fn update_stats(&mut self, stats: StatsReport) {
         let current_targets: HashSet<&String> = stats
             .containers
@@ -108,6 +113,7 @@ impl ScreenState {
         self.update_keeping_selection(|screen| screen.stats = Some(stats));
     }
 
+    /// Stores the services, and rebuilds `backends` from their backends on `host`.
     pub fn set_services(&mut self, services: Vec<ServiceView>, host: &str) {
         self.backends.clear();
         for service in &services {
@@ -171,7 +177,7 @@ impl ScreenState {
     }
 
     /// Returns the value by which containers are sorted, highest first. Containers without a
-    /// measurement sort last.
+    /// measurement sort last. To sort by name, all values are equal.
     fn sort_value(&self, container: &ContainerStats) -> f64 {
         match self.sort {
             ContainerSortKey::Cpu => container.usage.map_or(-1.0, |usage| usage.cpu_percent),
@@ -326,7 +332,8 @@ impl ScreenState {
     }
 }
 
-/// Returns a label for each network of a container, with the network's tenant and VLAN.
+/// Returns a label for each network of a container, with the network's tenant and VLAN. Returns "no
+/// network" if the container has none.
 pub(super) fn container_network_labels(container: &ContainerStats) -> Vec<String> {
     let interface_labels = container.interfaces.iter().filter_map(|interface| {
         let name = interface.network.as_ref().or(interface.link.as_ref())?;

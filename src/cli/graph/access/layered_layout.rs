@@ -2,8 +2,8 @@
 //! 1981).
 //!
 //! A slot is a vertical space in one column. Boxes are in the even columns, and labels in the odd
-//! ones. Each arrow gets a slot in every column that it passes, and one of these slots holds its
-//! label. Thus no arrow crosses a box or a label.
+//! ones. Each arrow gets a slot in every column between its two boxes, and one of these slots holds
+//! its label. Thus no arrow crosses a box or a label.
 
 use super::super::shapes::Rect;
 
@@ -12,8 +12,9 @@ pub const LABEL_HEIGHT_PX: i32 = 18;
 /// The vertical distance between adjacent arrow ends on one side of a box.
 const ARROW_END_SPACING_PX: i32 = 11;
 
-/// The free space above and below a box, and above and below an arrow's slot.
+/// The free space above and below a box.
 const BOX_MARGIN_PX: i32 = 9;
+/// The free space above and below an arrow's slot.
 const ARROW_MARGIN_PX: i32 = 4;
 
 /// The height of an arrow's slot that has no label.
@@ -31,7 +32,8 @@ const REFINEMENT_PASSES: usize = 24;
 pub struct LayoutNode {
     pub w: i32,
     pub h: i32,
-    /// Whether the node must stay in the first column.
+    /// Whether the node belongs in the first column. The node still moves right if an arrow is
+    /// drawn to it from the left.
     pub is_first: bool,
 }
 
@@ -138,6 +140,8 @@ struct ColumnGrid {
     columns: Vec<Vec<usize>>,
 }
 
+/// Lays out the nodes and the arrows between them. The boxes and arrows of the result are in the
+/// order of the input.
 pub fn compute_layout(nodes: &[LayoutNode], arrows: &[LayoutEdge]) -> LayeredLayout {
     // Choose each node's column, and give each arrow a chain of slots between its nodes.
     let edges = orient_edges_acyclic(nodes.len(), arrows);
@@ -203,7 +207,7 @@ fn has_path(successors: &[Vec<usize>], start: usize, goal: usize) -> bool {
     reached[goal]
 }
 
-/// Returns each node's rank, which is its column among the boxes.
+/// Returns each node's rank: the index of its column, counting only the columns of boxes.
 fn compute_node_ranks(nodes: &[LayoutNode], edges: &[EdgeEnds]) -> Vec<usize> {
     // Reserve rank 0 for the nodes that must come first, if there are any.
     let has_first_nodes = nodes.iter().any(|node| node.is_first);
@@ -296,9 +300,11 @@ impl ColumnGrid {
         let columns = self.slots.iter().map(|slot| slot.column + 1).max();
         self.columns = vec![Vec::new(); columns.unwrap_or(0)];
         for (index, slot) in self.slots.iter_mut().enumerate() {
-            let ends = slot.left_neighbours.len().max(slot.right_neighbours.len());
-            if ends > 1 {
-                slot.h = slot.h.max(ARROW_END_SPACING_PX * (count_to_i32(ends) + 1));
+            let arrow_end_count = slot.left_neighbours.len().max(slot.right_neighbours.len());
+            if arrow_end_count > 1 {
+                slot.h = slot
+                    .h
+                    .max(ARROW_END_SPACING_PX * (count_to_i32(arrow_end_count) + 1));
             }
             self.columns[slot.column].push(index);
         }
@@ -349,8 +355,8 @@ impl ColumnGrid {
         }
     }
 
-    /// Sorts each column of labels by the order of the boxes to its right, so that no arrows cross
-    /// between a label and its box.
+    /// Sorts each column of labels by the order of the connected slots to its right, so that no
+    /// arrows cross between a label and its box.
     fn sort_label_columns(&mut self) {
         self.set_provisional_y();
         for column in (1..self.columns.len()).step_by(2) {
@@ -366,16 +372,16 @@ impl ColumnGrid {
         }
     }
 
-    /// Swaps vertically adjacent boxes wherever that removes a crossing. The first `node_count`
-    /// slots are the boxes.
+    /// Swaps each box with its vertical neighbours wherever that reduces the number of crossings.
+    /// The first `node_count` slots are the boxes.
     fn swap_to_reduce_crossings(&mut self, node_count: usize) {
         self.sort_label_columns();
-        let mut fewest = self.count_crossings();
+        let mut fewest_crossings = self.count_crossings();
         for column in (0..self.columns.len()).step_by(2) {
             for position in 1..self.columns[column].len() {
                 let pair = &self.columns[column][position - 1..=position];
                 let has_box = pair.iter().any(|index| *index < node_count);
-                if fewest == 0 || !has_box {
+                if fewest_crossings == 0 || !has_box {
                     continue;
                 }
 
@@ -383,8 +389,8 @@ impl ColumnGrid {
                 self.columns[column].swap(position - 1, position);
                 self.sort_label_columns();
                 let crossings = self.count_crossings();
-                if crossings < fewest {
-                    fewest = crossings;
+                if crossings < fewest_crossings {
+                    fewest_crossings = crossings;
                 } else {
                     self.columns = previous_order;
                 }
@@ -447,7 +453,8 @@ impl ColumnGrid {
         crossings
     }
 
-    /// Moves each slot as close to its neighbours' y as the order of its column permits.
+    /// Moves each slot towards the mean y of its neighbours, as far as the order of its column
+    /// permits.
     fn assign_y_positions(&mut self) {
         for slot in &mut self.slots {
             slot.center_y = 0;
@@ -532,7 +539,8 @@ impl ColumnGrid {
             packed_ys.push(packed_y);
             packed_bottom += 2 * half_height;
 
-            // A group overlaps the one below it if it wants to shift further down.
+            // Merge with each group above that wants to shift further down than this one, because
+            // the two would overlap.
             let preferred_y = self.mean_neighbour_y(*index, &[Side::Left, Side::Right]);
             let mut group = SlotGroup {
                 shift_sum: preferred_y - packed_y,
@@ -598,6 +606,8 @@ impl ColumnGrid {
         slot.center_y + ARROW_END_SPACING_PX * half_steps_from_center / 2
     }
 
+    /// Computes an arrow's points and its label's rectangle. `chain` has the arrow's slots from
+    /// left to right, including both boxes.
     fn compute_arrow_geometry(
         &self,
         chain: &[usize],

@@ -1,4 +1,7 @@
-//! Renders `netpipe graph --access`: services, with arrows for allowed and denied traffic.
+//! Renders `netpipe graph --access`: each tenant's services, with arrows for their traffic.
+//!
+//! An arrow's verdict is allowed, denied, or watched: recorded but not blocked, because the access
+//! list has the entry `watch`.
 
 mod layered_layout;
 mod svg;
@@ -55,8 +58,9 @@ fn format_edge_label(edge: &AllowedOrDeniedEdge) -> String {
     }
 }
 
-/// Returns the lines below a service's name: its hosts, and those properties of its access lists
-/// that no arrow shows.
+/// Returns the lines below a node's name: the load-balanced services that the node is a backend of,
+/// its hosts, and those properties of its access lists that no arrow shows. Returns no lines for a
+/// client or a destination.
 fn format_node_hosts_and_access_lists(node: &AccessNode) -> Vec<String> {
     if node.kind != AccessNodeKind::Service {
         return Vec::new();
@@ -89,7 +93,8 @@ fn format_node_hosts_and_access_lists(node: &AccessNode) -> Vec<String> {
     lines
 }
 
-/// Summarises an access list. Returns `None` if the arrows already show all that the list says.
+/// Summarises an access list that is absent, is `none`, or ends with `watch`. Returns `None` for
+/// any other list, whose entries the arrows show.
 fn summarise_access_list(direction: &str, list: Option<&str>) -> Option<String> {
     match list {
         None => Some(format!("{direction}: any")),
@@ -114,9 +119,12 @@ pub fn render_dot(graphs: &[AccessGraph]) -> String {
          fontsize=9];\n",
     );
 
-    for (tenant, graph) in graphs.iter().enumerate() {
+    for (tenant_index, graph) in graphs.iter().enumerate() {
         let title = dot::quote_string(&format!("tenant {}", graph.tenant));
-        let _ = writeln!(out, "  subgraph cluster_{tenant} {{\n    label={title};");
+        let _ = writeln!(
+            out,
+            "  subgraph cluster_{tenant_index} {{\n    label={title};"
+        );
         for (index, node) in graph.nodes.iter().enumerate() {
             let shape = match node.kind {
                 AccessNodeKind::Service => "shape=box, style=rounded",
@@ -125,7 +133,7 @@ pub fn render_dot(graphs: &[AccessGraph]) -> String {
             let text = dot::quote_string(&format_node_label(node));
             let _ = writeln!(
                 out,
-                "    t{tenant}n{index} [label={text}, {shape}, color=\"{NEUTRAL_GREY}\"];"
+                "    t{tenant_index}n{index} [label={text}, {shape}, color=\"{NEUTRAL_GREY}\"];"
             );
         }
 
@@ -139,7 +147,7 @@ pub fn render_dot(graphs: &[AccessGraph]) -> String {
             let colour = edge_colour_for_verdict(edge.state);
             let _ = writeln!(
                 out,
-                "    t{tenant}n{} -> t{tenant}n{} [label={text}, color=\"{colour}\", \
+                "    t{tenant_index}n{} -> t{tenant_index}n{} [label={text}, color=\"{colour}\", \
                  fontcolor=\"{colour}\", style={style}];",
                 edge.from, edge.to
             );
@@ -151,16 +159,16 @@ pub fn render_dot(graphs: &[AccessGraph]) -> String {
 
 pub fn render_mermaid(graphs: &[AccessGraph]) -> String {
     let mut out = String::from("flowchart LR\n");
-    for (tenant, graph) in graphs.iter().enumerate() {
+    for (tenant_index, graph) in graphs.iter().enumerate() {
         let title = mermaid::quote_string(&format!("tenant {}", graph.tenant));
-        let _ = writeln!(out, "  subgraph t{tenant}[{title}]");
+        let _ = writeln!(out, "  subgraph t{tenant_index}[{title}]");
         for (index, node) in graph.nodes.iter().enumerate() {
             let (open, close) = match node.kind {
                 AccessNodeKind::Service => ("[", "]"),
                 AccessNodeKind::Client | AccessNodeKind::Destination => ("([", "])"),
             };
             let text = mermaid::quote_string(&format_node_label(node));
-            let _ = writeln!(out, "    t{tenant}n{index}{open}{text}{close}");
+            let _ = writeln!(out, "    t{tenant_index}n{index}{open}{text}{close}");
         }
 
         for edge in &graph.edges {
@@ -172,7 +180,10 @@ pub fn render_mermaid(graphs: &[AccessGraph]) -> String {
             let from = edge.from;
             let to = edge.to;
             let text = mermaid::quote_string(&format_edge_label(edge));
-            let _ = writeln!(out, "    t{tenant}n{from} {arrow}|{text}| t{tenant}n{to}");
+            let _ = writeln!(
+                out,
+                "    t{tenant_index}n{from} {arrow}|{text}| t{tenant_index}n{to}"
+            );
         }
         out.push_str("  end\n");
     }

@@ -23,12 +23,14 @@ const MAX_TEXT_WIDTH_PX: i32 = 220;
 
 const ARROWHEAD_LENGTH_PX: i32 = 8;
 
-/// The height of a box that has only a name, and of each further line.
+/// The height of a box that has only a name.
 const NAME_HEIGHT_PX: i32 = 28;
+/// The height of each line below the name.
 const DETAIL_LINE_HEIGHT_PX: i32 = 13;
 
-/// The horizontal distance between the text and the edge of a box, and of an arrow's label.
+/// The horizontal distance between a box's text and its edge.
 const BOX_PADDING_PX: i32 = 12;
+/// The horizontal distance between the text of an arrow's label and the label's edge.
 const LABEL_PADDING_PX: i32 = 6;
 
 pub fn render_svg(graphs: &[AccessGraph]) -> String {
@@ -91,8 +93,8 @@ fn draw_legend(out: &mut String, graphs: &[AccessGraph]) -> i32 {
     left
 }
 
-/// Returns the edges between different nodes. Allowed edges come first, so that the layout directs
-/// them from left to right.
+/// Returns the edges between different nodes. Allowed edges come first, so that the layout prefers
+/// to direct them from left to right.
 fn sorted_edges_without_self_loops(graph: &AccessGraph) -> Vec<&AllowedOrDeniedEdge> {
     let mut edges = Vec::from_iter(graph.edges.iter().filter(|edge| edge.from != edge.to));
     edges.sort_by_key(|edge| edge.state);
@@ -217,13 +219,13 @@ fn draw_node(out: &mut String, node: &AccessNode, area: Rect, detail_lines: &[St
 fn draw_arrow(out: &mut String, edge: &AllowedOrDeniedEdge, geometry: &ArrowGeometry) {
     // Shorten the line at the arrow's tip, to make room for the arrowhead.
     let mut points = geometry.points.clone();
-    let (end, length) = if geometry.is_backwards {
+    let (tip_index, signed_head_length) = if geometry.is_backwards {
         (0, -ARROWHEAD_LENGTH_PX)
     } else {
         (points.len() - 1, ARROWHEAD_LENGTH_PX)
     };
-    let tip = points[end];
-    points[end].0 -= length;
+    let tip = points[tip_index];
+    points[tip_index].0 -= signed_head_length;
 
     // Curves and horizontal lines alternate.
     let mut path = format!("M{} {}", points[0].0, points[0].1);
@@ -237,8 +239,9 @@ fn draw_arrow(out: &mut String, edge: &AllowedOrDeniedEdge, geometry: &ArrowGeom
         };
     }
     draw_line(out, &path, edge.state);
-    draw_arrowhead(out, tip, length, edge.state);
+    draw_arrowhead(out, tip, signed_head_length, edge.state);
 
+    // Draw the label in a rounded box.
     let area = geometry.label;
     let colour = edge_colour_for_verdict(edge.state);
     let attributes = format!("fill=\"#ffffff\" stroke=\"{colour}\"");
