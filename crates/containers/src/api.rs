@@ -50,12 +50,10 @@ const MAX_EVENT_BYTES: usize = 1 << 20;
 #[derive(Debug)]
 pub(super) enum EngineApiError {
     /// The engine responded with an HTTP error status.
-    Refused {
-        status: u16,
-        message: String,
-    },
-    /// The engine did not respond in time, or its event stream ended.
+    Refused { status: u16, message: String },
+    /// The engine did not respond in time, its socket's queue was full, or its event stream ended.
     NoResponse,
+    /// The connection failed, or the response could not be parsed.
     Broken(anyhow::Error),
 }
 
@@ -274,6 +272,7 @@ impl EngineApiClient {
         with_timeout(REQUEST_TIMEOUT, accepted).await?;
 
         Ok(events.map(move |event| {
+            // The size limit applies to each event, not to the whole stream.
             transport.set_read_limit(MAX_EVENT_BYTES);
             Ok(event?)
         }))
@@ -384,8 +383,8 @@ fn reparse_rejected_json<T: DeserializeOwned>(error: Error) -> EngineApiResult<T
     }
 }
 
-/// Parses a response, dropping any fields that the model rejects. All of the model's fields are
-/// optional.
+/// Parses a response, dropping any fields that the model rejects. This works only for a model whose
+/// fields are all optional.
 pub(super) fn parse_skipping_invalid_fields<T: DeserializeOwned>(
     mut response: Value,
 ) -> EngineApiResult<T> {

@@ -1,5 +1,5 @@
-//! Lists the containers of a Compose project, and inspects the sidecar container that runs the
-//! project's hooks.
+//! Lists the containers of a Compose project, and inspects the sidecar: the netpipe container in
+//! which Compose runs the project's hooks, each as an exec.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -40,6 +40,7 @@ pub struct ProjectContainer {
     pub id: String,
     pub name: String,
     pub service: ComposeName,
+    /// Whether the container is running or paused.
     pub is_running: bool,
     /// Whether `docker compose run` created the container.
     pub is_one_off: bool,
@@ -51,6 +52,7 @@ pub struct OwnSidecarContainer {
     pub id: String,
     pub project: ComposeName,
     pub service: ComposeName,
+    /// Compose's hash of the service's configuration.
     pub config_hash: String,
     pub is_one_off: bool,
     /// When the container started, in nanoseconds since the Unix epoch.
@@ -58,6 +60,7 @@ pub struct OwnSidecarContainer {
     pub dependencies: Vec<ComposeName>,
     /// The paths of the project's Compose files, on the machine where Compose ran.
     pub files: Vec<PathBuf>,
+    /// The command of the container's health check, if it has one.
     health_check: Option<String>,
 }
 
@@ -65,8 +68,8 @@ pub struct OwnSidecarContainer {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SidecarHooksOutcome {
     NoneRan,
-    /// All hooks succeeded. `commands` is an upper bound on their number: it includes health
-    /// checks, because a hook may look like one.
+    /// All hooks succeeded. `commands` is an upper bound on their number: it counts every exec,
+    /// including health checks, because a hook may look like one.
     Succeeded {
         commands: usize,
     },
@@ -101,8 +104,8 @@ fn strip_old_id_name_prefix(name: &str) -> &str {
 }
 
 impl EngineClient {
-    /// Lists a project's containers, running or not: replicas in numeric order, followed by one-off
-    /// jobs.
+    /// Lists a project's containers, running or not. They are sorted by name length and then name,
+    /// which puts a service's replicas in numeric order. One-off jobs come last.
     pub fn list_project_containers(
         &mut self,
         project: &ComposeName,
@@ -197,7 +200,8 @@ impl EngineClient {
     }
 
     /// Waits until a Compose hook fails, or no hook has run for `quiet_period`. The quiet period is
-    /// needed because Compose does not say which hook is the last.
+    /// needed because Compose does not say which hook is the last. Calls `on_hook` when a hook
+    /// starts.
     pub fn wait_for_compose_hooks(
         &mut self,
         sidecar: &OwnSidecarContainer,
@@ -345,7 +349,7 @@ async fn is_hook_exec(
         return Ok(false);
     }
 
-    // Unlike hooks, the commands of `docker compose exec` have stdin open.
+    // Unlike hooks, the commands of `docker compose exec` have stdin open by default.
     let exec = inspect_exec(api, id).await?;
     Ok(exec.open_stdin != Some(true))
 }

@@ -43,8 +43,8 @@ impl ProjectEvent {
     }
 }
 
-/// Returns whether the sidecar was removed other than by pruning, and the project was empty at some
-/// point afterwards.
+/// Returns whether the sidecar was removed, and the project was empty at some point afterwards. Any
+/// prune after the sidecar's removal gives `false`, because the prune may have caused the removals.
 fn events_indicate_compose_down(
     events: &[ProjectEvent],
     sidecar: &str,
@@ -61,11 +61,12 @@ fn events_indicate_compose_down(
         match event {
             ProjectEvent::Created(id) => created.push(id.as_str()),
             ProjectEvent::Removed(id) if created.is_empty() || created.contains(&id.as_str()) => {}
-            // This is an update rather than a `down`: Compose creates a replacement before it
-            // removes the old container.
+            // Replacing an old container is an update rather than a `down`: Compose creates a
+            // replacement before it removes the old container.
             ProjectEvent::Removed(_) | ProjectEvent::Pruned => return false,
         }
     }
+    // The project was empty only if all of its current containers were created after the removal.
     current_ids.iter().all(|id| created.contains(id))
 }
 

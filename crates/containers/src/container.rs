@@ -41,6 +41,7 @@ pub struct Container {
     pub endpoints: Vec<ContainerEndpoint>,
     pub addresses: Vec<IpAddr>,
     pub ports: Vec<DockerPortBinding>,
+    /// Whether the container has a writable mount that probably holds data.
     pub(super) has_volume: bool,
 }
 

@@ -71,7 +71,8 @@ type DiscoveryOptInResult = std::result::Result<bool, String>;
 
 impl EngineClient {
     /// Lists the running containers whose id starts with `id` and that share another container's
-    /// network namespace. Returns pairs of the container's id and the other container's id.
+    /// network namespace. An empty `id` matches all containers. Returns pairs of the container's id
+    /// and the other container's id.
     pub fn list_netns_sharing_containers(
         &mut self,
         id: &str,
@@ -116,6 +117,7 @@ impl EngineClient {
                 None => Some(BTreeMap::new()),
             };
 
+            // The label counts only if the container's image does not have the same value.
             let is_enabled = value.and_then(|text| parse_bool_label(text)) == Some(true);
             let opt_in = match image_labels {
                 _ if !is_enabled => Ok(false),

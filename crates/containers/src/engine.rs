@@ -27,8 +27,8 @@ pub(super) const SHORT_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 pub struct EngineClient {
     pub(super) socket: PathBuf,
     client: Option<BlockingApiClient>,
-    /// The container that the engine is currently starting, if any. While this is set, containers
-    /// are read from the engine's files instead of its API.
+    /// The container that the engine is currently starting, if any. While this is set,
+    /// `find_container` reads the engine's files instead of using its API.
     starting: Option<Rc<StartingContainer>>,
 }
 
@@ -227,7 +227,7 @@ impl EngineClient {
         self.find_container_with_side_task(name, interrupt, &|| ())
     }
 
-    /// Finds a container by name, id or id prefix, and runs `side_task` while waiting for the
+    /// Finds a container by name, id or id prefix. May run `side_task` while waiting for the
     /// engine's response.
     pub fn find_container_with_side_task(
         &mut self,
@@ -239,6 +239,7 @@ impl EngineClient {
             return starting.find_container(name);
         }
 
+        // Try a minimal HTTP request first, which needs no async runtime.
         let fast_result = inspect::try_inspect_via_raw_http(
             &self.socket,
             name,
@@ -250,6 +251,7 @@ impl EngineClient {
             return Ok(container);
         }
 
+        // Otherwise use the full client, which can also explain why the lookup failed.
         let client = self.get_or_init_client()?;
         let response =
             client.block_on_request(interrupt, async |api| api.inspect_container(name).await);
@@ -288,7 +290,8 @@ impl EngineClient {
     }
 
     /// Lists the containers whose `key`, either `id` or `name`, matches one of `values`. The engine
-    /// also accepts partial matches.
+    /// also accepts partial matches. Returns `None` if the request fails, or a value has a
+    /// character that no container name has.
     pub fn try_list_matching_containers(
         &mut self,
         key: &str,
@@ -352,15 +355,15 @@ impl EngineClient {
         Ok(container)
     }
 
-    /// Returns whether the engine is a Docker version that creates a container's process before
-    /// connecting its networks.
+    /// Returns whether the engine creates a container's process before connecting its networks, as
+    /// Docker does since version 28. An unknown version counts as such.
     pub fn creates_process_before_networks(&mut self, interrupt: &Interrupt) -> Result<bool> {
         let major = self.run_request("", interrupt, async |api| api.major_version().await)?;
         Ok(major.is_none_or(|major| major >= 28))
     }
 
-    /// Returns whether a container is running. The engine answers this even while it is starting or
-    /// connecting the container.
+    /// Returns whether the container with this id is running. The engine answers this even while it
+    /// is starting or connecting the container.
     pub fn is_container_running(&mut self, container: &str, interrupt: &Interrupt) -> Result<bool> {
         let running = self.run_request(container, interrupt, async |api| {
             api.list_containers(false, &[("id", &[container])]).await
@@ -368,7 +371,8 @@ impl EngineClient {
         Ok(!running.is_empty())
     }
 
-    /// Runs an API request. `container_name` is used in error messages.
+    /// Runs an API request. `container_name` is used in error messages, and is empty for a request
+    /// that is not about one container.
     pub(super) fn run_request<T>(
         &mut self,
         container_name: &str,

@@ -25,6 +25,7 @@ pub enum CdiSupport {
     EnabledIn(Vec<PathBuf>),
     /// The engine supports CDI, but its configuration does not enable it.
     Off,
+    /// The engine is a Docker version before 25, or its version is unknown.
     Unknown,
 }
 

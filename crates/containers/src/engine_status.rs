@@ -1,5 +1,6 @@
-//! Checks whether an engine is running, without sending it a request. A request would start an
-//! engine that systemd socket-activates, even if an administrator has stopped it on purpose.
+//! Checks whether an engine is running, without connecting to a socket on which only systemd
+//! listens. A connection would start an engine that systemd socket-activates, even if an
+//! administrator has stopped it on purpose.
 
 use std::fs;
 use std::io::ErrorKind;

@@ -35,7 +35,8 @@ impl PastEvent {
 
 impl EngineClient {
     /// Returns a bookmark with which to check later whether Docker's lists, requested at
-    /// `listed_at`, are still current. Returns `None` if something changed around that time.
+    /// `listed_at`, are still current. Returns `None` if something has changed since shortly before
+    /// that time, or Docker has no older event to prove otherwise. Always `None` for Podman.
     pub fn find_event_bookmark(
         &mut self,
         listed_at: SystemTime,
@@ -53,6 +54,8 @@ impl EngineClient {
             .then_some(last)
     }
 
+    /// Returns whether Docker still has the bookmarked event, and has logged only exec and health
+    /// check events since.
     pub fn is_unchanged_since(&mut self, bookmark: EventBookmark, interrupt: &Interrupt) -> bool {
         let events = self
             .query_events_since(bookmark, interrupt)

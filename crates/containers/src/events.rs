@@ -49,10 +49,11 @@ pub enum EngineEvent {
     /// The event stream has been connected or reconnected. Earlier events are unknown, but no event
     /// is missed until `Disconnected`.
     Connected,
-    /// A container was created that has the label `netpipe.discovery`, or belongs to a Compose
-    /// service. Its labels may be inherited from its image.
+    /// A container was created that has the label `netpipe.discovery`, or gets a DNS alias as a
+    /// Compose service. Its labels may be inherited from its image.
     Created {
         wants_discovery: bool,
+        /// The container's Compose project and service.
         compose: Option<(ComposeName, ComposeName)>,
     },
     Started {

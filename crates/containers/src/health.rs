@@ -92,7 +92,8 @@ fn signal_name_to_number(text: &str) -> Option<i32> {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SentSignals {
     pub sent: Vec<i32>,
-    /// Whether the container's start event was seen, so that no signal is missing from the list.
+    /// Whether the list is known to start at the container's start, so that no signal is missing.
+    /// Always set for Podman, whose signals are not queried.
     pub is_complete: bool,
 }
 
@@ -120,7 +121,8 @@ pub struct ContainerHealthAndSignals {
     /// The signals that stop this container, in addition to [`Self::TERMINATION_SIGNALS`].
     pub stop_signals: Vec<i32>,
     pub signals: SentSignals,
-    /// The cookie of the container's network namespace; `None` if it is not running.
+    /// The cookie of the container's network namespace; `None` if it is not running, or the
+    /// namespace cannot be entered.
     pub cookie: Option<u64>,
     /// The PID of the container's first process; `None` if it is not running.
     pub pid: Option<u32>,
@@ -167,7 +169,8 @@ impl ContainerHealthAndSignals {
     }
 }
 
-/// Returns the container's configured stop signal, and SIGQUIT unless the container runs Java.
+/// Returns the container's configured stop signal, and SIGQUIT unless its environment or command
+/// suggests that it runs Java.
 fn list_stop_signals(inspected: &ContainerInspectResponse) -> Vec<i32> {
     let config = inspected.config.as_ref();
     let mut signals = Vec::new();
@@ -241,6 +244,8 @@ impl EngineClient {
 
         let mut status =
             ContainerHealthAndSignals::from_inspect_response(&inspected, signals, is_podman);
+        // Podman's inspect response may not show that the container is stopping, so check its list
+        // too.
         if is_podman
             && status.cookie.is_some()
             && !self.find_stopping_containers(&[id], interrupt)?.is_empty()

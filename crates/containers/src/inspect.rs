@@ -1,6 +1,6 @@
-//! A fast path for inspecting a container, which every command on a container does. It uses plain
-//! HTTP without an async runtime, because starting the full client takes longer than the engine
-//! takes to respond.
+//! A fast path for inspecting a container, with which most commands on a container begin. It uses
+//! plain HTTP without an async runtime, because starting the full client takes longer than the
+//! engine takes to respond.
 
 use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
@@ -22,8 +22,8 @@ use netpipe_sys::wait_notice;
 const MAX_RESPONSE_BYTES: u64 = 16 << 20;
 
 /// Inspects the container with this name, id or id prefix, and runs `side_task` while waiting for
-/// the response. Returns `None` for anything but a simple success; the caller must then use the
-/// full client in [`crate::engine`].
+/// the response. Fails on a timeout or a signal. Returns `None` for anything else but a simple
+/// success; the caller must then use the full client in [`crate::engine`].
 pub(super) fn try_inspect_via_raw_http(
     socket: &Path,
     name: &str,

@@ -50,7 +50,8 @@ pub struct ListedContainer {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct ListedImage {
     pub id: String,
-    /// The image's tags. Empty if a newer image has taken over its tag.
+    /// The image's tags. Empty for an untagged image, such as one whose tag a newer image has taken
+    /// over.
     pub names: Vec<String>,
     pub size: u64,
 }
@@ -145,7 +146,8 @@ impl EngineClient {
     }
 
     /// Reduces `labels` to the labels that take effect. The image's netpipe labels are removed,
-    /// except its access lists, which can only restrict access.
+    /// except its access lists, which can only restrict access. If the image no longer exists, all
+    /// labels are kept.
     pub fn remove_image_labels(
         &mut self,
         labels: &mut EngineLabels,

@@ -40,7 +40,7 @@ pub struct ListedNetwork {
     pub name: String,
     pub labels: HashMap<String, String>,
     /// The name of the registered netpipe network behind this Docker network; `None` if it has
-    /// another driver.
+    /// another driver, or neither the `network` nor the `tenant` option.
     pub registered_network: Option<String>,
     pub subnets: Vec<IpNetwork>,
 }
@@ -192,6 +192,7 @@ async fn reconnect_container(
 
 impl EngineClient {
     /// Lists the names of the networks that use `plugin` as their network driver or IPAM driver.
+    /// Returns `None` if the request fails.
     pub fn list_networks_using_plugin(
         &mut self,
         plugin: &str,
@@ -214,8 +215,8 @@ impl EngineClient {
         )
     }
 
-    /// Returns the gateways of the network with this id, or `None` if the engine does not respond
-    /// promptly.
+    /// Returns the gateways of the network with this id, or `None` if there is no such network, it
+    /// has no IPAM configuration, or the engine does not respond promptly.
     pub fn query_network_gateways(
         &mut self,
         id: &str,

@@ -10,11 +10,13 @@ use serde::Deserialize;
 pub struct DockerPortBinding {
     /// The IP protocol number.
     pub proto: u8,
+    /// The port inside the container.
     pub port: u16,
     #[serde(rename = "HostIP")]
     pub host_ip: String,
     /// The first host port of the range; 0 means any free port.
     pub host_port: u16,
+    /// The last host port of the range.
     pub host_port_end: u16,
 }
 

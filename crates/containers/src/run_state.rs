@@ -36,9 +36,10 @@ pub enum ContainerRunState {
     Running(Option<i64>),
     Unhealthy,
     Paused,
-    /// The restart policy has restarted the container this many times, and the last start has not
-    /// succeeded.
+    /// The restart policy has restarted the container this many times, and the container is waiting
+    /// for the next restart or has only just started.
     Crashing(i64),
+    /// The engine failed to start the container, with this message.
     CannotStart(String),
     /// The container exited by itself, with this exit code.
     Exited(i64),
@@ -72,6 +73,8 @@ impl EngineClient {
     }
 }
 
+/// Classifies an inspected container. `manually_stopped` is Docker's record of whether a user
+/// stopped it; with `None`, the exit code decides.
 fn classify_run_state(
     inspected: &ContainerInspectResponse,
     manually_stopped: Option<bool>,
@@ -84,6 +87,7 @@ fn classify_run_state(
     let has_ports_or_services =
         !container.ports.is_empty() || container.labels.has_services_or_ports();
     let started = OffsetDateTime::parse(&state.started_at.unwrap_or_default(), &Rfc3339);
+    // A container that has never started has the start time 0001-01-01.
     let started = started.ok().filter(|time| time.year() > 1);
 
     if is_one_off(&container.labels) {

@@ -25,8 +25,8 @@ pub(super) fn is_full_container_id(text: &str) -> bool {
 /// runc init, which starts out named `runc:[1:CHILD]`. A reused PID has a different inode.
 static NON_RUNC_PROCESS_CACHE: Mutex<BTreeSet<(u32, u64)>> = Mutex::new(BTreeSet::new());
 
-/// Returns the short ids of the containers that are created but not yet started, in the order in
-/// which Docker connects them.
+/// Returns the short ids of the containers that runc has created but not yet started, ordered by
+/// when Docker appears to have begun connecting them.
 pub fn list_starting_container_ids() -> Vec<String> {
     let mut non_runc_cache = lock_ignoring_poison(&NON_RUNC_PROCESS_CACHE);
     let processes: BTreeSet<(u32, u64)> = fs::read_dir("/proc")

@@ -55,6 +55,7 @@ pub(super) struct PodmanContainerConfig {
     /// The container's networks, since Podman 6.
     #[serde(rename = "orderedNetworks")]
     ordered_networks: Option<Vec<IgnoredAny>>,
+    /// The fields that this struct does not name, which `has_known_format` searches for labels.
     #[serde(flatten)]
     unread: BTreeMap<String, Value>,
 }

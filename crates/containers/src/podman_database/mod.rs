@@ -53,7 +53,7 @@ struct ContainerSearch {
     is_read: bool,
     /// Whether the container's id appears in any database, even in an unknown format.
     is_mentioned: bool,
-    /// Whether any container in the database has access list or service labels.
+    /// Whether the name of an access list or service label appears anywhere in the databases.
     has_labels: bool,
     /// The candidate Podman storage directories.
     roots: Vec<PathBuf>,
@@ -67,8 +67,8 @@ fn find_parent_pid(pid: u32) -> Option<u32> {
 }
 
 /// Returns the container for which Podman has invoked this process as a plugin, or `None` if the
-/// caller is not Podman. A caller with a different executable name counts as Podman if Podman's
-/// database has the container.
+/// caller is not Podman. A caller with a different executable name counts as Podman if `id` appears
+/// in Podman's database.
 pub fn find_container_if_podman_calls(id: &str, warn: &dyn Fn(&str)) -> Option<Result<Container>> {
     let parent = std::os::unix::process::parent_id();
     // Check the grandparent too, because Podman runs its plugins through netavark.
@@ -102,7 +102,9 @@ pub fn find_container_if_podman_calls(id: &str, warn: &dyn Fn(&str)) -> Option<R
 }
 
 /// Reads the container with this id from the first of the storage directories `roots` that has it.
-/// In the container's network count, all links that the OCI hook adds count as one network.
+/// If it is not found, returns a placeholder, or fails if other containers use access list or
+/// service labels. In the container's network count, all links that the OCI hook adds count as one
+/// network.
 pub(super) fn read_container_labels_and_dns(
     roots: Vec<PathBuf>,
     id: &str,
@@ -266,6 +268,8 @@ impl ContainerSearch {
         }
     }
 
+    /// Fails if `config` is a pod's infra container, and a member of the pod has an access list
+    /// that differs from `labels`.
     fn reject_pod_member_access_lists(
         &self,
         config: &PodmanContainerConfig,
@@ -294,7 +298,8 @@ impl ContainerSearch {
     }
 
     /// Returns the container's labels and annotations that take effect, without those inherited
-    /// from its image.
+    /// from its image. If the image cannot be read, fails for an access list, service or discovery
+    /// label, and otherwise warns and returns no labels.
     fn effective_labels(
         &self,
         config: &PodmanContainerConfig,

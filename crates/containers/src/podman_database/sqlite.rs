@@ -40,7 +40,7 @@ impl<'d> SqliteReader<'d> {
         })
     }
 
-    /// Iterates over the rows of all tables.
+    /// Iterates over the rows in the table leaf pages, except the file's first page.
     pub fn rows(&self) -> impl Iterator<Item = Vec<u8>> {
         self.pages
             .iter()

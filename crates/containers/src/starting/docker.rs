@@ -293,7 +293,9 @@ fn digest_to_hex(digest: &str) -> Result<&str> {
     hex.ok_or_else(|| Error::failed("its image has an unknown name"))
 }
 
-/// Returns the container's labels without the labels inherited from its image.
+/// Returns the container's labels without the labels inherited from its image. If the image cannot
+/// be read, fails for a container with a netpipe label, and otherwise drops every label that an
+/// image must not set.
 fn cache_and_strip_image_labels(
     config: &ConfigV2File,
     containers_dir: &Path,
@@ -369,8 +371,8 @@ pub(super) fn read_starting_container(
     })
 }
 
-/// Finds a Docker container by name or id in its config files. Returns `None` if there is no such
-/// container, or it is being removed and has no config file any more.
+/// Finds a Docker container by name or full id in its config files. Returns `None` if there is no
+/// such container, or it is being removed and has no config file any more.
 pub(super) fn find_container_in_config_files(
     containers_dir: &Path,
     name: &str,

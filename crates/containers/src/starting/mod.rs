@@ -1,5 +1,6 @@
 //! Reads a container that is currently starting from its engine's files. The engine cannot be
-//! queried, because it keeps the container locked until the hook has finished.
+//! queried, because it keeps the container locked until the hook has finished. A bundle is the
+//! directory with a container's OCI `config.json`.
 
 mod docker;
 mod network_aliases;
@@ -33,7 +34,8 @@ pub struct StartingContainer {
     pub container: Container,
     /// The networks that the container requests through netpipe's CDI devices.
     pub devices: Vec<String>,
-    /// Whether the container has never run before, and so cannot have been attached under any name.
+    /// Whether the container is known never to have run before, and so cannot have been attached
+    /// under any name. Always false for Podman.
     pub is_new: bool,
     /// Whether the container is in a network that uses Docker's embedded DNS server.
     pub uses_docker_dns: bool,
@@ -108,8 +110,8 @@ struct OciRootfs {
 }
 
 impl OciConfig {
-    /// Returns all ancestor directories of the container's root file system and mount sources. They
-    /// include the engine's data directory, whatever the user has mounted.
+    /// Returns all ancestor directories of the container's root file system and mount sources. The
+    /// engine's data directory is normally among them, whatever the user has mounted.
     fn mount_source_ancestors(&self) -> impl Iterator<Item = &Path> {
         let sources = self.mounts.iter().map(|mount| &mount.source);
         std::iter::once(&self.root.path)
@@ -304,8 +306,8 @@ fn proc_pid_path(pid: u32, name: &str) -> PathBuf {
     PathBuf::from(format!("/proc/{pid}/{name}"))
 }
 
-/// Returns the id and bundle directory of the process's container, if the process's parent is
-/// containerd's shim. The shim's working directory is the bundle (containerd,
+/// Returns the id and bundle directory of the process's container, if the process's parent looks
+/// like containerd's shim. The shim's working directory is the bundle (containerd,
 /// core/runtime/v2/README.md).
 fn find_oci_bundle_of_pid(pid: u32, host: &Netns) -> Option<(String, PathBuf)> {
     let stat = procfile::read(proc_pid_path(pid, "stat")).ok()?;
@@ -329,6 +331,7 @@ pub fn find_container_on_disk(directory: &Path, name: &str) -> Result<Option<Con
 }
 
 /// Returns the path of the resolv.conf that the engine generated for the container with this id.
+/// For Docker, the file may not exist.
 pub fn find_resolv_conf(directory: &Path, id: &str) -> Option<PathBuf> {
     if podman::is_storage_dir(directory) {
         podman::find_resolv_conf(id, &podman::read_oci_config(directory, id).ok()?)

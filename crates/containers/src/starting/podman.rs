@@ -53,6 +53,7 @@ pub(super) fn read_starting_container(
         .with_hint("netpipe's hook works with Docker and Podman"));
     };
 
+    // Take the annotations from the runtime's state, and check that the device `label` has some.
     let mut annotations = state.annotations.clone();
     let has_netpipe_annotations = annotations.keys().any(|name| is_netpipe_label(name));
     let has_label_device = bundle
