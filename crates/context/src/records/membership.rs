@@ -1,5 +1,6 @@
 //! A host's local knowledge of its fabric, available without the store: the files in the `fabric`
-//! subdirectory of its state directory.
+//! subdirectory of its state directory. A fabric is a group of hosts that share a store. Its
+//! managers admit new hosts, and run the store unless it is an external etcd.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -49,6 +50,7 @@ pub enum FabricFileName {
     CaPending,
     /// The hosts that were removed from the fabric.
     Removed,
+    /// The host's private key.
     Key,
     Certificate,
     /// A manager's second certificate for the host key, which grants all permissions in the store.
@@ -76,6 +78,7 @@ pub enum FabricFileName {
     Recover,
     /// The SSH destinations that `fabric add` has used.
     Destinations,
+    /// The controller's log.
     Log,
     EtcdCa,
     EtcdCertificate,
@@ -101,8 +104,8 @@ pub fn format_restore_hint(state_dir: &Path, condition: &str) -> String {
     format!("{condition}: netpipe fabric restore {file}")
 }
 
-/// Lists the daily backups, oldest first. A backup dated in the future was made with a wrong clock,
-/// and counts as the oldest.
+/// Lists the daily backups by name, which puts the oldest first. A backup modified more than a day
+/// in the future was made with a wrong clock, and counts as the oldest.
 pub fn list_daily_backups(state_dir: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(backup_dir_path(state_dir))
         .into_iter()
@@ -249,6 +252,7 @@ pub struct FabricMembership {
     /// The external etcd, or `None` if the fabric runs its own store.
     pub etcd: Option<ExternalEtcdConfig>,
     pub name: String,
+    /// The host's number in the fabric.
     pub number: u16,
     /// The source address of this host's packets.
     pub local: IpAddr,

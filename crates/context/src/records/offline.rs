@@ -28,6 +28,7 @@ pub fn outage_error(members: &str) -> Error {
 pub struct OfflineStore {
     pub copy: LocalKv,
     pub state_dir: PathBuf,
+    /// The store members' URLs, for error messages.
     pub members: String,
     pub is_store_full: bool,
 }
@@ -149,8 +150,8 @@ pub fn lock_local_copy(state_dir: &Path) -> netpipe_base::Result<FileLock> {
     )
 }
 
-/// Builds the key and value that save a record's pre-outage value. The value is empty if the record
-/// did not exist.
+/// Builds the key and value that save a record's pre-outage value. The value is `=` followed by the
+/// record, or empty if the record did not exist.
 pub fn build_pre_outage_value_entry(key: &[u8], previous: Option<&[u8]>) -> (Vec<u8>, Vec<u8>) {
     let saved_value = previous.map_or_else(Vec::new, |value| [b"=", value].concat());
     ([PRE_OUTAGE_VALUE_PREFIX, key].concat(), saved_value)

@@ -1,5 +1,7 @@
-//! Replays the local copy's offline changes to the shared store. Each change is written only if the
-//! store's record still has its pre-outage value.
+//! Replays the local copy's offline changes to the shared store. The local copy is this host's copy
+//! of its records, which takes changes while the store is unreachable. A change is written as it is
+//! if the store's record still has its pre-outage value. Otherwise it is merged or dropped, except
+//! for a few deletions.
 
 use std::collections::BTreeMap;
 
@@ -34,8 +36,8 @@ impl OfflineChange {
 }
 
 impl LocalStoreCopy {
-    /// Replays the offline changes to the shared store. Returns the number of conflicts, or `None`
-    /// if there was nothing to replay.
+    /// Replays the offline changes to the shared store. Returns the number of transactions that met
+    /// a conflict, or `None` if there was nothing to replay.
     pub(super) fn replay_offline_changes(&self, shared: &dyn Kv) -> Result<Option<usize>> {
         let Some((kv, _)) = self.open()?.filter(|(kv, _)| has_offline_changes(kv)) else {
             return Ok(None);
@@ -70,6 +72,7 @@ fn read_offline_changes(kv: &LocalKv) -> Result<BTreeMap<Vec<u8>, Vec<OfflineCha
     let mut by_record: BTreeMap<_, Vec<OfflineChange>> = BTreeMap::new();
     for pair in kv.get_prefix(PRE_OUTAGE_VALUE_PREFIX)? {
         let key = pair.key[PRE_OUTAGE_VALUE_PREFIX.len()..].to_vec();
+        // A saved value starts with `=` if the key existed before the outage.
         let before = pair.value.strip_prefix(b"=").map(<[u8]>::to_vec);
         let now = kv.get(&key)?.map(|pair| pair.value);
 

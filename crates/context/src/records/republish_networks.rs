@@ -1,7 +1,7 @@
 //! Republishes this host's networks, services and own records to a store that has lost changes.
 //!
-//! Networks belong to all hosts, so the store's record wins unless this host has seen a newer one.
-//! Every tenant ends up with exactly one number, which no other tenant has.
+//! Networks belong to all hosts, so the store's record normally wins unless this host has seen a
+//! newer one. Every tenant ends up with exactly one number, which no other tenant has.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -100,6 +100,8 @@ fn plan_removed_networks(
 }
 
 impl RepublishPlan {
+    /// Plans the changes from this host's snapshot and the `stored` keys under the networks'
+    /// prefix.
     fn new(local: &LocalRecordSnapshot<'_>, stored: &[KeyValue]) -> Result<Self> {
         let local_networks: Vec<_> = local
             .pairs
@@ -129,6 +131,8 @@ impl RepublishPlan {
             }
         }
 
+        // Restore this host's networks, with numbers that are free in the store. Skip a conflicting
+        // network unless this host has addresses in it.
         let (stored_numbers, mut numbers) = compute_used_tenant_numbers(local, stored);
         let mut plan = Self::default();
         for (name, record) in to_republish {
@@ -213,8 +217,8 @@ impl RepublishPlan {
     }
 }
 
-/// Returns the store's record of used tenant numbers (`None` if neither the store nor this host has
-/// one), and all numbers that either side has assigned.
+/// Returns the store's record of used tenant numbers, and all numbers that the store or this host
+/// has assigned. The record is empty if only this host has one, and `None` if neither has.
 fn compute_used_tenant_numbers(
     local: &LocalRecordSnapshot<'_>,
     stored: &[KeyValue],

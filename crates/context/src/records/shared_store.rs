@@ -1,4 +1,5 @@
 //! Opens a shared store, falls back to the local copy during an outage, and keeps the copy current.
+//! The local copy is this host's on-disk copy of its own records.
 //!
 //! The agent holds a lock while the store is unreachable, so that other processes need not wait for
 //! their own timeout. Without an outage, checking that lock costs one failed `open`.
@@ -154,8 +155,9 @@ impl RecordStore {
         ))
     }
 
-    /// Records in the last-contact file whether the store has answered, if that has changed.
-    /// Returns `None` if nothing was written.
+    /// Records in the last-contact file whether the store has answered, if that has changed. Does
+    /// so only in the access mode `Restore`, and not in a dry run. Returns `None` if nothing was
+    /// written.
     fn save_connect_result(&self, has_answered: bool) -> Option<()> {
         if !matches!(self.access_mode, StoreAccessMode::Restore { .. }) || dry_run::is_enabled() {
             return None;
@@ -246,7 +248,8 @@ impl RecordStore {
         }
     }
 
-    /// Opens the shared store, or its copy if the store is unreachable and the copy is enough.
+    /// Opens the shared store, or its copy if the store is unreachable or full and the access mode
+    /// allows the copy.
     pub(super) fn open_shared_or_local_copy(
         &self,
         remote: &SharedStoreConfig,
@@ -367,6 +370,8 @@ impl RecordStore {
         self.changed_keys.add(stale_keys);
     }
 
+    /// Opens the local copy in place of the store. Fails with `outage` if there is no readable
+    /// copy, or the copy belongs to another machine.
     fn open_offline_store(&self, remote: &SharedStoreConfig, outage: Error) -> Result<Box<dyn Kv>> {
         let kv = match LocalStoreCopy::new(&self.config, remote).open() {
             Ok(Some((kv, _))) => kv,

@@ -42,6 +42,8 @@ struct TrackedStore {
     kv: Box<dyn Kv>,
     cache: Option<RecordCache>,
     touched: ChangedKeysToRefresh,
+    /// Journals this host's writes, so that a store that loses them is noticed; `None` if writes
+    /// are not journaled.
     detector: Option<LossDetector>,
 }
 
