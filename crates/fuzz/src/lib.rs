@@ -166,7 +166,7 @@ fn panics_on_input(property: PropertyFn<'_>, input: &[u8]) -> bool {
     outcome.is_err()
 }
 
-/// Shrinks a failing input by removing every piece that is not needed for the failure.
+/// Shrinks a failing input, by removing ever smaller pieces as long as it still fails.
 fn shrink_failing_input(mut input: Vec<u8>, property: PropertyFn<'_>) -> Vec<u8> {
     let mut size = input.len();
     while size > 0 {
