@@ -37,6 +37,8 @@ pub struct FabricAddCommand<'a> {
     pub options: &'a HostGlobalOptions,
     pub destinations: &'a [SshDestination],
     pub releases: &'a AvailableReleases,
+    /// The address at which the other hosts reach the new host (`--advertise`); `None` uses the
+    /// source address of its route to them.
     pub advertise: Option<IpAddr>,
     pub transport: Option<FabricTransport>,
     pub interrupt: &'a Interrupt,
@@ -90,6 +92,8 @@ impl FabricAddCommand<'_> {
         }
     }
 
+    /// Adds the hosts, after creating a fabric on this host if it is in none. `report` lists what
+    /// was kept, even after an error.
     pub fn run(&self, report: &mut FabricAddReport) -> Result<()> {
         let (hosts, requirements) = self
             .connect_and_check_hosts()
@@ -108,7 +112,7 @@ impl FabricAddCommand<'_> {
             return Ok(());
         };
 
-        // If the first host failed, undo the new fabric too.
+        // If no host has been added or found in the fabric, undo the new fabric too.
         if report.hosts.is_empty() {
             return Err(match baseline {
                 Some(baseline) => self.roll_back_new_fabric(&baseline, error),
@@ -214,6 +218,8 @@ impl FabricAddCommand<'_> {
             hosts.push(host);
         }
 
+        // Without a fabric, plan one, and listen on its port so that the hosts can test their
+        // connection.
         let (mut requirements, _listener) = match existing {
             Some(requirements) => (requirements, None),
             None => {
@@ -233,8 +239,9 @@ impl FabricAddCommand<'_> {
             }
         };
 
-        // Skip hosts that were removed from the fabric: they have passed these checks before, and
-        // still occupy the fabric's ports.
+        // Check only the hosts that must join and are in no fabric. A host that was removed but
+        // still believes it is a member has passed these checks before, and still occupies the
+        // fabric's ports.
         let new_hosts = hosts.iter_mut().filter_map(|(session, method)| {
             (method.is_some() && session.facts.fabric.is_none()).then_some(session)
         });
@@ -374,8 +381,8 @@ impl FabricAddCommand<'_> {
         })
     }
 
-    /// Revokes the join token if it is unused. Otherwise removes the host that used it, unless that
-    /// host has already left.
+    /// Revokes the join token if it is unused. Otherwise removes the host `name`, unless it has
+    /// already left, or the token has expired and so may never have been used.
     fn revoke_token_or_expel_host(&self, token: &JoinToken, name: &str) -> Result<()> {
         let options = self.options;
         let interrupt = &Interrupt::default();
@@ -398,7 +405,8 @@ impl FabricAddCommand<'_> {
         })
     }
 
-    /// Removes the fabric that this command created, unless another host has joined it meanwhile.
+    /// Removes the fabric that this command created, unless another host has joined it meanwhile or
+    /// its hosts cannot be read. Returns `error` with a hint about the result.
     fn roll_back_new_fabric(&self, baseline: &PreInstallSnapshot, error: Error) -> Error {
         self.interrupt.clear_received_signal();
         let known_hosts = self.fabric_monitor().read_known_hosts();

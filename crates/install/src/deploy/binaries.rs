@@ -19,6 +19,7 @@ pub enum InstallMethod {
     Keep(PathBuf),
     /// Copy the staged executable to this path.
     Copy(PathBuf),
+    /// Install the staged Debian package.
     Package,
 }
 
@@ -110,12 +111,15 @@ impl BinaryInstallUndoLog {
         new_file.commit(Durability::Synced)
     }
 
+    /// Makes the installation final, by deleting the backups of the replaced files.
     pub fn commit(self) {
         for backup in self.files.into_iter().filter_map(|(_, backup)| backup) {
             let _ = fs::remove_file(backup);
         }
     }
 
+    /// Restores the previous package or files. `may_purge` allows purging a newly installed
+    /// package, which deletes netpipe's records and settings.
     pub fn undo(self, may_purge: bool) -> Result<()> {
         let mut outcome = self
             .package

@@ -1,4 +1,5 @@
-//! Decides from a host's facts whether and how to install netpipe there. Performs no I/O.
+//! Decides from a host's facts, its `DeployHostFacts`, whether and how to install netpipe there.
+//! Performs no I/O.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
 //! Checks connectivity between the hosts before any of them is changed: their ports, firewalls and
-//! addresses.
+//! addresses. A manager is a host of the fabric to which a new host connects in order to join.
 
 use std::net::IpAddr;
 
@@ -41,7 +41,7 @@ fn predict_peer_source_ips_after_nat(receiver: IpAddr, hosts: &[IpAddr]) -> Vec<
 }
 
 /// Switches a new fabric's manager address to the client address that SSH reports, if `host` cannot
-/// reach this host's own address.
+/// reach this host's own address. Keeps the switch only if the new address works, or NAT is likely.
 fn plan_manager_at_nat_ip_if_unreachable(
     requirements: &mut FabricPreflightConfig,
     host: &mut InstallerSession,

@@ -109,7 +109,9 @@ fn write_package_tree(
 pub struct PackageBackup {
     /// The output of `dpkg-query --status`; `None` if dpkg does not know the package.
     status: Option<String>,
+    /// The previous package, rebuilt from its installed files; `None` if none was installed.
     package: Option<PathBuf>,
+    /// Whether the installation changed the package's state, so that there is something to restore.
     is_replaced: bool,
 }
 

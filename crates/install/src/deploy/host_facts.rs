@@ -32,11 +32,12 @@ pub struct DeployHostFacts {
     pub fabric: Option<(HexBytes32, u16)>,
     pub has_systemd: bool,
     pub has_engine: bool,
+    /// Whether a first installation may use the Debian package.
     pub accepts_package: bool,
     /// Whether a Debian package was uploaded along with the binaries.
     pub has_package: bool,
     pub installed: Option<InstalledProgram>,
-    /// Whether the directory in which `netpipe` is, or would be, installed is read-only.
+    /// Whether the directory in which `netpipe` is, or would be, installed is not writable.
     pub is_read_only: bool,
     /// The host's existing fabric problems. The new release collects them, so that a problem found
     /// by a new check is not blamed on the upgrade.
@@ -48,11 +49,12 @@ pub struct InstalledProgram {
     pub path: PathBuf,
     /// The installed version; empty if the executable fails to run.
     pub version: String,
+    /// Whether a Debian package owns the executable.
     pub is_packaged: bool,
     /// Whether the installed `netpipe` and `netpipe-member` are identical to the uploaded binaries.
     pub is_same: bool,
-    /// Whether the agent and the controller are running this file, rather than an older file that
-    /// it replaced.
+    /// Whether the agent is running, and neither the agent nor the controller runs an older file
+    /// than this one.
     pub is_running: bool,
 }
 

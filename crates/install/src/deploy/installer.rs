@@ -68,8 +68,8 @@ struct Installer<'a> {
     pending: Option<UncommittedInstall>,
 }
 
-/// Serves a session's requests on stdin. If stdin closes or a signal arrives, any unconfirmed
-/// installation is rolled back.
+/// Serves a session's requests on stdin, and passes the replies to `write`. If stdin closes, a
+/// signal arrives or the commit timeout passes, any unconfirmed installation is rolled back.
 pub fn serve_stdin_requests(options: &HostGlobalOptions, write: &dyn Fn(&str)) -> Result<()> {
     let interrupt = Interrupt::install_handlers()?;
     let input = std::io::stdin().as_fd().try_clone_to_owned();
@@ -146,6 +146,9 @@ impl Installer<'_> {
         self.send_reply(&InstallerReply::Progress(text.into()));
     }
 
+    /// Installs the binaries, restarts the services if an agent is running, and joins the fabric if
+    /// there is a `token`. The changes stay in `pending` until they are committed or undone, even
+    /// after an error.
     fn install(
         &mut self,
         method: &InstallMethod,
@@ -193,7 +196,8 @@ impl Installer<'_> {
         self.run_installed_program(program, &args, token)
     }
 
-    /// Restarts the agent and the controller, if they still run the previous executable.
+    /// Runs `netpipe setup`, and restarts the agent and the controller if they still run the
+    /// previous executable.
     fn restart_services(
         &self,
         method: &InstallMethod,
@@ -271,6 +275,7 @@ fn parse_error_from_stderr(stderr: &str, code: Option<i32>) -> Error {
     let message = parts.next().unwrap_or_default();
 
     let error = match code {
+        // Exit code 3 means a conflict.
         Some(3) => Error::conflict(message),
         _ => Error::failed(message),
     };

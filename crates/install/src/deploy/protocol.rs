@@ -45,12 +45,14 @@ pub enum InstallerRequest {
 
 #[derive(Serialize, Deserialize)]
 pub enum InstallerReply {
-    /// The facts about the host; always the installer's first message.
+    /// The facts about the host. The installer's first message is this, or `Failed`.
     Facts(Box<DeployHostFacts>),
     Progress(String),
     Warning(String),
     Done,
+    /// The reply to `Check`: the host's address in the fabric.
     Address(IpAddr),
+    /// The reply to `Firewall`: the rules that the host's firewall lacks, if any.
     Closed(MissingFirewallRules),
     Failed(InstallerError),
     /// The reply to `Undo`, with the error if the rollback was incomplete.

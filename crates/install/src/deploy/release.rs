@@ -91,6 +91,8 @@ fn read_file_from_archive(path: &Path, is_package: bool, name: &str) -> Result<O
 }
 
 impl ReleaseBinaries {
+    /// Reads the binaries from a release archive or Debian package, and returns them with their
+    /// architecture.
     fn from_file(path: &Path) -> Result<(&'static str, Self)> {
         let source = format!("`{}`", path.display());
         let is_package =
@@ -132,8 +134,8 @@ impl ReleaseBinaries {
         )))
     }
 
-    /// Combines an archive and a package for the same architecture. Returns `None` if both files
-    /// are of the same kind, or from different releases.
+    /// Combines an archive and a package for the same architecture. Returns `None` if that would
+    /// give two files of the same kind, or the files are from different releases.
     fn merge_archive_and_package(self, other: Self) -> Option<Self> {
         if self.netpipe != other.netpipe {
             return None;

@@ -20,8 +20,10 @@ pub struct PreInstallSnapshot {
     snapshot: SetupRollbackSnapshot,
     was_in_fabric: bool,
     had_agent: bool,
+    /// The store's backup directory and its entries, as far as they existed.
     backups: BTreeSet<PathBuf>,
-    /// Whether the host had neither netpipe records nor settings.
+    /// Whether the host had neither a state directory nor a settings file, and no custom state
+    /// directory is configured.
     pub was_unused: bool,
 }
 
@@ -94,6 +96,7 @@ impl PreInstallSnapshot {
         let mut outcome = Ok(());
         let mut _suspended = None;
 
+        // Leave the fabric if the host has joined it since the snapshot.
         if !self.was_in_fabric
             && membership::fabric_dir_path(&options.state_dir_or_default()).exists()
         {
@@ -107,6 +110,7 @@ impl PreInstallSnapshot {
             };
         }
 
+        // Uninstall netpipe from a host that did not use it before.
         if self.was_unused && options.state_dir_or_default().exists() {
             let removed = Uninstaller::new(options, SetupPaths::for_this_host())
                 .and_then(|uninstaller| uninstaller.run(&interrupt, &|_| ()));
@@ -122,8 +126,8 @@ impl PreInstallSnapshot {
 
         outcome = outcome.and(self.snapshot.restore(restore_programs));
 
-        // Stop a leftover controller: a crashed agent leaves it running, and the next agent would
-        // adopt it.
+        // Stop a controller that still runs the removed executable: a crashed agent leaves it
+        // running, and the next agent would adopt it.
         let state_dir = options.state_dir_or_default();
         if netpipe_fabric::controller_process::running_pid(&state_dir)
             .is_some_and(is_running_deleted_binary)

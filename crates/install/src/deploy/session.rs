@@ -149,8 +149,8 @@ impl RemoteShell {
         }
     }
 
-    /// Closes the shell's input, which makes the host roll back its changes, and stops waiting for
-    /// replies.
+    /// Closes the shell's input, which makes the host roll back its changes. After login, later
+    /// reads no longer wait for replies.
     fn close_input(&mut self) {
         self.input = None;
         self.read_timeout = self.read_timeout.and(Some(Duration::ZERO));
@@ -190,6 +190,7 @@ impl RemoteShell {
         }
     }
 
+    /// Receives the next marker line, which must start with `keyword`, and returns the rest of it.
     fn expect_message(&mut self, keyword: &str) -> Result<String> {
         let message = self.receive_message()?;
         let rest = message
@@ -249,8 +250,10 @@ impl RemoteShell {
         let size = format!("{} MiB", total.div_ceil(1 << 20));
         print(&format!("{label}: copying the programs ({size})"));
         self.expect_message("total")?;
+        // The script compares the total with the output of `df -k`, so send it in KiB.
         self.send(format!("{}\n", total.div_ceil(1 << 10)).as_bytes());
 
+        // Upload each file after its size, in the order that the script expects.
         let mut sent = 0;
         let mut last_progress = Instant::now();
         for file in files {

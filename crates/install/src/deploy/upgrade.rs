@@ -26,6 +26,7 @@ pub struct FabricUpgradeCommand<'a> {
     pub releases: &'a AvailableReleases,
     /// The SSH destinations given with `--ssh`, keyed by host name.
     pub destinations: &'a BTreeMap<String, SshDestination>,
+    /// The SSH user given with `--user`.
     pub user: Option<&'a str>,
     /// How long each host may take to become healthy.
     pub timeout: Duration,
@@ -96,8 +97,8 @@ impl FabricUpgradeCommand<'_> {
         }
     }
 
-    /// Upgrades all hosts. Each upgraded host is appended to `report`, so the report is also filled
-    /// if a later host fails.
+    /// Upgrades all hosts. Each finished host is appended to `report`, even if it needed no change,
+    /// so the report is also filled if a later host fails.
     pub fn run(&self, report: &mut Vec<UpgradedHost>) -> Result<()> {
         if self.fabric_monitor().open_context()?.membership.is_none() {
             return Err(netpipe_fabric::not_in_fabric_error());
@@ -224,6 +225,8 @@ impl FabricUpgradeCommand<'_> {
             .collect()
     }
 
+    /// Installs the new binaries on one host, waits until it is healthy, and commits. Rolls the
+    /// host back on failure.
     fn upgrade_host(&self, name: &str, host: CheckedHost) -> Result<UpgradedHost> {
         let CheckedHost {
             mut session,

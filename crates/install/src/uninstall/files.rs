@@ -22,6 +22,8 @@ pub(super) fn describe_state_dir_removal(state_dir: &Path) -> Option<String> {
     (is_default_state_dir(state_dir) && state_dir.exists()).then_some(text)
 }
 
+/// Removes the `journals`, and the contents of the state directory if it is the default one. Warns
+/// about everything that is kept.
 pub(super) fn remove_state_and_journals(
     state_dir: &Path,
     journals: &[PathBuf],
@@ -69,6 +71,7 @@ pub(super) fn remove_state_and_journals(
 }
 
 /// Removes the backups, including the copies of the store that former store members left there.
+/// Does nothing for a custom state directory, or if the backups are on another file system.
 pub(super) fn remove_backups(state_dir: &Path) -> Result<()> {
     let path = membership::backup_dir_path(state_dir);
     let device = |path: &Path| {

@@ -1,8 +1,9 @@
-//! `netpipe setup --undo --all`: removes everything that netpipe has put on this host, except its
-//! programs.
+//! `netpipe setup --undo --all`: removes what netpipe has put on this host, except its programs, a
+//! custom state directory, and store data that other hosts may need.
 //!
-//! This cannot be undone, so all checks come first. The records are removed last, so that a failed
-//! or interrupted removal can be repeated.
+//! This cannot be undone, so `Uninstaller::new` and `describe_removals` make their checks before
+//! anything is removed. The records are removed last, so that a failed or interrupted removal can
+//! be repeated.
 
 mod docker;
 mod files;

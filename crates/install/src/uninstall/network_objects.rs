@@ -184,8 +184,10 @@ fn disconnect_from_podman_network(
     }
 }
 
-/// Removes everything that has netpipe's owner mark but no record.
+/// Prunes this host's objects, and removes orphans: objects that have netpipe's owner mark but no
+/// record.
 pub(super) fn remove_orphans(ctx: &Context) -> Result<()> {
+    // With `force` set, orphans that containers still use are removed too.
     let pruned =
         netpipe_reconcile::prune_objects_and_remove_orphans(ctx, true, |_, _| Ok(()), |_, _| {})?;
     // Only warn about errors, so that an unreadable record does not prevent the uninstall forever.
