@@ -15,9 +15,11 @@ use crate::netlink::{KernelResult, NetlinkSocket};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct InterfaceAddress {
+    /// The index of the link that has the address.
     pub link: u32,
     pub ip: IpNetwork,
-    /// Whether duplicate address detection is still running (IFA_F_TENTATIVE).
+    /// Whether the address has not passed duplicate address detection (IFA_F_TENTATIVE): detection
+    /// is still running, or has failed.
     pub tentative: bool,
     /// Whether duplicate address detection found the address on another host (IFA_F_DADFAILED).
     pub duplicate: bool,
@@ -33,8 +35,8 @@ pub struct InterfaceAddress {
 }
 
 impl InterfaceAddress {
-    /// Returns whether the address is in fe80::/10. The kernel automatically assigns such an
-    /// address to every interface.
+    /// Returns whether the address is in fe80::/10. By default, the kernel assigns such an address
+    /// to an Ethernet interface when it comes up.
     pub fn is_ipv6_link_local(&self) -> bool {
         matches!(self.ip.ip(), IpAddr::V6(v6) if v6.is_unicast_link_local())
     }
@@ -61,7 +63,7 @@ pub fn list_by_family(
     let replies = netlink.dump(&RouteNetlinkMessage::GetAddress(message))?;
 
     // A kernel without support for the requested family returns the addresses of all other
-    // families.
+    // families, so filter the replies.
     Ok(replies
         .into_iter()
         .filter_map(parse_address_message)
@@ -74,6 +76,7 @@ pub fn list_on_link(netlink: &mut NetlinkSocket, link: u32) -> KernelResult<Vec<
     let mut message = AddressMessage::default();
     message.header.index = link;
 
+    // The kernel filters a dump by link index only with strict checking.
     netlink.set_strict_check(true);
     let replies = netlink.dump(&RouteNetlinkMessage::GetAddress(message));
     netlink.set_strict_check(false);
@@ -106,8 +109,8 @@ fn parse_address_message(reply: RouteNetlinkMessage) -> Option<InterfaceAddress>
         }
     }
 
-    // On a point-to-point link, IFA_ADDRESS is the peer's address. IFA_LOCAL is always the local
-    // address.
+    // If the address has a point-to-point peer, IFA_ADDRESS is the peer's address and IFA_LOCAL is
+    // the local one. Other IPv6 addresses have only IFA_ADDRESS.
     let ip = IpNetwork::new(local.or(address)?, message.header.prefix_len).ok()?;
     Some(InterfaceAddress {
         link: message.header.index,
@@ -132,9 +135,8 @@ fn build_address_message(link: u32, ip: IpNetwork) -> AddressMessage {
                 .index(link)
                 .address(v6, ip.prefix())
                 .build();
-            // Skip duplicate address detection (RFC 4862 section 5.4): the registry already
-            // guarantees that the address is unique, so detection would only delay its use by a
-            // second.
+            // Skip duplicate address detection (RFC 4862 section 5.4), which would delay the
+            // address's use by a second. netpipe relies on its registry to keep addresses unique.
             message
                 .attributes
                 .push(AddressAttribute::Flags(AddressFlags::Nodad));
@@ -168,8 +170,8 @@ pub fn add_with_lifetimes(
     )
 }
 
-/// Adds or renews a host address that expires after `seconds`, without adding a route to the main
-/// table.
+/// Adds or renews a /32 or /128 address that expires after `seconds`, without adding a route to the
+/// main table.
 pub fn add_expiring_noprefixroute(
     netlink: &mut NetlinkSocket,
     link: u32,
@@ -180,6 +182,7 @@ pub fn add_expiring_noprefixroute(
     flags.set(AddressFlags::Nodad, ip.is_ipv6());
 
     let mut message = build_address_message(link, ip.into());
+    // Drop the default flags and the broadcast address.
     message.attributes.retain(|attribute| {
         matches!(
             attribute,
@@ -204,6 +207,7 @@ fn encode_lifetimes(valid: u32, preferred: u32) -> AddressAttribute {
     AddressAttribute::CacheInfo(info)
 }
 
+/// Deletes the address from the link. Returns `false` if there was nothing to delete.
 pub fn delete(netlink: &mut NetlinkSocket, link: u32, ip: IpNetwork) -> KernelResult<bool> {
     netlink.delete_object(&RouteNetlinkMessage::DelAddress(build_address_message(
         link, ip,

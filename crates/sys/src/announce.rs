@@ -50,6 +50,7 @@ pub fn send_garp_and_na(
     Ok(socket)
 }
 
+/// Builds a gratuitous ARP request, in which `ip` is both the sender and the target.
 fn build_gratuitous_arp(mac: Mac, ip: Ipv4Addr) -> Vec<u8> {
     build_arp_request(mac, ip, ip)
 }

@@ -138,8 +138,8 @@ pub fn probe_addresses_in_use(
     )
 }
 
-/// Returns the distinct MACs that reply for `ip`; more than one means an address conflict. Always
-/// takes the full `PROBE_TIMEOUT`.
+/// Sends one probe, and returns the distinct MACs that reply for `ip`; more than one means an
+/// address conflict. Waits for the full `PROBE_TIMEOUT` even after a reply.
 pub fn probe_macs_using_ip(
     ip: IpAddr,
     interface: ProbeSourceInterface,
@@ -191,6 +191,8 @@ fn read_macs_from_queued_replies(
     Ok(())
 }
 
+/// Sends the unanswered queries every `retransmit_interval`, until all neighbours have replied or
+/// `deadline` passes. Passing the deadline is not an error.
 fn query_with_retransmits(
     interface: ProbeSourceInterface,
     queries: &[NeighbourQuery],
@@ -259,7 +261,8 @@ fn open_reply_sockets(link: u32, queries: &[NeighbourQuery]) -> KernelResult<Vec
     Ok(sockets)
 }
 
-/// Reads the queued replies without blocking, and appends each new responder's address and MAC.
+/// Reads a bounded number of queued frames without blocking, and appends the address and MAC of
+/// each queried neighbour that replies for the first time.
 fn collect_pending_replies(
     socket: &OwnedFd,
     queries: &[NeighbourQuery],
@@ -351,7 +354,7 @@ fn send_frame_ignoring_transient_errors(
     frame: &[u8],
 ) -> KernelResult<()> {
     match send_raw_ethernet_frame(socket, link, frame) {
-        // The link is down or its queue is full. A later retransmission may succeed.
+        // The link is down or its queue is full. Treat the frame as lost.
         Err(Errno::ENETDOWN | Errno::ENOBUFS | Errno::EAGAIN) => Ok(()),
         result => Ok(result?),
     }
@@ -399,8 +402,8 @@ fn read_reply_nonblocking(socket: &OwnedFd) -> KernelResult<FrameRead> {
     }
 }
 
-/// Returns the address and MAC that an ARP reply or neighbour advertisement announces, or `None`
-/// for any other frame.
+/// Returns the address that an ARP reply or neighbour advertisement announces, and the frame's
+/// source MAC. Returns `None` for any other frame.
 pub(super) fn parse_reply_sender(frame: &[u8]) -> Option<(IpAddr, Mac)> {
     let mac = Mac(bytes_at(frame, SOURCE_MAC_OFFSET)?);
     match bytes_at::<2>(frame, ETHER_TYPE_OFFSET)? {

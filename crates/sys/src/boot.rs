@@ -25,8 +25,8 @@ pub enum BootPhase {
     Stopping,
 }
 
-/// Returns systemd's boot phase, or `None` on a host without systemd. Runs `systemctl`, because the
-/// state is available only over D-Bus.
+/// Returns systemd's boot phase, or `None` if the host has no systemd or the phase cannot be
+/// determined. Runs `systemctl`, because the state is available only over D-Bus.
 pub fn query_systemd_phase() -> Option<BootPhase> {
     if !Path::new("/run/systemd/system").exists() {
         return None;
@@ -46,9 +46,9 @@ pub fn query_systemd_phase() -> Option<BootPhase> {
     }
 }
 
-/// Returns an id for this machine, or `None` if no source is readable. Prefers the firmware's UUID,
-/// which usually differs between cloned machines. The id is hashed because machine-id(5) says not
-/// to expose the raw value.
+/// Returns an id for this machine, or `None` if there is no source or permission to read one is
+/// denied. Prefers the firmware's UUID, which usually differs between cloned machines. The id is
+/// hashed because machine-id(5) says not to expose the raw value.
 pub fn hashed_machine_id() -> Option<String> {
     let sources = ["/sys/class/dmi/id/product_uuid", "/etc/machine-id"];
     for path in sources {
@@ -71,7 +71,7 @@ pub fn hashed_machine_id() -> Option<String> {
 const UNSET_HOSTNAME: &str = "(none)";
 
 /// Returns the hostname as netpipe stores it in records (gethostname(2)), or `localhost` if none is
-/// set.
+/// set. Slashes, spaces and characters outside printable ASCII become `_`.
 pub fn read_hostname() -> Result<String> {
     let name = nix::unistd::gethostname().or_fail_with(|| "cannot read the host's name".into())?;
     let name = name.to_string_lossy();

@@ -40,8 +40,9 @@ pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<BridgePortWithVlans
     )
 }
 
-/// Returns the VLANs of the port or bridge with this index. Dumps all ports, because the kernel
-/// cannot query a single one (`rtnl_bridge_getlink` in net/core/rtnetlink.c).
+/// Returns the VLANs of the port or bridge with this index, or no VLANs for any other link. Dumps
+/// all ports, because the kernel cannot query a single one (`rtnl_bridge_getlink` in
+/// net/core/rtnetlink.c).
 pub fn get_port_vlans(netlink: &mut NetlinkSocket, index: u32) -> KernelResult<PortVlans> {
     let port = list(netlink)?.into_iter().find(|port| port.index == index);
     Ok(port.map(|port| port.vlans).unwrap_or_default())
@@ -64,6 +65,8 @@ pub fn set_protocol(
     set_bridge_option_and_verify(netlink, bridge, builder.build(), is_set)
 }
 
+/// Sends `message`, then reads the bridge back. Fails with EOPNOTSUPP if `is_applied` shows that
+/// the kernel ignored the option.
 fn set_bridge_option_and_verify(
     netlink: &mut NetlinkSocket,
     bridge: &IfName,
@@ -173,8 +176,8 @@ fn vlan_message_builder(
     builder
 }
 
-/// Parses one message of the bridge VLAN dump. A NIC with an embedded switch sends a second message
-/// with its own flags, for which this returns `None`.
+/// Parses one message of the bridge VLAN dump. Returns `None` if the message is malformed, names no
+/// bridge, or is the additional message that a NIC sends about its embedded switch.
 pub(super) fn parse_port_with_vlans(body: &[u8]) -> Option<BridgePortWithVlans> {
     /// The position of `ifi_index` in `struct ifinfomsg`.
     const IFI_INDEX_BYTES: std::ops::Range<usize> = 4..8;
@@ -216,7 +219,8 @@ fn parse_af_spec_into(vlans: &mut PortVlans, af_spec: &[u8]) -> Option<()> {
 }
 
 /// Parses a `struct bridge_vlan_info` (linux/if_bridge.h), which is one VLAN or one end of a VLAN
-/// range, and adds the VLANs to `vlans`.
+/// range, and adds the VLANs to `vlans`. `range_start` keeps a range's first id until the next
+/// call.
 fn parse_vlan_info_into(vlans: &mut PortVlans, range_start: &mut u16, value: &[u8]) {
     let read_u16 = |offset: usize| {
         Some(u16::from_ne_bytes(

@@ -40,6 +40,7 @@ impl Capability {
     }
 }
 
+/// Returns the capabilities of `Capability::ALL` that are in the calling thread's effective set.
 pub fn read_effective_set() -> Result<Vec<Capability>> {
     let path = "/proc/thread-self/status";
     let text = std::fs::read_to_string(path).or_fail_with(|| format!("cannot read {path}"))?;
@@ -51,14 +52,14 @@ pub fn read_effective_set() -> Result<Vec<Capability>> {
         .collect())
 }
 
-/// Returns whether the process's bounding set lacks the capability, so that neither the process nor
-/// its children can gain it. False if the process has exited.
+/// Returns whether the process's bounding set lacks the capability, so that executing a program
+/// cannot grant it. False if the set cannot be read, as when the process has exited.
 pub fn is_outside_bounding_set(pid: u32, capability: Capability) -> bool {
     read_bounding_set(pid).is_some_and(|mask| !capability.is_in_mask(mask))
 }
 
-/// Returns whether the process or its children may gain the capability. False if the process has
-/// exited.
+/// Returns whether the process's bounding set has the capability, so that the process or its
+/// children may gain it. False if the set cannot be read, as when the process has exited.
 pub fn is_in_bounding_set(pid: u32, capability: Capability) -> bool {
     read_bounding_set(pid).is_some_and(|mask| capability.is_in_mask(mask))
 }

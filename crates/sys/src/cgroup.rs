@@ -8,6 +8,8 @@ use std::sync::OnceLock;
 use crate::procfile::OpenFileCache;
 use crate::{mounts, procfile};
 
+/// The most cgroups whose children one scan lists. A scan that reaches this limit returns a partial
+/// result.
 const MAX_CGROUPS_SCANNED: usize = 200_000;
 
 /// Returns the mount points of the cgroup v2 hierarchy and of the v1 `devices` hierarchy, in which
@@ -29,8 +31,8 @@ pub fn v2_and_v1_devices_mount_points() -> io::Result<Vec<PathBuf>> {
     Ok(roots)
 }
 
-/// Returns the mounts of all cgroup hierarchies. The list is cached: these mounts do not change
-/// while a program runs, and the mount table may have thousands of entries.
+/// Returns the mounts of all cgroup hierarchies. The list is read once per process, because these
+/// mounts rarely change and the mount table may have thousands of entries.
 pub fn cached_cgroup_mounts() -> io::Result<&'static [mounts::MountInfo]> {
     static CACHED_MOUNTS: OnceLock<Vec<mounts::MountInfo>> = OnceLock::new();
     if let Some(cached) = CACHED_MOUNTS.get() {
@@ -96,8 +98,8 @@ pub fn find_any_pid(files: &OpenFileCache, group: &Path) -> Option<u32> {
 }
 
 /// Returns when a container's first process started, in clock ticks since boot. The first process
-/// is PID 1 of the container's PID namespace, or the cgroup's oldest process if the container
-/// shares a PID namespace.
+/// is the one in `group` that is PID 1 of a PID namespace, or else the oldest process in `group`
+/// and its descendants.
 pub fn read_container_start_ticks(files: &OpenFileCache, group: &Path) -> Option<u64> {
     let procs = files.read(group, CGROUP_PROCS_FILE);
     if let Some(pid) = parse_pids(&procs).find(|pid| is_init_of_pid_namespace(*pid)) {

@@ -12,6 +12,7 @@ use crate::procfile::OpenFileCache;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct CgroupUsage {
+    /// The total CPU time used.
     pub cpu: Duration,
     pub memory: CgroupMemoryStats,
     pub disk: DiskIoBytes,
@@ -23,8 +24,9 @@ pub struct CgroupUsage {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct CgroupMemoryStats {
     pub usage: u64,
-    /// Bytes of inactive page cache, which the kernel can reclaim immediately.
+    /// Bytes of inactive page cache, which the kernel reclaims first.
     pub inactive: u64,
+    /// `None` means no limit.
     pub limit: Option<u64>,
     pub anonymous: u64,
     pub cache: u64,
@@ -36,8 +38,8 @@ pub struct CgroupMemoryStats {
 }
 
 impl CgroupMemoryStats {
-    /// Returns the memory usage minus the reclaimable page cache. This is the figure that decides
-    /// whether a container runs out of memory.
+    /// Returns the memory usage minus the inactive page cache, which estimates the memory that the
+    /// container really needs.
     pub fn working_set(&self) -> u64 {
         self.usage.saturating_sub(self.inactive)
     }
@@ -51,9 +53,11 @@ pub struct DiskIoBytes {
 }
 
 /// The mount points of the cgroup controllers. In cgroup v2, all controllers share one hierarchy.
+/// In v1, the path is empty for a controller that is not mounted.
 #[derive(Debug, Clone)]
 pub enum CgroupControllerMounts {
     V1 {
+        /// The mount point of the `cpuacct` controller, which has the CPU time.
         cpu: PathBuf,
         /// The mount point of the `cpu` controller, which has the CPU shares and quota.
         shares: PathBuf,
@@ -65,6 +69,8 @@ pub enum CgroupControllerMounts {
 }
 
 impl CgroupControllerMounts {
+    /// Finds the controllers' mount points. Chooses v2 only if it is mounted and v1's `cpuacct` is
+    /// not.
     pub fn find() -> io::Result<Self> {
         let mounts = cgroup::cached_cgroup_mounts()?;
         let v1_mount_point = |name: &str| {
@@ -259,7 +265,9 @@ fn read_memory_v2(files: &OpenFileCache, group: &Path) -> CgroupMemoryStats {
 /// is also counted on the devices below it.
 #[derive(Clone, Copy)]
 enum BlockStackPosition {
+    /// Not built on another device, such as a physical disk.
     Lowest,
+    /// Built on another device, with no device built on it.
     Top,
     Between,
 }
@@ -356,14 +364,19 @@ pub struct CgroupDetailedStats {
     pub cpu_period: Option<f64>,
     /// The CPU time that the cgroup may use in each period, in microseconds. `None` means no limit.
     pub cpu_quota: Option<f64>,
+    /// The relative CPU weight, on cgroup v1's scale of shares.
     pub cpu_shares: Option<f64>,
     /// CPU throttling statistics; `None` if the cgroup has no CPU quota.
     pub throttling: Option<CpuThrottling>,
     /// How often the cgroup reached its memory limit.
     pub limit_hits: u64,
+    /// The highest memory usage so far, in bytes.
     pub peak_memory: u64,
+    /// The soft memory limit (v1) or `memory.low` (v2), in bytes. 0 if it is unset or unlimited.
     pub reservation: u64,
+    /// The limit on memory plus swap (v1) or on swap alone (v2), in bytes. 0 if it is unlimited.
     pub swap_limit: u64,
+    /// The number of processes, excluding those in descendant cgroups.
     pub processes: usize,
     pub devices: Vec<BlockDeviceIo>,
 }
@@ -372,7 +385,9 @@ pub struct CgroupDetailedStats {
 #[derive(Debug, Clone, Copy)]
 pub struct CpuThrottling {
     pub periods: u64,
+    /// The number of periods in which the cgroup was throttled.
     pub throttled: u64,
+    /// The total time spent throttled.
     pub seconds: f64,
 }
 
@@ -393,16 +408,23 @@ impl CpuThrottling {
 /// The bytes and operations that a cgroup has read from and written to one block device.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub struct BlockDeviceIo {
+    /// The device's major and minor numbers.
     pub number: (i32, i32),
+    /// Bytes read.
     pub read: u64,
+    /// Bytes written.
     pub written: u64,
+    /// The number of read operations.
     pub reads: u64,
+    /// The number of write operations.
     pub writes: u64,
 }
 
 /// The number of clock ticks per second in times that the kernel reports (USER_HZ).
 const TICKS_PER_SECOND: f64 = 100.0;
 
+/// Reads everything except `devices`. `cpu`, `limits` and `memory` are the cgroup's directories in
+/// the `cpuacct`, `cpu` and `memory` hierarchies.
 fn read_detailed_stats_v1(
     files: &OpenFileCache,
     cpu: &Path,
@@ -464,8 +486,8 @@ fn read_detailed_stats_v2(files: &OpenFileCache, group: &Path) -> CgroupDetailed
     }
 }
 
-/// Converts a cgroup v2 CPU weight to cgroup v1 shares. This is the inverse of runc's conversion,
-/// which maps the shares 2 to 262144 onto the weights 1 to 10000.
+/// Converts a cgroup v2 CPU weight to cgroup v1 shares. This is the inverse of runc's linear
+/// conversion, which maps the shares 2 to 262144 onto the weights 1 to 10000.
 fn cpu_weight_to_shares(weight: u64) -> f64 {
     2.0 + ((weight.max(1) - 1) * 262_142 / 9999) as f64
 }

@@ -66,7 +66,8 @@ const ICMPV6_ECHO_REQUEST: u8 = 128;
 /// The request body that dumps all conntrack entries.
 const DUMP_ALL_FILTER: [u8; NFGENMSG_BYTES] = [0; NFGENMSG_BYTES];
 
-/// The sysctl for the size of the conntrack table. All network namespaces share its value.
+/// The sysctl for the size of the conntrack table. On most kernels, all network namespaces share
+/// its value.
 pub const MAX_ENTRIES_SYSCTL: &str = "net/netfilter/nf_conntrack_max";
 
 /// How full a network namespace's conntrack table is.
@@ -115,7 +116,7 @@ pub fn load_module_and_read_max_entries() -> Option<u32> {
         .filter(|size| *size > 0)
 }
 
-/// A tracked connection.
+/// A tracked TCP or UDP connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConntrackFlow {
     pub transport: L4Protocol,
@@ -239,9 +240,10 @@ pub fn delete_matching_udp_flows(
     })
 }
 
-/// Deletes the unanswered TCP connections for which `is_stale` is true, if their server has left a
-/// SYN unanswered for too long. Connections to other servers are kept, because their replies may
-/// still arrive. Since Linux 5.15 the kernel omits answered connections from the dump.
+/// Deletes the unanswered TCP connections for which `is_stale` is true, if their server has left
+/// the SYN of one of them unanswered for `SYN_REPLY_TIMEOUT_SECS`. Connections to other servers are
+/// kept, because their replies may still arrive. Returns the number of deleted flows. Since Linux
+/// 5.15 the kernel omits answered connections from the dump.
 pub fn delete_unreplied_tcp_flows(
     family: IpFamily,
     is_stale: impl Fn(&ConntrackFlow) -> bool,
@@ -263,6 +265,7 @@ pub fn delete_unreplied_tcp_flows(
             return None;
         }
 
+        // `CTA_TIMEOUT` is the time left until the entry expires.
         let waited_secs = full_timeout.saturating_sub(attributes.find_be32(CTA_TIMEOUT)?);
         if waited_secs >= SYN_REPLY_TIMEOUT_SECS {
             silent_servers.borrow_mut().insert(flow.reply_source.ip());
@@ -299,9 +302,10 @@ pub fn delete_flows_by_address(addresses: &BTreeSet<IpAddr>) -> KernelResult<usi
     delete_matching_flows(&DUMP_ALL_FILTER, parse_entry, Some)
 }
 
-/// Deletes the flows, of any protocol, whose source address is a key of `sources`. Keeps flows
-/// whose source is translated to the address that the key maps to, and flows whose destination is
-/// translated.
+/// Deletes the flows, of any protocol, whose original source address is a key of `sources`. The
+/// key's value is the source address that its flows should have after NAT: flows that already have
+/// it are kept, and `None` matches no flow. Flows whose destination address is translated are also
+/// kept.
 pub fn delete_flows_with_stale_snat(
     sources: &BTreeMap<IpAddr, Option<IpAddr>>,
 ) -> KernelResult<usize> {
@@ -323,7 +327,8 @@ pub fn delete_flows_with_stale_snat(
 }
 
 /// Dumps the flows that match `filter`, parses them with `parse_entry`, and deletes each flow for
-/// which `key_to_delete` returns a key. Returns the number of deleted flows.
+/// which `key_to_delete` returns a key. Returns the number of deleted flows, which is 0 on a kernel
+/// without connection tracking.
 fn delete_matching_flows<T>(
     filter: &[u8],
     parse_entry: impl Fn(&[u8]) -> Option<T>,
@@ -390,8 +395,8 @@ fn parse_server_if_open(body: &[u8], udp_timeouts: &UdpTimeouts) -> Option<IpAdd
     is_open.then(|| flow.reply_source.ip())
 }
 
-/// Counts the open connections in this namespace, by server address. A TCP connection is open until
-/// it starts closing; a UDP flow is open if it had a recent packet.
+/// Counts the open connections in this namespace, by server address. A TCP connection is open from
+/// the server's first reply until it starts closing; a UDP flow is open if it had a recent packet.
 pub fn count_open_flows_by_server() -> KernelResult<BTreeMap<IpAddr, usize>> {
     let udp_timeouts = UdpTimeouts {
         unassured: read_sysctl_u32("net/netfilter/nf_conntrack_udp_timeout").unwrap_or(30),

@@ -45,6 +45,7 @@ const NEXT_HOP_ARP_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Debug, Clone)]
 pub struct Dhcp4ClientConfig {
     pub dev: IfName,
+    /// The interface index of `dev`.
     pub link: u32,
     pub mac: Mac,
     pub id: DhcpClientId,
@@ -57,6 +58,7 @@ impl Dhcp4ClientConfig {
     }
 }
 
+/// The part of a lease that the client needs to renew or release it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Dhcp4Binding {
     pub address: Ipv4Addr,
@@ -70,7 +72,7 @@ pub struct Dhcp4Lease {
     pub address: Ipv4Addr,
     pub mask: Ipv4Addr,
     pub server: Ipv4Addr,
-    /// The lease time.
+    /// The lease time, in seconds.
     pub seconds: u32,
     /// The seconds until renewal (T1).
     pub renew: u32,
@@ -81,6 +83,7 @@ pub struct Dhcp4Lease {
     pub routes: Option<Vec<(Ipv4Addr, u8, Ipv4Addr)>>,
     pub mtu: Option<u16>,
     pub dns: Vec<Ipv4Addr>,
+    /// The DNS search domains (RFC 3397).
     pub search: Vec<String>,
     pub domain: Option<String>,
 }
@@ -157,6 +160,8 @@ pub(super) fn dhcp_client_error(error: DhcpError) -> Error {
     Error::failed("the DHCP client failed").with_cause(error)
 }
 
+/// Waits for an interrupting signal, and returns its error. Never completes if signals cannot be
+/// watched.
 pub(super) async fn wait_for_interrupt(interrupt: &Interrupt) -> Error {
     let Some(stream) = interrupt.wakeup_socket() else {
         return pending().await;
@@ -180,8 +185,8 @@ pub(super) async fn wait_for_interrupt(interrupt: &Interrupt) -> Error {
     }
 }
 
-/// Requests a DHCPv4 lease. Returns `None` only if `stop_on_silence` is set and no server has sent
-/// anything within [`SERVER_SILENCE_TIMEOUT`].
+/// Requests a DHCPv4 lease, asking for `previous_address` first. Returns `None` only if
+/// `stop_on_silence` is set and no server has replied within [`SERVER_SILENCE_TIMEOUT`].
 pub fn request_lease(
     client_config: &Dhcp4ClientConfig,
     previous_address: Option<Ipv4Addr>,
@@ -199,7 +204,7 @@ pub fn request_lease(
     })
 }
 
-/// Requests a lease until a server grants one or `timeout` passes. From the second NAK on, pauses
+/// Does the work of `request_lease`, without watching for signals. From the second NAK on, pauses
 /// before each retry. `nak_count` is the number of NAKs already received.
 pub(super) async fn request_lease_async(
     client_config: &Dhcp4ClientConfig,
@@ -243,6 +248,7 @@ pub(super) async fn request_lease_async(
             state = active_client.run() => Some(state.map_err(dhcp_client_error)?),
         };
 
+        // After an offer, give the server a limited time to confirm it.
         let is_selecting = matches!(state, Some(DhcpV4State::Selecting));
         phase_deadline = is_selecting.then(|| Instant::now() + SELECTING_TIMEOUT);
         match state {
@@ -283,8 +289,9 @@ fn no_lease_error(
 
 /// Sends a single DHCPRELEASE, which servers do not acknowledge (RFC 2131 section 4.4.6). The frame
 /// is addressed to `next_hop`, the server itself or a router, because a router forwards only frames
-/// sent to its MAC. Sending a raw frame works even if the address is no longer on the link, and
-/// ensures that the message has left when this returns.
+/// sent to its MAC. It is broadcast if `next_hop` does not answer ARP. Sending a raw frame works
+/// even if the address is no longer on the link, and does not leave the message waiting for the
+/// kernel's ARP.
 pub fn send_release(
     client_config: &Dhcp4ClientConfig,
     binding: &Dhcp4Binding,

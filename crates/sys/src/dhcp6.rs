@@ -21,16 +21,22 @@ const OPTION_SERVERID: u16 = 2;
 #[derive(Debug, Clone)]
 pub struct Dhcp6ClientConfig<'a> {
     pub dev: &'a IfName,
+    /// The interface index of `dev`.
     pub link: u32,
+    /// The link-local address from which the client sends.
     pub source: Ipv6Addr,
     /// The id by which servers identify the client: a DUID of type 4, a UUID (RFC 6355).
     pub duid: u128,
+    /// The identity association id, which distinguishes the leases of one client (RFC 8415 section
+    /// 12).
     pub iaid: u32,
 }
 
+/// The part of a lease that the client needs to renew or release it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Dhcp6Binding {
     pub address: Ipv6Addr,
+    /// The server's DUID.
     pub server: Vec<u8>,
     /// The seconds remaining until renewal (T1), rebinding (T2) and expiry.
     pub remaining_secs: (u32, u32, u32),
@@ -39,10 +45,15 @@ pub struct Dhcp6Binding {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Dhcp6Lease {
     pub address: Ipv6Addr,
+    /// The server's DUID.
     pub server: Vec<u8>,
+    /// The address's valid lifetime, in seconds.
     pub seconds: u32,
+    /// The address's preferred lifetime, in seconds.
     pub preferred: u32,
+    /// The seconds until renewal (T1).
     pub renew: u32,
+    /// The seconds until rebinding (T2).
     pub rebind: u32,
     pub dns: Vec<Ipv6Addr>,
     pub search: Vec<String>,
@@ -143,9 +154,11 @@ pub fn send_release(client_config: &Dhcp6ClientConfig<'_>, binding: &Dhcp6Bindin
     })
 }
 
+/// A long-running client that renews a lease, and requests a new one if it has none.
 pub(super) struct Dhcp6RenewalClient {
     client: DhcpV6Client,
     has_lease: bool,
+    /// The earliest time at which the client may run again after an error.
     not_before: Instant,
 }
 
@@ -168,6 +181,7 @@ impl Dhcp6RenewalClient {
         })
     }
 
+    /// Runs the client until it obtains, renews or loses a lease.
     pub(super) async fn run_until_event(&mut self) -> DhcpClientEvent {
         loop {
             sleep_until(self.not_before).await;
@@ -181,7 +195,8 @@ impl Dhcp6RenewalClient {
                     return DhcpClientEvent::Lost6;
                 }
                 Ok(_) => {}
-                // The link is down, or an address was removed from it. Retry after a delay.
+                // The client failed, for example because the link is down or has lost its address.
+                // Give up the lease, and retry after a delay.
                 Err(_) => {
                     self.client.clean_up();
                     self.not_before = Instant::now() + RETRY_DELAY;

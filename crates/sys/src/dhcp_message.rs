@@ -71,7 +71,8 @@ const PARAMETER_REQUEST_LIST: [u8; 9] = [
     OPTION_MICROSOFT_CLASSLESS_ROUTES,
 ];
 
-/// Builds a DHCP message of type `kind`, with the client id and the extra `options`.
+/// Builds a DHCP message of type `kind`, with the client id and the extra `options`. `xid` is the
+/// transaction id, and `ciaddr` the client's current address or 0.0.0.0.
 pub(super) fn build_client_message(
     client_config: &Dhcp4ClientConfig,
     kind: u8,
@@ -114,8 +115,8 @@ pub(super) fn build_client_message(
     bytes
 }
 
-/// Wraps a client's DHCP message in UDP, IPv4 and Ethernet headers. `next_hop` is the MAC of the
-/// server, or of a router that leads to it.
+/// Wraps a client's DHCP message in UDP, IPv4 and Ethernet headers. `next_hop` is the frame's
+/// destination MAC: the server's, a router's, or the broadcast address.
 pub(super) fn build_ethernet_frame(
     mac: Mac,
     next_hop: Mac,
@@ -181,7 +182,8 @@ pub(super) fn parse_concatenated_options(body: &[u8]) -> Option<BTreeMap<u8, Vec
     Some(options)
 }
 
-/// Parses the lease in a server's message. Returns `None` if there is no usable lease.
+/// Parses the lease in a server's message. Returns `None` if the lease time or the subnet mask is
+/// missing, or if the times do not satisfy 0 < T1 < T2 < lease time.
 pub(super) fn parse_lease(body: &[u8]) -> Option<Dhcp4Lease> {
     let options = parse_concatenated_options(body)?;
     let value = |code: u8| options.get(&code).map(Vec::as_slice);
@@ -192,12 +194,15 @@ pub(super) fn parse_lease(body: &[u8]) -> Option<Dhcp4Lease> {
     };
     let text = |code| Some(String::from_utf8_lossy(value(code)?).into_owned());
 
-    let seconds = number(OPTION_LEASE_TIME)?;
+    let lease_secs = number(OPTION_LEASE_TIME)?;
     // If T1 or T2 is missing or 0, use the default from RFC 2131 section 4.4.5.
-    let time = |code, default: u32| number(code).filter(|time| *time != 0).unwrap_or(default);
-    let renew = time(OPTION_RENEWAL_TIME, seconds / 2);
-    let rebind = time(OPTION_REBINDING_TIME, (u64::from(seconds) * 7 / 8) as u32);
-    if renew == 0 || renew >= rebind || rebind >= seconds {
+    let secs = |code, default: u32| number(code).filter(|secs| *secs != 0).unwrap_or(default);
+    let renew = secs(OPTION_RENEWAL_TIME, lease_secs / 2);
+    let rebind = secs(
+        OPTION_REBINDING_TIME,
+        (u64::from(lease_secs) * 7 / 8) as u32,
+    );
+    if renew == 0 || renew >= rebind || rebind >= lease_secs {
         return None;
     }
 
@@ -208,7 +213,7 @@ pub(super) fn parse_lease(body: &[u8]) -> Option<Dhcp4Lease> {
             Some(server) => *server,
             None => <[u8; 4]>::try_from(&body[SIADDR_FIELD]).ok()?.into(),
         },
-        seconds,
+        seconds: lease_secs,
         renew,
         rebind,
         routers: addresses(OPTION_ROUTERS),

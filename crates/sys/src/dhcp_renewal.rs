@@ -29,7 +29,8 @@ use crate::signal::Interrupt;
 use crate::watch::{new_current_thread_runtime, register_async_fd};
 use netpipe_base::{Error, Result, ResultExt};
 
-/// The minimum time between two renewal requests (RFC 2131 section 4.4.5).
+/// The minimum time between two renewal requests (RFC 2131 section 4.4.5). The interval is shorter
+/// only at T2, or for a lease that was overdue from the start.
 const MIN_RETRANSMIT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// How long to keep requesting a new lease after losing one: in effect forever, because a server
@@ -40,8 +41,8 @@ const REACQUIRE_TIMEOUT: Duration = Duration::from_secs(86_400 * 365);
 pub enum DhcpClientEvent {
     Leased4(Dhcp4Lease),
     Leased6(Dhcp6Lease),
-    /// The DHCPv4 lease was refused or has expired, so the address must no longer be used. The
-    /// client goes on to request a new lease.
+    /// The DHCPv4 lease was refused or has expired, or its address was removed, so the address must
+    /// no longer be used. The client goes on to request a new lease.
     Lost4,
     Lost6,
     /// One of the watched file descriptors became readable.
@@ -56,6 +57,8 @@ pub struct DhcpRenewalClient {
 }
 
 impl DhcpRenewalClient {
+    /// Starts a client for each family that is `Some`. A client without a binding first requests a
+    /// new lease.
     pub fn start(
         v4: Option<(Dhcp4ClientConfig, Option<Dhcp4Binding>)>,
         v6: Option<(Dhcp6ClientConfig<'_>, Option<Dhcp6Binding>)>,
@@ -88,6 +91,8 @@ impl DhcpRenewalClient {
         Ok(())
     }
 
+    /// Runs the clients until a lease is obtained, renewed or lost, or until one of the `watched`
+    /// descriptors is readable.
     pub fn run_until_event(
         &mut self,
         watched: &[BorrowedFd<'_>],
@@ -145,8 +150,8 @@ enum Dhcp4ClientState {
 impl Dhcp4RenewalClient {
     fn start(client_config: Dhcp4ClientConfig, binding: Option<Dhcp4Binding>) -> Result<Self> {
         let error_context = || format!("cannot watch `{}`", client_config.dev);
-        // Check now that port 68, the source port of renewals, can be bound, while the error can
-        // still be reported to the user.
+        // Check now for permission to bind port 68, the source port of renewals, while the error
+        // can still be reported to the user.
         if let Err(error) = open_client_socket(&client_config, Ipv4Addr::UNSPECIFIED)
             && error.kind() == ErrorKind::PermissionDenied
         {
@@ -187,6 +192,8 @@ impl Dhcp4RenewalClient {
                     sleep_until(*until).await;
                     let client_config = self.client_config.clone();
                     let request = async move {
+                        // `false`: keep trying while no server replies. `1`: pause already after
+                        // the first NAK.
                         request_lease_async(&client_config, None, REACQUIRE_TIMEOUT, false, 1).await
                     };
                     self.state = Dhcp4ClientState::Requesting(Box::pin(request));
@@ -203,7 +210,7 @@ impl Dhcp4RenewalClient {
 }
 
 /// Renews a lease immediately: first by unicast to its server, then by broadcast. Returns `None` on
-/// a NAK, or if no server replies within 4 s.
+/// a NAK, if the address is no longer on the link, or if no server confirms the lease within 4 s.
 pub fn renew_lease_now(
     client_config: &Dhcp4ClientConfig,
     binding: &Dhcp4Binding,
@@ -319,7 +326,8 @@ impl RenewalSchedule {
     }
 
     /// Records the request `xid` as pending. Unless the lease is overdue, it is retransmitted after
-    /// half of the time until `phase_end` (RFC 2131 section 4.4.5).
+    /// half of the time until `phase_end` (T2 or expiry), but at least `MIN_RETRANSMIT_INTERVAL`
+    /// (RFC 2131 section 4.4.5). The retransmission is never later than `phase_end`.
     fn schedule_retransmit(&mut self, xid: u32, now: Duration, phase_end: Duration) {
         let delay = match self.overdue_delay {
             Some(delay) => {

@@ -25,8 +25,10 @@ struct SniffedMessage {
     xid: u32,
     /// The DHCP message type (option 53): 2 offer, 3 request, 5 ack, 6 nak.
     kind: u8,
+    /// The address that the server offers or assigns to the client.
     yiaddr: Ipv4Addr,
     server: Option<Ipv4Addr>,
+    /// The lease time, in seconds.
     lease: Option<u32>,
     /// The renewal (T1) and rebinding (T2) times in seconds, if the message has them.
     times: (Option<u32>, Option<u32>),
@@ -37,11 +39,13 @@ const DHCPOFFER: u8 = 2;
 /// The first byte of every message from a server.
 const BOOTREPLY: u8 = 2;
 
+/// Watches a link for the server replies to the DHCPv4 requests that were seen on that link.
 pub struct OwnDhcpReplySniffer {
     socket: AsyncFd<OwnedFd>,
     /// The transaction ids of the most recent requests seen on the link.
     request_xids: Vec<u32>,
-    /// Why the most recent server reply was unusable; `None` if no reply has arrived.
+    /// The explanation to show if no lease results from the most recent server reply. It is set for
+    /// every reply, even a usable one; `None` means that no reply has arrived.
     pub last_reply_problem: Option<String>,
 }
 
@@ -55,8 +59,8 @@ impl OwnDhcpReplySniffer {
         })
     }
 
-    /// Waits until a server sends a DHCPNAK for a request from this client. Any request sent on
-    /// this link counts as this client's.
+    /// Waits until a server sends a DHCPNAK for a request from this client. Any request seen on
+    /// this link, sent or received, counts as this client's.
     pub async fn wait_for_nak(&mut self) {
         loop {
             let frame = self.receive_frame().await;
@@ -97,7 +101,8 @@ impl OwnDhcpReplySniffer {
         }
     }
 
-    /// Waits for the next DHCP frame on the link, in either direction.
+    /// Waits for the next DHCP frame on the link, in either direction. Never completes if the
+    /// socket fails.
     async fn receive_frame(&mut self) -> Vec<u8> {
         loop {
             let Ok(mut ready) = self.socket.readable().await else {
@@ -120,7 +125,7 @@ impl OwnDhcpReplySniffer {
     }
 
     /// Returns whether `message` is a DHCPNAK for one of this client's requests. Also records the
-    /// transaction id of each request, and why each reply was unusable.
+    /// transaction id of each request, and updates `last_reply_problem` for each reply to one.
     fn track_and_detect_nak(&mut self, message: &SniffedMessage) -> bool {
         /// How many transaction ids to remember. A client has only two or three transactions in
         /// progress; the limit stops other senders' requests from growing the list.

@@ -1,5 +1,6 @@
 //! Subscribes the agent to the kernel's network notifications: the multicast groups of
-//! rtnetlink(7), and firewall changes.
+//! rtnetlink(7), and firewall changes. An nsid is the number by which one network namespace refers
+//! to another.
 
 use std::collections::BTreeSet;
 use std::io::{self, IoSliceMut};
@@ -33,7 +34,7 @@ const FAMILY_HEADER_BYTES: usize = 4;
 const NETCONFA_IFINDEX: u16 = 1;
 const NETNSA_NSID: u16 = 1;
 
-/// The size of the largest notification that the kernel sends.
+/// The size of the buffer for one notification. A longer notification is truncated.
 const MAX_DATAGRAM_BYTES: usize = 32 << 10;
 
 /// A receive buffer large enough for the notifications caused by deleting a bridge with a thousand
@@ -49,7 +50,8 @@ const MAX_DATAGRAMS_PER_READ: usize = 256;
 const ROUTING_DAEMON_PROTOCOLS: [u8; 8] = [11, 12, 42, 186, 187, 188, 189, 192];
 
 /// The netlink port id of the socket with which the agent syncs the entries for other hosts'
-/// containers. Notifications caused by this socket are ignored. The value is above all process ids.
+/// containers. Notifications that this socket causes in a namespace other than the host's are
+/// ignored. The value is above all process ids.
 pub const MESH_SYNC_NETLINK_PORT_ID: u32 = 0x6e70_6661;
 
 /// The netlink port ids of sockets that patch an nftables table, whose notifications are ignored.
@@ -64,14 +66,18 @@ pub enum RtnetlinkEvent {
     LinkDeleted(Box<Link>),
     /// The state or VLANs of a bridge port have changed.
     Port(Box<Link>),
-    /// An address, route, rule or tunnel peer of the host has changed.
+    /// An address, route, rule, qdisc, tunnel peer or next hop of the host has changed.
     Routing,
+    /// A netconf setting of the host, such as IP forwarding, has changed.
     Forwarding,
     /// An address was deleted from the host's link with this index. This also changes the routes.
     AddressDeleted(u32),
-    /// Something changed in another namespace, identified by its nsid on the host. If the interface
-    /// index is present, only that link changed.
+    /// Something changed in another namespace, identified by its nsid on the host. The interface
+    /// index is present if the notification is about a new or changed link, address, route or
+    /// netconf setting.
     OtherNamespace(i32, Option<u32>),
+    /// The host's nsid for another namespace was released, normally because that namespace was
+    /// deleted.
     NamespaceDeleted(i32),
     /// The socket's buffer overflowed, and the kernel dropped notifications.
     Overflow,
@@ -144,7 +150,8 @@ impl RtnetlinkSubscription {
         self.socket.as_fd()
     }
 
-    /// Returns the notifications that have arrived, without blocking.
+    /// Returns the notifications that have arrived, without blocking. Reads at most
+    /// `MAX_DATAGRAMS_PER_READ` of them.
     pub fn read_pending_events(&mut self) -> io::Result<Vec<RtnetlinkEvent>> {
         let mut events = Vec::new();
         for _ in 0..MAX_DATAGRAMS_PER_READ {
@@ -286,9 +293,10 @@ fn parse_host_netns_event(datagram: &[u8]) -> Option<RtnetlinkEvent> {
 }
 
 /// Attaches a BPF filter that drops ARP, neighbour discovery and MAC learning notifications, which
-/// ordinary traffic causes. The filter passes the deletion of a permanent entry, which may be a
-/// tunnel's peer, and the deletion of a fabric's next hop. The next hop is recognised by its
-/// address, because the kernel has already cleared its state (`neigh_delete`).
+/// ordinary traffic causes. Of the neighbour notifications, it passes only the deletion of a
+/// permanent entry, which may be a tunnel's peer, and the deletion of a fabric's next hop. The next
+/// hop is recognised by its address, because the kernel has already cleared its state
+/// (`neigh_delete`).
 fn attach_neighbour_event_filter(socket: &Socket) -> io::Result<()> {
     use libc::{BPF_ABS, BPF_H, BPF_JEQ, BPF_JMP, BPF_JSET, BPF_LD, BPF_RET, BPF_W};
     /// The offset of the first attribute's value, which is always NDA_DST (`neigh_fill_info`).

@@ -17,13 +17,13 @@ use nix::sys::socket::{ControlMessage, MsgFlags, UnixAddr, sendmsg};
 
 use netpipe_base::{Error, lock_ignoring_poison};
 
-/// The prefix of netpipe's names in systemd's descriptor store. A descriptor without the prefix is
-/// the service's activation socket.
+/// The prefix of netpipe's names in systemd's descriptor store. A descriptor whose name lacks the
+/// prefix is taken to be the service's activation socket.
 const FD_NAME_PREFIX: &str = "+";
 
 /// The environment variable that lists the numbers of the inherited descriptors.
-/// [`reexec_with_stored_fds`] sets it, because unlike systemd it cannot make the numbers
-/// consecutive.
+/// [`reexec_with_stored_fds`] sets it, because unlike systemd it does not renumber the descriptors
+/// consecutively.
 const FD_NUMBERS_ENV_VAR: &str = "NETPIPE_FDS";
 
 /// The name prefix of stored sockets that are only bound, to reserve a port. systemd must not poll
@@ -32,6 +32,7 @@ pub const RESERVED_PORT_FD_PREFIX: &str = "port.";
 
 struct StoredFd {
     fd: OwnedFd,
+    /// Whether this process has stored or claimed the descriptor; `false` if it was only inherited.
     is_claimed: bool,
 }
 
@@ -95,6 +96,8 @@ impl Drop for StoredFdGuard {
     }
 }
 
+/// Sends systemd the `action` `FDSTORE` or `FDSTOREREMOVE` for `name`. Returns `None` if there is
+/// no notification socket or sending fails.
 fn send_fdstore_notification(action: &str, name: &str, fds: &[RawFd]) -> Option<usize> {
     let notify_address = UnixAddr::new(env::var_os("NOTIFY_SOCKET")?.as_os_str()).ok()?;
     let should_poll = u8::from(!name.starts_with(RESERVED_PORT_FD_PREFIX));
@@ -175,6 +178,7 @@ pub fn list_unclaimed_names(prefix: &str) -> Vec<String> {
 /// socket-activated.
 pub fn socket_activated_listener() -> Option<UnixListener> {
     lock_ignoring_poison(&STORED_FDS)
+        // The activation socket is stored under the empty name.
         .get("")?
         .fd
         .try_clone()

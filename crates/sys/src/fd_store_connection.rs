@@ -26,11 +26,14 @@ pub struct ConnectionKeptAcrossRestart {
     /// The connection's socket. It may actually be a TCP socket, which is read and written with the
     /// same system calls.
     pub socket: UnixStream,
+    /// Keeps the socket in the descriptor store; `None` once the request has been consumed.
     store_guard: Option<StoredFdGuard>,
+    /// How many bytes the reader has received that are still queued in the socket.
     peeked_bytes: usize,
 }
 
 impl ConnectionKeptAcrossRestart {
+    /// Wraps a new connection, and stores its socket under `prefix` followed by its inode number.
     pub fn register_in_fd_store(prefix: &str, socket: impl Into<OwnedFd>) -> io::Result<Self> {
         let socket = socket.into();
         let name = format!("{prefix}{:x}", nix::sys::stat::fstat(&socket)?.st_ino);
@@ -40,7 +43,8 @@ impl ConnectionKeptAcrossRestart {
         )
     }
 
-    /// Claims the connections that the previous process stored under names with this prefix.
+    /// Claims the connections that the previous process stored under names with this prefix. Closes
+    /// those that have exceeded `MAX_RESTARTS_PER_REQUEST`.
     pub fn claim_inherited(prefix: &str) -> impl Iterator<Item = Self> + use<> {
         fd_store::list_unclaimed_names(prefix)
             .into_iter()
@@ -48,7 +52,8 @@ impl ConnectionKeptAcrossRestart {
                 let (socket, guard) = fd_store::claim_inherited_fd(&name)?;
 
                 // Count restarts in SO_PRIORITY: the count must outlive the process, and the
-                // priority has no effect on a local socket.
+                // priority has no effect on a Unix socket. For TCP, it only affects how packets are
+                // queued.
                 let restarts = getsockopt(&socket, Priority).ok()? + 1;
                 setsockopt(&socket, Priority, &restarts).ok()?;
 

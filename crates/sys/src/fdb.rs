@@ -83,6 +83,8 @@ impl<'a> RawNeighbourEntry<'a> {
     }
 }
 
+/// Builds a message about a permanent entry, a MAC and its remote host, on the link with index
+/// `link`. `(0, None)` builds the request that dumps all entries.
 fn build_fdb_message(link: u32, entry: Option<(Mac, IpAddr)>) -> NeighbourMessage {
     let mut message = NeighbourMessage::default();
     message.header.family = AddressFamily::Bridge;
@@ -169,7 +171,7 @@ pub fn delete_vxlan_remote_for_mac(
 }
 
 /// Deletes the FDB entries that a VXLAN link has learned from `remote`. Otherwise that host would
-/// keep receiving frames for those MACs for five minutes.
+/// keep receiving frames for those MACs until the entries expire, by default after five minutes.
 pub fn delete_learned_from_remote(
     netlink: &mut NetlinkSocket,
     link: u32,
@@ -228,7 +230,8 @@ pub struct BridgeFdbEntry {
     pub mac: Mac,
     /// The interface index of the port, or of the bridge itself.
     pub port: u32,
-    /// The entry's VLAN; `None` if the bridge does not filter VLANs.
+    /// The entry's VLAN; `None` if the entry is not tied to a VLAN, as on a bridge without VLAN
+    /// filtering.
     pub vlan: Option<VlanId>,
     /// Seconds since a frame from this MAC was received; `None` for a static entry.
     pub age_secs: Option<u32>,

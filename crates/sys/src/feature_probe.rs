@@ -92,8 +92,9 @@ impl KernelLinkFeature {
         (module, option)
     }
 
-    /// Builds the request for a link that tests this feature. Tunnels get a remote address, because
-    /// without one they would collide with the kernel's existing fallback tunnel.
+    /// Builds the request for a link that tests this feature. GRE tunnels get a remote address,
+    /// because without one they could collide with the kernel's fallback tunnel. Geneve always
+    /// requires one.
     fn build_test_link_message(self, parent: u32) -> LinkMessage {
         const DUMMY_TUNNEL_REMOTE: Ipv4Addr = Ipv4Addr::LOCALHOST;
         match self {
@@ -151,9 +152,11 @@ impl QdiscKind {
 const TEST_LINK_NAME: &str = "probe0";
 const PARENT_LINK_NAME: &str = "parent0";
 
+/// A private network namespace in which test links and qdiscs are created.
 #[derive(Debug)]
 pub struct ScratchNetns {
     netlink: NetlinkSocket,
+    /// The index of the veth that is the parent of test links; 0 if it could not be created.
     parent: u32,
 }
 
@@ -177,11 +180,11 @@ impl ScratchNetns {
         Ok(Self { netlink, parent })
     }
 
-    /// Creates a link that needs `feature`, verifies it, and deletes it again.
+    /// Creates a link that needs `feature`, and deletes it again.
     ///
     /// # Errors
     /// The kernel's error. It is EOPNOTSUPP if the kernel does not know the link kind, or ignored
-    /// the requested option.
+    /// the VLAN filtering option.
     pub fn try_create_test_link(&mut self, feature: KernelLinkFeature) -> KernelResult<()> {
         create_link(
             &mut self.netlink,

@@ -27,7 +27,7 @@ pub fn link_sysctl_key(ipv6: bool, link: &str) -> String {
 }
 
 /// Returns the sysctl that must be enabled for the host to forward packets that arrive on `link`,
-/// or `None` if the host already forwards them.
+/// or `None` if the host already forwards them or the sysctls cannot be read.
 pub fn find_disabled_sysctl(family: IpFamily, link: &str) -> Option<String> {
     let ipv6 = family == IpFamily::V6;
     let is_off = |key: &str| sysctl::get(key).is_some_and(|value| value == "0");

@@ -24,6 +24,8 @@ struct ContainerFilesystem {
 }
 
 impl ContainerFilesystem {
+    /// Returns a path to the container's `path` that leads through the open `root` directory, and
+    /// so works from any mount namespace.
     fn path_via_saved_root(&self, path: &Path) -> PathBuf {
         let mut resolved = PathBuf::from(format!("/proc/self/fd/{}", self.root.as_raw_fd()));
         resolved.extend(self.working_directory.join(path).components().skip(1));

@@ -1,7 +1,7 @@
-//! Thin wrappers around kernel interfaces: each function performs one operation on one object, and
-//! returns the kernel's result. This crate must not know about records, or make policy decisions.
-//! Only `netpipe_exec` calls the functions that change the system; clippy.toml lists those
-//! functions.
+//! Thin wrappers around kernel interfaces: a typical function performs one operation on one object,
+//! and returns the kernel's result. This crate must not know about records, or make policy
+//! decisions. clippy.toml lists the functions that change the system, and reserves them for
+//! `netpipe_exec`.
 //!
 //! Start reading at `netlink::NetlinkSocket`, then `link::find`.
 

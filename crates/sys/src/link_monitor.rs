@@ -61,8 +61,9 @@ impl LinkMonitor {
         self.discard_pending_events().map(|()| has_events)
     }
 
-    /// Discards the queued notifications without parsing them. Callers query the current state
-    /// afterwards, so it does not matter if the kernel dropped notifications (ENOBUFS).
+    /// Discards up to `MAX_DISCARDS_PER_CALL` queued notifications without parsing them. Callers
+    /// query the current state afterwards, so it does not matter if the kernel dropped
+    /// notifications (ENOBUFS).
     pub fn discard_pending_events(&self) -> io::Result<()> {
         for _ in 0..MAX_DISCARDS_PER_CALL {
             match self.socket.recv(&mut &mut [0u8; 0][..], libc::MSG_DONTWAIT) {

@@ -45,7 +45,7 @@ const TCP_BOUND_INACTIVE: u32 = 13;
 const NONEXISTENT_IFINDEX: i32 = i32::MAX;
 
 /// Reserves a port: other programs cannot bind it while the returned socket is open. Returns `None`
-/// if the port is in use.
+/// if binding fails, as when the port is in use.
 pub fn reserve_port_by_binding(transport: L4Protocol, address: SocketAddr) -> Option<OwnedFd> {
     match open_bound_socket(transport, address, NONEXISTENT_IFINDEX, false) {
         // Retry with SO_REUSEADDR, because a previous server's connections may be in TIME_WAIT.
@@ -56,6 +56,8 @@ pub fn reserve_port_by_binding(transport: L4Protocol, address: SocketAddr) -> Op
     }
 }
 
+/// Opens a socket that is bound to `address` and to the interface index `link`. `reuse_address`
+/// sets SO_REUSEADDR only during the bind.
 fn open_bound_socket(
     transport: L4Protocol,
     address: SocketAddr,
@@ -133,6 +135,8 @@ fn is_udp_port_reserved(address: SocketAddr) -> bool {
 struct ListeningSocket {
     address: IpAddr,
     port: u16,
+    /// Whether the socket is bound to `::` and also accepts IPv4. Assumed for every `::` socket
+    /// that is read from /proc.
     is_dual_stack: bool,
     inode: u32,
 }
@@ -216,7 +220,8 @@ pub fn find_first_used_port_and_process(
     Some((first.port, owner))
 }
 
-/// Returns the ports to which any socket is bound.
+/// Returns the ports of listening or merely bound TCP sockets, or of unconnected UDP sockets. Omits
+/// netpipe's port reservations.
 pub fn list_bound_ports(transport: L4Protocol) -> BTreeSet<u16> {
     list_bound_ports_matching(transport, &|_| true)
 }
@@ -258,6 +263,8 @@ fn list_bound_sockets(
     list_sockets_in_states(transport, states, is_relevant_port)
 }
 
+/// Lists the TCP sockets whose state is in the bitmask `tcp_states`, or the unconnected UDP
+/// sockets. A family whose sockets cannot be listed is skipped.
 fn list_sockets_in_states(
     transport: L4Protocol,
     tcp_states: u32,

@@ -26,9 +26,10 @@ pub struct FileLock {
     _lock: Flock<File>,
 }
 
-/// Takes the exclusive lock of the host object `name`. `class` is one of `fabric`, `switch`,
-/// `hooks`, `objects`, `docker`, `compose`, `cni`, `ports`, `change`, `target`, `tunnel`, `bridge`,
-/// `routes`, `services`, `ca`, `membership` or `copy`.
+/// Takes the exclusive lock of the host object `name`. `class` is the kind of object. The main
+/// classes, in locking order, are `fabric`, `switch`, `hooks`, `objects`, `docker`, `compose`,
+/// `cni`, `ports`, `change`, `target`, `tunnel`, `bridge`, `routes`, `services`, `ca`, `membership`
+/// and `copy`.
 ///
 /// Names are hashed into 256 files per class, which bounds the number of lock files. To avoid
 /// deadlock, take classes in the order above, and locks of one class in the order of
@@ -42,7 +43,7 @@ pub fn acquire_exclusive(
     acquire_shared_or_exclusive(state_dir, class, LockMode::Exclusive, name, interrupt)
 }
 
-/// Takes a shared lock, which excludes only callers of [`acquire_exclusive`].
+/// Takes a shared lock, which conflicts only with an exclusive lock on the same lock file.
 pub fn acquire_shared(
     state_dir: &Path,
     class: &str,
@@ -81,6 +82,7 @@ fn acquire_shared_or_exclusive(
     Ok(FileLock { _lock: lock })
 }
 
+/// Takes the exclusive lock without waiting. Returns `None` if its lock file is already locked.
 pub fn try_acquire_exclusive(
     state_dir: &Path,
     class: &str,
@@ -104,8 +106,8 @@ pub struct PidFileLock {
 
 impl Drop for PidFileLock {
     fn drop(&mut self) {
-        // Remove the file while the lock is still held, so that a process that waits for the lock
-        // finds the name free.
+        // Remove the file while the lock is still held. Afterwards, the file could already be
+        // locked by a new owner.
         let _ = std::fs::remove_file(&self.path);
     }
 }
@@ -246,11 +248,12 @@ fn acquire_with_timeout(
     }
 }
 
-/// The PIDs of lock holders for which a wait has already timed out. A later wait for any lock of
-/// these processes fails without waiting for the full timeout.
+/// The PIDs of lock holders for which a wait has already timed out. A later wait for a lock that
+/// one of these processes holds fails without waiting for the full timeout.
 static TIMED_OUT_HOLDER_PIDS: Mutex<BTreeSet<u32>> = Mutex::new(BTreeSet::new());
 
-/// Prints which process holds the lock, and waits until the lock is acquired or the wait times out.
+/// Prints which other process holds the lock, and waits until the lock is acquired or the wait
+/// times out. `finished` becomes readable when the thread that takes the lock ends.
 fn print_holder_and_wait_for_lock(
     finished: &UnixStream,
     inode: u64,

@@ -66,6 +66,8 @@ fn is_same_module_name(a: &str, b: &str) -> bool {
     a.replace('-', "_") == b.replace('-', "_")
 }
 
+/// Returns the name of the kernel command line option that blocks one of `needed_modules`, or
+/// `aliased_module`, the module that is requested by an alias.
 fn find_blocking_boot_option<'t>(
     cmdline: &'t str,
     needed_modules: &[String],
@@ -86,6 +88,8 @@ fn find_blocking_boot_option<'t>(
     })
 }
 
+/// Returns the first two words of the modprobe.d line that blocks one of `needed_modules`, or
+/// `aliased_module`, the module that is requested by an alias.
 fn find_blocking_modprobe_line(
     text: &str,
     needed_modules: &[String],

@@ -14,8 +14,8 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MountInfo {
     pub id: u64,
-    /// The device's major and minor number. Major number 0 means that the file system is not on a
-    /// disk.
+    /// The device's major and minor number. Major number 0 is an anonymous device, which tmpfs,
+    /// overlayfs and btrfs use, among others.
     pub device: (u32, u32),
     /// The directory or file within the file system that is mounted at `point`.
     pub root: PathBuf,
@@ -24,6 +24,7 @@ pub struct MountInfo {
     pub kind: String,
     /// The mount source: a device path, or a name that depends on the file system.
     pub source: String,
+    /// The comma-separated superblock options, not the per-mount options.
     pub options: String,
     /// Whether new mounts below this mount propagate to its peers in other mount namespaces
     /// (mount_namespaces(7), "Shared subtrees").
@@ -72,7 +73,7 @@ pub fn path_on_host(path: &Path) -> Option<PathBuf> {
 }
 
 /// Calls `find` now and after each change to the mounts of process `pid`, until `find` returns a
-/// value or `timeout` passes.
+/// value or `timeout` passes. Returns `None` at once if the process does not exist.
 pub fn watch_mounts_until_found<T>(
     pid: i32,
     timeout: Duration,
@@ -123,8 +124,8 @@ pub fn find_mount_at<'a>(
         .find(|mount| Some(mount.id) == id && mount.point == point))
 }
 
-/// Returns the mount points below `directory` that are not nested in one another. Moving these
-/// mounts, or binding them with MS_REC, includes all nested mounts.
+/// Returns the mount points below `directory` that are not themselves below another such mount
+/// point. Moving these mounts, or binding them with MS_REC, includes all nested mounts.
 pub fn topmost_mount_points_below<'a>(mounts: &'a [MountInfo], directory: &Path) -> Vec<&'a Path> {
     let mut points: Vec<&Path> = mounts
         .iter()

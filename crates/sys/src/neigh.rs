@@ -68,9 +68,9 @@ pub fn delete(netlink: &mut NetlinkSocket, link: u32, ip: IpAddr) -> KernelResul
     )))
 }
 
-/// Makes the kernel answer neighbour solicitations on `link` for an address that is on another
-/// link, like `ip neigh add proxy` (`pndisc_is_router` in net/ipv6/ndisc.c). The entry is deleted
-/// with the link.
+/// Adds a proxy entry, like `ip neigh add proxy`. If `proxy_ndp` and forwarding are enabled, the
+/// kernel then answers neighbour solicitations for `ip` on `link` (`pndisc_is_router` in
+/// net/ipv6/ndisc.c). The entry is deleted with the link.
 pub fn add_ndp_proxy(netlink: &mut NetlinkSocket, link: u32, ip: Ipv6Addr) -> KernelResult<()> {
     let mut message = build_neighbour_message(link, ip.into());
     message.header.flags = NeighbourFlags::Proxy;

@@ -45,7 +45,7 @@ pub enum ParentDeathPolicy {
 }
 
 /// Builds a command that runs this executable in a new session, without this process's working
-/// directory, file descriptors or systemd environment variables.
+/// directory, descriptors above stderr, or systemd's notification, watchdog and socket variables.
 pub fn set_cloexec_and_build_self_command(
     death_policy: ParentDeathPolicy,
 ) -> std::io::Result<Command> {
@@ -182,7 +182,9 @@ fn set_cloexec_on_open_fds() -> std::io::Result<()> {
 }
 
 /// Closes sockets in a child process, so that the command does not wait for the kernel to release
-/// them. The child closes its other descriptors first, so it keeps no lock, pipe or namespace open.
+/// them. The child first closes every descriptor numbered below or above the sockets, so that it
+/// does not keep those locks, pipes or namespaces open. A long-running process uses a thread
+/// instead.
 ///
 /// The child shares this process's memory, because a fork would copy the page tables and make every
 /// later write a page fault, about 0.5 ms in total. The child therefore also shares this thread's

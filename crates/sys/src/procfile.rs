@@ -47,7 +47,7 @@ pub fn read_opened_file(mut file: impl Read) -> io::Result<String> {
 }
 
 /// Converts a name from the kernel to a string. Bytes that are not UTF-8 are escaped, as in `\xfc`,
-/// so that different names stay different.
+/// so that names that differ only in such bytes stay different.
 pub fn escape_invalid_utf8(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
@@ -65,7 +65,7 @@ pub struct OpenFileCache {
     /// The maximum number of files kept open. With 0, every read opens its file again.
     max_open_files: usize,
     /// Open handles to the parents of the first few directories read, used to open files with a
-    /// short relative path.
+    /// short relative path. Used only if `max_open_files` is 0.
     parents: [OnceLock<(OsString, io::Result<File>)>; 16],
 }
 
@@ -76,7 +76,9 @@ type FilesByDirectory<T> = HashMap<OsString, Vec<(&'static str, T)>>;
 #[derive(Debug, Default)]
 struct FileCacheEntries {
     open: FilesByDirectory<File>,
+    /// The number of files in `open`.
     count: usize,
+    /// The contents of settings files, each with the time at which it was read.
     settings: FilesByDirectory<(Instant, String)>,
 }
 
@@ -153,7 +155,8 @@ impl OpenFileCache {
         None
     }
 
-    /// Reads the file `name` in `directory`. Returns an empty string if the file no longer exists.
+    /// Reads the file `name` in `directory`. Returns an empty string if the file is missing or
+    /// unreadable.
     pub fn read(&self, directory: &Path, name: &'static str) -> String {
         if self.max_open_files == 0 {
             return self
@@ -163,8 +166,8 @@ impl OpenFileCache {
         }
 
         let entries = self.lock_for_read();
-        // If the cached file cannot be read, its cgroup was deleted. Reopen the file, because a new
-        // cgroup may have the same name.
+        // If the cached file cannot be read, its cgroup was probably deleted. Reopen the file,
+        // because a new cgroup may have the same name.
         let open_file = find_cached_file(&entries.open, directory, name);
         if let Some(Ok(text)) = open_file.map(|file| read_opened_file(OffsetReader::new(file))) {
             return text;
@@ -177,6 +180,7 @@ impl OpenFileCache {
         };
         let text = read_opened_file(OffsetReader::new(&file)).unwrap_or_default();
 
+        // Keep the file open for the next read.
         if has_room {
             let mut entries = self.lock_for_write();
             let files = entries.open.entry(directory.into()).or_default();

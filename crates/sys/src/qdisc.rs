@@ -59,6 +59,7 @@ pub const PSCHED_TICK_NANOS: u64 = 64;
 /// `u32::MAX`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Netem {
+    /// The maximum number of queued packets.
     pub limit: u32,
     pub delay: u64,
     pub jitter: u64,
@@ -72,6 +73,7 @@ pub struct Netem {
     pub has_foreign_options: bool,
 }
 
+/// The parameters of a token bucket filter (tbf), the qdisc that limits a link's rate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Tbf {
     /// The rate in bytes per second.
@@ -115,10 +117,12 @@ impl ShapingQdiscs {
     }
 }
 
+/// Who configured a link's root qdisc.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RootQdiscOwnership {
     KernelDefault,
     Netpipe(ShapingQdiscs),
+    /// Another program's qdisc, with its kind and handle.
     Foreign(String, u32),
 }
 
@@ -302,8 +306,9 @@ fn u32s_to_bytes(numbers: &[u32]) -> Vec<u8> {
         .collect()
 }
 
-/// Encodes the netem options. Every option is included, because the kernel keeps the old value of
-/// an omitted one (`netem_change` in net/sched/sch_netem.c).
+/// Encodes the netem options. Every option that netpipe configures is included even if it is zero,
+/// because the kernel keeps the old value of an omitted one (`netem_change` in
+/// net/sched/sch_netem.c).
 pub(super) fn encode_netem_options(netem: &Netem) -> Vec<u8> {
     let ticks = |time: u64| u32::try_from(time / PSCHED_TICK_NANOS).unwrap_or(u32::MAX);
     let mut out = AttributeWriter::with_header(&u32s_to_bytes(&[
@@ -403,7 +408,7 @@ pub fn set_tbf(
     )
 }
 
-/// Adds an empty ingress qdisc to a link.
+/// Adds an ingress qdisc without filters to a link, unless the link already has one.
 pub fn ensure_ingress_qdisc(netlink: &mut NetlinkSocket, link: u32) -> KernelResult<()> {
     let message = build_tc_message(link, INGRESS_HANDLE, TC_H_INGRESS);
     replace(netlink, message, "ingress", Vec::new())

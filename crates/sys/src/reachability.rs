@@ -55,7 +55,7 @@ const REPLY_TIMEOUT: Duration = Duration::from_millis(400);
 pub const ECHO_ATTEMPTS: u64 = 3;
 
 /// Returns whether `destination` itself replies to any of a few ICMP echo requests with `size`
-/// bytes of payload. Each request is sent as one packet if it fits the interface's MTU.
+/// bytes of payload. The requests may be fragmented.
 pub fn answers_ping(destination: IpAddr, size: usize) -> bool {
     answers_any_echo_request(None, destination, size)
 }
@@ -104,8 +104,8 @@ pub fn measure_unfragmented_rtt(destination: IpAddr, mtu: u32) -> Option<Duratio
     None
 }
 
-/// Sends a burst of pings, and returns the percentage that gets no reply. `round_trip` is the
-/// path's known round-trip time, which extends the timeout.
+/// Sends a burst of pings, and returns the percentage that gets no reply, or `None` if no socket
+/// can be opened. `round_trip` is the path's known round-trip time, which extends the timeout.
 pub fn measure_loss_percent(destination: IpAddr, round_trip: Duration) -> Option<u16> {
     const BURST_PING_COUNT: u16 = 40;
     let socket = open_icmp_socket(None, destination, false).ok()?;
@@ -373,12 +373,14 @@ pub enum TunnelProbeIcmpError {
     /// The remote host has no receiver for the protocol, UDP port or GRE key. A firewall's reject
     /// rule can produce the same error.
     Unexpected,
+    /// A firewall or a routing policy has administratively prohibited the packet.
     Prohibited,
 }
 
-/// Sends packets with the tunnel's encapsulation and a payload that the peer drops, and waits for
-/// an ICMP error about them. Linux sends only one error per second (icmp(7), `icmp_ratelimit`), so
-/// errors about the tunnel's real packets count too.
+/// Sends up to `tries` packets with the tunnel's encapsulation and a payload that the peer drops,
+/// and waits for an ICMP error about them. Linux limits such errors to about one per second
+/// (icmp(7), `icmp_ratelimit`), so errors about the tunnel's real packets count too. Returns `None`
+/// if no error arrives or the packets cannot be sent.
 pub fn probe_tunnel_for_icmp_error(
     encap: &TunnelEncapParams,
     destination: IpAddr,
@@ -387,6 +389,7 @@ pub fn probe_tunnel_for_icmp_error(
     let (family, icmp) = icmp_family_and_protocol(destination);
     let icmp_socket = socket(family, SockType::Raw, SockFlag::SOCK_CLOEXEC, icmp).ok()?;
 
+    // Open the sending socket: UDP for VXLAN and Geneve, raw IP for GRE.
     let (kind, protocol) = match encap.port {
         Some(_) => (libc::SOCK_DGRAM, libc::IPPROTO_UDP),
         None => (libc::SOCK_RAW, libc::IPPROTO_GRE),
@@ -462,6 +465,7 @@ fn parse_tunnel_probe_icmp_error(
         .get(ICMP_HEADER_BYTES..)?
         .split_at_checked(ip_header_bytes)?;
 
+    // Check that the quoted packet belongs to this tunnel.
     let quoted_destination = &quoted_header[destination_offset..];
     let is_to_destination = match destination {
         IpAddr::V4(ip) => quoted_destination == ip.octets(),
@@ -531,6 +535,7 @@ fn icmp_family_and_protocol(ip: IpAddr) -> (AddressFamily, SockProtocol) {
 pub enum TcpProbeResult {
     Accepted,
     Refused,
+    /// The attempt timed out, or failed in any way other than a refusal.
     NoReply,
 }
 

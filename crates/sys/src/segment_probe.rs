@@ -1,5 +1,6 @@
-//! Tests a layer 2 segment by sending frames from one of its bridge ports: checks for broadcast
-//! loops, and whether any host replies to ARP.
+//! Tests a layer 2 segment by sending frames from its bridge ports: checks for broadcast loops, and
+//! whether any host replies to ARP. An outlet is a link and VLAN tag on which a probe is sent, and
+//! a tap is a socket that watches a link's other broadcasts.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,8 +35,8 @@ const STORM_THRESHOLD_FRAMES: usize = 12;
 /// How long to keep waiting for a probe that a broadcast storm may have delayed.
 const LATE_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The multicast MAC that no bridge forwards, so the frame is received by the port at the other end
-/// of the link (IEEE 802.1Q, table 8-1).
+/// A multicast MAC that bridges do not forward by default, so the frame is received by the port at
+/// the other end of the link (IEEE 802.1Q, table 8-1).
 const NEAREST_BRIDGE_GROUP_MAC: [u8; 6] = [1, 0x80, 0xc2, 0, 0, 0x0e];
 
 /// The length of an Ethernet frame's two MACs, after which the VLAN tag or the EtherType follows.
@@ -67,9 +68,10 @@ impl ProbeLinkAndVlanTag<'_> {
 }
 
 /// Checks for a layer 2 loop. Sends a broadcast from each of `outlets`, and returns the index of
-/// the first outlet whose link sees its frame two more times. Seeing the frame once is not a loop,
-/// because two VLANs may be bridged somewhere. `expects_storm` allows a longer wait on a busy
-/// segment.
+/// the first outlet whose link sees its frame two more times, or else is caught in a broadcast
+/// storm. Seeing the frame once is not a loop, because two VLANs may be bridged somewhere.
+/// `expects_storm` allows a longer wait on a busy segment. Also returns `None` if the sockets
+/// cannot be opened.
 pub fn probe_for_broadcast_loop(
     outlets: &[ProbeLinkAndVlanTag<'_>],
     expects_storm: bool,
@@ -78,6 +80,7 @@ pub fn probe_for_broadcast_loop(
     let mut taps = open_storm_taps(outlets)?;
     let probe = LoopProbe {
         outlets,
+        // Link 0 receives on every link.
         socket: open_filtered_packet_socket(0, EXPERIMENTAL_ETHERTYPE, FrameFilter::Ethertype)?,
         token: crate::dhcp::random_xid().to_be_bytes(),
         seen: RefCell::default(),
@@ -93,8 +96,9 @@ pub fn probe_for_broadcast_loop(
     looping_outlet
 }
 
-/// Opens sockets that watch the four newest links for a storm: those links are the most likely to
-/// have closed a loop. Returns `None` if there are no outlets, or a socket cannot be opened.
+/// Opens sockets that watch the four links with the highest indexes for a storm: the newest links
+/// are the most likely to have closed a loop. Returns `None` if there are no outlets, or a socket
+/// cannot be opened.
 fn open_storm_taps(outlets: &[ProbeLinkAndVlanTag<'_>]) -> Option<Vec<OwnedFd>> {
     let links = BTreeSet::from_iter(outlets.iter().map(|outlet| outlet.link.index));
     if links.is_empty() {
@@ -155,7 +159,8 @@ impl LoopProbe<'_> {
         })
     }
 
-    /// Records a frame seen on `link`. Returns its outlet's index if the frame was seen there before.
+    /// Records a probe frame that has returned to its outlet's link. Returns the outlet's index if
+    /// the same frame has returned before.
     fn record_frame(&self, frame: &[u8], link: usize) -> Option<usize> {
         let token_offset = frame
             .windows(self.token.len())
@@ -182,7 +187,7 @@ impl LoopProbe<'_> {
             None
         };
 
-        // A storm counts as a loop only if none of the probe's frames got through.
+        // A storm counts as a loop only if none of the probe's frames returned during the rounds.
         let storm_link = taps.iter().find_map(sniff_for_link_with_broadcast_storm);
         if was_seen || late_outlet.is_some() {
             return late_outlet;
@@ -221,9 +226,10 @@ fn sniff_for_link_with_broadcast_storm(tap: &OwnedFd) -> Option<usize> {
     None
 }
 
-/// Returns whether any host replies to an ARP probe for one of the addresses, or `None` if no probe
-/// could be sent. All `probes` must use the same link. The probe for `host` is sent only to the
-/// port at the other end, where Linux replies for any of its addresses.
+/// Returns whether any host replies to an ARP probe for one of the addresses, or `None` if there
+/// are no probes, the link has no MAC, or the socket cannot be opened. All `probes` must use the
+/// same link. The probe for `host` is sent only to the port at the other end, where Linux by
+/// default replies for any of its addresses.
 pub fn probe_for_arp_reply(
     probes: &[(ProbeLinkAndVlanTag<'_>, Ipv4Addr)],
     host: Option<Ipv4Addr>,

@@ -25,8 +25,9 @@ static RECEIVED_SIGNAL: AtomicI32 = AtomicI32::new(0);
 /// [`Interrupt::wakeup_socket`]. It is never closed.
 static WAKEUP_FD: AtomicI32 = AtomicI32::new(-1);
 
-/// Records whether SIGINT, SIGTERM or SIGHUP has arrived. Checking is cheap. To wait for a signal,
-/// poll [`Interrupt::wakeup_socket`], which then becomes readable.
+/// Records whether SIGINT, SIGTERM, SIGHUP or the SIGALRM of `set_alarm` has arrived. Checking is
+/// cheap. To wait for a signal, poll [`Interrupt::wakeup_socket`], which then becomes readable.
+/// `Interrupt::default()` never reports a signal.
 #[derive(Debug, Clone, Default)]
 pub struct Interrupt {
     stream: Option<Arc<UnixStream>>,
@@ -43,7 +44,7 @@ pub struct InterruptibleRetryTimer {
 
 impl InterruptibleRetryTimer {
     /// Sleeps until the next attempt is due, and returns true. Returns false immediately if the
-    /// deadline has passed. Fails if a signal has arrived.
+    /// deadline has passed. Fails if a signal arrives before or during the sleep.
     pub fn sleep_before_retry(&self) -> Result<bool> {
         match self.deadline.checked_duration_since(Instant::now()) {
             Some(remaining) => self

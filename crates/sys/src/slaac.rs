@@ -26,6 +26,7 @@ pub struct SlaacAddress {
     pub ip: IpNetwork,
     /// The address's remaining valid and preferred lifetimes, in seconds.
     pub lifetimes: (u32, u32),
+    /// The gateway of the link's IPv6 default route, if there is one.
     pub router: Option<Ipv6Addr>,
 }
 
@@ -52,11 +53,11 @@ pub fn wait_for_link_local_address(
 }
 
 /// Solicits router advertisements from the link-local address `source`, and waits until the link
-/// has usable SLAAC addresses.
+/// has usable SLAAC addresses. The result is empty if there are none by `deadline`.
 ///
 /// One advertisement may have several prefixes, and several routers may reply, each within half a
-/// second (RFC 4861 section 6.2.6). Duplicate address detection takes longer than that, so all
-/// addresses exist by the time the first is usable.
+/// second (RFC 4861 section 6.2.6). Duplicate address detection normally takes longer than that, so
+/// all addresses should exist by the time the first is usable.
 pub fn solicit_and_await_addresses(
     link: u32,
     source: Ipv6Addr,
@@ -93,7 +94,8 @@ pub fn solicit_and_await_addresses(
 }
 
 /// Waits until the link has addresses that `select` accepts, and none of them is tentative. Returns
-/// the usable addresses, possibly none, when `deadline` passes.
+/// the usable addresses, possibly none, when `deadline` passes. With `solicit_from`, sends router
+/// solicitations from that address meanwhile.
 fn wait_for_usable_addresses<T>(
     link: u32,
     deadline: Instant,

@@ -20,6 +20,8 @@ pub fn read(state_dir: &Path) -> Result<Option<StoreId>> {
         .ok_or_else(|| Error::new(ErrorKind::InvalidData, "its target is not an id"))
 }
 
+/// Saves `id`, unless the directory already has an id. Returns the id that the directory has
+/// afterwards.
 pub fn write_if_absent(state_dir: &Path, id: StoreId) -> Result<StoreId> {
     match symlink(id.to_string(), state_dir.join(SYMLINK_NAME)) {
         Ok(()) => Ok(id),

@@ -33,8 +33,9 @@ struct SudoInvoker {
     sudo_pid: u32,
 }
 
-/// Returns `None` without sudo. Also returns `None` for a command typed in a `sudo -i` root shell,
-/// even though sudo's environment variables are set there.
+/// Returns the user who ran sudo, or `None` if that user is root or the parent process is not sudo.
+/// A command typed in a `sudo -i` root shell thus gives `None`, even though sudo's environment
+/// variables are set there.
 fn find_sudo_invoker() -> Option<SudoInvoker> {
     let env_number = |name| std::env::var(name).ok()?.parse::<u32>().ok();
     let user = env_number("SUDO_UID").filter(|id| *id != 0)?;

@@ -56,6 +56,7 @@ pub struct AcceptedConnection {
     /// Whether the client is waiting for a response: it sent the most recent data, or has not yet
     /// received all of the server's. `None` if the kernel's statistics are ambiguous.
     pub awaits_answer: Option<bool>,
+    /// The server's local port.
     port: u16,
     family: u8,
     /// The socket's `struct inet_diag_sockid`. It includes a unique cookie, so it never matches a
@@ -64,6 +65,9 @@ pub struct AcceptedConnection {
 }
 
 impl AcceptedConnection {
+    /// Parses one socket of an inet_diag dump. `is_interactive` says whether the socket with an
+    /// inode number is in ping-pong mode, in which TCP delays acknowledgements to send them with
+    /// its response.
     fn parse_inet_diag(body: &[u8], is_interactive: impl Fn(u32) -> bool) -> Option<Self> {
         let (header, rest) = body.split_first_chunk::<INET_DIAG_MSG_BYTES>()?;
         let info = find_attribute(rest, INET_DIAG_INFO)?;
@@ -77,8 +81,9 @@ impl AcceptedConnection {
         let has_delayed_ack = DELAYED_ACK_MS.contains(&ack_delay_ms);
         let has_unacknowledged_data = parse_u32(&header[SEND_QUEUE_FIELD])? > 0;
 
-        // The timestamps have tick resolution. If both fall in the same tick, only the
-        // acknowledgements reveal the order; see docs/design/discovery.md.
+        // Decide whether the client or the server sent data last. The timestamps have tick
+        // resolution: if both fall in the same tick, only the acknowledgements reveal the order;
+        // see docs/design/discovery.md.
         let awaits_answer = if has_unacknowledged_data {
             Some(true)
         } else if data_in == 0 || data_out == 0 {
@@ -124,7 +129,8 @@ fn read_pingpong_mode_socket_inodes(table: &str) -> BTreeSet<u32> {
         .collect()
 }
 
-/// Lists the established TCP connections whose local port has a listening socket.
+/// Lists the established TCP connections whose local port also has a listening or merely bound
+/// socket.
 pub fn list_accepted() -> KernelResult<Vec<AcceptedConnection>> {
     let mut socket = NetlinkSocket::open_protocol(NETLINK_SOCK_DIAG)?;
     let mut connections = Vec::new();

@@ -78,6 +78,8 @@ const TRAFFIC_CLASS_SHIFT: u32 = 20;
 pub struct NewTunnelParams<'a> {
     pub name: &'a IfName,
     pub encap: &'a TunnelEncapParams,
+    /// The index of the link through which the encapsulated packets are sent; `None` leaves the
+    /// choice to routing.
     pub dev: Option<u32>,
     pub mac: Option<Mac>,
     pub mtu: u32,
@@ -94,7 +96,10 @@ pub struct NewTunnelParams<'a> {
 pub struct KernelTunnel {
     pub link: Link,
     pub encap: TunnelEncapParams,
+    /// The index of the link through which the encapsulated packets are sent; `None` leaves the
+    /// choice to routing.
     pub dev: Option<u32>,
+    /// Whether a GRE tunnel fragments large packets (`ignore-df`).
     pub fragments: bool,
 }
 
@@ -195,8 +200,8 @@ pub fn is_fallback_device(name: &str) -> bool {
     fallback_names.split(' ').any(|fallback| fallback == name)
 }
 
-/// Lists the namespace's tunnels, except the kernel's fallback devices without endpoints (gre0,
-/// gretap0, ip6gre0).
+/// Lists the namespace's tunnels, except GRE tunnels without endpoints, such as the kernel's
+/// fallback devices gre0, gretap0 and ip6gre0.
 pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<KernelTunnel>> {
     let message = LinkMessageBuilder::<LinkUnspec>::new().build();
     let mut tunnels =
@@ -208,6 +213,7 @@ pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<KernelTunnel>> {
     Ok(tunnels)
 }
 
+/// Writes `ip`, if there is one, with the attribute type `v4` or `v6`, according to its family.
 fn put_ip_attribute(attrs: &mut AttributeWriter, v4: u16, v6: u16, ip: Option<IpAddr>) {
     if let Some(ip) = ip {
         attrs.put(if ip.is_ipv4() { v4 } else { v6 }, &ip_to_bytes(ip));
@@ -247,6 +253,7 @@ fn put_gre_attributes(attrs: &mut AttributeWriter, encap: &TunnelEncapParams, de
         return;
     }
 
+    // Over IPv6, the traffic class is part of the flow information, and inheriting it is a flag.
     let (class, flag) = match encap.tos {
         TOS_INHERIT => (0, ifla_gre::IP6_TNL_F_USE_ORIG_TCLASS),
         tos => (tos, 0),
@@ -269,6 +276,7 @@ fn put_vxlan_attributes(attrs: &mut AttributeWriter, encap: &TunnelEncapParams, 
         attrs.put(ifla_vxlan::LINK, &dev.to_ne_bytes());
     }
 
+    // A TTL of 0 means that the inner packet's TTL is inherited.
     match encap.ttl {
         // TTL_INHERIT is a flag attribute, so it has no value.
         0 => attrs.put(ifla_vxlan::TTL_INHERIT, &[]),
@@ -366,6 +374,7 @@ fn parse_gre_attributes(kind: TunnelKind, data: &[u8]) -> (TunnelEncapParams, Op
         }
     }
 
+    // Only tunnels over IPv6 report flow information, which holds their traffic class.
     if let Some(flow_info) = flow_info {
         let inherits_class = flags & ifla_gre::IP6_TNL_F_USE_ORIG_TCLASS != 0;
         encap.tos = if inherits_class {

@@ -15,7 +15,8 @@ use netpipe_base::Result;
 const CONNECT_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Connects to the listener at `path`, and returns a non-blocking stream. Retries while the
-/// listener's queue is full; after `deadline`, the inner error is `WouldBlock`.
+/// listener's queue is full; after `deadline`, the inner error is `WouldBlock`. The outer error
+/// reports a signal or a failed wait.
 ///
 /// A blocking connect(2) would sleep in `unix_wait_for_peer` (net/unix/af_unix.c) until the
 /// listener accepts a connection. A signal would not end the wait, because the handlers use

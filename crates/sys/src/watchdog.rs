@@ -24,8 +24,8 @@ pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The penalty at which a process without a heartbeat is killed, in hundredths of a second. Each
-/// check adds its full interval if the process is idle, and very little if it is busy. The CPU time
-/// that the watched thread has used since its last heartbeat is added too.
+/// check adds its full interval, or very little if the process is busy and has already missed two
+/// checks. The CPU time that the watched thread has used since its last heartbeat is added too.
 const HANG_LIMIT_CENTISECS: u64 = 1600;
 const IDLE_CHECK_PENALTY_CENTISECS: u64 = 200;
 const BUSY_CHECK_PENALTY_CENTISECS: u64 = 5;
@@ -54,7 +54,8 @@ pub fn start_systemd_pings_and_hang_killer() -> impl Future<Output = ()> {
 }
 
 /// Starts watching the calling thread if `is_supervised`, whether by systemd or another supervisor.
-/// Returns the heartbeat future, which the thread's runtime must poll.
+/// The watching thread also pings systemd. Returns the heartbeat future, which the calling thread's
+/// runtime must poll.
 pub fn start_hang_killer_if_supervised(is_supervised: bool) -> impl Future<Output = ()> {
     let thread = gettid();
     // `starting` lives until the heartbeat future is first polled.
@@ -89,6 +90,8 @@ pub fn start_hang_killer_if_supervised(is_supervised: bool) -> impl Future<Outpu
     }
 }
 
+/// Kills process `pid` when its `thread` hangs. `wait_for_next_check` sleeps between checks, and
+/// returns `false` to stop watching.
 fn watch_thread_and_kill_if_hung(pid: Pid, thread: Pid, wait_for_next_check: impl Fn() -> bool) {
     let _ = nix::sys::prctl::set_name(c"watchdog");
 
@@ -106,6 +109,8 @@ fn watch_thread_and_kill_if_hung(pid: Pid, thread: Pid, wait_for_next_check: imp
             .lines()
             .find(|line| line.starts_with("voluntary_ctxt"));
 
+        // A new voluntary context switch is a heartbeat. So is an unreadable status, which proves
+        // no hang.
         let has_heartbeat = sleep_count.is_none() || sleep_count != last_sleep_count.as_deref();
         if has_heartbeat {
             last_sleep_count = sleep_count.map(str::to_owned);

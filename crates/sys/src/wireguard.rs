@@ -29,8 +29,8 @@ pub struct KernelWireguardPeer {
     /// The peer's allowed IPs: the subnets that it may send from, and that are routed to it. A
     /// subnet belongs to only one peer.
     pub allowed: BTreeSet<IpNetwork>,
-    /// The peer's UDP address. `None` keeps the kernel's current endpoint, or waits for the peer to
-    /// connect first.
+    /// The peer's UDP address. When configuring, `None` keeps the kernel's current endpoint, or
+    /// waits for the peer to connect first.
     pub endpoint: Option<SocketAddr>,
     /// The persistent keepalive interval in seconds; 0 disables it.
     pub keepalive: u16,

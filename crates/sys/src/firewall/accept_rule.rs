@@ -151,8 +151,11 @@ impl fmt::Display for BridgeAcceptRule {
 /// The traffic that an accept rule matches.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum AcceptRuleMatch {
+    /// Traffic between two ports of the bridge.
     Bridge(IptablesSafeBridgeName),
+    /// Traffic from or to a route's subnet.
     Route(RuleSubnet, MatchDirection),
+    /// Traffic from or to a NAT subnet, through its link.
     Nat(LinkAndSubnetMatch),
 }
 
@@ -193,6 +196,7 @@ pub struct ForwardAcceptRule {
     pub backend: FirewallBackend,
     pub table: IptablesFilterTable,
     pub chain: IptablesChainName,
+    /// The traffic that the rule accepts.
     pub subject: AcceptRuleMatch,
 }
 

@@ -54,7 +54,7 @@ fn encode_ifname_match(attrs: &mut AttributeWriter, direction: MatchDirection, n
     nft_expr::emit_cmp(attrs, NFT_CMP_EQ, bytes);
 }
 
-/// The length of an IPv6 address, which is the most that any netpipe rule loads from a packet.
+/// The length of an IPv6 address, which is the most that an accept rule loads from a packet.
 const MAX_ADDRESS_BYTES: u32 = 16;
 
 fn prefix_to_netmask(prefix: usize, length: usize) -> Vec<u8> {
@@ -74,8 +74,8 @@ pub(super) fn encode_userdata_comment(mark: &str) -> Vec<u8> {
 }
 
 /// Parses a kernel rule into its handle and the traffic that it accepts. Returns `None` unless the
-/// rule is exactly what [`encode_nft_accept_rule`] writes, including the owner mark. Handles are
-/// never reused within a table.
+/// rule has the conditions, verdict and owner mark that [`encode_nft_accept_rule`] writes, possibly
+/// as iptables re-encodes them. Handles are never reused within a table.
 pub(super) fn parse_own_rule(rule: AttributeReader<'_>) -> Option<(u64, AcceptRuleMatch)> {
     let handle = rule.find_be64(NFTA_RULE_HANDLE)?;
     let mut parser = AcceptRuleParser::default();
@@ -126,6 +126,7 @@ struct AcceptRuleParser<'a> {
     input: Option<String>,
     /// The output link name that the rule matches. A trailing `*` means a prefix match.
     output: Option<String>,
+    /// The subnet that the rule matches, as source or destination.
     route: Option<(RuleSubnet, MatchDirection)>,
     comment: Option<&'a str>,
     accepts: bool,

@@ -40,8 +40,8 @@ impl ConntrackHelper {
         },
     ];
 
-    /// Lists the helpers that are usable without loading a kernel module. A host that needs a
-    /// helper has already loaded its module.
+    /// Lists the helpers whose kernel module is loaded, or all helpers on a kernel without module
+    /// support. A host that needs a helper is expected to have loaded its module.
     pub fn list_loaded() -> Vec<Self> {
         let has_modules = Path::new("/proc/modules").exists();
         let is_loaded = |helper: &Self| {

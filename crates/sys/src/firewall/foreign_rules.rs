@@ -8,8 +8,9 @@ use super::route_accept::MatchDirection;
 use super::uapi::*;
 use crate::netlink::attribute::{AttributeReader, parse_c_string};
 
-/// The name prefixes of Docker's and Podman's chains. These chains block only packets of the
-/// engines' own networks, and leave all other packets to the chain policy.
+/// The name prefixes of Docker's and Podman's chains. Except for DOCKER-USER, these chains are
+/// assumed to block only packets of the engines' own networks, and to leave all other packets to
+/// the chain policy.
 const ENGINE_CHAIN_PREFIXES: [&str; 2] = ["DOCKER", "NETAVARK"];
 
 /// The iptables targets after which a packet continues with the next rule (iptables-extensions(8)).
@@ -53,7 +54,7 @@ pub(super) enum ForwardChainEntry {
 
 impl ForwardChainEntry {
     /// Classifies a foreign rule by its iptables target. Returns `None` if the rule blocks nothing,
-    /// or only packets of a container engine's networks.
+    /// or only packets of a container engine's networks. A `target` of `None` counts as blocking.
     pub(super) fn from_foreign_target(
         target: Option<&str>,
         blocking_rule: ForeignBlockingRule,
@@ -93,7 +94,8 @@ pub(super) fn select_own_rules(
 }
 
 /// Another program's rule that may block packets. `input` and `output` are the interfaces that it
-/// matches, in iptables syntax with a trailing `+` as wildcard; `None` matches any interface.
+/// matches, in iptables syntax with a trailing `+` as wildcard. `None` means any interface, and
+/// also stands in for a negated match.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct ForeignBlockingRule {
     pub(super) input: Option<String>,
@@ -137,9 +139,9 @@ pub(super) fn matches_ifname_pattern(pattern: Option<&str>, name: &str) -> bool 
     })
 }
 
-/// Returns whether netpipe has a rule for `subject` that comes after every foreign rule that might
-/// block the same traffic. Only in that position does the rule override nothing but the chain
-/// policy.
+/// Returns whether netpipe has a rule for `subject`, and the first such rule comes after every
+/// foreign rule that might block the same traffic. Only in that position does the rule override
+/// nothing but the chain policy.
 pub(super) fn is_own_rule_after_blockers(
     rules: &[ForwardChainEntry],
     subject: &AcceptRuleMatch,
@@ -163,8 +165,8 @@ pub(super) fn is_own_rule_after_blockers(
     own_chain.is_some() && !rules.any(may_block)
 }
 
-/// Parses another program's nf_tables rule. Returns `None` if the rule cannot block netpipe's
-/// traffic.
+/// Parses another program's nf_tables rule. Returns `None` if the rule blocks nothing, or only
+/// packets of a container engine's networks.
 pub(super) fn parse_rule_if_it_may_block(rule: AttributeReader<'_>) -> Option<ForwardChainEntry> {
     let mut blocking_rule = ForeignBlockingRule::default();
     let mut loaded_meta_key = None;
@@ -200,6 +202,7 @@ pub(super) fn parse_rule_if_it_may_block(rule: AttributeReader<'_>) -> Option<Fo
                 has_verdict = true;
                 target = data.find_str(NFTA_TARGET_NAME);
             }
+            // A lookup may be a verdict map, so assume that it can block.
             "reject" | "queue" | "lookup" => has_verdict = true,
             _ => loaded_meta_key = None,
         }

@@ -36,6 +36,7 @@ pub struct FilterTableForwardPolicy {
     pub backend: FirewallBackend,
     /// The policy of FORWARD; `None` if the table has no such base chain.
     pub forward_policy: Option<ChainPolicy>,
+    /// Whether the table has a DOCKER-USER chain.
     pub docker_user: bool,
 }
 

@@ -156,6 +156,7 @@ pub(super) fn remove_own_accept_rule(rule: &ForwardAcceptRule) -> Result<()> {
     Ok(())
 }
 
+/// Runs iptables with the `action` `-A` (append) or `-D` (delete) for the rule.
 fn append_or_delete_rule(action: &str, rule: &ForwardAcceptRule) -> Result<()> {
     let mut args =
         Vec::from(["-w", LOCK_WAIT_SECS, action, rule.chain.as_str()].map(str::to_owned));
@@ -314,6 +315,8 @@ fn require_iptables_binary(family: IpFamily) -> Result<PathBuf> {
     })
 }
 
+/// Runs an iptables program and returns its output. Selects the `filter` table, unless `args` is
+/// just `NAT_TABLE_ARG`. `lock` overrides the path of the xtables lock file.
 fn run_iptables(program: &Path, lock: Option<PathBuf>, args: &[String]) -> Result<String> {
     let command_line = format!("{} {}", program.display(), args.join(" "));
     let mut command = Command::new(program);
@@ -375,7 +378,7 @@ fn find_in_path(name: &str) -> Option<PathBuf> {
         .find(|program| program.is_file())
 }
 
-/// Returns whether `program` is the nft variant of iptables. `iptables -V` prints
+/// Returns whether `program` is the nft variant of iptables, or cannot be run. `iptables -V` prints
 /// `iptables v1.8.9 (nf_tables)` or `(legacy)`, and neither before 1.8.
 fn is_iptables_nft(program: &Path) -> bool {
     Command::new(program)

@@ -1,5 +1,5 @@
-//! Detects changes to the legacy iptables tables. These send no notifications, but every program
-//! that changes them opens and closes the xtables lock file.
+//! Detects changes to the legacy iptables tables. These send no notifications, but iptables opens
+//! and closes the xtables lock file for every change.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -26,7 +26,7 @@ pub struct XtablesLockWatcher {
 impl XtablesLockWatcher {
     pub fn start() -> io::Result<Self> {
         let inotify = Inotify::init(InitFlags::IN_CLOEXEC | InitFlags::IN_NONBLOCK)?;
-        // Ignore failure: without /run there is no lock file, so no program can change the tables.
+        // Ignore failure: without /run there is no lock file to watch.
         let _ = inotify.add_watch(XTABLES_LOCK_DIR, AddWatchFlags::IN_CREATE);
 
         let watcher = Self {
@@ -54,8 +54,8 @@ impl XtablesLockWatcher {
         Some((last + DEBOUNCE_DELAY).min(first + MAX_DEBOUNCE_DELAY))
     }
 
-    /// Returns whether a legacy table may have changed since this method last returned true. Does
-    /// not block.
+    /// Returns whether a legacy table may have changed since this method last returned true.
+    /// Reports a change only once `debounce_deadline` has passed. Does not block.
     pub fn poll_changed(&mut self) -> bool {
         let now = Instant::now();
         let events = self.inotify.read_events().unwrap_or_default();

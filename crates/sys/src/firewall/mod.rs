@@ -1,6 +1,6 @@
 //! Adds FORWARD accept rules so that Docker's firewall does not block netpipe's traffic: one rule
-//! per bridge and family for traffic between the bridge's ports, and two rules for each route to
-//! another host's containers.
+//! per bridge and family for traffic between the bridge's ports, two rules for each route to
+//! another host's containers, and rules for NAT subnets. A rule is foreign if it is not netpipe's.
 //!
 //! With br_netfilter, frames between two ports of a bridge pass through the FORWARD chain, whose
 //! policy Docker sets to DROP. netpipe overrides only that policy: it appends a rule that accepts
@@ -131,8 +131,8 @@ pub fn is_bridge_netfilter_on(family: IpFamily, bridge_flags: BridgeNfCallFlags)
     Ok(is_on_for_all_bridges || family.is_bridge_nf_call_enabled(bridge_flags))
 }
 
-/// Returns whether nf_tables has a foreign table that does not belong to iptables or a container
-/// engine. Costs one request, regardless of the number of chains.
+/// Returns whether nf_tables has an active foreign table whose name is not one that iptables or a
+/// container engine uses. Costs one request, regardless of the number of chains.
 pub fn has_tables_besides_iptables_and_engines() -> Result<bool> {
     const IPTABLES_AND_ENGINE_TABLES: [&str; 7] = [
         "filter",
@@ -261,8 +261,8 @@ where
 /// so the caller's lock on the bridge must keep two netpipe processes from adding a rule twice.
 ///
 /// # Errors
-/// The chain does not exist, or the kernel or `iptables-legacy` rejects the change; nothing has
-/// changed.
+/// The chain does not exist, or the kernel or `iptables-legacy` rejects a change. Rules that were
+/// added before a legacy rule failed stay in place.
 pub fn ensure_forward_accept_rules<'a, R>(rules: &'a [R]) -> Result<()>
 where
     ForwardAcceptRule: From<&'a R>,

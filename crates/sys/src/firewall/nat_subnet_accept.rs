@@ -1,4 +1,5 @@
-//! Accept rules for a NAT subnet, which belongs to a bridge or to the tenants' uplinks.
+//! Accept rules for a NAT subnet, which belongs to a bridge or to the uplinks: the veth pairs
+//! between the tenants' routers and the host.
 
 use ipnetwork::IpNetwork;
 

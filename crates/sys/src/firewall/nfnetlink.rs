@@ -93,9 +93,10 @@ impl NfnetlinkSocket {
         let _ = thread.spawn(move || drop(self));
     }
 
-    /// Dumps nf_tables objects. `parse` gets each object's family and attributes, and returns
-    /// `None` to skip it. A missing table, chain or set gives an empty list, because another
-    /// process may delete it at any time.
+    /// Dumps nf_tables objects of `family`; 0 means all families. `body` writes the request's
+    /// attributes. `parse` gets each object's family and attributes, and returns `None` to skip it.
+    /// A missing table, chain or set gives an empty list, because another process may delete it at
+    /// any time.
     pub(super) fn dump<T>(
         &mut self,
         kind: u16,
@@ -114,6 +115,7 @@ impl NfnetlinkSocket {
         }
     }
 
+    /// Queries one nf_tables object. Returns `None` if it does not exist, or `parse` rejects it.
     pub(super) fn get_object<T>(
         &mut self,
         kind: u16,
@@ -159,6 +161,7 @@ impl NfnetlinkSocket {
         &mut self,
         changes: impl Iterator<Item = NetlinkRequest>,
     ) -> KernelResult<()> {
+        // Generation 0 disables the generation check.
         self.send_batch(0, changes, BatchMode::DryRun)
     }
 

@@ -112,6 +112,7 @@ impl NftBackend {
         }
     }
 
+    /// Runs `query`, or returns an empty result if the kernel lacks nf_tables.
     pub(super) fn query_or_default<T: Default>(
         &mut self,
         error_context: &str,
@@ -127,8 +128,9 @@ impl NftBackend {
     }
 
     /// Lists the chains of each rule's family, calls `plan_edits` to decide the changes, and
-    /// commits them only if the ruleset generation is unchanged. Otherwise starts again. This
-    /// ensures that two netpipe processes adding the same rule concurrently add it only once.
+    /// commits them only if the ruleset generation is unchanged. Otherwise starts again, up to
+    /// `MAX_REQUEST_ATTEMPTS` times. This ensures that two netpipe processes adding the same rule
+    /// concurrently add it only once.
     fn commit_edits_with_retry(
         &mut self,
         rules: &[&ForwardAcceptRule],

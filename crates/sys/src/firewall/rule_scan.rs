@@ -12,8 +12,9 @@ use crate::netlink::attribute::AttributeReader;
 use netpipe_base::Result;
 use netpipe_spec::OWNER_MARK_PREFIX;
 
-/// Returns each address that a foreign rule compares a packet's source or destination with; for a
-/// subnet, its first address. Sets are not searched, and IPv6 subnets may be missed.
+/// Returns the addresses that other programs' rules compare a packet's source or destination with;
+/// for a subnet, its first address. Sets are not searched, and IPv6 subnets may be missed. For
+/// IPv4, other compared values of up to four bytes, such as ports, are also returned as addresses.
 pub fn addresses_in_foreign_rules(family: IpFamily) -> Result<Vec<(PacketSide, IpAddr)>> {
     let nft_addresses = scan_all_nft_rules(|rule| addresses_in_nft_rule(rule, family))?;
 
@@ -114,8 +115,8 @@ fn addresses_in_iptables_line(line: &str) -> impl Iterator<Item = (PacketSide, I
         })
 }
 
-/// Lists the ports that container engines publish: the IP protocol, first port and last port of
-/// each DNAT or redirect rule.
+/// Lists the ports that DNAT or redirect rules match, such as those that container engines publish,
+/// as IP protocol, first port and last port. Of the legacy tables, only IPv4 DNAT rules are read.
 pub fn list_dnat_ports() -> Result<BTreeSet<(u8, u16, u16)>> {
     let mut ranges = scan_all_nft_rules(parse_dnat_port_range)?;
     if let Some(listing) = iptables_legacy::dump_ipv4_nat_table() {

@@ -118,7 +118,8 @@ pub const NFTA_SET_NAME: u16 = 2;
 pub const NFTA_SET_USERDATA: u16 = 13;
 pub const NFTA_SOCKET_DREG: u16 = 2;
 pub const NFTA_SOCKET_KEY: u16 = 1;
-/// The attribute that holds the table's name, in all message types.
+/// The attribute that holds the table's name, in messages about tables, chains, rules, sets and
+/// objects.
 pub const NFTA_TABLE: u16 = 1;
 pub const NFTA_TABLE_FLAGS: u16 = 2;
 pub const NFTA_TABLE_HANDLE: u16 = 4;

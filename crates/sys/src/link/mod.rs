@@ -1,4 +1,8 @@
 //! Reads, creates, changes and deletes network interfaces (rtnetlink(7), ip-link(8)).
+//!
+//! netpipe recognises its own links by an owner mark, a text in the link's alias. Until the mark is
+//! set, a new link may be in a creation group: an interface group whose number is derived from the
+//! mark.
 
 pub mod new_link;
 mod parse;
@@ -38,7 +42,7 @@ pub struct Link {
     pub up: bool,
     /// Whether the link has a carrier and is ready to send (IFF_RUNNING).
     pub running: bool,
-    /// Whether the kernel has seen a carrier (IFF_LOWER_UP).
+    /// Whether the link is up and has a carrier (IFF_LOWER_UP).
     pub carrier: bool,
     /// The link's alias (IFLA_IFALIAS), in which netpipe stores its owner mark.
     pub alias: Option<String>,
@@ -48,23 +52,27 @@ pub struct Link {
     pub peer_in_other_netns: bool,
     /// The nsid of the namespace of the parent link or veth peer.
     pub peer_netns: Option<i32>,
+    /// The interface group (IFLA_GROUP); 0 is the default group.
     pub group: u32,
     pub stp: bool,
     pub snooping: MulticastSnooping,
     pub nf_call: BridgeNfCallFlags,
-    /// Whether the kernel was built with VLAN filtering for bridges.
+    /// For a bridge, whether the kernel was built with VLAN filtering.
     pub supports_vlan_filtering: bool,
     pub vlan_filtering: bool,
     pub vlan_protocol: VlanProtocol,
     /// For a bridge, the VLAN that new ports are put in.
     pub default_pvid: Option<VlanId>,
+    /// The mode of a macvlan or ipvlan; `None` for other links.
     pub nic_mode: Option<NicSubinterfaceMode>,
+    /// The sorted source MACs that a macvlan in mode `source` accepts.
     pub sources: Vec<Mac>,
     /// For a VLAN link, its id and protocol.
     pub vlan: Option<(VlanId, VlanProtocol)>,
     /// Whether the link's outgoing packets pass through a queueing discipline, default or not.
     pub has_qdisc: bool,
-    /// A bridge port's state ([`BR_STATE_FORWARDING`] or less).
+    /// A bridge port's spanning tree state, such as [`BR_STATE_FORWARDING`]; `None` for other
+    /// links.
     pub port_state: Option<u8>,
     /// The bridge and port flags that are set.
     pub flags: Vec<BridgeOrPortFlag>,
@@ -95,7 +103,8 @@ pub struct BridgeNfCallFlags {
     pub v6: bool,
 }
 
-/// The state of a bridge port without a carrier (`BR_STATE_DISABLED` in linux/if_bridge.h).
+/// The state of a bridge port that is down or has no carrier (`BR_STATE_DISABLED` in
+/// linux/if_bridge.h).
 pub const BR_STATE_DISABLED: u8 = 0;
 
 /// The state of a bridge port that forwards (`BR_STATE_FORWARDING` in linux/if_bridge.h).
@@ -130,8 +139,8 @@ impl Link {
             && mark.is_some_and(|mark| link_creation_group_for_owner_mark(mark) == self.group)
     }
 
-    /// Returns whether this link depends on the link with this index: as its port, or as a VLAN,
-    /// macvlan or similar link on top of it, which the kernel would delete along with it.
+    /// Returns whether this link depends on the link with this index: as its port, as its veth
+    /// peer, or as a VLAN, macvlan or similar link on top of it.
     pub fn is_port_or_upper_of(&self, index: u32) -> bool {
         let stacked = self.peer == Some(index) && !self.peer_in_other_netns;
         self.master == Some(index) || stacked
@@ -382,8 +391,8 @@ pub fn set_name(netlink: &mut NetlinkSocket, index: u32, name: &IfName) -> Kerne
     )
 }
 
-/// Sets an interface's name, alias and MAC in one message, so that a crash cannot leave only some
-/// of them applied.
+/// Sets an interface's name, alias and MAC in one message, so that a crash of this process cannot
+/// leave only some of them applied.
 ///
 /// # Errors
 /// The same errors as [`set_name`].
@@ -437,6 +446,7 @@ pub fn delete_by_index(netlink: &mut NetlinkSocket, index: u32) -> KernelResult<
     netlink.delete_object(&RouteNetlinkMessage::DelLink(message))
 }
 
+/// Returns an interface group that no link in the namespace is in, for `delete_batch`.
 pub fn find_unused_group(netlink: &mut NetlinkSocket) -> KernelResult<u32> {
     let used: Vec<u32> = list(netlink)?.into_iter().map(|link| link.group).collect();
     // Start above the group numbers that administrators put in /etc/iproute2/group, and never use

@@ -23,6 +23,7 @@ use netpipe_spec::{
 
 #[derive(Debug, Clone, Copy)]
 pub struct NewLinkParams<'a> {
+    /// The namespace in which to create the link; `None` means the netlink socket's namespace.
     pub netns: Option<BorrowedFd<'a>>,
     pub name: &'a IfName,
     pub mtu: Option<u32>,
@@ -196,7 +197,7 @@ const IFLA_IPOIB_MODE: u16 = 2;
 
 /// Creates a child link of the InfiniBand NIC with index `parent`, using the same message as
 /// iproute2 (`ipoib_new_child_link` in drivers/infiniband/ulp/ipoib/ipoib_netlink.c). The NIC
-/// assigns the 20-byte hardware address.
+/// assigns the 20-byte hardware address. `link.mac` and `link.future_owner_mark` are ignored.
 ///
 /// # Errors
 /// EEXIST if the name is in use, ENODEV if the parent is not an InfiniBand NIC, ENOTUNIQ if the NIC

@@ -67,9 +67,9 @@ pub fn parse_string_lossy(value: &[u8]) -> String {
     String::from_utf8_lossy(strip_trailing_nul(value)).into_owned()
 }
 
-/// Copies an rtnetlink message body, replacing each non-ASCII byte of an interface name with `?`.
-/// The kernel allows any bytes in a name, but netlink-packet-route rejects names that are not
-/// UTF-8.
+/// Copies the body of an address or routing rule message, replacing each non-ASCII byte of an
+/// interface name with `?`. The kernel allows any bytes in a name, but netlink-packet-route rejects
+/// names that are not UTF-8. Other `message` types are copied unchanged.
 pub fn copy_with_ascii_ifnames(message: u16, body: &[u8]) -> Vec<u8> {
     const FRA_IIFNAME: u16 = 3;
     const FRA_OIFNAME: u16 = 17;

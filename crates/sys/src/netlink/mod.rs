@@ -91,8 +91,8 @@ impl NetlinkSocket {
         Self::open_protocol(NETLINK_ROUTE)
     }
 
-    /// Opens an rtnetlink socket with this port id, if the id is free. Notifications about the
-    /// socket's changes carry its port id.
+    /// Opens an rtnetlink socket with this port id, or with an automatic id if that one is taken.
+    /// Notifications about the socket's changes carry its port id.
     pub fn open_with_port_id(port: u32) -> KernelResult<Self> {
         Self::open_in_port_id_range(NETLINK_ROUTE, port..port + 1)
     }
@@ -144,6 +144,8 @@ impl NetlinkSocket {
         netns::socket_netns_cookie(&self.socket)
     }
 
+    /// Sends a change with the additional `NLM_F_*` `flags`, and waits for the kernel's
+    /// acknowledgement.
     pub fn send_change(&mut self, message: &RouteNetlinkMessage, flags: u16) -> KernelResult<()> {
         let mut request = NetlinkRequest::from_rtnetlink(message, NLM_F_ACK | flags);
         self.send_and_receive(&mut request, |_| Ok(()))
@@ -222,7 +224,8 @@ impl NetlinkSocket {
         self.send_request(NetlinkRequest::from_rtnetlink(message, NLM_F_DUMP), parse)
     }
 
-    /// Sends a request of any netlink family, and parses the body of each reply with `parse`.
+    /// Sends a request of any netlink family, and parses the body of each reply with `parse`. Skips
+    /// the replies for which `parse` returns `None`.
     pub(super) fn send_request<T>(
         &mut self,
         request: NetlinkRequest,
@@ -231,9 +234,9 @@ impl NetlinkSocket {
         self.exchange_with_retries(request, |reply| Ok(parse(reply.body)))
     }
 
-    /// Sends a request and collects the parsed replies. Repeats a dump that the kernel marks as
-    /// interrupted by a concurrent change (NLM_F_DUMP_INTR), because it may miss or duplicate
-    /// objects.
+    /// Sends a request and collects the parsed replies. Repeats the request after a retryable
+    /// error. That includes a dump that the kernel marks as interrupted by a concurrent change
+    /// (NLM_F_DUMP_INTR), because it may miss or duplicate objects.
     fn exchange_with_retries<T>(
         &mut self,
         mut request: NetlinkRequest,
@@ -260,6 +263,8 @@ impl NetlinkSocket {
         Err(last_error)
     }
 
+    /// Sends a request once, and passes each reply that is not a control message to `on_message`.
+    /// Fails with EINTR if a dump was interrupted.
     fn send_and_receive(
         &mut self,
         request: &mut NetlinkRequest,
@@ -351,8 +356,8 @@ impl NetlinkSocket {
         {}
     }
 
-    /// Assigns the next sequence number to a request, and writes its header. The port id stays 0,
-    /// which is the kernel's.
+    /// Assigns the next sequence number to a request, and writes its header. The header's port id
+    /// stays 0, because the kernel knows the sender from the socket.
     fn assign_sequence_and_header(&mut self, request: &mut NetlinkRequest) {
         self.sequence = self.sequence.wrapping_add(1);
         let length = request.bytes.len() as u32;
@@ -387,7 +392,8 @@ impl NetlinkSocket {
     }
 
     /// Reads one datagram, retrying after a signal. A datagram that exceeds the buffer is lost; the
-    /// buffer is then enlarged, and EINTR is returned so that the request is repeated.
+    /// buffer is then enlarged, and EINTR is returned, which makes `exchange_with_retries` repeat
+    /// the request.
     fn read_datagram(&mut self) -> KernelResult<()> {
         loop {
             self.buffer.clear();
@@ -415,6 +421,7 @@ impl NetlinkSocket {
     }
 }
 
+/// Converts success to `true`, and a "not found" error to `false`.
 pub(super) fn false_if_not_found(outcome: KernelResult<()>) -> KernelResult<bool> {
     match outcome {
         Err(error) if error.is_not_found() => Ok(false),

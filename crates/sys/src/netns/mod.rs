@@ -338,8 +338,9 @@ impl PinnedProcDir {
         procfile::read_opened_file(File::from(self.open_proc_file("cgroup").ok()?)).ok()
     }
 
-    /// Returns whether the pinned process is still running. A reaped process has no /proc files,
-    /// and a zombie has no namespaces (`proc_ns_readlink` in fs/proc/namespaces.c).
+    /// Returns whether the pinned process is still running, and this process may inspect it. A
+    /// reaped process has no /proc files, and a zombie has no namespaces (`proc_ns_readlink` in
+    /// fs/proc/namespaces.c).
     pub fn is_alive(&self) -> bool {
         readlinkat(&self.directory, "ns/net").is_ok()
     }

@@ -1,6 +1,9 @@
 //! Searches the machine's other network namespaces, for example for links that depend on a link in
 //! this namespace. The kernel reports each link's parent but not its upper links, so netpipe must
 //! enter the namespaces.
+//!
+//! A cookie identifies a namespace for one boot. An nsid is the number by which one namespace
+//! refers to another.
 
 use std::collections::{HashMap, HashSet};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
@@ -24,7 +27,8 @@ const NETNSA_FD: u16 = 3;
 /// The size of `struct rtgenmsg`, padded to attribute alignment.
 const RTGENMSG_BYTES: usize = 4;
 
-/// Returns one path for each other network namespace that has a name or a process.
+/// Returns one path for each other network namespace that has a name or a process, up to
+/// `MAX_NAMESPACES`.
 pub fn list_netns_paths_except_current() -> Vec<PathBuf> {
     let list_directory = |directory: &str| {
         let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
@@ -155,6 +159,7 @@ pub fn ensure_nsid(
 ) -> KernelResult<Option<i32>> {
     let mut request = AttributeWriter::with_header(&[0; RTGENMSG_BYTES]);
     request.put(NETNSA_FD, &netns.as_raw_fd().to_ne_bytes());
+    // The nsid -1 lets the kernel choose a free one.
     request.put(NETNSA_NSID, &(-1i32).to_ne_bytes());
     let request = NetlinkRequest::new(libc::RTM_NEWNSID, libc::NLM_F_ACK as u16, &request.0);
 
@@ -164,6 +169,7 @@ pub fn ensure_nsid(
     }
 }
 
+/// Returns this namespace's nsid for `netns`, or `None` if none is assigned.
 pub(crate) fn get_nsid(
     netlink: &mut NetlinkSocket,
     netns: BorrowedFd<'_>,

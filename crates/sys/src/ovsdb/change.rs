@@ -1,6 +1,6 @@
-//! Changes the configuration of Open vSwitch. Each change is one transaction, followed by a wait
-//! for ovs-vswitchd to apply it: the database accepts a port whose link does not exist, and only
-//! the daemon detects that.
+//! Changes the configuration of Open vSwitch. Each change is one transaction. Except for setting an
+//! owner mark, it is followed by a wait for ovs-vswitchd to apply it: the database accepts a port
+//! whose link does not exist, and only the daemon detects that.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,6 +16,7 @@ use crate::signal::Interrupt;
 use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_spec::{IfName, Mac, PortVlanMode, escape_and_truncate};
 
+/// How long to wait for ovs-vswitchd to apply a deletion.
 const DELETE_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -28,6 +29,7 @@ pub struct OvsBridgeConfig {
     /// The MTU of the bridge's internal port on the host; `None` lets Open vSwitch choose.
     pub mtu: Option<u32>,
     pub stp: bool,
+    /// The owner mark, which identifies the bridge as netpipe's.
     pub mark: String,
 }
 
@@ -44,6 +46,7 @@ pub struct OvsPortConfig {
     /// Whether the port is isolated from other protected ports. The column is written only if
     /// needed, because Open vSwitch before 2.7 lacks it.
     pub protected: bool,
+    /// The owner mark, which identifies the port as netpipe's.
     pub mark: String,
 }
 
@@ -155,10 +158,12 @@ impl OvsPortConfig {
 }
 
 /// Creates a bridge, and waits until ovs-vswitchd has created the bridge's interface on the host.
+/// Deletes the bridge again if that fails.
 pub fn add_bridge(client: &mut OvsdbClient, bridge: &OvsBridgeConfig) -> Result<()> {
     let name = bridge.name.as_str();
     let error_context = format!("cannot create the Open vSwitch bridge `{name}`");
     let cfg_number = commit_and_bump_next_cfg(client, &bridge.build_create_ops())?
+        // `operation` is the index of the failed operation in `build_create_ops`.
         .cfg_number_or_else(|transaction_error| match transaction_error.operation {
             0 => Error::conflict(format!("Open vSwitch bridge `{name}` already exists")),
             _ => duplicate_name_or_failure_error(&error_context, transaction_error),
@@ -179,7 +184,8 @@ pub fn add_bridge(client: &mut OvsdbClient, bridge: &OvsBridgeConfig) -> Result<
     )
 }
 
-/// Creates a port, and waits until ovs-vswitchd has added it to the switch.
+/// Creates a port, and waits until ovs-vswitchd has added it to the switch. Deletes the port again
+/// if that fails.
 pub fn add_port(client: &mut OvsdbClient, port: &OvsPortConfig) -> Result<()> {
     let name = port.name.as_str();
     let bridge = port.bridge.as_str();
@@ -199,7 +205,8 @@ pub fn add_port(client: &mut OvsdbClient, port: &OvsPortConfig) -> Result<()> {
     )
 }
 
-/// Changes a setting of a bridge, and waits until the switch has applied it.
+/// Changes a setting of a bridge, and waits until the switch has applied it. Restores `previous` if
+/// that fails.
 pub fn apply_bridge_setting(
     client: &mut OvsdbClient,
     name: &IfName,
@@ -224,7 +231,8 @@ pub fn apply_bridge_setting(
     .map_err(|error| with_failed_undo_hint(error, commit_undo(client, &[operation_for(previous)])))
 }
 
-/// Updates a port in place, which preserves the settings that netpipe does not manage.
+/// Updates a port in place, which preserves the settings that netpipe does not manage. Restores
+/// `previous` if the switch cannot apply the change.
 pub fn update_port(
     client: &mut OvsdbClient,
     port: &OvsPortConfig,
@@ -294,8 +302,8 @@ pub enum OvsBridgeDeletion {
     WithPorts,
 }
 
-/// Deletes the bridge if it has the owner `mark`, and returns whether it did. Signals do not
-/// interrupt the wait for ovs-vswitchd.
+/// Deletes the bridge if it has the owner `mark` and `deletion` allows it, and returns whether it
+/// did. Signals do not interrupt the wait for ovs-vswitchd.
 pub fn delete_bridge_if_owned(
     client: &mut OvsdbClient,
     name: &IfName,
@@ -491,7 +499,8 @@ fn duplicate_name_or_failure_error(
     error_context: &str,
     transaction_error: OvsdbTransactionError,
 ) -> Error {
-    // Names are unique within a table, so a constraint violation means that the name is in use.
+    // Names are unique within a table, so a constraint violation most likely means that the name is
+    // in use.
     match transaction_error.name.as_str() {
         "constraint violation" => Error::conflict(error_context.to_owned())
             .with_cause(transaction_error)

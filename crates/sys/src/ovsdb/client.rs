@@ -35,6 +35,7 @@ pub struct OvsdbClient {
     transport: OvsdbConnection,
     remote: OvsdbRemote,
     next_id: u64,
+    /// Whether the monitor for `cur_cfg` has been requested.
     monitored: bool,
     /// The number of the last configuration that ovs-vswitchd has applied, or -1 if not yet known.
     cur_cfg: i64,
@@ -100,8 +101,9 @@ impl OvsdbClient {
         self.transport.interrupt = interrupt.clone();
     }
 
-    /// Runs `operations` as one transaction. Fails only if the database gives no valid response; a
-    /// rejected transaction is an outcome.
+    /// Runs `operations` as one transaction. A rejected transaction is an outcome, not an error.
+    /// Fails if the database gives no valid response or refuses the request itself, or if a signal
+    /// arrives.
     pub(super) fn transact(&mut self, operations: &[Value]) -> Result<TransactionOutcome> {
         let deadline = Instant::now() + REQUEST_TIMEOUT;
         let mut params = vec![json!(DATABASE_NAME)];
@@ -209,8 +211,8 @@ impl OvsdbClient {
         Ok(true)
     }
 
-    /// Receives one message. Returns the request id and result of a response, or `None` after
-    /// handling an echo or monitor message.
+    /// Receives one message. Returns the request id and result of a response, or `None` for an
+    /// echo, a notification, or the response to the `cur_cfg` monitor request.
     fn receive_message(&mut self, deadline: Instant) -> Result<Option<(Value, Value)>> {
         let mut message = self.transport.receive(deadline)?;
         let mut take_field =

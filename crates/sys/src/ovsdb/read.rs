@@ -19,6 +19,7 @@ pub struct OvsBridgeRow {
     pub datapath_type: String,
     pub external_ids: BTreeMap<String, String>,
     pub stp: bool,
+    /// The bridge's ports, sorted by name. Only `list_bridges` fills this in.
     pub ports: Vec<OvsPortRow>,
 }
 
@@ -28,8 +29,8 @@ pub struct OvsPortRow {
     pub name: String,
     /// The VLAN of the port's untagged frames.
     pub tag: Option<u16>,
-    /// The VLANs that the port carries tagged. If this is empty and there is no `tag`, the port
-    /// carries all VLANs.
+    /// The VLANs that the port trunks. If this is empty and there is no `tag`, the port carries all
+    /// VLANs.
     pub trunks: Vec<u16>,
     /// The port's VLAN mode, such as `access`, `trunk` or `native-tagged`; `None` if the column is
     /// unset.
@@ -74,7 +75,8 @@ impl OvsBridgeRow {
 impl OvsPortRow {
     /// Returns whether the port belongs to the owner of `mark`. A port in a Docker network is
     /// marked before Docker has named the container, so its mark may have the provisional target
-    /// `docker-<ENDPOINT_ID>`.
+    /// `docker-<ENDPOINT_ID>`. Such a port matches every `mark` that has the same prefix before the
+    /// target.
     pub fn matches_owner_mark(&self, mark: &str) -> bool {
         let Some(port_mark) = self.owner_mark() else {
             return false;
@@ -101,6 +103,8 @@ impl OvsPortRow {
         self.interfaces.first()
     }
 
+    /// Returns whether all of the port's interfaces are existing links on the host, rather than
+    /// tunnels or internal interfaces.
     pub fn is_system_port(&self) -> bool {
         self.interfaces
             .iter()
@@ -118,6 +122,7 @@ impl OvsInterfaceRow {
 pub struct OvsBridgeAndDatapathTypes {
     pub datapath_types: Vec<String>,
     pub bridge: Option<OvsBridgeRow>,
+    /// Whether any bridge of the switch has a tunnel interface.
     pub tunnels: bool,
 }
 
@@ -199,6 +204,8 @@ pub fn list_bridges(client: &mut OvsdbClient) -> Result<Vec<OvsBridgeRow>> {
     Ok(bridges)
 }
 
+/// Returns the name of the port's bridge, and the port with only the interface that has the port's
+/// name.
 pub fn find_port_and_bridge(
     client: &mut OvsdbClient,
     name: &str,

@@ -41,6 +41,7 @@ pub fn encode_uuid(uuid: &str) -> Value {
     json!(["uuid", uuid])
 }
 
+/// Encodes a reference to a row that the same transaction inserts under this `uuid-name`.
 pub fn encode_named_uuid(name: &str) -> Value {
     json!(["named-uuid", name])
 }

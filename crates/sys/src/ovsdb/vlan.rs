@@ -47,7 +47,8 @@ pub(super) fn fill_port_row_vlan_columns(vlan: Option<&PortVlanMode>, row: &mut 
 }
 
 impl OvsPortRow {
-    /// Returns the port's access VLAN or trunk list, or `None` if it carries all VLANs.
+    /// Returns the port's access VLAN or trunk list, or `None` if it is neither an access port nor
+    /// has a list of tagged VLANs, as when it carries all VLANs.
     pub fn access_or_trunk_vlan(&self) -> Option<PortVlanMode> {
         let mode = self.vlan_mode.as_deref().unwrap_or_default();
         // In mode `trunk`, Open vSwitch ignores the tag.
@@ -70,8 +71,9 @@ impl OvsPortRow {
         vlans.as_trunk().map(PortVlanMode::Trunk)
     }
 
-    /// Converts the port's VLANs to Linux bridge terms. Returns `None` for a trunk that includes
-    /// VLAN 0 (untagged frames), which a Linux bridge cannot express.
+    /// Converts the port's VLANs to Linux bridge terms. Returns `None` for a port that carries all
+    /// VLANs, and for a trunk without a native VLAN that includes VLAN 0 (untagged frames), which a
+    /// Linux bridge cannot express.
     pub fn to_linux_bridge_vlans(&self) -> Option<PortVlans> {
         let vlans = PortVlans::from(&self.access_or_trunk_vlan()?);
         (vlans.pvid.is_some() || !self.trunks.contains(&0)).then_some(vlans)

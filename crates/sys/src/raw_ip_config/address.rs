@@ -44,17 +44,20 @@ const INFINITY_LIFE_TIME: u32 = u32::MAX;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RawAddress {
     pub ip: IpNetwork,
+    /// The address of the other end of a point-to-point link.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub peer: Option<IpAddr>,
     pub scope: u8,
     /// The address's settable flags (IFA_F_*).
     pub flags: u32,
-    /// The label of an IPv4 address, which starts with the interface's name.
+    /// The label of an IPv4 address, which normally starts with the interface's name.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub label: Option<String>,
-    /// The preferred and valid lifetimes in seconds; `None` if the address never expires.
+    /// The remaining preferred and valid lifetimes in seconds; `None` if both are infinite.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub lifetime: Option<(u32, u32)>,
+    /// The attributes of `PRESERVED_ATTRIBUTES` that the address has, such as its broadcast
+    /// address.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub kept: Vec<PreservedAttribute>,
     /// Whether this is a temporary privacy address that the kernel generated (RFC 8981).
@@ -101,7 +104,8 @@ impl RawAddress {
     }
 
     /// Returns a copy of this address for another interface, with the interface name in its label
-    /// replaced.
+    /// replaced. The label's suffix is dropped if it no longer fits, and the whole label if it does
+    /// not start with `old_link`.
     #[must_use]
     pub fn with_label_for_link(&self, old_link: &str, new_link: &str) -> Self {
         /// The maximum length of a label: IFNAMSIZ without the NUL.
@@ -262,7 +266,8 @@ pub fn add_address(
     )))
 }
 
-/// Updates an existing address's lifetimes, without disturbing its routes.
+/// Updates an existing address's lifetimes, without disturbing its routes. Adds the address if it
+/// is missing.
 pub fn replace_address(
     netlink: &mut NetlinkSocket,
     link: u32,

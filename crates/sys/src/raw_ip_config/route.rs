@@ -42,6 +42,7 @@ pub struct RawRoute {
     pub destination: IpNetwork,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub gateway: Option<IpAddr>,
+    /// The preferred source address (`src`).
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub source: Option<IpAddr>,
     pub metric: u32,
@@ -49,9 +50,11 @@ pub struct RawRoute {
     /// The route's protocol (RTPROT_*), which identifies the program that created it.
     pub protocol: u8,
     pub scope: u8,
+    /// The route's type (RTN_*), such as unicast or blackhole.
     pub kind: u8,
     #[serde(default)]
     pub tos: u8,
+    /// The length of the source prefix of a source-specific IPv6 route; otherwise 0.
     #[serde(default)]
     pub source_prefix: u8,
     /// Whether the gateway is treated as directly reachable, even though no subnet on the link
@@ -61,10 +64,11 @@ pub struct RawRoute {
     /// The seconds until the route expires; `None` if it never does.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub expires: Option<u32>,
+    /// The attributes of `PRESERVED_ATTRIBUTES` that the route has, such as its metrics.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub kept: Vec<PreservedAttribute>,
-    /// Whether the route has several next hops or a next-hop object, and so does not belong to a
-    /// single interface.
+    /// Whether the route cannot be moved with a single interface, because it has several next hops
+    /// or a next-hop object. Plain IPv6 next hops and routes with `next_hop_id` do not count.
     #[serde(skip, default)]
     pub shared: bool,
     /// The next-hop object of a route from a router advertisement, which is needed to delete the
@@ -113,8 +117,8 @@ impl RawRoute {
         }
     }
 
-    /// Returns whether `self` and `other` are the same route to the kernel: they agree in
-    /// destination, gateway, table, metric, type and TOS.
+    /// Returns whether `self` and `other` count as the same route: they agree in destination,
+    /// gateway, table, metric, type and TOS.
     pub fn is_same(&self, other: &Self) -> bool {
         let key = |route: &Self| {
             let path = (route.destination, route.gateway, route.table);
@@ -123,7 +127,7 @@ impl RawRoute {
         key(self) == key(other)
     }
 
-    /// Returns whether a DHCP client added this route.
+    /// Returns whether the route has the protocol `dhcp`, which most DHCP clients set.
     pub fn is_proto_dhcp(&self) -> bool {
         self.protocol == RTPROT_DHCP
     }
@@ -227,8 +231,8 @@ impl fmt::Display for RawRoute {
     }
 }
 
-/// Lists all routes in the namespace, each with the index of its output interface, or 0 if that is
-/// unknown. A multipath route is listed once per next hop. In IPv6 those are separate routes, which
+/// Lists all routes in the namespace, each with the index of its output interface, or 0 if it has
+/// none. A multipath route is listed once per next hop. In IPv6 those are separate routes, which
 /// the kernel merely reports as one (`rt6_fill_node` in net/ipv6/route.c).
 pub fn list_routes_of_all_links(netlink: &mut NetlinkSocket) -> KernelResult<Vec<(u32, RawRoute)>> {
     let request = RouteMessage::default();
@@ -262,6 +266,7 @@ fn parse_route_header(body: &[u8]) -> Option<RawRoute> {
     })
 }
 
+/// Parses a route message into one route for each next hop, with the index of that hop's link.
 pub(super) fn parse_kernel_route_per_next_hop(body: &[u8]) -> Option<Vec<(u32, RawRoute)>> {
     let mut route = parse_route_header(body)?;
     let mut destination = route.destination.ip();
@@ -399,7 +404,8 @@ pub fn add_route(netlink: &mut NetlinkSocket, link: u32, route: &RawRoute) -> Ke
 }
 
 /// Adds a route in front of other interfaces' routes with the same destination and metric, so that
-/// it can take over without a gap. In IPv6, the route becomes an additional next hop instead.
+/// it can take over without a gap. In IPv6, the route is added after them or as an additional next
+/// hop instead.
 pub fn prepend_route(netlink: &mut NetlinkSocket, link: u32, route: &RawRoute) -> KernelResult<()> {
     add_route_with_flags(netlink, link, route, NLM_F_CREATE)
 }

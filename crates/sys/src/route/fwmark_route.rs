@@ -58,6 +58,7 @@ pub fn replace_route_and_add_rule(
     }
 }
 
+/// Deletes the route and the mark's rule. Returns whether either existed.
 pub fn delete_route_and_rule(
     netlink: &mut NetlinkSocket,
     mark: u32,

@@ -41,16 +41,18 @@ pub struct RouteWithIfName {
     pub route: Route,
 }
 
-/// A unicast route in the main table, with all the attributes needed to restore it.
+/// A unicast route, normally in the main table, with the attributes needed to restore it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Route {
     /// The destination subnet. A prefix length of 0 means a default route.
     pub destination: IpNetwork,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub gateway: Option<IpAddr>,
+    /// The index of the output link; 0 if it is not known, or the route has several next hops.
     pub link: u32,
     /// The route's metric. The kernel's default is 0 for IPv4 and 1024 for IPv6.
     pub metric: u32,
+    /// The preferred source address (`src`).
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub source: Option<IpAddr>,
     /// The route's protocol (RTPROT_* in linux/rtnetlink.h), which identifies the program that
@@ -67,6 +69,7 @@ pub struct Route {
     pub multipath: bool,
     #[serde(skip_serializing_if = "is_zero", default)]
     pub tos: u8,
+    /// The length of the source prefix of a source-specific IPv6 route; otherwise 0.
     #[serde(skip_serializing_if = "is_zero", default)]
     pub source_prefix: u8,
     /// The route's attributes whose type is in `PRESERVED_ATTRIBUTES`, each as its type and its
@@ -76,7 +79,7 @@ pub struct Route {
 }
 
 /// The route attributes that netpipe restores without interpreting them (RTA_* in
-/// linux/rtnetlink.h). The remaining attributes play no part in creating a route.
+/// linux/rtnetlink.h).
 const PRESERVED_ATTRIBUTES: [u16; 7] = [
     2,  // RTA_SRC
     8,  // RTA_METRICS: mtu, initcwnd, advmss, hoplimit and so on
@@ -127,8 +130,8 @@ impl Route {
         }
     }
 
-    /// Creates the route that the kernel adds for an address's subnet. Returns `None` for a host
-    /// address, which has no such route.
+    /// Creates the route that the kernel adds for an address's subnet. Returns `None` for a /32 or
+    /// /128 address, which has no subnet.
     fn new_connected(address: IpNetwork) -> Option<Self> {
         /// The default metric of an IPv6 subnet route (net/ip6_route.h).
         const IP6_RT_PRIO_ADDRCONF: u32 = 256;
@@ -154,7 +157,8 @@ impl Route {
         self.protocol == u8::from(RouteProtocol::Kernel)
     }
 
-    /// Returns whether two routes agree in all the settings that a user can specify.
+    /// Returns whether two routes agree in the settings of a `RouteSpec`: destination, gateway,
+    /// metric, MTU and advertised MSS.
     pub fn is_same_as(&self, other: &Self) -> bool {
         let key = |route: &Self| {
             (

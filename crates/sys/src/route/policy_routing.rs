@@ -34,8 +34,8 @@ pub struct PolicyRoutingState {
     pub rules: Vec<SourceRoutingRule>,
 }
 
-/// Lists the main table's routes, and separately the routes of all other tables except `local`. The
-/// source rules are read only if those other tables have routes.
+/// Lists the main table's unicast routes, and separately those of all other tables except `local`.
+/// The source rules are read only if those other tables have routes.
 pub fn list_routes_and_rules(
     netlink: &mut NetlinkSocket,
 ) -> KernelResult<(Vec<Route>, PolicyRoutingState)> {

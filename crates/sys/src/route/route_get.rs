@@ -17,6 +17,7 @@ pub struct RouteLookupResult {
     pub gateway: Option<IpAddr>,
     /// The route's own MTU, if it has one: either configured, or learned by path MTU discovery.
     pub mtu: Option<u32>,
+    /// Whether the destination is a local or anycast address of this namespace.
     pub is_local: bool,
 }
 
@@ -45,8 +46,8 @@ pub fn lookup_route_to_ip(
     result.flatten().ok_or_else(|| Errno::ENETUNREACH.into())
 }
 
-/// Parses the reply to a route lookup. Returns `None` for a route that drops packets, such as the
-/// `unreachable` route with which IPv6 replies.
+/// Parses the reply to a route lookup. Returns `None` for a broadcast route, and for a route that
+/// drops packets, such as the `unreachable` route with which IPv6 replies.
 fn parse_route_reply(message: &RouteMessage) -> Option<RouteLookupResult> {
     let is_local = [RouteType::Local, RouteType::Anycast].contains(&message.header.kind);
     let is_reachable =

@@ -20,7 +20,8 @@ pub struct SavedPrefsrcRoute {
     follows_twin: bool,
 }
 
-/// Lists the IPv6 routes, in all tables, whose preferred source is `source`.
+/// Lists the IPv6 routes, in all tables, whose preferred source is `source`, except routes with a
+/// next-hop object.
 pub fn list_routes_with_source(
     netlink: &mut NetlinkSocket,
     source: IpAddr,
@@ -94,8 +95,8 @@ fn build_restore_request(mut route: RouteMessage) -> RouteMessage {
     for attribute in &mut route.attributes {
         match attribute {
             RouteAttribute::CacheInfo(info) => {
-                // The field is really signed: an expired route stays listed until it is
-                // garbage-collected.
+                // The field is really signed: an expired route stays listed, with a negative time,
+                // until it is garbage-collected. Let such a route expire after one second.
                 let ticks = i32::try_from(info.expires).map_or(1, i32::unsigned_abs);
                 *attribute = RouteAttribute::Expires(ticks.div_ceil(TICKS_PER_SECOND));
             }

@@ -16,6 +16,7 @@ pub struct RoutingRule {
     pub to: Option<IpNetwork>,
     /// The name of the input link that the rule matches. This field is parsed, but never sent.
     pub input: Option<String>,
+    /// The fwmark that the rule matches, after applying `mask`.
     pub(super) mark: Option<u32>,
     pub(super) mask: Option<u32>,
     /// The table that the rule selects; `None` if the rule has another action.

@@ -13,7 +13,7 @@ use netlink_packet_route::route::{
 use crate::netlink::{KernelResult, NetlinkSocket};
 use crate::route::{self, MAIN_TABLE, Route};
 
-/// A static route in the main table. `L` identifies its link, by index or by name.
+/// A static route. `L` identifies its link, by index or by name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct StaticRoute<L> {
     /// The gateway. This field comes first so that the route to a gateway sorts before the routes
@@ -22,7 +22,7 @@ pub struct StaticRoute<L> {
     pub to: IpNetwork,
     /// The output link; `None` for an `unreachable` route.
     pub link: Option<L>,
-    /// The route's MTU, if it is lower than the link's.
+    /// The route's own MTU; `None` uses the link's.
     pub mtu: Option<u32>,
 }
 
@@ -66,7 +66,8 @@ pub fn list_on_link(
     Ok(routes.into_iter().map(|(_, route)| route).collect())
 }
 
-/// Lists the routes with protocol `static` in all tables, each with its table id.
+/// Lists the routes with protocol `static` in all tables, each with its table id. `link` asks the
+/// kernel to filter by link, which older kernels ignore.
 pub(super) fn list_in_all_tables(
     netlink: &mut NetlinkSocket,
     link: Option<u32>,
@@ -129,7 +130,7 @@ pub(super) fn build_route_message(route: &StaticRoute<u32>) -> RouteMessage {
     message
 }
 
-/// Adds a route, replacing any existing route to its destination.
+/// Adds a route, replacing any existing route with the same destination and metric.
 pub fn replace(netlink: &mut NetlinkSocket, route: &StaticRoute<u32>) -> KernelResult<()> {
     netlink.send_change(
         &RouteNetlinkMessage::NewRoute(build_route_message(route)),
@@ -137,7 +138,7 @@ pub fn replace(netlink: &mut NetlinkSocket, route: &StaticRoute<u32>) -> KernelR
     )
 }
 
-/// Adds a route, unless a route to its destination already exists.
+/// Adds a route, unless a route with the same destination and metric already exists.
 pub fn add_if_absent(netlink: &mut NetlinkSocket, route: &StaticRoute<u32>) -> KernelResult<()> {
     match netlink.create_object(&RouteNetlinkMessage::NewRoute(build_route_message(route))) {
         Err(error) if error.is_already_exists() => Ok(()),

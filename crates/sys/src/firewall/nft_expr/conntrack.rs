@@ -106,6 +106,7 @@ fn emit_ct_mark_store(attrs: &mut AttributeWriter) {
     });
 }
 
+/// Loads the conntrack value `key` into the 32-bit register with index `register`.
 fn emit_ct_load(attrs: &mut AttributeWriter, key: u32, direction: Option<u8>, register: u32) {
     emit_named_expr_element(attrs, "ct", |data| {
         data.put_be32(NFTA_CT_DREG, NFT_REG32_00 + register);

@@ -2,8 +2,8 @@
 //! `encode` module combines them into rules.
 //!
 //! A rule loads packet fields into registers, and then tests or uses them. A `register` parameter
-//! counts 32-bit registers from the first one. Only
-//! `emit_bitwise` takes the kernel's own register number.
+//! counts 32-bit registers from the first one, except in `emit_bitwise`, which takes the kernel's
+//! own register number. Functions without that parameter use the first register.
 //!
 //! Source: linux/netfilter/nf_tables.h.
 
@@ -70,6 +70,8 @@ fn emit_constant_load_via_bitwise(attrs: &mut AttributeWriter, number: u32, regi
     );
 }
 
+/// Loads the fields of `key` into consecutive registers. A key with a MAC also restricts the rule
+/// to packets that arrived over Ethernet.
 pub(super) fn emit_set_key_load(attrs: &mut AttributeWriter, key: &[SetKeyField]) {
     if key.contains(&SetKeyField::SenderMac) {
         emit_meta_load(attrs, NFT_META_IIFTYPE, 0);
@@ -120,7 +122,8 @@ fn emit_next_hop_load(attrs: &mut AttributeWriter, family: IpFamily, register: u
     });
 }
 
-/// Looks up `key` in a set or map. For a map, the value is stored in the register `result`.
+/// Looks up `key` in a set or map. For a map, the value is stored in `result`, which is the
+/// kernel's own register number, such as `NFT_REG_VERDICT`.
 pub(super) fn emit_set_lookup(
     attrs: &mut AttributeWriter,
     set: &str,
@@ -256,6 +259,8 @@ fn emit_numgen(attrs: &mut AttributeWriter, kind: u32, modulus: u32, register: u
     });
 }
 
+/// Adds the connection to its group in `set`, and matches if the group then has more than
+/// `max_connections`.
 pub(super) fn emit_connlimit(
     attrs: &mut AttributeWriter,
     set: &str,
@@ -371,6 +376,8 @@ pub(super) fn emit_ct_bits_match(attrs: &mut AttributeWriter, key: u32, bits: u3
     emit_cmp(attrs, NFT_CMP_NEQ, &[0; 4]);
 }
 
+/// Looks the packet up in the routing table, and matches if the property `result` equals `value`.
+/// `flags` select the packet's fields for the lookup.
 pub(super) fn emit_fib_match(attrs: &mut AttributeWriter, result: u32, flags: u32, value: u32) {
     emit_named_expr_element(attrs, "fib", |data| {
         data.put_be32(NFTA_FIB_DREG, NFT_REG32_00);
@@ -501,6 +508,7 @@ pub(super) fn emit_fragment_nexthdr_match(attrs: &mut AttributeWriter, next_head
     emit_cmp(attrs, NFT_CMP_EQ, &[next_header]);
 }
 
+/// Replaces the value in `register` with `(value & mask) ^ xor`.
 fn emit_bitwise(attrs: &mut AttributeWriter, register: u32, mask: &[u8], xor: &[u8]) {
     emit_named_expr_element(attrs, "bitwise", |data| {
         data.put_be32(NFTA_BITWISE_SREG, register);

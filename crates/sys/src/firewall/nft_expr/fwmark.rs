@@ -20,8 +20,7 @@ pub(super) const SOURCE_MAC_OFFSET: u32 = 6;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FwmarkExpr {
-    /// Matches if the route to the packet's source uses this link. Works only on the `prerouting`
-    /// hook.
+    /// Matches if the route to the packet's source uses this link. Meant for the `prerouting` hook.
     SourceBehind(&'static str),
     /// Matches if the packet's fwmark equals this value.
     Is(u32),

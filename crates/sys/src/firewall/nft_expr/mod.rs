@@ -129,6 +129,7 @@ pub enum NftExpr {
     NotLink(PacketSide, String),
     /// Matches the kind of the input (`Source`) or output link, such as `bridge`.
     LinkKind(PacketSide, &'static str),
+    /// Matches if the source or destination address is in the subnet.
     Within(PacketSide, IpNetwork),
     /// Matches every IPv4 loopback address, and some IPv6 packets as false positives. The kernel
     /// evaluates this inline (`nft_payload_fast_eval`), so it is the cheapest way to make other
@@ -215,6 +216,7 @@ pub enum NftExpr {
         per_minute: u32,
         burst: u32,
     },
+    /// Sets the TTL or hop limit.
     SetHops(IpFamily, u8),
     SetArpSender(Mac),
     SetPriority(u32),

@@ -17,7 +17,7 @@ use netpipe_spec::Mac;
 const BITS_PER_CONCAT_TYPE: u32 = 6;
 
 /// How often the kernel removes expired set elements, in milliseconds. Until then, an expired
-/// element occupies one of the 16 slots of its key's hash chain.
+/// element still takes up room in the set's hash table.
 const GC_INTERVAL_MILLIS: u32 = 10_000;
 
 /// The type of one component of a set key or map value.
@@ -125,6 +125,7 @@ pub struct NftSet {
     pub key: Vec<NftDataType>,
     /// The components of a map's value; empty for a plain set.
     pub value: Vec<NftDataType>,
+    /// Whether the set was defined by `new_dynamic`.
     pub(super) is_dynamic: bool,
     pub(super) expires: bool,
     pub(super) has_ranges: bool,
@@ -227,6 +228,8 @@ impl NftSet {
         }
     }
 
+    /// Parses the name and types of a kernel set. Returns `None` for a set that rules fill, or that
+    /// has a type unknown to netpipe.
     pub(super) fn parse(set: AttributeReader<'_>) -> Option<Self> {
         if set.find_be32(NFTA_SET_FLAGS).unwrap_or(0) & NFT_SET_EVAL != 0 {
             return None;
@@ -389,6 +392,8 @@ impl SetElement {
         }
     }
 
+    /// Encodes the element's key, and at most one of: its `timeout`, its range end flag, or its
+    /// value if `with_value` is set.
     pub(super) fn encode(
         &self,
         attrs: &mut AttributeWriter,

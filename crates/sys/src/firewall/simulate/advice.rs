@@ -23,14 +23,15 @@ pub struct FirewallBlockerAdvice {
     pub cause: DropCause,
     /// A sentence that says which firewall or chain drops which traffic.
     pub detail: String,
-    /// The shell command that allows the flow. The change persists across reloads and reboots if
-    /// netpipe can determine where the rules come from; otherwise the command ends with a reminder
-    /// comment.
+    /// The shell command that allows the flow. The change persists across reloads and reboots for
+    /// ufw, firewalld and most rules of an nftables configuration file; otherwise the command ends
+    /// with a reminder comment.
     pub fix: String,
     /// Whether `fix` is a shell command. If no command is specific enough, `fix` is a prose
     /// instruction instead.
     pub is_command: bool,
-    /// The chain, and the number of the rule after which the fix inserts its rule.
+    /// The chain, and the number of the rule after which the fix inserts its rule. `None` for
+    /// advice that inserts no rule.
     position: Option<(String, usize)>,
 }
 
@@ -74,6 +75,7 @@ impl FirewallBlockerAdvice {
         // the ports' bridge.
         let is_command = base.family_name() != "bridge";
 
+        // Name the blocker, and build the fix in the syntax of the firewall that manages the chain.
         let (blocker, fix) = if !is_command {
             let chain = escape_and_truncate(chain);
             let table = escape_and_truncate(&table);
@@ -172,9 +174,9 @@ impl FirewallBlockerAdvice {
     }
 }
 
-/// Returns the flow that the suggested rule should allow. It covers all protocols for bridged
-/// traffic, and for forwarded pings, which represent all traffic. It does so for published ports
-/// too, because netpipe's own table lets nothing else in.
+/// Returns the flow that the suggested rule should allow. The flow is widened to all protocols for
+/// bridged traffic, for forwarded pings, which represent all traffic, and for published ports,
+/// because netpipe's own table lets nothing else in.
 fn widen_flow_for_allow_rule(flow: &SimulatedFlow) -> SimulatedFlow {
     let is_forwarded_ping = flow.hook == FilterHook::Forward && flow.service == FlowProtocol::Ping;
     let mut widened = flow.clone();
@@ -254,6 +256,8 @@ fn format_match_conditions(
         .concat()
 }
 
+/// Formats the ufw command that allows the flow. `is_denied` means that a user's ufw rule drops the
+/// flow, so the new rule must come first.
 fn format_ufw_allow_command(flow: &SimulatedFlow, is_denied: bool) -> String {
     let route = if flow.hook == FilterHook::Forward {
         " route"
@@ -294,6 +298,8 @@ fn format_ufw_allow_command(flow: &SimulatedFlow, is_denied: bool) -> String {
     }
 }
 
+/// Formats the iptables command that inserts an accept rule after rule number `after_rule` of
+/// `chain`; 0 means at the top. `flavour` is the program name's suffix, empty or `-legacy`.
 fn format_iptables_allow_command(
     flow: &SimulatedFlow,
     flavour: &str,
@@ -366,8 +372,9 @@ fn script_defines_chain(script: &str, table: &str, chain: &str) -> bool {
     false
 }
 
-/// Formats the nft command that allows the flow. The rule is added to the running ruleset directly,
-/// because reloading the file would flush the container engines' rules.
+/// Formats the nft command that allows the flow, and saves the rule in `file` if possible. The rule
+/// is added to the running ruleset directly, because reloading the file would flush the container
+/// engines' rules.
 fn format_nft_allow_command(
     flow: &SimulatedFlow,
     table: &str,
@@ -419,6 +426,7 @@ fn find_firewalld_zone(visited_chains: &[String]) -> Option<&str> {
     })
 }
 
+/// Formats the firewall-cmd commands that allow the flow, which firewalld drops in `chain`.
 fn format_firewalld_allow_command(
     flow: &SimulatedFlow,
     visited_chains: &[String],
@@ -469,7 +477,8 @@ fn format_firewalld_allow_command(
 }
 
 /// Formats a firewalld rich rule that accepts the flow. A rich rule cannot match an interface, so a
-/// forwarding rule without addresses uses the sample packet's addresses.
+/// forwarding rule without addresses uses the sample packet's addresses. `is_denied` means that a
+/// deny rule drops the flow.
 fn format_firewalld_rich_rule(flow: &SimulatedFlow, is_denied: bool) -> String {
     let mut scope = flow.scope.clone();
     if scope.source.or(scope.destination).is_none() && flow.hook == FilterHook::Forward {

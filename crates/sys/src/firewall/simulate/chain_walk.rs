@@ -1,8 +1,8 @@
 //! Follows a packet through the chains of one table.
 //!
 //! If a condition cannot be decided, both outcomes are followed, and the packet counts as dropped
-//! only if no path accepts it. An unknown kind of rule can therefore hide a warning, but never
-//! causes a false one.
+//! only if no path accepts it. An unknown condition can therefore hide a warning, but does not
+//! cause a false one.
 
 use std::collections::BTreeMap;
 
@@ -37,8 +37,8 @@ pub(super) struct RuleVerdictWithCertainty {
     /// Whether any of the rule's conditions depends on connection tracking.
     pub(super) is_stateful: bool,
     pub(super) reads_transport_header: bool,
-    /// The 1-based number of the last earlier rule in this chain that may drop any packet, or 0 if
-    /// there is none.
+    /// The 1-based number of the last earlier rule in this chain that may drop some packet, not
+    /// necessarily the simulated one. 0 if there is no such rule.
     pub(super) last_drop_rule: usize,
 }
 
@@ -54,9 +54,9 @@ impl RuleVerdictWithCertainty {
         }
     }
 
-    /// Collects a chain's matching rules, followed by its implicit final `return`. Each item of
-    /// `rules` is a rule's verdict, if it may match, and whether the rule may drop any packet at
-    /// all.
+    /// Collects a chain's matching rules, followed by its implicit final `return`. `rules` has one
+    /// item for each rule of the chain: its verdict if it may match, and whether it may drop some
+    /// packet.
     pub(super) fn collect_for_chain(
         rules: impl Iterator<Item = (Option<Self>, bool)>,
     ) -> Vec<Self> {
@@ -91,9 +91,11 @@ impl RuleVerdictWithCertainty {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DropCause {
+    /// The base chain's policy.
     Policy,
     /// An unconditional rule, which drops every packet that reaches it.
     LastRule,
+    /// A rule with conditions that the packet matches.
     Rule,
     /// A rule by which Docker isolates its networks.
     Docker,
@@ -108,7 +110,7 @@ pub(super) struct DropLocation {
     pub(super) chain: String,
     pub(super) cause: DropCause,
     /// The chain and rule number after which an `accept` rule would prevent this drop, without
-    /// overriding any earlier rule.
+    /// overriding an earlier drop rule of that chain. 0 means the top of the chain.
     pub(super) accept_position: (String, usize),
 }
 
@@ -176,7 +178,8 @@ impl<F: FnMut(&str) -> Result<Vec<RuleVerdictWithCertainty>>> ChainWalker<F> {
     }
 
     /// Returns the chain name of each drop rule that the packet may reach from `base` on any path,
-    /// assuming that no earlier rule has dropped it.
+    /// assuming that no earlier rule has dropped it. With `past_accepts`, continues after rules
+    /// that accept the packet.
     pub(super) fn find_chains_that_may_drop(
         &mut self,
         base: &str,
@@ -213,6 +216,8 @@ impl<F: FnMut(&str) -> Result<Vec<RuleVerdictWithCertainty>>> ChainWalker<F> {
         Ok(dropping_chains)
     }
 
+    /// Returns what may happen to the packet in `chain`, stopping as soon as it may be accepted. A
+    /// chain nested deeper than `MAX_JUMP_DEPTH` is assumed to accept the packet.
     fn evaluate_chain(&mut self, chain: &str, depth: usize) -> Result<ChainOutcome> {
         if let Some(cached) = self.seen.get(chain) {
             return Ok(cached.clone());

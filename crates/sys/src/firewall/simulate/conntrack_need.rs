@@ -12,6 +12,7 @@ use netpipe_base::Result;
 struct StatefulDropSummary {
     has_stateful_rule: bool,
     may_drop: bool,
+    /// Whether the packet may be dropped by a stateful rule, or by a rule after one.
     may_drop_by_state: bool,
     may_return: bool,
 }
@@ -35,6 +36,8 @@ impl StatefulDropSummary {
     }
 }
 
+/// Returns whether the chain `base`, or its drop policy, may drop the packet in or after a stateful
+/// rule.
 pub(super) fn drops_depend_on_conntrack(
     mut read_rules: impl FnMut(&str) -> Result<Vec<RuleVerdictWithCertainty>>,
     base: &str,

@@ -57,6 +57,7 @@ pub struct SimulatedFlow {
     pub source: IpAddr,
     pub destination: IpAddr,
     pub service: FlowProtocol,
+    /// The conditions of the rule that is suggested for allowing the flow.
     pub scope: AllowRuleLinksAndSubnets,
     /// Whether the flow stays within one bridge, and so reaches the IP firewall only through
     /// br_netfilter.

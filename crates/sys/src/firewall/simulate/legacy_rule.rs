@@ -8,7 +8,7 @@ use crate::firewall::NftVerdict;
 use crate::firewall::foreign_rules::matches_ifname_pattern;
 
 /// Evaluates `rule`, the part of a listed line after the chain name. Returns `None` if the rule
-/// does not match the flow, or has no verdict.
+/// does not match the flow, or has no target.
 pub(super) fn evaluate_rule(rule: &str, flow: &SimulatedFlow) -> Option<RuleVerdictWithCertainty> {
     let words = shlex::split(rule)?;
     let mut words = words.iter().map(String::as_str).peekable();
@@ -49,7 +49,8 @@ pub(super) fn evaluate_rule(rule: &str, flow: &SimulatedFlow) -> Option<RuleVerd
     }
 }
 
-/// Returns whether the rule may do anything other than accept or log, for any packet.
+/// Returns whether the rule's target is anything other than ACCEPT, LOG or NFLOG, so that the rule
+/// may drop some packet.
 pub(super) fn rule_may_drop_packets(rule: &str) -> bool {
     let target = rule.split(' ').skip_while(|word| *word != "-j").nth(1);
     !matches!(target, Some("ACCEPT" | "LOG" | "NFLOG"))

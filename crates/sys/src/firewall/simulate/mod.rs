@@ -1,5 +1,6 @@
-//! Simulates the firewall to find the chains that would block a flow. It only reads rules and sends
-//! no packets, so it works before a link exists and without a second host.
+//! Simulates the firewall to find the chains that would block a flow, which is a sample packet with
+//! its links. It only reads rules and sends no packets, so it works before a link exists and
+//! without a second host.
 //!
 //! The kernel runs all base chains of a hook in turn, and each must accept a packet (nft(8),
 //! "Verdict statement"). A netpipe rule therefore cannot override a drop in another table, so
@@ -35,9 +36,12 @@ pub use flow::{AllowRuleLinksAndSubnets, FilterHook, FlowProtocol, SimulatedFlow
 /// kernel once, when a flow first reaches it.
 pub struct FirewallSimulator {
     nft: NftBackend,
+    /// The base chains of other programs' nf_tables tables.
     bases: Vec<BaseChain>,
     /// The raw nf_tables rules read so far, by family, table and chain.
     chains: BTreeMap<(u8, String, String), Vec<Vec<u8>>>,
+    /// The text listing of each family's legacy `filter` table; empty if it is unused or
+    /// unreadable.
     legacy: BTreeMap<IpFamily, String>,
 }
 
@@ -158,6 +162,8 @@ impl FirewallSimulator {
             entry.insert(listing.unwrap_or_default());
         }
 
+        // Walk every chain on the forwarding path with a reply, a first packet, and an untracked
+        // packet.
         let mut bases = self.bases.clone();
         let forwarding_hooks =
             [NfHook::Prerouting, NfHook::Forward, NfHook::Postrouting].map(|hook| hook as u32);
@@ -233,6 +239,7 @@ impl FirewallSimulator {
 
             let mut lookup_set =
                 |set: &str, key: &[Option<u8>]| lookup_key_in_kernel_set(nft, base, set, key);
+            // In the bridge family, a rule sees the ports as its interfaces, not the bridge.
             let sees_ports = base.family_name() == "bridge";
             let mut evaluate =
                 |rule: &[u8]| nft_rule::evaluate_rule(rule, flow, sees_ports, &mut lookup_set);
@@ -323,7 +330,8 @@ fn is_dropped_by_policy(base: &BaseChain, flow: &SimulatedFlow) -> bool {
 }
 
 /// Looks up `key` in an nf_tables set. The kernel does the lookup, because a set may contain ranges
-/// or a million addresses.
+/// or a million addresses. The result is `Unknown` if a byte of the key is unknown (`None`), or the
+/// lookup fails.
 fn lookup_key_in_kernel_set(
     nft: &mut NftBackend,
     base: &BaseChain,

@@ -40,7 +40,8 @@ pub(super) enum SetLookupResult {
 /// bytes.
 pub(super) type SetLookupFn<'a> = &'a mut dyn FnMut(&str, &[Option<u8>]) -> SetLookupResult;
 
-/// Parses a verdict. Returns `None` for `continue` and `break`, which do not end the chain.
+/// Parses a verdict. Returns `None` for `continue` and `break`, which do not end the chain. Other
+/// verdicts that netpipe does not model, such as `queue`, count as `accept`.
 pub(super) fn parse_verdict(attrs: AttributeReader<'_>) -> Option<NftVerdict> {
     let code = attrs
         .find_nested(NFTA_DATA_VERDICT)?
@@ -54,9 +55,9 @@ pub(super) fn parse_verdict(attrs: AttributeReader<'_>) -> Option<NftVerdict> {
     }
 }
 
-/// Evaluates one raw rule. Returns `None` if the rule does not match the flow, or has no verdict.
-/// `sees_ports` is set for bridge-family tables, where the interfaces are bridge ports, which a
-/// flow does not specify.
+/// Evaluates one raw rule. Returns `None` if the rule does not match the flow, and normally also if
+/// it has no verdict. `sees_ports` is set for bridge-family tables, where the interfaces are bridge
+/// ports, which a flow does not specify.
 pub(super) fn evaluate_rule(
     rule: &[u8],
     flow: &SimulatedFlow,
@@ -142,6 +143,8 @@ pub(super) fn evaluate_rule(
         }
     }
 
+    // The rule has no verdict. When simulating all packets, still report it if it is stateful: it
+    // may mark packets for a later rule.
     let verdict = NftVerdict::Jump(NO_VERDICT_JUMP_TARGET.into());
     (flow.is_any_packet && matched.is_stateful)
         .then_some(RuleVerdictWithCertainty { verdict, ..matched })
@@ -200,7 +203,7 @@ fn reads_conntrack_state(expression: AttributeReader<'_>) -> bool {
     }
 }
 
-/// Returns whether the rule may have a verdict other than `accept`, for any packet.
+/// Returns whether the rule may give some packet a verdict other than `accept`.
 pub(super) fn rule_may_drop_packets(rule: &[u8]) -> bool {
     let Some(mut expressions) = AttributeReader(rule).find_nested(NFTA_RULE_EXPRESSIONS) else {
         return false;
@@ -223,6 +226,7 @@ fn expression_may_drop_packets(expression: AttributeReader<'_>) -> bool {
     }
 }
 
+/// The simulated data registers of one rule evaluation.
 struct NftRegisters(PartlyKnownBytes);
 
 impl NftRegisters {
@@ -276,6 +280,8 @@ impl NftRegisters {
         Some(result)
     }
 
+    /// Compares the register's bytes with `other`. Returns `None` if the result depends on an
+    /// unknown byte.
     fn compare_register(&self, register: Option<u32>, other: &[u8]) -> Option<Ordering> {
         let bytes = self.bytes_from_register(register).get(..other.len())?;
         for (byte, other) in bytes.iter().zip(other) {

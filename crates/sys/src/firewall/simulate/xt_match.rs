@@ -9,7 +9,8 @@ use crate::netlink::attribute::AttributeReader;
 const XT_CONNTRACK_STATE_DNAT: u16 = 1 << 7;
 const XT_CONNTRACK_STATE_UNTRACKED: u16 = 1 << 8;
 
-/// The C structure that holds a match's settings. Each reader returns `None` if it is too short.
+/// The C structure that holds a match's settings. Each reading method returns `None` if the
+/// structure is too short.
 #[derive(Clone, Copy)]
 struct MatchInfo<'a>(&'a [u8]);
 

@@ -13,6 +13,7 @@ use crate::firewall::set::{SetElement, SetElementChanges};
 pub enum NftTableDiff {
     /// The table is dormant, or its rules or sets differ, so it must be replaced.
     Definition,
+    /// Only set elements differ.
     Elements(SetElementChanges),
 }
 
@@ -30,7 +31,8 @@ impl NftTableSnapshot {
             return Some(NftTableDiff::Definition);
         }
 
-        // A snapshot without sets has no elements to compare either.
+        // If the sets were not read, their elements were not read either, so nothing more can
+        // differ.
         let actual_sets = self.sets.as_ref()?;
         let desired_sets: BTreeSet<_> = desired
             .sets
@@ -84,7 +86,7 @@ pub struct NftTablePatch {
     pub(super) refilled: BTreeSet<String>,
     pub element_changes: SetElementChanges,
     /// The connection mark for connections that the table [allows from now
-    /// on](super::build_skip_if_allowed_nft_rules).
+    /// on](super::build_skip_if_allowed_nft_rules). 0 until `with_next_generation` sets it.
     pub(super) generation: u32,
 }
 
@@ -118,7 +120,7 @@ impl NftTablePatch {
         snapshot: &NftTableSnapshot,
         mut desired: DesiredChainsAndElements,
     ) -> Self {
-        // Chains.
+        // Find the chains to delete or rewrite, and which of them exist and must be flushed.
         let mut deleted = BTreeSet::from_iter(snapshot.chains.keys().cloned());
         deleted.retain(|name| !desired.chains.contains_key(name));
         let mut written = Vec::from_iter(take(&mut desired.chains));
@@ -126,7 +128,8 @@ impl NftTablePatch {
         let changed = written.iter().map(|(name, _)| name).chain(&deleted);
         let flushed = changed.filter(|name| snapshot.chains.contains_key(*name));
 
-        // Elements. An interval set with any change is refilled with all of its desired elements.
+        // Compare the elements. An interval set with any change is refilled with all of its desired
+        // elements.
         let mut element_changes = snapshot.diff_elements(&desired.elements);
         let has_changes = |set: &String| {
             element_changes

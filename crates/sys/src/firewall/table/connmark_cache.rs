@@ -3,8 +3,8 @@
 //!
 //! The base chain marks each allowed connection with the table's current generation. Every patch
 //! that might forbid a connection rewrites that chain with a new generation in the same batch, so
-//! callers cannot forget to. The generation is stored in the rules rather than in a set, because a
-//! packet sees one consistent version of the rules, but may see newer set elements.
+//! callers need not do that themselves. The generation is stored in the rules rather than in a set,
+//! because a packet sees one consistent version of the rules, but may see newer set elements.
 
 use super::{DesiredChainsAndElements, NftRule, NftTable, NftTablePatch, NftTableSnapshot};
 use crate::firewall::accept_rule_codec::parse_userdata_comment;
@@ -66,9 +66,10 @@ impl NftTablePatch {
         )
     }
 
-    /// Returns whether this patch might forbid a connection that was allowed. This relies on the
-    /// rule that adding a key to a set only ever allows more. Interval sets may forbid traffic, but
-    /// every change empties them, which counts as a deletion.
+    /// Returns whether this patch might forbid a connection that was allowed. This assumes that
+    /// adding a set element without a verdict only ever allows more. Interval sets may forbid
+    /// traffic, but every change empties them, which counts as a deletion. An empty patch counts
+    /// too, because it requests a new generation (`new_generation_bump`).
     fn may_deny_allowed_flows(&self) -> bool {
         let mut values = self
             .element_changes
@@ -81,8 +82,8 @@ impl NftTablePatch {
             || values.any(|value| matches!(value, NftValue::Verdict(_)))
     }
 
-    /// Returns a copy of this patch that also advances the generation, or `None` if that is
-    /// unnecessary.
+    /// Returns a copy of this patch that also advances the generation, or `None` if the patch
+    /// forbids nothing or the table has no skip rules.
     pub(super) fn with_next_generation(
         &self,
         nf: &mut NfnetlinkSocket,

@@ -45,10 +45,12 @@ const RULES_REMOVED_MARKER_TABLE: &str = "netpipe-docker-dns";
 pub enum DockerDnsNatRemovalState {
     /// The namespace has Docker's DNS rules in nf_tables, and no other rules.
     OnlyDockerRules,
+    /// netpipe has removed the rules, and the namespace has no other program's table.
     Removed,
-    /// netpipe has removed the rules, but the container has since added other rules, which may
-    /// depend on them.
+    /// netpipe has removed the rules, but the namespace has since got another program's table,
+    /// whose rules may depend on them.
     RemovedButNeeded,
+    /// netpipe has not removed the rules, and the namespace has other rules or lacks Docker's.
     Unknown,
 }
 
@@ -86,8 +88,9 @@ fn read_nat_removal_state_on_socket(
     })
 }
 
-/// Deletes Docker's DNS rules if the namespace has no other rules. If the DNS rules are deleted now
-/// or were deleted earlier, also deletes netpipe's table named `guard`.
+/// Deletes Docker's DNS rules if the namespace has no other rules. If the DNS rules are deleted
+/// now, or were deleted earlier and no other program's table has appeared since, also deletes
+/// netpipe's table named `guard`.
 pub fn remove_nat_rules(guard: &str) -> KernelResult<()> {
     let mut nf = NfnetlinkSocket::open()?;
     let generation = nf.get_ruleset_generation()?;
@@ -121,7 +124,8 @@ pub fn remove_nat_rules(guard: &str) -> KernelResult<()> {
     result
 }
 
-/// Restores Docker's DNS rules, for a DNS server that listens on these UDP and TCP `ports`.
+/// Restores Docker's DNS rules if netpipe has removed them. `ports` are the UDP and the TCP port on
+/// which the DNS `server` listens.
 pub fn restore_nat_rules(server: Ipv4Addr, ports: [u16; 2]) -> KernelResult<()> {
     let mut nf = NfnetlinkSocket::open()?;
     if !has_inet_table_named(&mut nf, RULES_REMOVED_MARKER_TABLE)? {

@@ -56,7 +56,8 @@ impl OpenNftTable {
     }
 
     /// Returns whether `element` expires later than it would if [`Self::renew_and_delete_elements`]
-    /// renewed it for `lifetime` now. If so, a rule has renewed the element.
+    /// renewed it for `lifetime` now. If so, its timeout was set by a rule, or by a renewal for a
+    /// longer lifetime.
     pub fn expires_later_than(
         &mut self,
         element: &SetElement,

@@ -1,5 +1,6 @@
 //! Reads, compares and writes netpipe's own nftables tables, in the calling thread's network
-//! namespace.
+//! namespace. A large table is patched: only the chains and elements that differ are written. A
+//! small table is unpatched: it is replaced whenever its rules change.
 //!
 //! | Table | Is read by | Is compared by | Is written by |
 //! |---|---|---|---|
@@ -92,6 +93,7 @@ pub struct NftRule {
     /// The rule's purpose, shown as its comment in `nft list ruleset`. Must be ASCII without double
     /// quotes.
     pub description: &'static str,
+    /// The rule's matches and actions, in order.
     pub terms: Vec<NftExpr>,
 }
 
@@ -100,8 +102,8 @@ pub struct NftChain {
     /// The chain's name. It must not be an nft keyword such as `dnat`, or nft cannot load its own
     /// listing.
     pub name: &'static str,
-    /// The hook and priority of a base chain, whose policy is accept. `None` for a regular chain,
-    /// which is reached by a jump.
+    /// The hook and priority of a base chain, whose policy is accept unless the chain is hooked to
+    /// a port. `None` for a regular chain, which is reached by a jump.
     pub hook: Option<(NfHook, i32)>,
     /// Whether this is a NAT chain, which sees only the first packet of each connection.
     pub is_nat: bool,

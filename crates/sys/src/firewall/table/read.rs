@@ -27,8 +27,8 @@ pub struct NftTableSnapshot {
     pub is_dormant: bool,
     /// The comments of each chain's rules, by chain name.
     pub chains: BTreeMap<String, Vec<String>>,
-    /// The table's sets, or `None` if they were not read. Omits dynamic sets, and sets of types
-    /// that netpipe does not know.
+    /// The table's sets, or `None` if they were not read. Omits sets that are dynamic or have
+    /// timeouts, and sets of types that netpipe does not know.
     pub sets: Option<BTreeSet<NftSet>>,
     pub elements: BTreeSet<SetElement>,
 }
@@ -87,7 +87,7 @@ pub struct OpenNftTable {
     pub(super) name: &'static str,
     owner: Option<String>,
     pub is_dormant: bool,
-    /// The number of chains and sets in the table.
+    /// The number of chains, sets and other objects in the table.
     pub size: usize,
 }
 
@@ -143,8 +143,9 @@ impl OpenNftTable {
         self.nf.table_reader(self.family as u8, self.name)
     }
 
-    /// Reads all chains of a patched table, and the set elements that have no timeout. Returns
-    /// `None` if the table is dormant, or its sets or hooks differ from `layout`.
+    /// Reads all chains of a patched table, and the elements of the sets that have no timeouts.
+    /// Returns `None` if the table is dormant, a set of `layout` is missing or differs, or a
+    /// chain's hook differs from `layout`.
     pub fn read_snapshot(&mut self, layout: &NftTable) -> KernelResult<Option<NftTableSnapshot>> {
         let find_in_layout = |kernel_set: AttributeReader<'_>| {
             layout
@@ -206,7 +207,8 @@ impl OpenNftTable {
         self.reader().get_set_element(&set.name, key, &decode)
     }
 
-    /// Returns the packet count of the chain's first rule that has a counter.
+    /// Returns the packet count of the chain's first rule that has a counter, or 0 if there is
+    /// none.
     pub fn read_chain_packet_count(&mut self, chain: &str) -> KernelResult<u64> {
         let counts = self.reader().list_rules(chain, &|rule| {
             let mut expressions = rule.find_nested(NFTA_RULE_EXPRESSIONS)?;

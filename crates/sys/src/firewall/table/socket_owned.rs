@@ -45,6 +45,7 @@ impl SocketOwnedTable {
         batch.commit(&mut nf).and_then(|()| nf.0.duplicate_fd())
     }
 
+    /// Wraps the socket that `create` returned for this `purpose`.
     pub fn from_socket(purpose: &str, socket: OwnedFd) -> KernelResult<Self> {
         let name = format!("{TABLE_NAME_PREFIX}{purpose} ");
         NetlinkSocket::from_fd(socket).map(|netlink| Self {

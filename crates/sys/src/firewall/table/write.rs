@@ -78,6 +78,7 @@ impl NftTablePatch {
         self.written.iter().flat_map(|(_, rules)| rules)
     }
 
+    /// Applies the patch, replacing each rule that needs one of `omitted_features` by a counter.
     fn apply_without_features(&self, omitted_features: &[NeedsFeatureFn]) -> KernelResult<()> {
         let recheck = if self.recreates_table {
             AgentRecheck::Trigger
@@ -112,6 +113,7 @@ impl NftTablePatch {
             self.add_helpers_and_sets(&mut batch, omitted_features);
         }
 
+        // Empty the chains and sets that are rewritten, and delete the obsolete elements.
         for name in &self.flushed {
             batch.flush_chain(name);
         }
@@ -264,7 +266,8 @@ impl NftFamily {
         self.supports_exprs(&[])
     }
 
-    /// Returns whether the kernel supports a table of this family with a rule made of `terms`.
+    /// Returns whether the kernel supports a table of this family with a rule made of `terms`. An
+    /// error that does not indicate missing support, such as EPERM, gives `true`.
     pub fn supports_exprs(self, terms: &[NftExpr]) -> bool {
         let chain = NftChain::new_base("trial", NfHook::Output, 0, Vec::new());
         let mut batch = TableBatch::new(self, "netpipe-trial");
