@@ -1,5 +1,5 @@
 //! Finds and releases the networks, bridges, tunnels, peers, VLANs, ports and routes that hooks
-//! have added.
+//! have added. A hook is a netpipe command that Compose runs in a project's sidecar container.
 
 use std::slice::from_ref;
 
@@ -28,6 +28,7 @@ pub(super) fn acquire_hook_objects_file_lock(ctx: &Context) -> Result<FileLock> 
     )
 }
 
+/// Returns the objects that the hooks name, without those of expired hooks.
 pub(super) fn list_objects_of_hooks<'h>(
     hooks: impl IntoIterator<Item = &'h RecordedHook>,
 ) -> Vec<HookHostObjectId> {
@@ -39,7 +40,8 @@ pub(super) fn list_objects_of_hooks<'h>(
         .collect()
 }
 
-/// Returns the objects that exist on the host. A set of VLANs is reduced to the VLANs that exist.
+/// Returns the objects that exist on the host, which for most kinds means that they have a record.
+/// A set of VLANs is reduced to the VLANs that exist.
 pub(super) fn filter_existing_on_host(
     ctx: &Context,
     objects: &[HookHostObjectId],
@@ -166,8 +168,8 @@ impl LockedProjectHooks {
         }
     }
 
-    /// Stops tracking objects that no longer exist or now belong to a command, and drops the hooks
-    /// that name only such objects.
+    /// Stops tracking objects that no longer exist or that the project no longer uses, and drops
+    /// the hooks that name only such objects.
     pub fn untrack_lost_objects(&mut self) -> Result<()> {
         let mut usage_reader = ObjectUsageReader::new(&self.ctx);
         let mut still_used = Vec::new();
@@ -251,8 +253,8 @@ fn is_tunnel_used_by_engine(ctx: &Context, tunnel: &IfName) -> Result<bool> {
         .any(|user| !matches!(user, ObjectUser::Command | ObjectUser::Topology(_))))
 }
 
-/// Removes VLANs from a port. If the port loses its PVID and has never left the default VLAN, the
-/// default VLAN becomes its PVID again.
+/// Removes VLANs from a port. If the port loses its PVID and is still an untagged member of the
+/// default VLAN, the default VLAN becomes its PVID again.
 fn remove_port_vlans(ctx: &Context, bridge: &IfName, port: &IfName, ids: &VlanSet) -> Result<()> {
     let mut edits: VlanEdits = vlan::read_recorded_edits_of_port(ctx, bridge, port)?;
     let loses_pvid = edits.added.pvid.is_some_and(|id| ids.contains(id));
@@ -262,5 +264,6 @@ fn remove_port_vlans(ctx: &Context, bridge: &IfName, port: &IfName, ids: &VlanSe
         edits.added.remove(&VlanSet::from_iter([VlanId::DEFAULT]));
         edits.no_default = false;
     }
+    // `false`: this is not a dry run.
     vlan::replace_port_vlans(ctx, bridge, port, &edits, false).map(drop)
 }

@@ -1,5 +1,6 @@
 //! A Compose project's hook record, held under the project's lock, together with the project's
-//! containers.
+//! containers. The objects that the project's hooks create belong to a topology name, which is
+//! derived from the project and the host.
 
 use super::runs::does_run_supersede;
 use netpipe_base::Result;
@@ -15,12 +16,14 @@ pub(super) struct LockedProjectHooks {
     /// The context whose new objects belong to the project's hooks.
     pub ctx: Context,
     pub record: ProjectHooksRecord,
+    /// The project's containers; empty until `refresh_containers` is called.
     pub containers: Vec<ProjectContainer>,
-    /// The attachments that have been created, changed or removed under the lock, kept for a
-    /// rollback.
+    /// The attachments that the running hook has created, changed or detached, and that a rollback
+    /// must restore.
     pub touched: Vec<AttachmentId>,
     /// The attachments in `touched` that were newly created.
     pub created: Vec<AttachmentId>,
+    /// The record as it is in the store; `None` if the store has none.
     stored: Option<ProjectHooksRecord>,
     _lock: FileLock,
 }

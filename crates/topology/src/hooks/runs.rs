@@ -107,7 +107,8 @@ fn old_service_names_of_renamed_sidecar(
         .collect()
 }
 
-/// Marks as expired the sidecar's earlier hooks that the completed `run` has not repeated.
+/// Marks as expired the sidecar's earlier hooks that the completed `run` has not repeated. Keeps
+/// the hooks of another replica of the sidecar that is still running.
 pub(super) fn mark_unrepeated_hooks_expired(
     hooks: &mut [RecordedHook],
     run: &SidecarRun,

@@ -1,5 +1,6 @@
 //! The part of netpipe that runs inside a Compose sidecar: runs and records each hook, and finishes
-//! the run after the last hook.
+//! the run after the last hook. The sidecar is the Compose service whose `post_start` hooks call
+//! netpipe, and a run is one start of its container.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -43,15 +44,19 @@ const SHORT_ID_LEN: usize = 12;
 /// The Compose sidecar container that this process runs in.
 pub struct OwnComposeSidecarContext {
     sidecar: OwnSidecarContainer,
-    /// The number of `post_start` hooks of each service, according to the Compose files.
+    /// The number of `post_start` hooks of each service, according to the Compose files. Empty if
+    /// the files cannot be read on this host.
     declared_hook_counts: PostStartHookCountByService,
 }
 
 /// A locked project whose record has just had a hook added.
 struct HookInProgress {
     project: LockedProjectHooks,
+    /// The record without the new hook, for a rollback.
     before: ProjectHooksRecord,
+    /// The hook's index in the record's list.
     position: usize,
+    /// Whether an equal hook was already in effect.
     is_repeat: bool,
 }
 
@@ -282,6 +287,7 @@ impl OwnComposeSidecarContext {
             }
             // `docker restart`, restart policies and updaters start a sidecar without its hooks.
             SidecarHooksOutcome::NoneRan if marker_path.exists() => Ok(false),
+            // The sidecar was recreated with an unchanged definition, by a tool that runs no hooks.
             SidecarHooksOutcome::NoneRan if self.is_config_hash_recorded(ctx)? => Ok(true),
             SidecarHooksOutcome::NoneRan => self.check_all_hooks_ran(0).map(|()| true),
             // Use a usage error: its exit code lets `status` distinguish a failed hook from an

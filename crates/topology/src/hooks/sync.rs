@@ -90,6 +90,8 @@ fn for_each_locked_project(
 }
 
 impl LockedProjectHooks {
+    /// Cleans up if the project was taken down or has no containers, undoes the expired hooks if
+    /// the last run has finished, applies the pending hooks, and saves the record.
     pub fn sync(&mut self, report: &mut SyncReport) -> Result<()> {
         let was_taken_down = self.was_taken_down();
         if was_taken_down {
@@ -110,8 +112,8 @@ impl LockedProjectHooks {
     }
 
     /// Applies each hook to the running containers that it has not been applied to yet. As in
-    /// Compose, a container gets no further hooks after a failure, because the failed hook may have
-    /// set the access lists for the next hook's link.
+    /// Compose, a container gets no further new hooks after a failure, because the failed hook may
+    /// have set the access lists for the next hook's link.
     pub fn apply_pending_hooks(&mut self, report: &mut SyncReport) -> Result<()> {
         let mut failed_targets = Vec::new();
         for position in 0..self.record.hooks.len() {
@@ -312,8 +314,9 @@ impl LockedProjectHooks {
         else {
             return false;
         };
-        // If a sidecar container still exists, leave the decision to that sidecar's run, because an
-        // updater may have replaced all other containers.
+        // If a container of the sidecar's service, or one that a hook has attached, still exists,
+        // leave the decision to the sidecar's run: an updater may have replaced all other
+        // containers.
         let continues_run = |container: &ProjectContainer| {
             let mut links = hooks.iter().flat_map(|hook| &hook.links);
             container.service == run.service
@@ -365,9 +368,9 @@ impl LockedProjectHooks {
         Ok(matches!(state, TargetState::Gone(_)))
     }
 
-    /// Deletes the hooks that have lost all their containers. The project's tunnels are kept,
-    /// because they may carry other traffic. The tunnels' hooks are kept too, so that the next run
-    /// can be compared with them.
+    /// Deletes the hooks that have lost all their containers. The hooks that add host objects are
+    /// kept with those objects, because a tunnel may carry other traffic, and the next run must be
+    /// compared with them.
     fn remove_unused_hooks(&mut self, report: &mut SyncReport) -> Result<()> {
         // Do nothing if the engine looks empty: it may have started before its disk was mounted.
         if self
