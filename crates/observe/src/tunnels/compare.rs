@@ -1,4 +1,5 @@
-//! Compares the records of a tunnel's two ends.
+//! Compares the records of a tunnel's two ends. An end is the tunnel as one host has recorded it,
+//! and a segment is one VLAN of a bridge on one host.
 
 use std::net::IpAddr;
 
@@ -10,11 +11,12 @@ use netpipe_spec::{IfName, LinkKind, NetworkName, TunnelEncapParams, TunnelKind,
 /// The length of an IEEE 802.1Q VLAN tag, in bytes.
 const VLAN_TAG_LEN: u32 = 4;
 
+/// A problem with a tunnel, with a hint on how to fix it.
 #[derive(Debug, Default, PartialEq)]
 pub struct TunnelFault {
     /// The name of the affected tunnel or bridge. It is empty unless `with_subject` has set it.
     pub subject: String,
-    /// The remote end's host, if no reply comes back through the tunnel.
+    /// The remote end's host, if neither a reply nor an ICMP error comes back from it.
     pub lost_host: Option<String>,
     pub detail: String,
     pub hint: String,
@@ -57,8 +59,9 @@ impl TunnelFault {
 }
 
 impl TunnelTopology {
-    /// Returns the configuration mistakes between a tunnel and one of its remotes, the most severe
-    /// first.
+    /// Returns the configuration mistakes between a tunnel and one of its remotes. A missing or
+    /// mismatched remote end is returned alone. Otherwise cross-connected networks come first,
+    /// followed by VLANs that do not cross.
     pub fn find_config_mismatches(
         &self,
         local_end: &TunnelEnd,
@@ -80,6 +83,7 @@ impl TunnelTopology {
                 return Vec::new();
             };
 
+            // The records may be incomplete, so a reply through the tunnel disproves this fault.
             let mut fault =
                 missing_remote_end_fault(local_end, &record.host, None).unconfirmed_if(true);
             let other_remotes = local_end.record.remotes().filter(|ip| *ip != remote);
@@ -101,6 +105,7 @@ impl TunnelTopology {
             return vec![missing_peer_fault(remote_end, local_end).unconfirmed_if(may_be_nat)];
         }
 
+        // The ends match, so check the VLANs in use, and up to eight that only one end carries.
         let mut vlans = &self.used_vlans(local_end) | &self.used_vlans(remote_end);
         let listed = local_end.vlan_ids().chain(remote_end.vlan_ids());
         let one_sided =
@@ -115,6 +120,7 @@ impl TunnelTopology {
         cross_connected.chain(not_carried).collect()
     }
 
+    /// Builds the fault for two ends that differ in kind, key or UDP port.
     fn explain_mismatch(&self, local_end: &TunnelEnd, remote_end: &TunnelEnd) -> TunnelFault {
         let (setting, local_value, remote_value) = match (
             local_end.kind_key_and_port(),
@@ -174,8 +180,8 @@ impl TunnelTopology {
             return None;
         }
 
-        // A matching bridge name alone is no proof, because unrelated bridges often have the same
-        // name.
+        // Look for either network on the other host. Each match is `true` if it is proof: a
+        // matching bridge name alone is not, because unrelated bridges often have the same name.
         let evidence = self.attachments.iter().filter_map(|record| {
             let pairs = [(remote_segment.0, local), (local_segment.0, remote)];
             let (_, counterpart) = pairs.into_iter().find(|pair| pair.0 == record.owner.host)?;
@@ -186,8 +192,8 @@ impl TunnelTopology {
         });
         let names = attachment_non_default_network_name(local)
             .zip(attachment_non_default_network_name(remote));
-        let differs = names.is_some_and(|(local_name, remote_name)| local_name != remote_name);
-        let is_certain = evidence.max().or(differs.then_some(false))?;
+        let names_differ = names.is_some_and(|(local_name, remote_name)| local_name != remote_name);
+        let is_certain = evidence.max().or(names_differ.then_some(false))?;
 
         let name = &local_end.record.name;
         let remote_label = remote_end.label();
@@ -242,18 +248,18 @@ impl TunnelTopology {
         );
 
         let id = VlanId::new(vlan)?;
-        let lacking = if has_vlan(local_end) {
+        let lacking_end = if has_vlan(local_end) {
             remote_end
         } else {
             local_end
         };
-        let host = &lacking.record.host;
-        let port = &lacking.record.name;
+        let host = &lacking_end.record.host;
+        let port = &lacking_end.record.name;
         // Suggest `vlan add` only if no end has the VLAN untagged: tagging it at one end would cut
         // off the peers that expect it untagged.
         let mut port_vlans = local_end.vlans.iter().chain(&remote_end.vlans);
         let hint = match (
-            &lacking.record.bridge,
+            &lacking_end.record.bridge,
             port_vlans.any(|vlans| vlans.untagged.contains(id)),
         ) {
             (Some(bridge), false) => format!("on `{host}`: netpipe vlan add {bridge} {port} {id}"),
@@ -295,7 +301,8 @@ impl TunnelTopology {
     }
 
     /// Detects ends with different MTUs. Up to four bytes of difference are tolerated, because a
-    /// link also accepts a VLAN tag.
+    /// link also accepts a VLAN tag. If the containers' packets fit the smaller MTU, the fault is
+    /// only a risk, or with Open vSwitch at the larger end not reported.
     pub fn check_mtu_mismatch(
         &self,
         local_end: &TunnelEnd,
@@ -366,6 +373,7 @@ pub fn missing_remote_end_fault(
     TunnelFault::new(detail, format!("on `{host}`: {command}"))
 }
 
+/// Builds the fault that the end `from` does not list the host of `to` as a peer.
 pub fn missing_peer_fault(from: &TunnelEnd, to: &TunnelEnd) -> TunnelFault {
     let record = &from.record;
     let label = from.label();

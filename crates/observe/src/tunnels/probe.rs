@@ -26,7 +26,9 @@ pub struct TunnelProber<'a> {
     pub topology: &'a TunnelTopology,
     pub local_end: &'a TunnelEnd,
     pub remote: IpAddr,
+    /// The record of the tunnel's other end, if the store has one.
     pub remote_end: Option<&'a TunnelEnd>,
+    /// The tunnel's bridge and its port there, through which ARP probes are sent.
     pub port: Option<(&'a LiveBridge, &'a PortWithVlansAndIsolation)>,
     pub interrupt: &'a Interrupt,
 }
@@ -49,16 +51,20 @@ impl TunnelProber<'_> {
         let is_confirmed = |fault: &TunnelFault| {
             !fault.is_doubtful || self.probe_for_any_reply(fault.vlan) != Some(true)
         };
-        let recorded = faults.into_iter().find(is_confirmed);
-        if recorded.as_ref().is_some_and(|fault| !fault.is_risk) {
-            return recorded;
+        let recorded_fault = faults.into_iter().find(is_confirmed);
+        if recorded_fault.as_ref().is_some_and(|fault| !fault.is_risk) {
+            return recorded_fault;
         }
 
         // Run both probes concurrently, because another host waits only five seconds for this
         // host's findings.
         std::thread::scope(|scope| {
             let mtu_probe = scope.spawn(|| self.probe_mtu());
-            let faults = [self.probe_delivery(), recorded, mtu_probe.join().ok()?];
+            let faults = [
+                self.probe_delivery(),
+                recorded_fault,
+                mtu_probe.join().ok()?,
+            ];
             faults
                 .into_iter()
                 .flatten()
@@ -66,8 +72,9 @@ impl TunnelProber<'_> {
         })
     }
 
-    /// Returns the remote host's own IPv4 address as a probe target. Returns `None` if either end
-    /// uses Open vSwitch, which does not answer ARP for that address inside the tunnel.
+    /// Returns the remote host's own IPv4 address as a probe target. Returns `None` for an IPv6
+    /// remote, and if either end uses Open vSwitch, which does not answer ARP for that address
+    /// inside the tunnel.
     fn remote_host_probe_address(&self) -> Option<Ipv4Addr> {
         let uses_ovs =
             self.local_end.record.ovs || self.remote_end.is_some_and(|end| end.record.ovs);
@@ -108,7 +115,7 @@ impl TunnelProber<'_> {
     }
 
     /// Returns whether any machine replies through the tunnel, optionally only in the VLAN
-    /// `only_vlan`. Returns `None` if there is no address to probe.
+    /// `only_vlan`. Returns `None` if there is no bridge port or no address to probe.
     fn probe_for_any_reply(&self, only_vlan: Option<u16>) -> Option<bool> {
         let (bridge, port) = self.port?;
         let egress_for =
@@ -219,6 +226,7 @@ impl TunnelProber<'_> {
             record.mtu
         };
 
+        // Compute the size of the largest outer packet.
         let has_vlans = self
             .topology
             .used_vlans(local_end)
@@ -230,20 +238,21 @@ impl TunnelProber<'_> {
         let tag_overhead = if has_tags { VLAN_TAG_BYTES } else { 0 };
         let overhead = encap_overhead + tag_overhead;
 
+        // Probe with that size. Nothing can be concluded if even a small packet gets no reply.
         let name = &record.name;
-        let needed = mtu + overhead;
+        let needed_bytes = mtu + overhead;
         let passes = |size| reachability::measure_unfragmented_rtt(remote, size).is_some();
         if record.fragments
             || remote.is_multicast()
             || !passes(MIN_IPV4_PACKET_BYTES)
-            || passes(needed)
+            || passes(needed_bytes)
         {
             return None;
         }
 
-        let path_mtu = reachability::find_path_mtu(MIN_IPV4_PACKET_BYTES..needed, passes);
+        let path_mtu = reachability::find_path_mtu(MIN_IPV4_PACKET_BYTES..needed_bytes, passes);
         let detail = format!(
-            "tunnel `{name}` with the MTU {mtu} sends packets of {needed} bytes, but the path \
+            "tunnel `{name}` with the MTU {mtu} sends packets of {needed_bytes} bytes, but the path \
              to {remote} carries only {path_mtu}"
         );
         let advice = mtu_change_hint(record, path_mtu - overhead);
