@@ -29,13 +29,15 @@ impl AttachmentRecord {
     }
 
     /// Returns the inbound list in effect: the attachment's own list, or else the network's
-    /// default. `None` allows everything.
+    /// default. A list that may come from the image only narrows the default. `None` allows
+    /// everything.
     pub fn effective_inbound_list(&self, network: &NetworkSpec) -> Option<InboundList> {
         InboundList::effective_list(self.inbound.as_ref(), network.inbound.as_ref())
     }
 
     /// Returns the outbound list in effect: the attachment's own list, or else the network's
-    /// default. `None` allows everything.
+    /// default. A list that may come from the image only narrows the default. `None` allows
+    /// everything.
     pub fn effective_outbound_list(&self, network: &NetworkSpec) -> Option<OutboundList> {
         OutboundList::effective_list(self.outbound.as_ref(), network.outbound.as_ref())
     }
@@ -108,8 +110,8 @@ impl AttachmentRecord {
         names
     }
 
-    /// Returns the container's name. Until Docker has reported the container's start, the record
-    /// has the name only as its second DNS name, after the short ID.
+    /// Returns the name of the container or other named target. Until Docker has reported the
+    /// container's start, the record has the name only as its second DNS name, after the short ID.
     pub fn container_name(&self) -> Option<&str> {
         if !self.awaits_engine_move() {
             return self.target_dns_name();
@@ -127,7 +129,8 @@ impl AttachmentRecord {
         }
     }
 
-    /// Returns all names that DNS resolves to this attachment, in lower case.
+    /// Returns the attachment's own DNS names, in lower case. The names of the load-balanced
+    /// services that it is a backend of are not included.
     pub fn dns_names(&self) -> BTreeSet<String> {
         let automatic = self.dns.iter().flat_map(|dns| &dns.names);
         let aliases = self.aliases.iter().chain(&self.service).chain(automatic);

@@ -4,6 +4,10 @@
 //! disconnected for that. The later claim is recorded as a rival of the first owner, and takes over
 //! when the first owner releases the address. The address is therefore never free while any owner
 //! still uses it.
+//!
+//! A reservation is an address record with a note and no attachment. An attachment may borrow it,
+//! and returns it when detached. A segment is a layer 2 network, whose addresses may be recorded
+//! under several network names, called address spaces.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -176,7 +180,8 @@ struct AddressInUse<'r> {
 }
 
 impl Registry<'_> {
-    /// Applies `change` to the list of an address's owners, retrying by compare-and-swap.
+    /// Applies `change` to the list of owners of the address at `key`, retrying by
+    /// compare-and-swap. An empty list frees the address.
     pub fn update_address_owners(
         &self,
         key: &[u8],
@@ -205,7 +210,8 @@ impl Registry<'_> {
     }
 
     /// Adds an attachment to the owners of each of its addresses, after any existing owners. If the
-    /// attachment uses a reserved address, it borrows the reservation instead.
+    /// attachment requested the address with `--reserved` and it has an unused reservation, the
+    /// attachment borrows that instead.
     pub fn add_as_address_owner(&self, record: &AttachmentRecord) -> Result<()> {
         let (Some(network), owner) = (&record.network, &record.owner) else {
             return Ok(());
@@ -232,7 +238,7 @@ impl Registry<'_> {
     }
 
     /// Writes the record of an attachment that already exists in the kernel, even if its addresses
-    /// have other owners.
+    /// have other owners. Fails if the attachment already has a record.
     pub fn adopt_attachment(&self, record: &AttachmentRecord) -> Result<()> {
         let key = keys::attachment_key(&record.owner);
         let mut ops = veth_index::build_update_ops(None, record)?;
@@ -340,34 +346,37 @@ impl Registry<'_> {
 }
 
 /// Checks an attachment's address against the `entries` stored for that address on its segment.
-/// Returns a dispute if there are several owners, or the attachment is not among them.
+/// Returns a dispute if there are several owners, or the attachment is not among them. A
+/// reservation that the attachment may borrow does not count as an owner.
 fn detect_address_dispute(
     record: &AttachmentRecord,
     network: &NetworkName,
     ip: IpAddr,
     entries: Vec<AddressRecord>,
 ) -> Option<DisputedAddress> {
-    let mut owners_seen: Vec<AddressRecord> = Vec::new();
+    let mut distinct_owners: Vec<AddressRecord> = Vec::new();
     for entry in entries.into_iter().flat_map(AddressRecord::into_owners) {
         let is_own_reservation = entry.owner.is_none() && record.reserved.contains(&ip);
-        let is_duplicate =
-            entry.owner.is_some() && owners_seen.iter().any(|other| other.owner == entry.owner);
+        let is_duplicate = entry.owner.is_some()
+            && distinct_owners
+                .iter()
+                .any(|other| other.owner == entry.owner);
         if !is_own_reservation && !is_duplicate {
-            owners_seen.push(entry);
+            distinct_owners.push(entry);
         }
     }
 
-    let is_listed = owners_seen
+    let is_listed = distinct_owners
         .iter()
         .any(|entry| entry.owner.as_ref() == Some(&record.owner));
-    if is_listed && owners_seen.len() == 1 {
+    if is_listed && distinct_owners.len() == 1 {
         return None;
     }
 
     Some(DisputedAddress {
         network: network.clone(),
         ip,
-        owners: owners_seen,
+        owners: distinct_owners,
         unlisted_owner: (!is_listed).then(|| record.owner.clone()),
     })
 }

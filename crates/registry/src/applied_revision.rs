@@ -13,8 +13,8 @@ use netpipe_store::{Kv, Revision};
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AppliedRevisions {
     version: u32,
-    /// The revision up to which the host has applied other hosts' names and backends. The host has
-    /// also saved that state for its next boot.
+    /// The revision up to which the host has applied changes to other hosts' network members, such
+    /// as their names and service backends. The host has also saved that state for its next boot.
     pub members: Revision,
     /// The revision up to which the host has applied network changes, including access lists, exits
     /// and limits.
@@ -72,6 +72,7 @@ impl AppliedRevisionsByHost {
         }
     }
 
+    /// Returns the revisions that `host` last reported, or zeros if it has no usable report.
     pub fn revisions_reported_by(&self, host: &str) -> AppliedRevisions {
         self.applied.get(host).copied().unwrap_or_default()
     }

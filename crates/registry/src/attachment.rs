@@ -1,4 +1,7 @@
-//! The stored record of an attachment, and its conversion from and to the options of a request.
+//! The stored record of an attachment, and its conversion from and to the options of a request. An
+//! attachment is one interface that netpipe has added to a target, which is a container, a process
+//! or a network namespace. A cookie is the kernel's ID of a network namespace, unique within one
+//! boot. An owner mark is the alias by which netpipe recognises its own links.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -45,7 +48,9 @@ pub struct SavedRoutesAndSysctls {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ContainerDnsNamesAndServers {
-    /// The names that the engine assigns automatically: the container's short ID and its hostname.
+    /// The container's automatic DNS names: its short ID and its hostname. Before Docker has
+    /// reported the container's start, the short ID is followed by the container's name and
+    /// aliases.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub names: Vec<DnsAlias>,
     /// On a Docker network, the network alias that is the container's Compose service.
@@ -74,14 +79,18 @@ pub struct ContainerDnsNamesAndServers {
 /// remove it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AttachmentRecord {
+    /// The version of the record's format.
     pub version: u32,
+    /// The attachment's ID: its host, its target and the interface's name in the target.
     #[serde(flatten)]
     pub owner: AttachmentId,
     /// Whether the user chose the interface's name. `None` in records of earlier releases.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub named: Option<bool>,
     pub state: RecordState,
+    /// The kernel's ID of the boot in which the link was last created.
     pub boot_id: String,
+    /// The engine's ID of the container, if netpipe looked the target up in an engine.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub container: Option<String>,
     /// The container's network namespace, as passed in the engine's call. netpipe does not query
@@ -108,6 +117,7 @@ pub struct AttachmentRecord {
     /// if the container has its own DNS servers.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub dns: Option<Box<ContainerDnsNamesAndServers>>,
+    /// The cookie of the target's network namespace. Zero if unknown.
     pub netns_cookie: u64,
     /// The cookie of the host's network namespace, which holds the host side of the link. Zero if
     /// unknown.
@@ -117,12 +127,16 @@ pub struct AttachmentRecord {
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub store: Option<StoreId>,
     pub kind: LinkKind,
+    /// The name of the host link that the user attached to, such as a bridge or a NIC. See also
+    /// `parent_link`.
     pub link: IfName,
+    /// For a port of an Open vSwitch bridge, the address of the switch's database.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub ovs_db: Option<OvsdbRemote>,
     /// The VLANs of the attachment's bridge port, or the VLAN on its parent NIC.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub vlan: Option<PortVlanMode>,
+    /// For a macvlan or ipvlan, its parent link and mode.
     #[serde(rename = "card", skip_serializing_if = "Option::is_none", default)]
     pub nic: Option<MacvlanOrIpvlanRecord>,
     /// Whether netpipe enabled VLAN filtering on a bridge that it did not create, only for the sake
@@ -141,15 +155,19 @@ pub struct AttachmentRecord {
     pub port_security: Option<bool>,
     #[serde(skip_serializing_if = "IpoibOptions::is_default", default)]
     pub ipoib: IpoibOptions,
+    /// For a veth pair between two targets, the other end.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub peer: Option<VethPeerRecord>,
     /// For a physical NIC, the NIC's state on the host before it moved into the target.
     #[serde(rename = "home", skip_serializing_if = "Option::is_none", default)]
     pub original_nic_state: Option<Box<OriginalNicState>>,
+    /// The name of the host's end of the veth pair, for a link on a bridge.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub host_ifname: Option<IfName>,
+    /// The MAC of the host's end of the veth pair.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub host_mac: Option<Mac>,
+    /// The MAC of the interface in the target.
     pub mac: Mac,
     pub mtu: u32,
     /// The MTU that the link was created with, if `mtu` has been lowered because a tunnel on the
@@ -160,8 +178,8 @@ pub struct AttachmentRecord {
     /// of earlier releases.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub own_mtu: Option<bool>,
-    /// The minimum MTU of the host's veth end, if a smaller MTU would make the bridge lose its IPv6
-    /// addresses.
+    /// The minimum MTU of the host's veth end. Set if `mtu` is so small that a port with it would
+    /// make the bridge lose its IPv6 addresses.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub least_port_mtu: Option<u32>,
     /// The network in which the attachment's addresses are registered. `None` with `--no-register`.
@@ -184,7 +202,8 @@ pub struct AttachmentRecord {
     pub labelled_ports: Vec<PortMapping>,
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub aliases: Vec<DnsAlias>,
-    /// The attachment's inbound access list, which replaces the network's default list.
+    /// The attachment's inbound access list, which replaces the network's default list, or only
+    /// narrows it if it may come from the image.
     #[serde(
         rename = "in",
         with = "record_serde",
@@ -192,7 +211,8 @@ pub struct AttachmentRecord {
         default
     )]
     pub inbound: Option<InboundList>,
-    /// The attachment's outbound access list, which replaces the network's default list.
+    /// The attachment's outbound access list, which replaces the network's default list, or only
+    /// narrows it if it may come from the image.
     #[serde(
         rename = "out",
         with = "record_serde",
@@ -212,6 +232,7 @@ pub struct AttachmentRecord {
     /// that uses discovery.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub listing: Option<ContainerDiscoveryRecord>,
+    /// The static and automatically allocated addresses. Leased addresses are in `leasing`.
     #[serde(default)]
     pub addresses: Vec<IpNetwork>,
     /// The requested addresses that may already be reserved (`--reserved`). The attachment borrows
@@ -221,8 +242,10 @@ pub struct AttachmentRecord {
     /// The entries of `addresses` that are still being added. Crash recovery removes them.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub adding: Vec<IpNetwork>,
+    /// The DHCP and SLAAC settings, and the addresses obtained by them.
     #[serde(skip_serializing_if = "DhcpConfigAndLeases::is_empty", default)]
     pub leasing: DhcpConfigAndLeases,
+    /// Whether the address `auto` was requested, so that netpipe allocated addresses.
     #[serde(default)]
     pub auto: bool,
     /// Whether another interface of the target may be in the same subnet.
@@ -235,6 +258,7 @@ pub struct AttachmentRecord {
     /// without a gateway.
     #[serde(default)]
     pub default_route: bool,
+    /// The metric of the default routes. `None` means netpipe's default.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub metric: Option<u32>,
     #[serde(default)]
@@ -243,10 +267,14 @@ pub struct AttachmentRecord {
     pub sysctls: Vec<Sysctl>,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub shape: Option<TrafficShape>,
+    /// Whether netpipe may add firewall rules that accept the bridge's traffic (no
+    /// `--no-firewall`).
     #[serde(default)]
     pub firewall: bool,
+    /// The firewall rules that accept the bridge's traffic for this attachment.
     #[serde(default, with = "stored_format")]
     pub rules: Vec<BridgeAcceptRule>,
+    /// Whether the addresses are announced to neighbours, as by gratuitous ARP.
     #[serde(default)]
     pub announce: bool,
     /// Set while a repair recreates the link. Crash recovery keeps the record.
@@ -262,6 +290,7 @@ pub struct AttachmentRecord {
     pub replaces: Option<Box<AttachmentRecord>>,
     #[serde(default)]
     pub saved: SavedRoutesAndSysctls,
+    /// The topology file or Compose hooks that requested the attachment. `None` for other origins.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub topology: Option<TopologyName>,
     /// The attach arguments with which the container requested this link at its start. The link is
@@ -332,7 +361,8 @@ impl AttachmentRecord {
             announce: !request.no_announce && kind != LinkKind::Ipoib,
             at_start: request.at_start.clone(),
 
-            // The following fields hold values that netpipe chooses or looks up for this request.
+            // The following fields are not copied from the request. The caller supplies most of
+            // them.
             owner,
             kind,
             mac,
@@ -466,6 +496,7 @@ impl AttachmentRecord {
         self.engine_network.is_some() && self.sandbox.is_none()
     }
 
+    /// Returns the name and MAC of the host's veth end. Fails for a link that has no such end.
     pub fn host_end(&self) -> Result<(&IfName, Mac)> {
         match (&self.host_ifname, self.host_mac) {
             (Some(name), Some(mac)) => Ok((name, mac)),
@@ -544,14 +575,17 @@ impl AttachmentRecord {
         }
     }
 
+    /// Returns the phase as shown to users: `active`, `pending` or `detaching`.
     pub fn state_label(&self) -> &'static str {
         self.phase().label("detaching")
     }
 
+    /// Returns whether a change to the attachment is in progress, or was interrupted.
     pub fn is_unfinished(&self) -> bool {
         self.phase() != LifecyclePhase::Active
     }
 
+    /// Returns whether the attachment is registered in `network` and has `ip` at either end.
     pub fn has_address(&self, network: Option<&NetworkName>, ip: IpAddr) -> bool {
         self.network.as_ref() == network && self.all_addresses().any(|address| address.ip() == ip)
     }

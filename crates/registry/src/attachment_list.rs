@@ -33,6 +33,7 @@ pub struct AttachmentList {
 #[derive(Debug)]
 pub struct UnreadableAttachment {
     pub key: String,
+    /// The attachment that the key names. `None` if the key is malformed too.
     pub owner: Option<AttachmentId>,
     pub error: Error,
 }
@@ -95,6 +96,7 @@ fn decode_through_cache(key: &[u8], value: &[u8]) -> Result<AttachmentRecord> {
 }
 
 impl Registry<'_> {
+    /// Returns all attachments on this host.
     pub fn attachments(&self) -> Result<AttachmentList> {
         let pairs = self
             .kv
@@ -125,11 +127,13 @@ impl Registry<'_> {
     }
 }
 
+/// The attachment, tunnel and NIC port records of all hosts.
 #[derive(Debug, Default)]
 pub struct AllHostsAttachmentsTunnelsPorts {
     pub attachments: AttachmentList,
     pub tunnels: Vec<TunnelRecord>,
     pub ports: Vec<NicPortRecord>,
+    /// The error messages for unreadable tunnel and port records. `attachments` has its own list.
     pub unreadable: Vec<String>,
 }
 

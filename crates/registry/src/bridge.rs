@@ -1,4 +1,6 @@
-//! The records of permanent bridges, and of the VLANs of any bridge's ports.
+//! The records of bridges that netpipe was explicitly asked to create, and of the VLANs of any
+//! bridge's ports. An automatic bridge is one that `attach` created on demand, and a foreign bridge
+//! is one that netpipe did not create.
 
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
@@ -15,6 +17,7 @@ pub struct BridgeRecord {
     pub version: u32,
     pub host: String,
     pub name: IfName,
+    /// The topology that declares the bridge, if any.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub topology: Option<TopologyName>,
     #[serde(skip_serializing_if = "SharedObjectOwnership::is_empty", default)]
@@ -34,6 +37,7 @@ pub struct RecordedPortVlans {
     pub port: IfName,
     #[serde(flatten)]
     pub edits: VlanEdits,
+    /// The topology that declares these VLANs, if any.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub topology: Option<TopologyName>,
 }
@@ -50,6 +54,7 @@ pub struct RecordedBridgeConfig {
     pub ovs: bool,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub datapath: Option<OvsDatapath>,
+    /// The host's addresses on the bridge.
     #[serde(default)]
     pub addresses: Vec<IpNetwork>,
     #[serde(skip_serializing_if = "Option::is_none", default)]
@@ -111,7 +116,7 @@ impl BridgeRecord {
 
 impl RecordedBridgeConfig {
     /// Returns these settings with the `additional` settings merged in, for a request to an
-    /// existing bridge.
+    /// existing bridge. `ovs`, `compose` and `replaces` keep their values.
     #[must_use]
     pub fn merged_with(mut self, additional: Self) -> Self {
         for ip in additional.addresses {

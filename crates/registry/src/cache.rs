@@ -1,5 +1,6 @@
 //! An in-memory cache of the records for long-running processes, with an index of the addresses in
-//! use.
+//! use. An address space holds the address records under one network name. A reservation is an
+//! address that no attachment uses, with a note that says whom it is kept for.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -21,6 +22,7 @@ use netpipe_store::{CacheContents, KeyRange, KvCache, KvCacheEvent, StoreLocatio
 pub struct RecordCache {
     cache: KvCache,
     addresses: Arc<Mutex<UsedIpsByNetwork>>,
+    /// Whether a request to the store has timed out. See `set_store_unresponsive`.
     is_unresponsive: Arc<AtomicBool>,
     subscribers: Arc<Mutex<Vec<Subscriber>>>,
 }
@@ -28,6 +30,7 @@ pub struct RecordCache {
 type Subscriber = Box<dyn FnMut(&RecordCacheEvent<'_>, &CacheContents) + Send>;
 
 impl RecordCache {
+    /// Starts to fill the cache from the store at `location`, and to watch the store for changes.
     pub fn start(location: StoreLocation, host: &str) -> Result<Self> {
         let cache = KvCache::start(
             location,
@@ -81,8 +84,8 @@ impl RecordCache {
             });
     }
 
-    /// Records whether a request to the store has timed out, which happens long before the watch
-    /// notices an outage. Returns the flag's previous value.
+    /// Records whether a request to the store has timed out. A timeout reveals an outage long
+    /// before the watch notices it. Returns the flag's previous value.
     pub fn set_store_unresponsive(&self, is_unresponsive: bool) -> bool {
         self.is_unresponsive.swap(is_unresponsive, Ordering::SeqCst)
     }
@@ -182,6 +185,7 @@ impl UsedIpsByNetwork {
             RecordCacheEvent::Listed => {
                 self.spaces.clear();
                 for (key, value) in contents.iter_prefix(&keys::all_addresses_prefix()) {
+                    // The host name is `""` because decoding an address key does not use it.
                     self.apply_change(&RecordChange::new("", key, None, Some(&value)));
                 }
             }
@@ -234,8 +238,8 @@ impl UsedIpsByNetwork {
             .filter_map(move |(name, space)| uses_subnet(space).then_some(name))
     }
 
-    /// Returns the keys of the ownerless addresses that this host has reserved, in all address
-    /// spaces.
+    /// Returns the keys of the addresses that no attachment uses and that this host's engines have
+    /// reserved, in all address spaces.
     pub fn own_reservation_keys(&self) -> Vec<Vec<u8>> {
         self.spaces
             .iter()

@@ -1,5 +1,6 @@
-//! The records of Compose provider services, with the bridges, networks, tunnels and addresses that
-//! each service claims.
+//! The records of Compose provider services. Such a service has netpipe as its `provider` and runs
+//! no container. It declares a bridge, a network, a tunnel and reserved addresses. A claim records
+//! that the service uses one of these objects, whether or not it was created for the service.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -55,6 +56,7 @@ pub struct TunnelClaim {
     pub encap: Option<TunnelEncapParams>,
 }
 
+/// The stored state of one Compose provider service on one host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ComposeServiceRecord {
     pub version: u32,
@@ -255,8 +257,8 @@ impl Registry<'_> {
 
         // A newly reserved address must also be free in the segment's other address spaces.
         for (network, ips) in unreserved_ips {
-            // Leave room for the comparison that the store client adds, which prevents a change
-            // whose response was lost from being applied later.
+            // The 2 leaves room for `guard`, and for the comparison that the store client adds to
+            // keep a change whose response was lost from being applied later.
             let spare_compares = (MAX_TXN_OPS - 2).saturating_sub(compares.len());
             compares.extend(self.build_absence_guards(
                 &self.sibling_address_spaces(network)?,
@@ -277,6 +279,8 @@ impl Registry<'_> {
         }
     }
 
+    /// Reads the address record at `key`. Returns `None` if it is missing or does not have the
+    /// reservation note of the service `record`.
     fn read_compose_reservation(
         &self,
         record: &ComposeServiceRecord,

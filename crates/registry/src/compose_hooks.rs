@@ -1,5 +1,6 @@
 //! The record of a Compose project's hooks on one host: the commands that the hooks ran, and the
-//! links and host objects that resulted.
+//! links and host objects that resulted. A hook is a netpipe command in the `post_start` list of a
+//! helper container, the sidecar. A run is one start of the sidecar, which executes its hooks.
 
 use std::net::IpAddr;
 
@@ -37,6 +38,7 @@ pub struct ProjectHooksRecord {
     pub prunes: bool,
 }
 
+/// One hook's command, and the interfaces that it has been applied to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecordedHook {
     /// The most recent sidecar run that included this hook.
@@ -62,6 +64,7 @@ pub struct SidecarRun {
     pub config_hash: String,
 }
 
+/// The netpipe command that a hook runs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum HookCommand {
@@ -82,7 +85,9 @@ pub struct AttachHook {
     /// The link, the addresses and their options, as on the command line.
     #[serde(rename = "words")]
     pub args: Vec<String>,
+    /// Whether the command has `--exact`, which removes the settings that it omits.
     pub exact: bool,
+    /// Whether the command has `--no-service`, which removes the link from its services.
     pub no_service: bool,
 }
 

@@ -1,6 +1,7 @@
-//! The data that the discovery API shows about a container. This data is part of the attachment's
-//! record while any container in the network uses discovery, so it is saved, republished and
-//! deleted with that record. docs/design/discovery.md has the reasons.
+//! The data that the discovery API shows about a container, called its listing. The API lets a
+//! container, such as a reverse proxy, list the other containers in its networks. The listing is
+//! part of the attachment's record while any container in the network uses discovery, so it is
+//! saved, republished and deleted with that record. docs/design/discovery.md has the reasons.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -54,7 +55,9 @@ pub struct ContainerDescription {
     pub image_id: String,
     /// The container's creation time, in seconds since 1970.
     pub created: i64,
+    /// The container's start time, in seconds since 1970.
     pub started: i64,
+    /// Whether the container has a health check.
     pub has_check: bool,
     pub labels: BTreeMap<String, String>,
     /// The exposed ports, each with its protocol.
@@ -83,8 +86,9 @@ impl ContainerDescription {
         }
     }
 
-    /// Returns whether two containers are probably replicas: they have the same Compose service, or
-    /// else the same image in any version.
+    /// Returns whether two containers are probably replicas: they are in the same Compose project
+    /// or in none, and have the same Compose service or, without one, the same image in any
+    /// version.
     pub fn is_replica_of(&self, other: &Self) -> bool {
         fn replica_group_key(description: &ContainerDescription) -> (Option<&String>, &str) {
             let service = description

@@ -22,6 +22,7 @@ const NETWORK_USER_PREFIX: &str = "docker:";
 /// The placeholder for a tenant network's name, used until Docker has reported the real name.
 pub const PLACEHOLDER_NETWORK_NAME: &str = "@";
 
+/// One Docker network on one host that uses netpipe's driver.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DockerNetworkRecord {
     pub version: u32,
@@ -31,6 +32,7 @@ pub struct DockerNetworkRecord {
     /// The arguments for `netpipe attach`: the LINK, followed by the options.
     #[serde(rename = "words")]
     pub attach_args: Vec<String>,
+    /// Whether the Docker network is `--internal`.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub internal: bool,
     #[serde(default)]
@@ -80,7 +82,9 @@ pub struct DockerNetworkRecord {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TenantNetworkDeclaration {
     pub tenant: TenantName,
+    /// Whether the network needs an IPv4 subnet, which netpipe allocates if `subnets` has none.
     pub ipv4: bool,
+    /// Whether the network needs an IPv6 subnet, which netpipe allocates if `subnets` has none.
     pub ipv6: bool,
     /// The subnets that the user specified. `gateways` and `exclude` hold the gateways and
     /// auxiliary addresses of these subnets.
@@ -159,6 +163,7 @@ impl DockerNetworkRecord {
         self.attach_args.first().map_or("", String::as_str).parse()
     }
 
+    /// Parses the options that follow the LINK in `attach_args`.
     pub fn link_config(&self) -> Result<AttachLinkOptions> {
         let mut driver_options =
             DriverOptions::from_args(self.attach_args.get(1..).unwrap_or_default());
@@ -180,9 +185,9 @@ impl AttachmentRecord {
         network.is_some_and(EngineNetworkMembership::is_docker)
     }
 
-    /// Returns the first 12 digits of the container's ID, however the container was attached.
-    /// Docker does not pass the container to its network drivers, so for a Docker endpoint the ID
-    /// is the first automatic DNS name.
+    /// Returns the first 12 digits of the container's ID, or `None` if the ID is unknown or not
+    /// hexadecimal. Docker does not pass the container to its network drivers, so for a Docker
+    /// endpoint the ID is the first automatic DNS name.
     pub fn short_container_id(&self) -> Option<&str> {
         let id = match &self.engine_network {
             Some(network) if network.is_docker() => self.dns.as_ref()?.names.first()?.as_str(),

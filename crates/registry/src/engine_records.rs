@@ -14,6 +14,8 @@ use netpipe_store::{Compare, Op, RangeRequest, Txn};
 /// The records of Compose services and Docker networks.
 #[derive(Debug, Default)]
 pub struct ComposeAndDockerRecords {
+    /// The provider services. A project's hooks record appears here too, as a service with no
+    /// claims.
     pub services: Vec<ComposeServiceRecord>,
     pub docker_networks: Vec<DockerNetworkRecord>,
     /// The raw text of records that could not be decoded, for example because another host runs a
@@ -33,6 +35,8 @@ impl ComposeAndDockerRecords {
             .any(|text| forms.iter().any(|form| text.contains(form)))
     }
 
+    /// Returns the decodable records under `prefix`. Keeps the text of the others in `unreadable`,
+    /// and adds a guard for the prefix to `unchanged_guards`.
     fn read_prefix<T: KeyedRecord>(
         &mut self,
         registry: &Registry<'_>,

@@ -1,6 +1,7 @@
 //! The records of a fabric: a group of hosts whose tenant networks are joined by tunnels. The
-//! managers, which are the hosts that admit new hosts, write all of these records except the tunnel
-//! endpoint (VTEP) records. Each host writes its own VTEP record.
+//! managers are the hosts that admit new hosts, and a controller is the process that keeps a host
+//! in its fabric. Each host has a node record, which a manager writes, and a tunnel endpoint (VTEP)
+//! record, which the host keeps up to date itself.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -17,6 +18,7 @@ use netpipe_spec::{
 };
 use netpipe_store::Kv;
 
+/// The settings that all hosts of a fabric share.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FabricRecord {
     pub version: u32,
@@ -48,7 +50,7 @@ impl FabricRecord {
     }
 
     /// Starts a new epoch, in which the Raft member at `voter` is the only voter of a store that
-    /// supersedes all earlier stores.
+    /// supersedes all earlier stores. `now` is in seconds since 1970.
     pub fn begin_epoch(&mut self, voter: IpAddr, now: u64) {
         self.generation = now.max(self.epoch() + 1) << EPOCH_SHIFT;
         self.managers = vec![voter];
@@ -157,6 +159,7 @@ pub fn get_and_decode_by_key<T: DeserializeOwned>(kv: &dyn Kv, key: &[u8]) -> Re
 
 /// Returns the readable join tokens, each with the digest of its secret.
 pub fn list_join_tokens(kv: &dyn Kv) -> Result<Vec<(HexBytes32, JoinTokenRecord)>> {
+    // The host name is `""` because tokens belong to no host.
     Registry::new(kv, "")
         .list_readable_records(&keys::join_tokens_prefix(), keys::parse_join_token_digest)
 }

@@ -1,6 +1,6 @@
-//! Pins the JSON format of every record, field by field and in order. Stores written by released
-//! builds use this format, and transactions compare stored values byte by byte with what this build
-//! writes. Changing any JSON here requires a migration.
+//! Pins the JSON format of the main records, field by field and in order. Stores written by
+//! released builds use this format, and transactions compare stored values byte by byte with what
+//! this build writes. Changing any JSON here requires a migration.
 
 use crate::bridge::BridgeRecord;
 use crate::compose::ComposeServiceRecord;

@@ -16,8 +16,8 @@ use netpipe_base::Result;
 use netpipe_spec::TenantName;
 use netpipe_store::{Op, Revision, Txn};
 
-/// The length of the short ID that Docker gives a container as one of its names. A recreated
-/// container has a different ID, so the ID is not compared.
+/// The length of the short ID that Docker gives a container as one of its names. The ID is left out
+/// of the stored names, because a recreated container has a different ID.
 const SHORT_ID_LEN: usize = 12;
 
 /// The maximum number of names stored for an address's previous owners. With more names, the owners
@@ -29,7 +29,9 @@ const MAX_OWNER_NAMES: usize = 64;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FreedIpPreviousOwners {
     version: u32,
+    /// The host on which the previous owners ran.
     pub host: String,
+    /// The names by which access lists matched the previous owners.
     names: BTreeSet<String>,
 }
 
@@ -59,8 +61,9 @@ impl FreedIpPreviousOwners {
         (self.names.len() <= MAX_OWNER_NAMES).then_some(self)
     }
 
-    /// Returns whether an attachment is on the previous owner's host and has all of that owner's
-    /// names, and thus all of its access rights. This is true of a restarted container.
+    /// Returns whether an attachment is on the previous owners' host and has all of their names,
+    /// and thus all of their access rights, as a restarted container does. False if the owners are
+    /// unknown.
     pub fn is_previous_owner(&self, record: &AttachmentRecord) -> bool {
         self.host == record.owner.host
             && !self.names.is_empty()
@@ -79,7 +82,7 @@ impl Registry<'_> {
     }
 
     /// Returns the previous owners of a freed address, and the revision at which the address was
-    /// freed.
+    /// freed. An unreadable record counts as unknown owners.
     pub fn freed_address_record(
         &self,
         tenant: &TenantName,
@@ -94,6 +97,8 @@ impl Registry<'_> {
         }))
     }
 
+    /// Builds the write of an address's freed-address record, merged with any earlier record.
+    /// `owners` is `None` if the previous owner is unknown.
     fn freed_address_put_op(
         &self,
         tenant: &TenantName,
@@ -142,7 +147,8 @@ impl Registry<'_> {
         Ok(ops)
     }
 
-    /// Records an address as freed, with an unknown previous owner.
+    /// Records the address at `key` as freed, with an unknown previous owner. Does nothing if
+    /// tracking is off, or the address is not in a tenant's network.
     pub(super) fn record_freed_without_owner(&self, key: &[u8]) -> Result<()> {
         if self.records_freed_addresses
             && let Some((network, ip)) = keys::parse_network_and_ip(key)

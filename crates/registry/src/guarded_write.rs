@@ -27,14 +27,15 @@ impl RecordGuard {
     }
 }
 
-/// Returns a comparison that holds if no key under `prefix` was written after `revision`.
+/// Returns a comparison that holds if no existing key under `prefix` was written after `revision`.
+/// The comparison does not notice deletions.
 pub fn prefix_unchanged_since_guard(prefix: Vec<u8>, revision: Revision) -> Compare {
     let end = prefix_range_end(&prefix);
     Compare::new(prefix, CompareOp::Less, CompareTarget::Mod(revision + 1)).with_range_end(end)
 }
 
-/// When a change is synced to disk. With `Later`, a power cut may undo the change until the next
-/// synced change.
+/// When a change is synced to disk. With `Later`, a power cut may undo the change if it comes
+/// before the next synced change.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum DiskSyncMode {
     Now,
@@ -42,6 +43,7 @@ pub(super) enum DiskSyncMode {
 }
 
 impl Registry<'_> {
+    /// Commits a transaction, and returns whether its comparisons held.
     pub(super) fn commit_txn(&self, txn: &Txn, sync_mode: DiskSyncMode) -> Result<bool> {
         let response = match sync_mode {
             DiskSyncMode::Now => self.kv.txn(txn),

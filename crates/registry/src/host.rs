@@ -1,6 +1,6 @@
-//! Records which machine owns each host name in a shared store, and which agents are running. Two
-//! machines with one name would mistake each other's records for their own, garbage-collect them,
-//! and reallocate their addresses.
+//! Records which machine owns each host name in a shared store, and which agents are running. An
+//! agent is netpipe's daemon on a host. Two machines with one name would mistake each other's
+//! records for their own, garbage-collect them, and reallocate their addresses.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,8 +20,8 @@ pub(super) struct HostMachineIdRecord {
     pub machine: String,
 }
 
-/// The record of a host's running agent. Its key is attached to the agent's lease, and so exists
-/// only while the agent runs.
+/// The record of a host's running agent. Its key is attached to the agent's lease, and so
+/// disappears when the lease of a stopped agent expires.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct AgentRecord {
     version: u32,
@@ -55,6 +55,7 @@ impl AgentRecord {
         }
     }
 
+    /// Returns whether the agent is known to run in a boot other than `boot`.
     pub fn is_from_other_boot(&self, boot: &str) -> bool {
         self.boot
             .as_ref()
@@ -112,8 +113,8 @@ pub fn list_host_names(kv: &dyn Kv) -> Result<BTreeSet<String>> {
 }
 
 impl Registry<'_> {
-    /// Returns the attachments that use `link` on this machine, under any host name. Several host
-    /// names may share one network namespace.
+    /// Returns the attachments that use `link` under any host name that may be on this machine.
+    /// Several host names may share one network namespace.
     pub fn link_users_on_machine(&self, link: &IfName) -> Result<Vec<AttachmentId>> {
         let index_prefix = keys::all_link_users_prefix();
         let mut range_start = index_prefix.clone();
@@ -156,7 +157,7 @@ impl Registry<'_> {
 
     /// Maps each host's prefix in the link user index to the host's name, or to `None` if the host
     /// is on another machine. Hosts without a recorded machine ID are omitted, because they may be
-    /// on this machine.
+    /// on this machine. The map is empty if this host has no recorded ID.
     fn link_user_prefixes_by_host(&self) -> Result<BTreeMap<Vec<u8>, Option<String>>> {
         let Some(own_machine_id) = self.machine_id_of_host(self.host)? else {
             return Ok(BTreeMap::new());

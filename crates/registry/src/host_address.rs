@@ -1,9 +1,9 @@
 //! The addresses that hosts have on their bridges and tunnels.
 //!
 //! The record of a bridge, port or tunnel lists its addresses. Each address also has an entry among
-//! the addresses of its segment, which changes in the same transaction as the record. Bridges with
-//! the same name on several hosts need not be connected, so an entry's key ends with the host and
-//! link that own the address.
+//! the addresses of its layer 2 segment, which changes in the same transaction as the record.
+//! Bridges with the same name on several hosts need not be connected, so an entry's key ends with
+//! the host and link that own the address.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -122,6 +122,7 @@ impl fmt::Display for HostLinkId {
     }
 }
 
+/// An address that a host has on one of its bridges or tunnels.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct HostAddress {
     pub owner: HostLinkId,
@@ -167,8 +168,8 @@ pub(super) fn ips_in_bridge_port_or_tunnel_record(pair: &KeyValue) -> Vec<HostAd
     }
 }
 
-/// Returns whether two tunnels carry the same segment, and one of them sends its frames to the
-/// other.
+/// Returns whether two tunnels have the same kind, key or VNI, and VLAN, and one of them sends its
+/// frames to the other.
 fn are_tunnel_peers(a: &TunnelRecord, b: &TunnelRecord) -> bool {
     let sends_to = |sender: &TunnelRecord, receiver: &TunnelRecord| {
         let mut destinations = sender.encap.remote.iter().chain(&sender.peers);
@@ -241,7 +242,8 @@ impl Registry<'_> {
     }
 
     /// Returns whether an address entry is stale, meaning that no record lists it. Earlier releases
-    /// remove a bridge without its entries. With `free`, a stale entry is also deleted.
+    /// remove a bridge without its entries. With `free`, a stale entry is also deleted, and the
+    /// result is `false` if the record changed meanwhile.
     pub fn find_or_free_stale_address(&self, entry: &HostAddress, free: bool) -> Result<bool> {
         let key = entry.owner.record_key();
         let record_unchanged = match self.kv.get(&key)? {

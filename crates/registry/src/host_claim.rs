@@ -24,18 +24,24 @@ pub struct HostNameClaimant<'a> {
     pub host: &'a str,
     /// The machine's ID from `sys::boot::hashed_machine_id`. `None` if the machine has no ID.
     pub machine: Option<String>,
+    /// The kernel's ID of the current boot.
     pub boot: &'a str,
     /// The prefix of all of netpipe's keys in the store (`--kv-prefix`).
     pub prefix: &'a str,
 }
 
+/// What the store knows about one host name, read at a single revision.
 pub struct StoredHostRegistration {
+    /// The record of the machine that has claimed the name.
     machine: Option<KeyValue>,
+    /// The record of the agent that runs under the name.
     agent: Option<KeyValue>,
     /// The revision of the host's last change in the store, or 0 if the store has no change from
     /// the host.
     pub position: Revision,
+    /// The store's revision at the time of the read.
     pub revision: Revision,
+    /// The store's last restore from a backup, if any.
     pub restored: Option<RestoreRecord>,
 }
 
@@ -80,8 +86,9 @@ impl StoredHostRegistration {
         self.restored.map_or(0, |restored| restored.at)
     }
 
-    /// Returns whether `claimant` already owns the name, so that
-    /// [`StoredHostRegistration::claim_host_name`] has nothing to do.
+    /// Returns whether [`StoredHostRegistration::claim_host_name`] has nothing to do: `claimant`
+    /// owns the name or has no machine ID, and no agent of another boot is registered. Fails if
+    /// another machine owns the name.
     pub fn is_claimed_by(&self, claimant: &HostNameClaimant<'_>) -> Result<bool> {
         let has_name = self.check_name_ownership(claimant)?;
         Ok(has_name && decode_other_boot_agent(self.agent.as_ref(), claimant).is_none())
@@ -116,7 +123,8 @@ impl StoredHostRegistration {
         )
     }
 
-    /// Claims the host name permanently for the claimant's machine.
+    /// Claims the host name permanently for the claimant's machine, if that has an ID. Deletes the
+    /// key of a dead agent from another boot.
     ///
     /// # Errors
     /// A conflict if another machine owns the name, or if another boot of this machine is still
@@ -203,6 +211,7 @@ fn probe_or_evict_agent(
         }
     }
 
+    // Wait until the agent answers or its key disappears. At the deadline, delete the key.
     loop {
         let current = kv.get(&pair.key)?;
         let Some((current, agent)) = decode_other_boot_agent(current.as_ref(), claimant) else {

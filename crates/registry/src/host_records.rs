@@ -78,8 +78,8 @@ pub fn get_given_keys_in_batches(kv: &dyn Kv, keys: &[Vec<u8>]) -> Result<Vec<Ke
 }
 
 /// Reads a host's records and addresses, all networks and services, and the revision of that read.
-/// No record points to the addresses that the host's engines have reserved, so these are searched
-/// for among `candidate_keys`.
+/// The addresses are read afterwards, so they may be newer. No record points to the addresses that
+/// the host's engines have reserved, so these are searched for among `candidate_keys`.
 pub fn read_records_for_local_copy(
     kv: &dyn Kv,
     host: &str,
@@ -139,6 +139,7 @@ fn is_address_held_on_host(host: &str, key: &[u8], value: &[u8]) -> bool {
     decode::<AddressRecord>(key, value).is_ok_and(|record| record.has_owner_on_host(host))
 }
 
+/// Returns whether the address has a reservation note of one of the container engines of `host`.
 pub fn is_reserved_by_host(host: &str, record: &AddressRecord) -> bool {
     record
         .note
@@ -149,6 +150,7 @@ pub fn is_reserved_by_host(host: &str, record: &AddressRecord) -> bool {
 /// The cheaply detectable differences between a local copy and what [`read_records_for_local_copy`]
 /// would return now.
 pub struct LocalCopyDelta {
+    /// The shared store's revision at the time of the read.
     pub revision: Revision,
     /// The new value of each changed key. `None` if the key is to be deleted.
     pub pairs: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
@@ -160,7 +162,8 @@ impl LocalCopyDelta {
     /// Reads the changes in the shared store since the copy's revision `since`.
     ///
     /// Revisions do not reveal deletions, and a host's addresses are mixed with all other hosts'
-    /// addresses, so the keys in `touched` are checked individually. Returns `None` if only
+    /// addresses. The caller therefore passes the keys that may have changed in these ways as
+    /// `touched`, and they are checked individually. Returns `None` if only
     /// [`read_records_for_local_copy`] can bring the copy up to date.
     pub fn read(
         shared: &dyn Kv,
@@ -195,12 +198,12 @@ impl LocalCopyDelta {
         let current: Vec<_> = responses.into_iter().flat_map(|range| range.kvs).collect();
 
         // Collect the addresses that these records own, in their old or their new version.
-        let mut before: Vec<_> = current
+        let mut copied_pairs: Vec<_> = current
             .iter()
             .filter_map(|pair| read_from_copy(&pair.key))
             .collect();
-        before.extend(touched_in_copy);
-        let owned_before = collect_address_keys(&before);
+        copied_pairs.extend(touched_in_copy);
+        let owned_before = collect_address_keys(&copied_pairs);
         let owned_now = collect_address_keys(&current);
         let owned_at_any_time = &owned_before | &owned_now;
         let address_keys = Vec::from_iter(&owned_at_any_time | &new_address_keys);
@@ -217,7 +220,10 @@ impl LocalCopyDelta {
         current.retain(|pair| !is_address_key(&pair.key) || is_own(pair));
 
         // Every key involved counts as deleted, unless it has a current value.
-        let old_keys = before.into_iter().map(|pair| pair.key).chain(address_keys);
+        let old_keys = copied_pairs
+            .into_iter()
+            .map(|pair| pair.key)
+            .chain(address_keys);
         let mut pairs: BTreeMap<_, _> = old_keys.map(|key| (key, None)).collect();
         pairs.extend(current.into_iter().map(|pair| (pair.key, Some(pair.value))));
 
@@ -293,7 +299,8 @@ fn collect_address_keys(pairs: &[KeyValue]) -> BTreeSet<Vec<u8>> {
 }
 
 /// Returns the key of the record that `key` belongs to. An attachment or host link changes together
-/// with its addresses and index entries, so those keys map to the owner's key.
+/// with its addresses and its entry in the link user index, so those keys map to the owner's key.
+/// Any other key maps to itself.
 pub fn owning_attachment_or_link_key(key: &[u8], value: &[u8]) -> Vec<u8> {
     if let Ok(address_record) = decode::<AddressRecord>(key, value)
         && let Some(link) = address_record.host_link

@@ -101,8 +101,9 @@ impl Registry<'_> {
         Ok(to_remove)
     }
 
-    /// Deletes a host's records, and then frees its addresses. The host's last-write key is deleted
-    /// too, so a host that returns sees that the store lacks its changes, and republishes them.
+    /// Deletes a host's records, and then removes the host from the owners of its addresses. Fails
+    /// if the host's agent is running. The host's last-write key is deleted too, so a host that
+    /// returns sees that the store lacks its changes, and republishes them.
     pub fn delete_host_records(&self, host: &str, to_remove: &HostRecordsToRemove) -> Result<()> {
         let records = keys::host_record_prefixes(host).map(Op::delete_prefix);
         let single_keys = [

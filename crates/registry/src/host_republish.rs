@@ -1,5 +1,5 @@
 //! Republishes one host's records to a store that has lost changes, such as a store restored from a
-//! backup.
+//! backup. To republish is to write the host's own copy of its records back into the store.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,6 +14,7 @@ use netpipe_store::{Compare, KeyValue, Kv, Op, Revision, Txn};
 #[derive(Clone, Copy)]
 pub struct LocalRecordSnapshot<'a> {
     pub host: &'a str,
+    /// The records that the host has locally, by key.
     pub pairs: &'a KeyValueMap,
     /// Whether the host has seen all of its own records in the store. If so, a stored record that
     /// is missing from `pairs` has been deleted by the host.
@@ -41,6 +42,7 @@ pub fn republish_host_records(kv: &dyn Kv, snapshot: &LocalRecordSnapshot<'_>) -
 
         let mut all_committed = true;
         let changes = snapshot.plan_store_changes(&stored)?;
+        // Write in batches. Each write is guarded by its key's revision; if one fails, plan again.
         let batches =
             netpipe_store::split_into_txn_batches(&changes, MAX_TXN_OPS / 2, |(_, op)| {
                 op.put_value_len()
@@ -164,6 +166,8 @@ impl LocalRecordSnapshot<'_> {
         Ok(address_changes)
     }
 
+    /// Plans the write that merges this host's knowledge into the address record at `key`. Returns
+    /// `None` if nothing changes.
     fn plan_address_change(
         &self,
         key: &[u8],
@@ -171,13 +175,14 @@ impl LocalRecordSnapshot<'_> {
     ) -> Result<Option<Op>> {
         let stored = decode_address_owners(key, stored_pair.map(|pair| &pair.value));
         // Leave an unreadable record unchanged, so that the address stays in use.
-        let (Ok(local), Ok(stored)) = (decode_address_owners(key, self.pairs.get(key)), stored)
+        let (Ok(local_owners), Ok(stored)) =
+            (decode_address_owners(key, self.pairs.get(key)), stored)
         else {
             return Ok(None);
         };
 
         let predates_data_loss = stored_pair.is_some_and(|pair| pair.mod_revision <= self.position);
-        let merged = self.merged_address_owners(local, stored.clone(), predates_data_loss);
+        let merged = self.merged_address_owners(local_owners, stored.clone(), predates_data_loss);
         if merged == stored {
             return Ok(None);
         }
@@ -200,8 +205,8 @@ impl LocalRecordSnapshot<'_> {
 
         local.retain(is_own);
         if let Some(backup) = self.restored {
-            // Drop another host's owner if it comes from an outdated backup, because the container
-            // has moved here since. A running container also takes precedence over a stopped
+            // Drop another host's owner if it comes from an outdated backup, because this host has
+            // taken the address since. A running container also takes precedence over a stopped
             // container.
             let runs_here = !local.iter().all(AddressRecord::is_for_stopped_container);
             let is_from_outdated_backup = predates_data_loss && backup.is_outdated;
@@ -218,8 +223,8 @@ impl LocalRecordSnapshot<'_> {
             }
         }
 
-        // Drop a stored reservation that this host has borrowed, or that had ended by the time this
-        // host took the address.
+        // Drop a stored reservation that belongs to no host if this host has borrowed it, or if it
+        // predates the data loss and so had ended before this host took the address.
         let reservation_ended = predates_data_loss || local.iter().any(|owner| owner.reserved);
         stored.retain(|owner| owner.owner_host().is_some() || !reservation_ended);
 

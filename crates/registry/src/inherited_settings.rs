@@ -56,6 +56,7 @@ impl InheritedNetworkSettings {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct InheritedAndOwnSettings {
+    /// The network's settings when the attachment last inherited them.
     pub settings: InheritedNetworkSettings,
     /// The static addresses that were requested in addition to `auto`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -63,12 +64,14 @@ pub struct InheritedAndOwnSettings {
     /// Whether `--subnet` selected the subnets from which `auto` allocates.
     #[serde(skip_serializing_if = "Not::not")]
     pub own_subnets: bool,
+    /// The gateways that the request itself specified.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub own_gateways: Vec<IpAddr>,
     /// Whether the container's engine sets all routes, so that the network's default route does not
     /// apply.
     #[serde(skip_serializing_if = "Not::not")]
     pub own_routes: bool,
+    /// Whether the request itself asked for port security.
     #[serde(skip_serializing_if = "Not::not")]
     pub own_port_security: bool,
 }

@@ -1,4 +1,6 @@
-//! Generic reads and writes for records that are stored under a single key, with no index entries.
+//! Generic reads and writes for records that determine their own key, such as those of bridges and
+//! tunnels. Such a record may list addresses of the host, each of which has a separate address
+//! entry in the store.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -76,6 +78,7 @@ impl Registry<'_> {
             .collect())
     }
 
+    /// Writes a new record with its address entries. Fails if the key already exists.
     pub fn insert_record<T: KeyedRecord>(&self, record: &T) -> Result<()> {
         let key = record.key();
         let value = encode(record)?;
@@ -113,6 +116,8 @@ impl Registry<'_> {
         Ok(())
     }
 
+    /// Replaces `before` with `after`, and updates the address entries. Fails if the stored record
+    /// no longer matches `before`.
     pub fn update_record<T: KeyedRecord>(&self, before: &T, after: &T) -> Result<()> {
         self.compare_and_swap_record(before, after, DiskSyncMode::Now)
     }
@@ -147,8 +152,8 @@ impl Registry<'_> {
         }
     }
 
-    /// Restores the record `before`, or deletes `record` if there was no earlier record. The caller
-    /// must hold the record's lock.
+    /// Restores the record `before`, or deletes `record` if there was no earlier record. The write
+    /// is unconditional, so the caller must hold the record's lock.
     pub fn roll_back_record<T: KeyedRecord>(&self, record: &T, before: Option<&T>) -> Result<()> {
         let Some(before) = before else {
             return self.delete_record(record);
@@ -168,6 +173,8 @@ impl Registry<'_> {
         self.commit_with_address_ops(&[], txn, entries, DiskSyncMode::Now)
     }
 
+    /// Deletes the record and its address entries, without checking that the stored record is
+    /// unchanged.
     pub fn delete_record<T: KeyedRecord>(&self, record: &T) -> Result<()> {
         let txn = Txn::when([]).then([Op::delete(record.key())]);
         self.commit_with_address_ops(

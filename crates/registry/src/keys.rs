@@ -1,4 +1,10 @@
-//! The layout of the store's keys. No other module builds or parses keys.
+//! The layout of the store's keys for records. Other modules use these functions to build and parse
+//! keys.
+//!
+//! All keys start with `/netpipe/v1/<KIND>`. The kind `marks` holds each host's bookkeeping and its
+//! messages to other hosts. The kinds `users` and `peers` are indexes of the attachments, by the
+//! host link that they use and by their veth peer. An address space holds the addresses under one
+//! network name.
 
 use std::net::IpAddr;
 
@@ -136,8 +142,8 @@ pub fn per_host_kind_prefixes() -> [Vec<u8>; 7] {
     kinds.map(|kind| build_key([kind, ""]))
 }
 
-/// Returns the prefixes of all keys of one host, except its addresses and the keys that exist only
-/// in a shared store.
+/// Returns the prefixes of one host's records and index entries. The host's addresses, and keys
+/// such as its marks that exist only in a shared store, are not covered.
 pub fn host_record_prefixes(host: &str) -> [Vec<u8>; 9] {
     let kinds = [
         "attachments",
@@ -228,7 +234,8 @@ pub fn fabric_prefix() -> Vec<u8> {
     build_key(["fabric", ""])
 }
 
-/// Extracts the kind and the host from a [`node_enrolment_key`] or a [`vtep_key`].
+/// Extracts the kind and the host from a [`node_enrolment_key`] or a [`vtep_key`]. Other two-part
+/// keys under `fabric` match too, so the caller must check the kind.
 pub fn parse_node_or_vtep(key: &[u8]) -> Option<(String, String)> {
     split_key::<2>(key, "fabric").map(Into::into)
 }
@@ -375,7 +382,7 @@ pub fn host_own_interface_ip_key(
 }
 
 /// Returns the key range that covers an [`address_key`] and each [`host_own_interface_ip_key`]
-/// below it. The range ends at `0`, the byte after `/`.
+/// below it. The range ends at the key followed by `0`, which is the byte after `/`.
 pub fn owners_of_one_ip_range(network: &NetworkName, ip: IpAddr) -> (Vec<u8>, Vec<u8>) {
     let first = address_key(network, ip);
     let end = [first.as_slice(), b"0"].concat();

@@ -50,6 +50,7 @@ impl std::fmt::Display for LeaseKind {
 /// The lease time that means "never expires" (RFC 2131 section 3.3, RFC 8415 section 7.7).
 pub const INFINITE_LEASE_SECS: u32 = u32::MAX;
 
+/// One leased address, with the settings that the server or router sent with it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AddressLease {
     pub kind: LeaseKind,
@@ -62,6 +63,7 @@ pub struct AddressLease {
     /// The ID of the identity association (IAID) at a DHCPv6 server.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub iaid: Option<u32>,
+    /// The DUID of the DHCPv6 server.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub server_id: Option<String>,
     /// When the lease was obtained or last renewed, in seconds since 1970.
@@ -87,6 +89,7 @@ pub struct AddressLease {
     pub mtu: Option<u32>,
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub dns: Vec<IpAddr>,
+    /// The DNS search domains.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub search: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none", default)]
@@ -94,8 +97,8 @@ pub struct AddressLease {
 }
 
 impl AddressLease {
-    /// Returns how many of `length` seconds, counted from `obtained`, remain at the time `now`. If
-    /// the clock has gone backwards, the result is still at most `length`.
+    /// Returns how many of `length` seconds, counted from `obtained`, remain at the time `now`
+    /// (seconds since 1970). If the clock has gone backwards, the result is still at most `length`.
     pub fn remaining_secs_of(&self, length: u32, now: u64) -> u32 {
         if length == INFINITE_LEASE_SECS {
             return INFINITE_LEASE_SECS;
@@ -114,6 +117,7 @@ impl AddressLease {
     }
 }
 
+/// The leases that an attachment requests, its DHCP options, and the leases that it has.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DhcpConfigAndLeases {
     /// The kinds of lease that the attachment requests.
@@ -122,6 +126,7 @@ pub struct DhcpConfigAndLeases {
     /// The kinds of lease that are still being added. Crash recovery removes them.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub adding: Vec<LeaseKind>,
+    /// The DHCP options that the user gave.
     #[serde(
         rename = "told",
         skip_serializing_if = "DhcpOptions::is_default",
@@ -152,8 +157,8 @@ impl DhcpConfigAndLeases {
         *self == Self::default()
     }
 
-    /// Returns whether `dhcp release` has released the DHCP leases. A lease that has merely expired
-    /// stays in the record.
+    /// Returns whether the record has no DHCP lease and `keep_renewed` is off, as after
+    /// `dhcp release`. A lease that has merely expired stays in the record.
     pub fn is_released(&self) -> bool {
         !self.keep_renewed
             && self
@@ -211,7 +216,7 @@ impl AttachmentRecord {
         leased_mtu.map_or(self.mtu, |mtu| mtu.min(self.mtu))
     }
 
-    /// Returns the attachment's static addresses, followed by its leased addresses.
+    /// Returns the attachment's static and `auto` addresses, followed by its leased addresses.
     pub fn static_and_leased_addresses(&self) -> Vec<IpNetwork> {
         let leased = self.leasing.addresses();
         self.addresses.iter().chain(leased).copied().collect()

@@ -1,6 +1,12 @@
-//! The records in the store, with their keys and queries. Records change only by compare-and-swap,
-//! and no other crate knows their JSON. This crate must not know how records become links, routes
-//! or rules.
+//! The records in the store, with their keys and queries. The store is a key-value database, either
+//! local to the host or shared through etcd's API. Records that several processes may change are
+//! written by compare-and-swap. This crate defines their JSON, and must not know how records become
+//! links, routes or rules.
+//!
+//! An attachment is one interface that netpipe has added to a container or namespace. Its record is
+//! written as pending, together with its addresses, before the kernel is changed, and is activated
+//! afterwards. An address space holds the address records under one network name. One layer 2
+//! segment can have several, and an address must be unique across them.
 //!
 //! Start reading at `Registry::reserve_attachment`, and see `keys` for the layout of the store.
 
@@ -84,7 +90,9 @@ pub const MAX_CAS_ATTEMPTS: u32 = 64;
 pub struct Registry<'a> {
     kv: &'a dyn Kv,
     host: &'a str,
+    /// A cache for resolving the alternative names of the host's links.
     altname_cache: Option<&'a segment::LinkAltnameCache>,
+    /// A local copy of this host's records. Set only for a shared store without an in-memory cache.
     local_copy: Option<&'a dyn host_records::LocalCopyReader>,
     /// Whether freeing a tenant's address writes a [`freed_address::FreedIpPreviousOwners`] record.
     records_freed_addresses: bool,
@@ -95,6 +103,7 @@ pub struct Registry<'a> {
 pub struct AddressConflict {
     pub network: NetworkName,
     pub ip: IpAddr,
+    /// The stored record that names the address's current owner.
     pub existing: AddressRecord,
     /// The name of this host.
     pub host: String,
@@ -187,9 +196,9 @@ fn describe_ownership_and_remedy(
     }
 }
 
-/// Returns whether writing these records must wait for a disk sync. No sync is needed if the
-/// container engine has yet to move all of the links: a power cut removes such a link, and its
-/// record is written again after the move.
+/// Returns whether writing these records must wait for a disk sync. No sync is needed if every link
+/// is still waiting for its engine to move it into the container: a power cut removes such a link,
+/// and its record is written again after the move.
 fn disk_sync_mode_for_attachments(records: &[&AttachmentRecord]) -> DiskSyncMode {
     if records.iter().all(|record| record.awaits_engine_move()) {
         DiskSyncMode::Later
@@ -210,6 +219,8 @@ fn build_link_user_put_op(record: &AttachmentRecord) -> Op {
     )
 }
 
+/// Builds the writes that replace `before` with `after` and update the indexes, and the guard that
+/// checks that `before` is still stored. Address records are not changed.
 fn build_attachment_update_txn(
     before: &AttachmentRecord,
     after: &AttachmentRecord,
@@ -241,7 +252,7 @@ struct ReservationTxn {
 }
 
 /// Returns how many transaction operations reserving `record` takes, out of the 128 that etcd
-/// allows.
+/// allows. Writes to the segment's other address spaces are not counted.
 pub fn reservation_op_count(record: &AttachmentRecord) -> usize {
     // The record itself, and its entry in the index of the link's users.
     const FIXED_OPS: usize = 2;
@@ -341,9 +352,9 @@ impl<'a> Registry<'a> {
             .collect())
     }
 
-    /// Reads the key-value pairs of several ranges. Only a shared store without a cache reads them
-    /// in one transaction, which saves round trips. A transaction would bypass a cache, and fails
-    /// on a read-only embedded store.
+    /// Reads the key-value pairs of several ranges. For a shared store without a cache, which is
+    /// when `local_copy` is set, the reads are batched into transactions to save round trips.
+    /// Otherwise a transaction would bypass the cache, or fail on a read-only embedded store.
     fn read_ranges(
         &self,
         requests: impl IntoIterator<Item = RangeRequest>,
@@ -411,6 +422,7 @@ impl<'a> Registry<'a> {
         self.get_decoded(&keys::attachment_key(owner))
     }
 
+    /// Returns whether any attachment on this host has `link` as its parent link.
     pub fn link_is_used(&self, link: &IfName) -> Result<bool> {
         let request =
             RangeRequest::for_prefix(keys::link_users_prefix(self.host, link)).with_limit(1);
@@ -448,10 +460,12 @@ impl<'a> Registry<'a> {
     }
 
     /// Writes a pending record and reserves the addresses in `new_ips`, atomically. `previous` is
-    /// the stored record as the caller last read it, or `None` for a new attachment.
+    /// the stored record as the caller last read it, or `None` for a new attachment. An address
+    /// that is taken gives the outcome `AddressInUse`.
     ///
     /// # Errors
-    /// The stored record no longer matches `previous`.
+    /// The stored record no longer matches `previous`, or `new_ips` do not fit into one
+    /// transaction.
     pub fn reserve_attachment(
         &self,
         record: &AttachmentRecord,
@@ -469,6 +483,7 @@ impl<'a> Registry<'a> {
             return Err(Error::usage(message).with_hint(hint));
         }
 
+        // Make sure that the addresses are also free in the segment's other address spaces.
         let spare_compares = remaining_txn_compares(&reservation);
         let uniqueness = self
             .build_uniqueness_guards(&[(record, new_ips)], spare_compares)?
@@ -498,7 +513,8 @@ impl<'a> Registry<'a> {
             return Err(concurrent_change_error());
         };
 
-        // Check the other address spaces first: an address reserved here may be in use there.
+        // Check the other address spaces first. In the network's own space, the loop below would
+        // blame a reservation that the attachment may borrow.
         if let Some(conflict) = self.find_sibling_space_conflict(&[(record, new_ips)])? {
             return Ok(ReservationOutcome::AddressInUse(Box::new(conflict)));
         }
@@ -511,9 +527,9 @@ impl<'a> Registry<'a> {
         Err(concurrent_change_error())
     }
 
-    /// Reserves several new attachments in one transaction, all or none. Returns whether the
-    /// reservation succeeded. The caller must limit the number of records: see
-    /// [`reservation_op_count`].
+    /// Reserves several new attachments in one transaction, all or none. Returns `false` if a
+    /// record already exists, an address is taken or requested twice, or the writes do not fit. The
+    /// caller must limit the number of records: see [`reservation_op_count`].
     pub fn reserve_attachments(&self, records: &[&AttachmentRecord]) -> Result<bool> {
         let ips_by_record: Vec<Vec<IpAddr>> = records
             .iter()
@@ -548,6 +564,8 @@ impl<'a> Registry<'a> {
         )
     }
 
+    /// Marks several pending records as active in one transaction, without a disk sync. Unlike
+    /// [`Registry::activate_attachment`], this does not free anything that the records replace.
     pub fn activate_attachments(
         &self,
         records: &[&AttachmentRecord],
@@ -569,6 +587,8 @@ impl<'a> Registry<'a> {
         Ok(active_records)
     }
 
+    /// Replaces the stored record `before` with `after`, and fails if the stored record has
+    /// changed. No address is reserved or freed.
     pub fn update_attachment(
         &self,
         before: &AttachmentRecord,

@@ -3,6 +3,8 @@
 
 use serde::{Deserialize, Serialize};
 
+/// The stored state of a record: `Pending` is written before the kernel is changed, and `Active`
+/// afterwards.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum RecordState {
@@ -10,6 +12,7 @@ pub enum RecordState {
     Active,
 }
 
+/// The phase of an object, derived from its record's state and progress fields.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LifecyclePhase {
     /// The object is reserved, and may exist in the kernel fully, partly or not at all. Crash
@@ -47,12 +50,15 @@ impl LifecyclePhase {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecordLifecycle {
     pub state: RecordState,
+    /// Whether the object is being removed.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub leaving: bool,
+    /// Whether a repair is recreating the object.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub restoring: bool,
+    /// The kernel's ID of the boot in which the object was last created.
     pub boot_id: String,
-    /// The cookie of the host's network namespace. Zero if unknown.
+    /// The cookie (the kernel's ID) of the host's network namespace. Zero if unknown.
     #[serde(default)]
     pub host_cookie: u64,
 }
@@ -89,7 +95,8 @@ impl RecordLifecycle {
     }
 
     /// For a record that is being restored, returns its state before the restore began: active, but
-    /// from an earlier boot. Returns `None` in other phases.
+    /// with an empty boot ID, so that it counts as from an earlier boot. Returns `None` in other
+    /// phases.
     pub fn state_before_restore(&self) -> Option<Self> {
         (self.phase() == LifecyclePhase::Restoring).then(|| Self {
             boot_id: String::new(),

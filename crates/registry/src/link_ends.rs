@@ -16,6 +16,7 @@ use netpipe_spec::{IfName, LinkKind, Mac, OWNER_MARK_PREFIX, Sysctl, Target, Tra
 use netpipe_sys::link::Link;
 use netpipe_sys::raw_ip_config::{RawAddress, RawRoute};
 
+/// The other end of a veth pair between two targets.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VethPeerRecord {
     pub target: Target,
@@ -33,11 +34,13 @@ pub struct VethPeerRecord {
     /// The path at which the peer's engine stores its containers' metadata.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub described_in: Option<PathBuf>,
+    /// The cookie (the kernel's ID) of the peer's network namespace.
     pub netns_cookie: u64,
     #[serde(default)]
     pub addresses: Vec<IpNetwork>,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub shape: Option<TrafficShape>,
+    /// The sysctls that the attachment changed in the peer's namespace, with their previous values.
     #[serde(
         skip_serializing_if = "Vec::is_empty",
         default,
@@ -84,6 +87,7 @@ pub struct OriginalNicState {
         with = "stored_format"
     )]
     pub tied_routes: Vec<RawRoute>,
+    /// The NIC's per-interface sysctls.
     #[serde(
         skip_serializing_if = "Vec::is_empty",
         default,
@@ -159,7 +163,7 @@ impl AttachmentRecord {
     }
 
     /// Returns whether the attachment leaves a link on the host to clean up, even after its target
-    /// has disappeared.
+    /// has disappeared: a host veth end, or a moved NIC that returns to the host.
     pub fn has_host_side_link(&self) -> bool {
         self.kind == LinkKind::Phys || self.host_end().is_ok()
     }

@@ -1,5 +1,6 @@
 //! A cache of the alternative names and default VLANs of this host's links, used to recognise
-//! different spellings of the same segment.
+//! different spellings of the same segment. A segment is a link and a VLAN, on which an address
+//! must be unique. An address space holds the address records under one network name.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -69,7 +70,8 @@ impl LinkAltnameCache {
         self.links.borrow().primary_by_altname.contains_key(name)
     }
 
-    /// Returns all names of a link, with the primary name first.
+    /// Returns `name`, followed by its alternative names if it is the primary name of a link that
+    /// has been looked up.
     pub fn name_and_altnames(&self, name: &IfName) -> Vec<IfName> {
         let links = self.links.borrow();
         let entry = links.by_primary_name.get(name);
@@ -77,8 +79,8 @@ impl LinkAltnameCache {
         std::iter::once(name).chain(altnames).cloned().collect()
     }
 
-    /// Returns the VLAN of a bridge's untagged ports. An unknown link is assumed to become a new
-    /// bridge, with VLAN 1.
+    /// Returns the VLAN of a bridge's untagged ports. A link that has not been looked up is assumed
+    /// to become a new bridge, with VLAN 1.
     fn default_pvid(&self, name: &IfName) -> Option<VlanId> {
         let links = self.links.borrow();
         let entry = links.by_primary_name.get(name);

@@ -1,4 +1,6 @@
-//! Reads and writes the records of networks, and of the addresses reserved in them.
+//! Reads and writes the records of networks, and of the addresses reserved in them. A reservation
+//! keeps an address from being allocated, and its note says for whom. An attachment may borrow a
+//! reservation, which is "unused" otherwise.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -66,7 +68,7 @@ pub(super) fn build_network_delete_txn(names: &[&NetworkName]) -> Txn {
 
 impl Registry<'_> {
     /// Returns the addresses in use in one network, or in all networks if `None`, each with its
-    /// record.
+    /// record. Fails if any record is unreadable.
     pub fn used_addresses(
         &self,
         network: Option<&NetworkName>,
@@ -91,12 +93,15 @@ impl Registry<'_> {
             .collect())
     }
 
+    /// Returns whether `ip` has a record under `network`. The segment's other address spaces are
+    /// not checked.
     pub fn is_address_used(&self, network: &NetworkName, ip: IpAddr) -> Result<bool> {
         Ok(self.kv.get(&keys::address_key(network, ip))?.is_some())
     }
 
     /// Reserves an address with an optional note. Returns `false` if the address is already in use
-    /// on the network's segment.
+    /// on the network's segment. A user's own reservation may name an address that a host has on
+    /// its link.
     pub fn add_reservation(
         &self,
         network: &NetworkName,
@@ -141,7 +146,8 @@ impl Registry<'_> {
         Ok(changed.is_some())
     }
 
-    /// Applies `change` to the note of a reserved address, whether or not the address is in use.
+    /// Applies `change` to the note of a reserved address, whether or not the address is in use. If
+    /// `change` returns `None`, the note stays as it is.
     pub fn edit_reservation_note(
         &self,
         network: &NetworkName,
@@ -236,6 +242,7 @@ impl Registry<'_> {
         }
     }
 
+    /// Returns the settings of all networks. Fails if any record is unreadable.
     pub fn networks(&self) -> Result<Vec<(NetworkName, NetworkSpec)>> {
         Ok(self
             .network_records()?

@@ -11,12 +11,15 @@ use netpipe_sys::link::Link;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MacvlanOrIpvlanRecord {
     pub mode: NicSubinterfaceMode,
+    /// In mode `source`, the MACs whose frames the macvlan accepts.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub sources: Vec<Mac>,
+    /// The outer (802.1ad) VLAN on the NIC.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub svlan: Option<VlanId>,
     /// The host link that the subinterface is created on: the NIC, or the NIC's VLAN link.
     pub parent: IfName,
+    /// Whether the attachment needs a [`HostShim`] on `parent`.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub host_shim: bool,
 }
@@ -66,7 +69,9 @@ pub struct HostShim {
     pub name: IfName,
     pub parent: IfName,
     pub mode: NicSubinterfaceMode,
+    /// The shim's MAC. `None` if the mode uses the NIC's MAC.
     pub mac: Option<Mac>,
+    /// The owner mark: the alias by which netpipe recognises the shim as its own.
     pub mark: String,
 }
 

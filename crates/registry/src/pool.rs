@@ -1,4 +1,5 @@
-//! Chooses free addresses in a network, for `auto`.
+//! Chooses free addresses in a network, for `auto`. An address space holds the address records
+//! under one network name. An address must be free in all address spaces of its layer 2 segment.
 
 use std::collections::HashSet;
 use std::hash::{BuildHasher as _, RandomState};
@@ -12,8 +13,8 @@ use netpipe_base::{Error, Result};
 use netpipe_spec::{AddressRange, NetworkName, NetworkSpec, check_assignable_address};
 use netpipe_store::{KeyValue, RangeRequest};
 
-/// The maximum number of addresses considered in one IPv6 range, which is as many as an IPv4 /16
-/// has.
+/// How far above the start of an IPv6 range addresses are considered, which is as far as in an IPv4
+/// /16.
 const MAX_IPV6_CANDIDATES: u128 = 1 << 16;
 
 /// The limit, as a power of two, on how many free addresses the random choice is made from. That
@@ -44,7 +45,7 @@ pub struct AddressPool<'a> {
     /// The attachment whose current addresses may be chosen again, if any.
     pub reusing_owner: Option<&'a AttachmentId>,
     /// Whether to choose the highest free address: for a service, or because the store may have
-    /// lost records of the lowest addresses.
+    /// lost records of the lowest addresses. In IPv6, the top is limited by `MAX_IPV6_CANDIDATES`.
     pub from_top: bool,
 }
 
@@ -192,6 +193,8 @@ impl<'a> AddressPool<'a> {
         Ok(())
     }
 
+    /// Builds the read of the address records under `prefix`. Values are needed only to recognise
+    /// the addresses of `reusing_owner`.
     fn build_range_request(&self, prefix: &[u8]) -> RangeRequest {
         RangeRequest {
             keys_only: self.reusing_owner.is_none(),
@@ -218,9 +221,9 @@ impl<'a> AddressPool<'a> {
     }
 
     /// Finds a free address by looking up single candidates. With N addresses in use, it first
-    /// tries the owner's current addresses, and the candidate after the first N, which is the
-    /// lowest free address unless there are gaps. Then it tries random candidates among the first
-    /// 2N, of which at least half are free.
+    /// tries the owner's current addresses and, unless a race was lost, the candidate after the
+    /// first N, which is the lowest free address unless there are gaps. Then it tries random
+    /// candidates among the first 2N. Returns `None` if all lookups hit used addresses.
     fn find_free_by_sampling(
         &self,
         registry: &Registry<'_>,
@@ -269,7 +272,8 @@ impl<'a> AddressPool<'a> {
         Ok(None)
     }
 
-    /// Returns the assignable addresses of a subnet that are not known to be in use, lowest first.
+    /// Returns the assignable addresses of a subnet that are neither excluded nor known to be in
+    /// use, in the order of `allocatable_addresses`.
     fn free_candidates(
         &self,
         subnet: IpNetwork,
@@ -293,8 +297,8 @@ fn pick_at_random(addresses: &[IpNetwork]) -> Option<IpNetwork> {
     Some(addresses[index])
 }
 
-/// Returns the addresses of a subnet that `auto` may allocate, lowest first: the subnet's ranges,
-/// or the whole subnet if it has no range.
+/// Returns the addresses of a subnet that `auto` may allocate: each of the subnet's ranges in turn,
+/// in ascending order, or the whole subnet if it has no range.
 fn allocatable_addresses(
     subnet: IpNetwork,
     ranges: &[AddressRange],

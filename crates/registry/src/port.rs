@@ -1,5 +1,6 @@
 //! The records of host NICs that are bridge ports, with the configuration that moved to the bridge,
-//! and of direct routes.
+//! and of direct routes. A direct route leads to the containers' subnet on another host, without a
+//! tunnel.
 
 use std::net::IpAddr;
 
@@ -24,9 +25,12 @@ pub struct NicPortRecord {
     pub lifecycle: RecordLifecycle,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub nic_mac: Option<Mac>,
+    /// Whether to leave the NIC up when it leaves the bridge, normally because it was up before.
     pub nic_up: bool,
+    /// Whether the NIC was already a port of the bridge when netpipe recorded it.
     #[serde(default)]
     pub was_port: bool,
+    /// The configuration that moved to the bridge. `None` if the NIC's addresses were not moved.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub moved: Option<MovedNicConfig>,
     /// The topology that added the port, and that may prune the port later.
@@ -38,12 +42,14 @@ pub struct NicPortRecord {
 /// both links.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MovedNicConfig {
+    /// The bridge's MAC before the move. `bridge_mtu`, `bridge_up` and `nic_mtu` are from then too.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub bridge_mac: Option<Mac>,
     pub bridge_mtu: u32,
     pub bridge_up: bool,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub nic_mtu: Option<u32>,
+    /// The sysctls that the move sets on the bridge.
     #[serde(default)]
     pub settings: Vec<Sysctl>,
     /// The bridge's previous values of the sysctls in `settings`.
@@ -107,6 +113,7 @@ pub struct DirectRouteRecord {
     /// restored.
     #[serde(default, deserialize_with = "stored_format::deserialize_raw_sysctls")]
     pub saved: Vec<Sysctl>,
+    /// Whether netpipe may add firewall rules that accept the route's traffic.
     #[serde(default)]
     pub firewall: bool,
     #[serde(default, with = "stored_format")]

@@ -199,8 +199,8 @@ impl Registry<'_> {
         self.find_attachments(&[AttachmentFilter::PublishedPorts])
     }
 
-    /// Returns the attachments of all hosts that publish ports, and the unreadable records that may
-    /// publish ports. This reads every attachment record.
+    /// Returns the attachments of all hosts that publish ports and are not being detached, and the
+    /// unreadable records that may publish ports. This reads every attachment record.
     pub fn port_publishers_on_all_hosts(&self) -> Result<AttachmentList> {
         let filter = AttachmentFilter::PublishedPorts;
         let mut pairs = self.kv.get_prefix(&keys::all_attachments_prefix())?;
@@ -390,8 +390,8 @@ mod tests {
     use crate::record::encode;
     use netpipe_store::{Kv, LocalKv};
 
-    /// Returns three records: a plain record, a record whose JSON has every search text only
-    /// because it replaces the full record, and the full record, which matches every filter.
+    /// Returns three records: a plain record, a record whose JSON has the search texts only because
+    /// it replaces the full record, and the full record, which matches every tested filter.
     fn sample_records() -> [AttachmentRecord; 3] {
         let text = r#"{"version":1,"host":"h","target":"web","ifname":"eth1","state":"active",
             "boot_id":"b","netns_cookie":4711,"kind":"bridge","link":"br7","host_ifname":"np1",

@@ -1,5 +1,5 @@
 //! The encoding of netpipe's records as versioned JSON, the records of addresses and networks, and
-//! owner marks.
+//! owner marks. An owner mark is the alias by which netpipe recognises a link as its own.
 
 use std::net::IpAddr;
 
@@ -111,6 +111,7 @@ impl std::fmt::Display for AttachmentId {
     }
 }
 
+/// The record of one address in use: who owns it, or for whom it is reserved.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AddressRecord {
     pub version: u32,
@@ -122,6 +123,8 @@ pub struct AddressRecord {
     /// again when released.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub reserved: bool,
+    /// For a reservation, whom it is for: a user's free text, or netpipe's own text that starts
+    /// with `netpipe:`.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub note: Option<String>,
     /// The network that the address really belongs to, if this entry only blocks the address in its
@@ -228,6 +231,7 @@ pub struct NetworkRecord {
     /// [`SharedObjectOwnership::inherited`].
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub compose: bool,
+    /// The topology that declares the network, if any.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub topology: Option<TopologyName>,
     #[serde(skip_serializing_if = "SharedObjectOwnership::is_empty", default)]
@@ -280,9 +284,10 @@ impl NetworkRecord {
         self.users.iter().any(|user| user == Self::CNI_USER)
     }
 
-    /// Returns whether Docker and Podman get a network with the same name. A network that was added
-    /// for one engine is not mirrored, because a mirror in another engine would prevent its
-    /// deletion when the first engine's last container leaves.
+    /// Returns whether Docker and Podman get a network with the same name, which applies to managed
+    /// networks (with a tenant or NAT). A network that was added for one engine is not mirrored,
+    /// because a mirror in another engine would prevent its deletion when the first engine's last
+    /// container leaves.
     pub fn is_mirrored_to_engines(&self) -> bool {
         self.spec.is_managed() && self.users.is_empty()
     }

@@ -18,7 +18,9 @@ pub enum RecordCacheEvent<'a> {
     Changed(&'a [u8], &'a RecordChange<'a>),
     /// The cache was reloaded, so any record may have changed.
     Listed,
+    /// The connection to the store was lost, so the cache may become outdated.
     Lost,
+    /// The connection to the store is back.
     Resumed,
 }
 
@@ -34,8 +36,9 @@ pub enum RecordChange<'a> {
     Drain(String, RecordBeforeAndAfter<'a, ()>),
     /// The record of the ports that are published on every host.
     FabricPorts,
+    /// The record of the named host's running agent.
     Agent(String, RecordBeforeAndAfter<'a, AgentRecord>),
-    /// A record of the fabric, such as a host or a token.
+    /// A record of the fabric, such as its settings or a host's enrolment.
     Fabric,
     Other(RecordBeforeAndAfter<'a, ()>),
 }

@@ -1,4 +1,5 @@
-//! Deletes attachment records and frees their addresses.
+//! Deletes attachment records and frees their addresses. An address may be recorded in several
+//! address spaces: in its network, and in the per-host space of its link (see `segment`).
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -12,7 +13,7 @@ use netpipe_base::Result;
 use netpipe_store::{Compare, Op, Txn};
 
 /// The maximum number of addresses freed in one transaction. etcd allows 128 operations: each
-/// address takes two, and the record and its index entries take a few more.
+/// address takes up to two, and the record and its index entries take a few more.
 const MAX_ADDRESSES_PER_TXN: usize = 62;
 
 /// Returns the keys of an attachment's addresses, including the addresses of any record that it
@@ -80,8 +81,8 @@ impl Registry<'_> {
     }
 
     /// Deletes an attachment's record and frees the addresses that it still owns. Both happen in
-    /// one transaction, because a record without its addresses would claim addresses that others
-    /// may have taken. Succeeds if the record has already been deleted.
+    /// one transaction if they fit, because a record without its addresses would claim addresses
+    /// that others may have taken. Succeeds if the record has already been deleted.
     pub fn delete_attachment(&self, record: &AttachmentRecord) -> Result<()> {
         let keys = attachment_address_keys(record);
         for _ in 0..MAX_CAS_ATTEMPTS {
@@ -227,8 +228,8 @@ impl Registry<'_> {
         Ok(())
     }
 
-    /// Frees an address whose owner no longer has an attachment record, so that a new owner can
-    /// take the address.
+    /// Frees the address of `conflict`, so that a new owner can take it. The caller must have
+    /// checked that the owner no longer has an attachment record.
     pub fn free_abandoned_address(&self, conflict: &crate::AddressConflict) -> Result<()> {
         let key = keys::address_key(&conflict.network, conflict.ip);
         let Some(owner) = &conflict.existing.owner else {

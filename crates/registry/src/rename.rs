@@ -1,5 +1,5 @@
-//! Renames an attachment's interface in the store. All of an attachment's keys include the
-//! interface name, so all of them move.
+//! Gives an attachment another target name or interface name in the store. An attachment's keys
+//! include both names, so the keys move.
 
 use crate::guarded_write::{DiskSyncMode, RecordGuard};
 use crate::record::{AttachmentRecord, encode};
@@ -9,8 +9,9 @@ use netpipe_base::Result;
 use netpipe_store::{Compare, Op, Txn};
 
 impl Registry<'_> {
-    /// Replaces the record `before` with `after`, which has another interface name, and transfers
-    /// the addresses to the new ID.
+    /// Replaces the record `before` with `after`, which has another target or interface name, and
+    /// transfers the addresses to the new ID. The index of veth peers is not updated. Fails if the
+    /// new ID is taken or `before` is outdated.
     pub fn rename_attachment(
         &self,
         before: &AttachmentRecord,

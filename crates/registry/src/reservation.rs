@@ -70,6 +70,8 @@ impl AddressRecord {
         })
     }
 
+    /// Returns the reservation as used by the attachment `owner`, which gives it back when
+    /// detached.
     #[must_use]
     pub fn with_borrower(mut self, owner: &AttachmentId) -> Self {
         self.owner = Some(owner.clone());
@@ -163,8 +165,8 @@ impl Registry<'_> {
         }))
     }
 
-    /// Returns the reservation of `ip`, if the address is reserved and the attachment may use the
-    /// reservation.
+    /// Returns the reservation of `ip`, whose store key is `key`, if the attachment requested the
+    /// address with `--reserved` and may borrow the reservation.
     pub(super) fn find_usable_reservation(
         &self,
         record: &AttachmentRecord,

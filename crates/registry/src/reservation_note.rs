@@ -12,7 +12,7 @@ pub enum ReservationNote<'a> {
     /// The address belongs to the named service of the network's tenant. The note has no slash, so
     /// no release mistakes it for a note that names a host.
     Service(&'a str),
-    /// A user's own text, or the note of a CNI container.
+    /// A user's own text, the note of a CNI container, or a note that this release cannot parse.
     Other,
 }
 
@@ -29,6 +29,7 @@ impl<'a> ReservationNote<'a> {
         format!("{OWNER_MARK_PREFIX}service {name}")
     }
 
+    /// Parses a note after its `netpipe:` prefix. Returns `None` for an unknown form.
     fn parse_netpipe_note(text: &'a str) -> Option<Self> {
         if let Some(name) = text
             .strip_prefix("service ")
@@ -40,6 +41,7 @@ impl<'a> ReservationNote<'a> {
             return service.split(' ').next().map(Self::Compose);
         }
 
+        // A Docker container's note is `HOST/KIND/NAME/ID/TOKEN[/MAC]`.
         let parts: Vec<&str> = text.split('/').collect();
         let (host, kind, name, id, token, mac) = match parts[..] {
             [host, kind, name, id, token] => (host, kind, name, id, token, None),
@@ -125,6 +127,7 @@ impl DockerContainerReservation {
         !self.id.is_empty() || !self.name.is_empty()
     }
 
+    /// Returns whether the two reservations have the same container ID or the same container name.
     pub fn is_same_container(&self, other: &Self) -> bool {
         let is_same = |a: &str, b: &str| !a.is_empty() && a == b;
         is_same(&self.id, &other.id) || is_same(&self.name, &other.name)

@@ -14,20 +14,24 @@ use netpipe_store::{KeyValue, Kv, Op, Revision, Txn};
 /// backup do not clash with new tenants.
 const MIN_SKIPPED_TENANT_NUMBERS: u64 = 1024;
 
+/// When the store was last restored, and from which backup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoreRecord {
     pub version: u32,
     /// When the store was restored. All times in this record are in seconds since 1970.
     pub at: u64,
+    /// When the backup was taken.
     pub backup_at: u64,
-    /// The revision at which the backup was taken, in the original store.
+    /// The revision at which the backup was taken, in the store that it was taken from.
     #[serde(default)]
     pub revision: Revision,
-    /// When the original store was itself restored, or 0 if it never was.
+    /// When the store that the backup was taken from had itself been restored, or 0 if never.
+    /// Together with `revision`, this is the moment of the backup.
     #[serde(default)]
     pub previous: u64,
-    /// The revision at which this record was written. A key that has not changed since then still
-    /// has its value from the backup.
+    /// The revision of the restored store at which this record was written. A key that has not
+    /// changed since then still has its value from the backup. Not stored: `from_key_value` fills
+    /// it in, and it is 0 otherwise.
     #[serde(skip)]
     pub written: Revision,
 }
@@ -51,7 +55,7 @@ impl RestoreRecord {
 }
 
 /// Returns the restore time from a value of [`keys::last_restore_key`], or 0 if the store was never
-/// restored.
+/// restored or the value is unreadable.
 pub fn decode_restore_time(value: Option<impl AsRef<[u8]>>) -> u64 {
     let record = value.and_then(|value| RestoreRecord::decode(value.as_ref()));
     record.map_or(0, |record| record.at)
@@ -61,9 +65,12 @@ pub fn decode_restore_time(value: Option<impl AsRef<[u8]>>) -> u64 {
 /// host then republishes its records. A host of an earlier release does so too, because this
 /// function deletes the key that marks that host's last write.
 pub fn finalize_restored_store(kv: &dyn Kv, backup_at: u64, revision: Revision) -> Result<()> {
+    // The backup's own restore record, if it had one, is in the store now.
     let previous = decode_restore_time(kv.get(&keys::last_restore_key())?.map(|pair| pair.value));
     let restored_at = unix_now_secs().max(previous + 1);
 
+    // Skip the tenant numbers that may have been given out after the backup. The host name is `""`
+    // because networks and tenant numbers belong to no host.
     let registry = Registry::new(kv, "");
     let (_, networks) = registry.networks_with_revision()?;
     registry.update_tenant_numbers(|numbers| {
@@ -77,8 +84,9 @@ pub fn finalize_restored_store(kv: &dyn Kv, backup_at: u64, revision: Revision) 
         Ok(())
     })?;
 
-    // Delete the keys one by one, and skip the restoring client's own last-write key. The client
-    // may add that key to any transaction, which then must not also delete it.
+    // Delete the hosts' marks and agent keys, one by one. Skip the last-write key of the restoring
+    // client, which has the name `@managers`: the client may add that key to any transaction, which
+    // then must not also delete it.
     for prefix in [
         keys::all_hosts_marks_and_queries_prefix(),
         keys::running_agents_prefix(),
@@ -90,6 +98,7 @@ pub fn finalize_restored_store(kv: &dyn Kv, backup_at: u64, revision: Revision) 
         }
     }
 
+    // Write the restore record last.
     let record = RestoreRecord {
         version: RECORD_VERSION,
         at: restored_at,

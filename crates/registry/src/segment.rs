@@ -1,5 +1,5 @@
 //! Ensures that an address has only one owner on a segment, across all of the segment's address
-//! spaces.
+//! spaces. A segment is a layer 2 broadcast domain: a link, or one VLAN on a link.
 //!
 //! An address space is the set of addresses recorded under one network name. A segment can have
 //! several: the link's name, its alternative names, and the networks registered for it. The
@@ -43,8 +43,9 @@ impl Segment {
         }
     }
 
-    /// Returns an attachment's segment, with the link named as in the record. Returns `None` if the
-    /// link cannot be shared, or has an outer VLAN tag.
+    /// Returns an attachment's segment, with the link named as in the record. Returns `None` for a
+    /// dummy, veth or routed link, and for a link with an outer VLAN tag. A trunk counts as having
+    /// no VLAN.
     pub fn from_attachment(record: &AttachmentRecord) -> Option<Self> {
         let svlan = record.nic.as_ref().and_then(|nic| nic.svlan);
         match record.kind {
@@ -55,7 +56,7 @@ impl Segment {
     }
 
     /// Returns a network's segment: its bridge and VLAN, or else the link that the network is named
-    /// after. A routed network has no segment.
+    /// after. Returns `None` for a routed network, and if the name cannot be a link's.
     pub fn from_network(name: &NetworkName, spec: Option<&NetworkSpec>) -> Option<Self> {
         match spec.and_then(|spec| Some((spec.bridge.as_ref()?, spec.vlan))) {
             Some((bridge, vlan)) => Some(Self::new(bridge, vlan)),
@@ -85,7 +86,8 @@ struct AddressUniquenessCheck<'r> {
     ip: IpAddr,
     /// The attachment that is reserving the address. `None` for a plain reservation.
     record: Option<&'r AttachmentRecord>,
-    /// Whether the address must also be recorded in `space`.
+    /// Whether the address must also be recorded in `space`, because the attachment's network is on
+    /// another segment.
     claims: bool,
 }
 
@@ -397,8 +399,8 @@ impl<'a> Registry<'a> {
     }
 
     /// Builds the guards that keep the new addresses unique on their segments. If more than
-    /// `max_compares` comparisons would be needed, guards whole address spaces instead. Returns
-    /// `None` if two of the records would have the same address.
+    /// `max_compares` comparisons would be needed, guards whole address spaces instead, and adds no
+    /// writes. Returns `None` if two of the records would have the same address.
     pub(super) fn build_uniqueness_guards(
         &self,
         new_addresses: &RecordsWithNewAddresses<'_>,
@@ -424,8 +426,8 @@ impl<'a> Registry<'a> {
                 None
             };
 
-            // Write the entry only if it is missing: a compatible existing entry already belongs to
-            // this attachment.
+            // Write the entry only if no compatible entry exists. Such an entry is this
+            // attachment's own, or a reservation that it may use.
             if check.claims
                 && existing.is_none()
                 && let Some(record) = check.record
@@ -445,8 +447,8 @@ impl<'a> Registry<'a> {
         Ok(Some(guards))
     }
 
-    /// Builds one comparison per address space instead of per address, requiring that nothing in
-    /// the space has changed since it was read.
+    /// Builds one comparison per address space instead of per address, requiring that no entry in
+    /// the space has been written since it was read.
     fn build_space_unchanged_guards(
         &self,
         checks: &[AddressUniquenessCheck<'_>],

@@ -9,6 +9,7 @@ pub fn etcd_naming_endpoint_key(service: &str, address: &str, lease: LeaseId) ->
     format!("{SERVICES_KEY_PREFIX}{service}/{address}/{lease:016x}").into()
 }
 
+/// Returns the value that announces `address`. `"Op": 0` is the Go client's operation `Add`.
 pub fn etcd_naming_endpoint_json(address: &str) -> Vec<u8> {
     let value = serde_json::json!({"Op": 0, "Addr": address, "Metadata": null});
     value.to_string().into()

@@ -1,7 +1,8 @@
-//! The stored format of the kernel adapters' types, such as routes and addresses. The mirror types
-//! in this module define the format on disk, which must not change. serde's `remote` copies between
-//! the mirror types and the adapters' types. If an adapter's field is renamed, keep the stored name
-//! here with `#[serde(rename)]`.
+//! The stored format of the types that netpipe reads from the kernel, such as routes and addresses,
+//! which the crates that talk to the kernel (the adapters) define. The mirror types in this module
+//! define the format on disk, which must not change. serde's `remote` copies between the mirror
+//! types and the adapters' types. If an adapter's field is renamed, keep the stored name here with
+//! `#[serde(rename)]`.
 
 use std::net::IpAddr;
 

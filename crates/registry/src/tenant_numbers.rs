@@ -1,7 +1,7 @@
 //! Tracks which tenant numbers a fabric has used, so that numbers are not reused too early.
 //!
-//! A tenant's number is its VNI. A host that is cut off from the store may still have a removed
-//! tenant, so a new tenant with the same number would receive the removed tenant's packets.
+//! A tenant's number determines its VNIs. A host that is cut off from the store may still have a
+//! removed tenant, so a new tenant with the same number would receive the removed tenant's packets.
 
 use std::collections::BTreeSet;
 
@@ -29,6 +29,7 @@ impl From<Vec<(u16, u16)>> for NumberSet {
         ranges.sort_unstable();
         let mut numbers = BTreeSet::new();
         for (first, last) in ranges {
+            // Clamp each range, so that overlapping or huge ranges cost no extra time.
             let next = numbers.last().map_or(1, |highest: &u16| *highest + 1);
             numbers.extend(first.max(next)..=last.min(MAX_TENANT_NUMBER));
         }
@@ -99,9 +100,10 @@ impl UsedOrRetiredTenantNumbers {
         self.mark_used(free.iter().copied().take(count.min(free.len() / 2)));
     }
 
-    /// Frees the numbers of removed tenants, once more than half of all numbers are used. Freeing
-    /// takes two calls at least [`REUSE_DELAY_SECS`] apart, and `all_hosts_follow` must confirm at
-    /// the second call that every host receives the store's changes.
+    /// Frees the numbers of removed tenants, once more than half of all numbers are used. `used`
+    /// holds the numbers of the existing tenants. Freeing takes two calls at least
+    /// [`REUSE_DELAY_SECS`] apart, and `all_hosts_follow` must confirm at the second call that
+    /// every host receives the store's changes.
     pub fn free_removed_tenant_numbers(
         &mut self,
         used: &BTreeSet<u16>,

@@ -1,4 +1,5 @@
-//! The records of a host's tunnels, and the store operations for listing and deleting them.
+//! The records of a host's tunnels, and the store operations for listing and deleting them. An
+//! owner mark is the alias by which netpipe recognises a link as its own.
 
 use std::net::IpAddr;
 
@@ -34,6 +35,7 @@ pub struct TunnelRecord {
     /// The cookie of the host's network namespace. Zero if unknown.
     #[serde(default)]
     pub host_cookie: u64,
+    /// The store ID in the tunnel's owner mark.
     pub store: StoreId,
     #[serde(flatten)]
     #[serde(rename = "wire")]
@@ -43,6 +45,7 @@ pub struct TunnelRecord {
     /// tunnels keep their address.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub chosen_local: Option<IpAddr>,
+    /// The interface through which the outer packets leave. `None` if the routing table decides.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub dev: Option<IfName>,
     #[serde(skip_serializing_if = "Option::is_none", default)]
@@ -62,8 +65,10 @@ pub struct TunnelRecord {
     pub ovs_db: Option<OvsdbRemote>,
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub bridge: Option<IfName>,
+    /// The access VLAN of the tunnel's bridge port.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub vlan: Option<VlanId>,
+    /// The changes to the VLANs of the tunnel's bridge port, such as those for a trunk.
     #[serde(skip_serializing_if = "VlanEdits::is_empty", default)]
     pub vlans: VlanEdits,
     /// The bridge's MTU before it was lowered to the tunnel's MTU. `None` if this tunnel did not
@@ -74,6 +79,7 @@ pub struct TunnelRecord {
     pub addresses: Vec<IpNetwork>,
     #[serde(default)]
     pub routes: Vec<IpNetwork>,
+    /// The remote hosts in addition to `encap.remote`.
     #[serde(default)]
     pub peers: Vec<IpAddr>,
     /// Whether the tunnel is being removed. After a crash, the removal is finished.
@@ -254,6 +260,7 @@ impl Registry<'_> {
             .collect())
     }
 
+    /// Returns this host's tunnels, skipping unreadable records.
     pub fn tunnels(&self) -> Result<Vec<TunnelRecord>> {
         Ok(self
             .tunnel_record_results()?
@@ -279,6 +286,7 @@ impl Registry<'_> {
     /// another tunnel was added after this tunnel lowered the bridge's MTU, that tunnel inherits
     /// the record of the original MTU.
     pub fn delete_tunnel(&self, record: &TunnelRecord) -> Result<()> {
+        // An heir is a tunnel on the same bridge that can take over `bridge_mtu`.
         let is_heir = |other: &TunnelRecord| {
             other.name != record.name
                 && other.bridge == record.bridge

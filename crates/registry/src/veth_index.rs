@@ -25,6 +25,7 @@ pub(super) fn build_update_ops(
 
     let mut ops = Vec::new();
     if let Some(new_key) = &new_key {
+        // An index entry reuses the format of an address record, with only the owner set.
         let entry = AddressRecord::new_owned_by(&after.owner);
         ops.push(Op::put(new_key.clone(), encode(&entry)?));
     }

@@ -88,7 +88,8 @@ pub struct ServiceCatalog {
 }
 
 impl ServiceCatalog {
-    /// Reads the catalog. For a store without services, this takes only one small read.
+    /// Reads the catalog. For a store without services, fabric ports or drains, this takes only one
+    /// small read.
     pub fn read(kv: &dyn Kv) -> Result<Self> {
         let mut pairs = kv.get_prefix(&keys::services_ports_and_drains_prefix())?;
         if !pairs.is_empty() {
@@ -160,6 +161,7 @@ impl AttachmentRecord {
     /// Returns whether the record allows the backend to get new connections. Its host may still be
     /// drained or unreachable.
     pub fn is_healthy_backend(&self) -> bool {
+        // The flags assume a host that is neither drained nor unreachable.
         BackendState::from_attachment(self, false, false) == Some(BackendState::Healthy)
     }
 }

@@ -1,5 +1,7 @@
-//! The records of services, their backends, fabric-wide ports and host drains.
-//! docs/design/records.md explains the design.
+//! The records of services, their backends, fabric-wide ports and host drains. A service is a
+//! virtual address (VIP) in a tenant, whose connections are balanced across attachments, its
+//! backends. A drained host's backends get no new connections. docs/design/records.md explains the
+//! design.
 
 mod catalog;
 mod port_claims;

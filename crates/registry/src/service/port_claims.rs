@@ -32,8 +32,8 @@ impl FabricPortClaims {
         Self(fabric_ports.map(|port| (port, service.clone())).collect())
     }
 
-    /// Returns the claims that these attachments request. If two services request the same port,
-    /// the first gets it.
+    /// Returns the claims that these attachments request, ignoring attachments that are being
+    /// detached. If two services request the same port, the first gets it.
     pub fn from_backends<'r>(records: impl IntoIterator<Item = &'r AttachmentRecord>) -> Self {
         let mut claims = Self::default();
         for record in records.into_iter().filter(|record| !record.detaching) {

@@ -1,5 +1,6 @@
-//! Creates and removes services. A service's record and the reservations of its addresses always
-//! change in the same transaction.
+//! Creates and removes services. A service's record and the reservations of its addresses change in
+//! the same transaction. To republish is to write a host's own copy of the records back into a
+//! store that has lost changes.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -65,8 +66,8 @@ impl BackendsByService {
 }
 
 impl ServiceRecord {
-    /// Builds the record of a service with these addresses. Returns `None` unless one of the
-    /// tenant's routed networks contains all of them.
+    /// Builds the record of a service with these addresses. Returns `None` if there are no
+    /// addresses, or none of the tenant's routed networks contains all of them.
     pub fn from_addresses(
         networks: &NamedNetworkSpecs,
         tenant: &TenantName,
@@ -341,12 +342,15 @@ impl Registry<'_> {
     }
 
     /// Republishes the services of this host's backends to a store that has lost changes, provided
-    /// that the services' addresses are free. Returns the number of changes.
+    /// that the services' addresses are free. Also removes contradicted services, and republishes
+    /// drains. Returns the number of changes.
     ///
     /// If the host's snapshot is newer than the store, the other services in the snapshot are
     /// republished too. Their backends may be on a host that has not returned yet, and no container
     /// may get their addresses meanwhile.
     pub fn republish_services(&self, snapshot: &LocalRecordSnapshot<'_>) -> Result<usize> {
+        // The snapshot knows about lost changes if it is newer than the restored backup or, without
+        // a restore, complete.
         let knows_lost_state = snapshot
             .restored
             .map_or(snapshot.is_complete, |backup| backup.is_outdated);
@@ -431,9 +435,9 @@ impl Registry<'_> {
             && self.kv.get(&keys::node_enrolment_key(host))?.is_some())
     }
 
-    /// Removes restored services whose address or network has since gone to another owner, because
-    /// they would intercept that owner's packets. Also removes services for which `is_superseded`
-    /// holds. Returns the number of removed services.
+    /// Removes each service whose network no longer fits it, or whose addresses are no longer
+    /// reserved for it alone, because it could intercept another owner's packets. Also removes
+    /// services for which `is_superseded` holds. Returns the number of removed services.
     fn remove_displaced_services(
         &self,
         is_superseded: impl Fn(&StoredService) -> bool,
