@@ -16,7 +16,7 @@ pub type GatewayIp = IpAddr;
 /// An address with its prefix length, and the default gateway given with it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StaticAddress {
-    /// The host's address and the length of its subnet's prefix.
+    /// The interface's address and the length of its subnet's prefix.
     pub ip: IpNetwork,
     /// The default gateway, if the user wrote `@GATEWAY` after the address.
     pub gateway: Option<GatewayIp>,
@@ -71,7 +71,7 @@ fn parse_gateway_or_host_ip(text: &str, role: &str) -> Result<IpAddr> {
 
 /// Parses `IP/LENGTH` or `IP/NETMASK`, and checks that the address can be assigned to a host.
 fn parse_assignable_address(text: &str) -> Result<IpNetwork> {
-    let Some((ip, length)) = text.split_once('/') else {
+    let Some((ip, length_text)) = text.split_once('/') else {
         let ip = parse_gateway_or_host_ip(text, "host address")?;
         let typical_length = typical_prefix_length(ip);
         return Err(
@@ -82,7 +82,7 @@ fn parse_assignable_address(text: &str) -> Result<IpNetwork> {
     };
 
     let ip = parse_gateway_or_host_ip(ip, "host address")?;
-    let network = parse_prefix_length(ip, length)
+    let network = parse_prefix_length(ip, length_text)
         .filter(|length| *length > 0)
         .and_then(|length| IpNetwork::new(ip, length).ok());
     let network = network.ok_or_else(|| {
@@ -90,7 +90,7 @@ fn parse_assignable_address(text: &str) -> Result<IpNetwork> {
         let max_length = max_prefix_length(ip);
         Error::usage(format!(
             "`/{}` is not a prefix length",
-            escape_and_truncate(length)
+            escape_and_truncate(length_text)
         ))
         .with_hint(format!(
             "for this family it is a number from 1 to {max_length}{netmask_hint}"
@@ -183,8 +183,9 @@ pub fn needs_onlink_gateway_route(address: IpNetwork, gateway: GatewayIp) -> boo
         && !is_ipv6_link_local(gateway)
 }
 
-/// Checks that `gateway` is reachable from `address`, either within the subnet or through an
-/// on-link route.
+/// Checks that `gateway` is a valid host address that is reachable from `address`: within the
+/// subnet, as an IPv6 link-local address, or through an on-link route if `address` is a /32 or
+/// /128.
 ///
 /// # Errors
 /// A usage error that says why.

@@ -1,4 +1,6 @@
-//! The request to attach a target to a link, and the checks that its parts are consistent.
+//! The request to attach a target to a link, and the checks that its parts are consistent. The
+//! target is the container, process or network namespace that gets a new interface. The link is
+//! what the interface is plugged into, such as a bridge or a NIC of the host.
 
 use std::net::IpAddr;
 use std::ops::{Deref, DerefMut};
@@ -24,6 +26,7 @@ const MAX_ADDRESSES: usize = 124;
 pub struct AttachRequest {
     /// The container, process or network namespace that gets the new interface.
     pub target: Target,
+    /// What the new interface is plugged into, such as a bridge or a NIC of the host.
     pub link: LinkSpec,
     /// The addresses in the order given.
     pub addresses: Vec<AddressSpec>,
@@ -32,18 +35,18 @@ pub struct AttachRequest {
     /// Whether the host's veth end gets a pipework-style name, such as `veth1pl4242` for `eth1` of
     /// process 4242. Applies only if the user gave no name and the pipework-style name is free.
     pub pid_names: bool,
-    /// Whether the command is `pipework`.
+    /// Whether the request comes from a command line in the syntax of the older tool `pipework`.
     pub is_from_pipework: bool,
     /// The bridge and port flags that the attachment needs on its Linux bridge.
     pub bridge_flags: Vec<BridgeOrPortFlag>,
     /// The other end of the veth pair, if the link connects two targets directly.
     pub peer: Option<VethPeerSpec>,
-    /// Whether the container engine specifies all routes, so that a managed network must not add a
-    /// default route.
+    /// Whether the caller, usually a container engine, specifies all routes, so that netpipe must
+    /// not add a default route through the network's gateway.
     pub engine_sets_routes: bool,
     /// The ranges from which `auto` allocates addresses. If empty, the network's ranges apply.
     pub ranges: Vec<AddressRange>,
-    /// The addresses that `auto` must not allocate.
+    /// The addresses that `auto` must not allocate, in addition to the network's own exclusions.
     pub exclude: Vec<AddressRange>,
     /// The traffic shaping for packets that a newly created link sends.
     pub shape: Option<TrafficShape>,
@@ -108,7 +111,8 @@ impl AttachRequest {
         }
     }
 
-    /// Formats the request's LINK argument as the user wrote it.
+    /// Formats the request's link in the syntax of the LINK argument. A veth peer is shown as
+    /// `veth:TARGET`, and a routed link as `net:NAME`.
     pub fn format_link_arg(&self) -> String {
         match (&self.peer, self.link.kind, &self.network) {
             (Some(peer), ..) => format!("{}:{}", LinkKind::Veth, peer.target),
@@ -199,6 +203,7 @@ impl AttachRequest {
     /// # Errors
     /// A usage error that names the conflicting arguments.
     pub fn validated(mut self) -> Result<Self> {
+        // Check the addresses, and the gateways and routes that depend on them.
         self.check_addresses()?;
         self.check_gateways()?;
         self.check_routes()?;
@@ -211,6 +216,7 @@ impl AttachRequest {
         }
         self.check_reserved_option()?;
 
+        // Check the remaining options against the addresses and the kind of link.
         let has_ipv6 = self.static_addresses().any(|address| address.ip.is_ipv6());
         self.check_mtu(has_ipv6 || self.wants_ipv6_lease())?;
         if self.vlan_filtering && self.port_vlan().is_none() {
@@ -232,6 +238,7 @@ impl AttachRequest {
         Ok(self)
     }
 
+    /// Checks that `--reserved` comes with a static address, and without `--no-register`.
     fn check_reserved_option(&self) -> Result<()> {
         if !self.reserved {
             return Ok(());
@@ -283,6 +290,8 @@ impl AttachRequest {
         }
     }
 
+    /// Checks that the veth peer's addresses have no gateway, that no IP address appears twice on
+    /// the two ends, and that the ends together do not have too many addresses.
     fn check_peer_addresses(&self) -> Result<()> {
         let mut seen_ips: Vec<IpAddr> = self
             .static_addresses()
@@ -361,9 +370,12 @@ impl AttachRequest {
         Ok(())
     }
 
+    /// Checks that the addresses can be combined, and that there are not too many addresses,
+    /// routes, sysctls or aliases.
     fn check_addresses(&self) -> Result<()> {
         const MAX_OPTION_VALUES: usize = 256;
 
+        // Check the lengths of the lists.
         if self.addresses.is_empty() {
             return Err(Error::usage("no ADDRESS was given").with_hint(
                 "specify one such as 10.0.0.5/24, or `auto`, or `none` for a bare link",
@@ -388,6 +400,7 @@ impl AttachRequest {
             )));
         }
 
+        // Reject duplicates and contradictions.
         if self.addresses.contains(&AddressSpec::None) && self.addresses.len() > 1 {
             return Err(Error::usage(
                 "`none` cannot be combined with other addresses",
@@ -430,6 +443,8 @@ impl AttachRequest {
         }
     }
 
+    /// Checks that each address family has at most one default gateway, that each `--gateway` is
+    /// reachable, and that `--metric` has a default route to apply to.
     fn check_gateways(&self) -> Result<()> {
         let gateways = self.all_gateways();
         for v4 in [true, false] {
@@ -455,16 +470,18 @@ impl AttachRequest {
         Ok(())
     }
 
+    /// Checks that `gateway` is reachable from a static address or through an on-link route. Any
+    /// gateway passes if the link's subnet is not known yet.
     fn check_gateway_reachable(&self, gateway: IpAddr) -> Result<()> {
         let v4 = gateway.is_ipv4();
         let family_addresses = self
             .static_addresses()
             .filter(|address| address.ip.is_ipv4() == v4);
-        let mut reasons = Vec::new();
+        let mut errors = Vec::new();
         for address in family_addresses {
             match check_gateway_usable(address.ip, gateway) {
                 Ok(()) => return Ok(()),
-                Err(reason) => reasons.push(reason),
+                Err(error) => errors.push(error),
             }
         }
 
@@ -474,7 +491,7 @@ impl AttachRequest {
             return Ok(());
         }
 
-        Err(reasons.into_iter().next().unwrap_or_else(|| {
+        Err(errors.into_iter().next().unwrap_or_else(|| {
             Error::usage(format!(
                 "gateway `{gateway}` is outside the subnets of this link"
             ))
@@ -483,7 +500,8 @@ impl AttachRequest {
     }
 
     /// Checks that the link gets a static address of the destination's family, or uses `auto`. A
-    /// route in a custom table applies only to packets from the link's own address.
+    /// route in a custom table needs such an address, because it applies only to packets from the
+    /// link's own address.
     fn check_route_table_has_source(&self, destination: IpNetwork) -> Result<()> {
         let has_static_source = self
             .static_addresses()
@@ -499,6 +517,8 @@ impl AttachRequest {
         .with_hint("specify an ADDRESS of its family, or omit `table=`"))
     }
 
+    /// Rejects duplicate routes, a default route without `table=`, and a `table=` route without a
+    /// source address.
     fn check_routes(&self) -> Result<()> {
         let route_key = |route: &RouteSpec| (route.destination, route.metric, route.table);
 

@@ -43,7 +43,8 @@ define_options! {
 }
 
 impl BridgeOptions {
-    /// Returns whether the options or the bridge's name select an Open vSwitch bridge.
+    /// Returns whether the bridge is an Open vSwitch bridge. An explicit kind in `link` decides;
+    /// otherwise `--ovs` or a name that starts with `ovs` selects Open vSwitch.
     pub fn selects_ovs(&self, link: &LinkSpec) -> bool {
         match link.kind {
             None => self.ovs || has_ovs_prefix(&link.name),
@@ -56,6 +57,7 @@ impl BridgeOptions {
         let usage_error = |message: &str, hint: &str| Err(Error::usage(message).with_hint(hint));
         let is_ovs = self.selects_ovs(link);
 
+        // Check that the kind in `link` is a bridge, and agrees with `--ovs`.
         if let Some(kind) = link.kind
             && !matches!(kind, LinkKind::Bridge | LinkKind::Ovs)
         {
@@ -70,6 +72,7 @@ impl BridgeOptions {
             return usage_error(message, "use only one of the two");
         }
 
+        // Reject options that apply only to the other type of bridge.
         if self.datapath.is_some() && !is_ovs {
             let message = "`datapath` applies only to an Open vSwitch bridge";
             return usage_error(message, "write the bridge's name as `ovs:NAME`");

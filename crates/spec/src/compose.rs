@@ -161,6 +161,8 @@ impl DeclaredNetworkResources {
         Ok(self)
     }
 
+    /// Checks that there are not too many reservations, that they fit the declared network, and
+    /// that none is a duplicate.
     fn check_addresses(&self) -> Result<()> {
         if self.addresses.len() > MAX_RESERVED_ADDRESSES {
             return Err(Error::usage(format!(
@@ -213,6 +215,7 @@ impl DeclaredNetworkResources {
         self.bridge.as_ref().map(|bridge| &bridge.link.name)
     }
 
+    /// Returns the declared network's subnets, or an empty slice if no network is declared.
     pub fn subnets(&self) -> &[IpNetwork] {
         self.network
             .as_ref()

@@ -22,8 +22,9 @@ fn is_hostname_label(text: &str) -> bool {
 }
 
 impl DhcpHostname {
-    /// Converts any text into a host name by replacing invalid characters with hyphens and
-    /// truncating to 63 characters. Returns `None` if only hyphens remain.
+    /// Converts any text into a single-label host name: truncates it to 63 characters, replaces all
+    /// but ASCII letters and digits with hyphens, and trims hyphens at both ends. Returns `None` if
+    /// nothing remains.
     pub fn from_text_lossy(text: &str) -> Option<Self> {
         let replace_invalid = |c: char| if c.is_ascii_alphanumeric() { c } else { '-' };
         let name: String = text.chars().take(63).map(replace_invalid).collect();
@@ -142,10 +143,12 @@ impl Default for DhcpTimeout {
 /// The options for an attachment's DHCP client.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DhcpOptions {
-    /// The client ID to send. If `None`, an ID is derived from the attachment's owner.
+    /// The client ID to send. If `None`, an ID is derived from the attachment's ID: its host,
+    /// target and interface name.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub client_id: Option<DhcpClientId>,
-    /// The host name to send. If `None`, the target's name is sent.
+    /// The host name to send. If `None`, the container's own host name or the target's name is
+    /// sent, if there is one.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub hostname: Option<DhcpHostname>,
     /// How long to wait for a server. `None` means 20 seconds.

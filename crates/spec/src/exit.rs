@@ -21,6 +21,7 @@ const EXIT_SYNTAX_HINT: &str =
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "Vec<String>", into = "Vec<String>")]
 pub enum TenantExitSelector {
+    /// The host's link through which the traffic leaves.
     Link(IfName),
     /// Candidate source addresses. For each address family, a host uses the first listed address
     /// that is assigned to that host.
@@ -37,6 +38,8 @@ impl TenantExitSelector {
         exits.try_fold(first, Self::merged_with).map(Some)
     }
 
+    /// Combines two address lists without duplicates. Fails if a link is combined with anything but
+    /// the same link.
     fn merged_with(self, other: Self) -> Result<Self> {
         match (self, other) {
             (Self::Addresses(mut addresses), Self::Addresses(new_addresses)) => {
@@ -60,6 +63,8 @@ impl TenantExitSelector {
         }
     }
 
+    /// Parses one item of an exit: an IP address that is usable as a source, or a link name other
+    /// than `lo`.
     fn parse_link_or_address(text: &str) -> Result<Self> {
         let invalid = |reason: &str| {
             Err(invalid_value_error(

@@ -30,8 +30,8 @@ keyword_enum! {
     }
 }
 
-/// Returns whether an address is routed on the internet. The private and special ranges of RFC
-/// 1918, 2544, 3927, 4193 and 6598 are not.
+/// Returns whether an address may be routed on the internet. Loopback addresses, the private and
+/// special ranges of RFC 1918, 2544, 3927 and 6598, and IPv6 addresses outside 2000::/3 are not.
 pub fn is_public_ip(ip: IpAddr) -> bool {
     match ip.to_canonical() {
         IpAddr::V4(ip) => {
@@ -56,9 +56,9 @@ impl FabricTransport {
             return None;
         }
 
-        let public = hosts.iter().find(|ip| is_public_ip(**ip))?;
+        let public_ip = hosts.iter().find(|ip| is_public_ip(**ip))?;
         Some(format!(
-            "the traffic between the hosts is not encrypted, and {public} is a public address"
+            "the traffic between the hosts is not encrypted, and {public_ip} is a public address"
         ))
     }
 
@@ -75,6 +75,7 @@ impl FabricTransport {
     pub fn outer_tunnel_overhead(self, over_ipv6: bool) -> u32 {
         match self {
             Self::Vxlan => 0,
+            // `true`: the GRE header includes a key.
             Self::Gre => TunnelKind::Gre.overhead(over_ipv6, true),
             Self::Wireguard if over_ipv6 => {
                 IPV6_HEADER_BYTES + UDP_HEADER_BYTES + WIREGUARD_FRAMING_BYTES
@@ -87,8 +88,8 @@ impl FabricTransport {
     /// WireGuard, VXLAN always runs over IPv4.
     pub fn total_overhead(self, over_ipv6: bool) -> u32 {
         let vxlan_is_over_ipv6 = over_ipv6 && self == Self::Vxlan;
-        let vxlan = TunnelKind::Vxlan.overhead(vxlan_is_over_ipv6, false);
-        vxlan + self.outer_tunnel_overhead(over_ipv6)
+        let vxlan_overhead = TunnelKind::Vxlan.overhead(vxlan_is_over_ipv6, false);
+        vxlan_overhead + self.outer_tunnel_overhead(over_ipv6)
     }
 }
 

@@ -49,9 +49,9 @@ pub fn first_duplicate<T: PartialEq>(items: impl IntoIterator<Item = T>) -> Opti
     None
 }
 
-/// Returns the name that the user most likely meant by `input`, for a "did you mean" hint. A name
-/// matches if it is one edit away (two for inputs over four bytes), or has the input as a
-/// component, as `shop-web-1` has `web`.
+/// Returns the name that the user most likely meant by `input`, for a "did you mean" hint. Ignoring
+/// case, a name matches if it is at most one edit away (two for inputs over four bytes), or has the
+/// input as a component, as `shop-web-1` has `web`.
 pub fn find_similar_name<'n>(
     input: &str,
     names: impl IntoIterator<Item = &'n str>,
@@ -219,7 +219,7 @@ macro_rules! keyword_enum {
         }
 
         impl $name {
-            /// All variants, in the order in which the help text lists them.
+            /// All variants, in the order of their declaration.
             pub const ALL: [Self; [$($word),+].len()] = [$(Self::$variant),+];
 
             pub fn as_str(self) -> &'static str {

@@ -1,4 +1,4 @@
-//! Parsers for plain IP addresses, subnets and prefix lengths. All of netpipe's inputs use these
+//! Parsers for plain IP addresses, subnets and prefix lengths. Options and file formats share these
 //! parsers, so that they accept the same forms.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -52,7 +52,8 @@ pub fn parse_subnet(text: &str) -> Result<IpNetwork> {
     })
 }
 
-/// Parses a route destination: a subnet, or a host address, which needs no prefix length.
+/// Parses a route destination: a subnet, or a host address, which needs no prefix length. A bare
+/// address that looks like a subnet, such as `10.1.0.0`, is rejected.
 ///
 /// # Errors
 /// A usage error that shows the expected syntax.
@@ -93,13 +94,14 @@ pub(super) fn is_ipv6_link_local(ip: IpAddr) -> bool {
     matches!(ip, IpAddr::V6(v6) if v6.is_unicast_link_local())
 }
 
-/// Returns whether `ip` ends in zeros, as the address of a subnet such as `10.1.0.0` does.
+/// Returns whether `ip` ends in a zero octet (IPv4) or in 64 zero bits (IPv6), as the address of a
+/// subnet such as `10.1.0.0` does.
 fn looks_like_subnet(ip: IpAddr) -> bool {
     ip == guess_subnet_of_bare_ip(ip).network()
 }
 
-/// Guesses the subnet that a user means by an address without a prefix length, treating trailing
-/// zero octets as the host part.
+/// Guesses the subnet that a user means by an address without a prefix length: a /8 or /16 if an
+/// IPv4 address ends in three or two zero octets, otherwise a /24, and a /64 for IPv6.
 fn guess_subnet_of_bare_ip(ip: IpAddr) -> IpNetwork {
     let length = match ip {
         IpAddr::V4(v4) => match v4.octets() {

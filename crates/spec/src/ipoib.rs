@@ -84,6 +84,7 @@ impl IpoibMode {
 /// NIC.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IpoibOptions {
+    /// The key of the InfiniBand partition that the interface joins.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub pkey: Option<Pkey>,
     #[serde(skip_serializing_if = "Option::is_none", default)]

@@ -67,7 +67,8 @@ pub enum LinkArg {
     Link(LinkSpec),
     /// `net:acme`: the link and the address pool of a registered network.
     Network(NetworkName),
-    /// `mac:26:2e:71:98:60:8f` or `macvlan:mac:…`: the NIC of the host with that address.
+    /// `mac:26:2e:71:98:60:8f` or `macvlan:mac:…`: the NIC of the host with that MAC address, and
+    /// the link kind if the user wrote one.
     Nic(Option<LinkKind>, Mac),
     /// `veth:db`: a veth pair to another target.
     Veth(Target),
@@ -77,6 +78,7 @@ impl FromStr for LinkArg {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
+        // Try the prefixes that name a link indirectly.
         if let Some(target) = text.strip_prefix("veth:") {
             return target.parse().map(Self::Veth);
         }
@@ -92,8 +94,8 @@ impl FromStr for LinkArg {
             return Ok(Self::Nic(Some(kind.parse()?), mac.parse()?));
         }
 
-        // Detect a target in the place of LINK, such as a path or `netns:NAME`. A target's prefix
-        // is never also a link kind.
+        // Report swapped arguments: a target, such as a path or `netns:NAME`, was given as LINK. No
+        // valid LINK is rejected here, because no target prefix is also a link kind.
         let is_prefixed_target = text.contains(':') && text.parse::<Target>().is_ok();
         if text.starts_with('/') || is_prefixed_target {
             let target = escape_and_truncate(text);

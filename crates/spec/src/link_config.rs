@@ -1,8 +1,8 @@
 //! The options of an attachment, and the comparison of requested options with an existing
 //! attachment.
 //!
-//! Each field of [`AttachLinkOptions`] is an option of `netpipe attach`, of a label and of an
-//! engine's network, a key of topology files, and a line of `export`.
+//! The fields of [`AttachLinkOptions`] are the options of `netpipe attach`. Container labels, the
+//! networks of container engines, topology files and `export` use the same definitions.
 
 // The doc comments in this file are help texts, whose brackets mark optional parts and are not
 // links.
@@ -213,8 +213,9 @@ impl AttachLinkOptions {
         (self.port_security || self.no_port_security).then_some(self.port_security)
     }
 
-    /// Rejects port security where it cannot work: on a trunk, on a link kind whose frames pass no
-    /// bridge port of the host, and with a link-local address that is not derived from the MAC.
+    /// Rejects an explicit `--port-security` where it cannot work: on a trunk, on a link kind whose
+    /// frames pass no bridge port of the host, and with a link-local address that is not derived
+    /// from the MAC. `kind` is `None` if the link kind is not known yet.
     pub fn check_port_security(&self, kind: Option<LinkKind>) -> Result<()> {
         if !self.port_security {
             return Ok(());
@@ -245,7 +246,9 @@ impl AttachLinkOptions {
         Ok(())
     }
 
-    /// Returns whether `sysctl` gives the interface a link-local address not derived from its MAC.
+    /// Returns whether `sysctl` may give the interface a link-local address that is not derived
+    /// from its MAC. Only keys for `all`, `default` and the name given with `--ifname` are
+    /// considered.
     fn randomises_link_local(&self, sysctl: &Sysctl) -> bool {
         let ifname = self.ifname.as_ref().map_or("all", IfName::as_str);
         let has_key = |key| {
@@ -259,6 +262,7 @@ impl AttachLinkOptions {
         has_key("stable_secret") || (has_key("addr_gen_mode") && !is_predictable_mode)
     }
 
+    /// Returns the value of `--mode` if it is a macvlan or ipvlan mode.
     pub fn nic_mode(&self) -> Option<NicSubinterfaceMode> {
         self.mode.and_then(LinkMode::nic_mode)
     }
@@ -325,9 +329,10 @@ impl AttachmentDiff {
         self.add_conflict_if_different("mode", &request.nic_mode(), &actual.nic_mode(), "none");
         self.add_conflict_if_different("provider's VLAN", &request.svlan, &actual.svlan, "none");
 
-        // A request that names a NIC's VLAN also fixes the outer VLAN, even by omitting it.
-        if let (Some(_), None, Some(outer)) = (&vlan, request.svlan, actual.svlan) {
-            self.conflicts.push(format!("its provider's VLAN is {outer}, not none"));
+        // A request with a VLAN but no `--svlan` asks for no outer VLAN, so an existing one
+        // conflicts.
+        if let (Some(_), None, Some(outer_vlan)) = (&vlan, request.svlan, actual.svlan) {
+            self.conflicts.push(format!("its provider's VLAN is {outer_vlan}, not none"));
         }
     }
 
@@ -448,6 +453,8 @@ fn both_are_veth(request: &AttachRequest, actual: &AttachLinkOptions) -> bool {
     request.peer.is_some() && actual.peer_ifname.is_some()
 }
 
+/// Returns one message for each of `items` that is not in `others`. The item replaces `{}` in
+/// `message`.
 fn describe_items_only_in_first<T: PartialEq + Display>(
     items: &[T],
     others: &[T],

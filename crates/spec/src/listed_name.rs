@@ -67,7 +67,7 @@ pub enum TargetOrSearchTerm {
     /// A target. A bare word such as `br0` also parses as a target, and means a container if a
     /// container has that name.
     Target(TargetArg),
-    /// A name that no target can have, such as `net:shop` or `fd00::5`.
+    /// A name that cannot be parsed as a target, such as `net:shop` or `fd00::5`.
     Name(AttachmentSearchTerm),
 }
 

@@ -32,7 +32,8 @@ impl Mac {
 
     /// Derives the MAC of a bridge port from `seed`. A bridge without a fixed MAC adopts the lowest
     /// MAC of its ports (`br_stp_recalculate_bridge_id` in net/bridge/br_stp_if.c), so the result
-    /// starts with `fe:ff` to be higher than any NIC's MAC. libvirt uses a high prefix too.
+    /// starts with `fe:ff` to be higher than any vendor-assigned MAC. libvirt uses a high prefix
+    /// too.
     pub fn from_seed_for_bridge_port(seed: &[u8]) -> Self {
         let digest = Md5::digest(seed);
         Self([0xfe, 0xff, digest[0], digest[1], digest[2], digest[3]])

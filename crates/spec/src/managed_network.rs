@@ -1,4 +1,6 @@
-//! Managed networks, whose gateway netpipe provides: tenant networks and networks with `--nat`.
+//! Managed networks, whose gateway netpipe provides: tenant networks and networks with `--nat`. A
+//! tenant is an isolated group of networks that share a router, which is a network namespace on the
+//! host.
 
 use std::str::FromStr;
 
@@ -89,8 +91,8 @@ impl NetworkSpec {
         self.tenant.is_some() || self.nat
     }
 
-    /// Returns whether each container is connected directly to the tenant's router, without a
-    /// bridge on the host.
+    /// Returns whether this is a tenant's network without a bridge on the host, so that each
+    /// container's veth pair ends in the tenant's router.
     pub fn is_routed(&self) -> bool {
         self.tenant.is_some() && self.bridge.is_none()
     }
@@ -100,7 +102,8 @@ impl NetworkSpec {
         self.is_managed() && !self.internal
     }
 
-    /// Returns whether the network's outbound traffic leaves through the tenant's exit.
+    /// Returns whether the network's outbound traffic leaves through the tenant's exit: the host
+    /// link or source addresses chosen with `--exit`.
     pub fn uses_exit(&self) -> bool {
         self.exit.is_some() && self.has_outbound_nat()
     }
@@ -110,6 +113,7 @@ impl NetworkSpec {
         self.has_access_lists() || self.exit.is_some()
     }
 
+    /// Returns whether the network's containers should get a default route through its gateway.
     pub fn gives_default_route(&self) -> bool {
         self.is_managed() || self.default_route
     }

@@ -1,5 +1,5 @@
-//! Network definitions: a named segment, with its subnets and the ranges from which `auto`
-//! allocates addresses.
+//! Network definitions. A network is a named pool of addresses, optionally on a bridge and a VLAN,
+//! with its subnets and the ranges from which the address keyword `auto` allocates.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -40,7 +40,7 @@ validated_string_type! {
 
 impl NetworkName {
     /// Converts a container engine's network name. A name over 63 bytes is truncated and given a
-    /// hash suffix, so that all hosts derive the same name.
+    /// suffix with its hash, so that long names stay distinct and all hosts derive the same name.
     pub fn parse_or_shorten(text: &str) -> Result<Self> {
         let prefix = match text.split_at_checked(SHORTENED_PREFIX_BYTES) {
             Some((prefix, _)) if text.len() > MAX_NAME_BYTES => prefix,
@@ -151,7 +151,7 @@ pub struct NetworkSpec {
     /// The network's subnets, which must not overlap.
     #[serde(default)]
     pub subnets: Vec<IpNetwork>,
-    /// The gateway addresses, at most one per subnet. They are never allocated to containers.
+    /// The gateway addresses, at most one per subnet. `auto` never allocates them.
     #[serde(default)]
     pub gateways: Vec<IpAddr>,
     /// The ranges from which `auto` allocates addresses. In a subnet without a range, `auto` uses
@@ -282,7 +282,7 @@ impl NetworkSpec {
             .iter()
             .filter(|subnet| subnet.is_ipv6())
             .collect();
-        let Some(first) = ipv6_subnets.first() else {
+        let Some(first_subnet) = ipv6_subnets.first() else {
             return Err(Error::usage(format!(
                 "gateway `{gateway}` is an IPv6 address, and the network has no IPv6 subnet"
             ))
@@ -294,12 +294,14 @@ impl NetworkSpec {
             .all(|subnet| self.gateways.iter().any(|ip| subnet.contains(*ip)));
         let is_second_link_local = earlier_gateways.iter().any(|ip| is_ipv6_link_local(*ip));
         if every_subnet_has_gateway || is_second_link_local {
-            Err(two_gateways_in_subnet_error(**first))
+            Err(two_gateways_in_subnet_error(**first_subnet))
         } else {
             Ok(())
         }
     }
 
+    /// Returns the subnet that contains `ip`. `role` says in the error what the address is for,
+    /// such as "gateway".
     fn require_containing_subnet(&self, ip: IpAddr, role: &str) -> Result<IpNetwork> {
         let mut subnets = self.subnets.iter().copied();
         subnets.find(|subnet| subnet.contains(ip)).ok_or_else(|| {
@@ -324,7 +326,8 @@ impl NetworkSpec {
         self
     }
 
-    /// Returns the gateway in the subnet of `ip`, or else a link-local gateway.
+    /// Returns the gateway in the subnet of `ip`, or else, for IPv6, a link-local gateway. Never
+    /// returns `ip` itself.
     pub fn gateway_for(&self, ip: IpNetwork) -> Option<IpAddr> {
         let mut reachable = self
             .gateways

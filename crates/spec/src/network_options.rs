@@ -138,13 +138,13 @@ impl NetworkSpec {
     /// Describes how this network differs from `desired`, with one phrase per differing option.
     pub fn describe_differences(&self, desired: &Self) -> Vec<String> {
         let mut differences = Vec::new();
-        for (old, new) in self.zip_options_with(desired) {
-            if old != new {
+        for (actual_option, desired_option) in self.zip_options_with(desired) {
+            if actual_option != desired_option {
                 differences.push(format!(
                     "its `{}` is {}, not {}",
-                    old.key,
-                    old.describe_values(),
-                    new.describe_values()
+                    actual_option.key,
+                    actual_option.describe_values(),
+                    desired_option.describe_values()
                 ));
             }
         }

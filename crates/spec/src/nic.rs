@@ -151,6 +151,7 @@ impl AttachLinkOptions {
             };
         };
 
+        // The mode must belong to the link kind, and must let a requested host shim reach the link.
         let mode = self.nic_mode().unwrap_or(default_mode);
         if mode.link_kind() != kind {
             return Err(Error::usage(format!(

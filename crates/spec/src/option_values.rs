@@ -11,8 +11,8 @@ use crate::join_with_commas;
 pub struct OptionWithGivenValues {
     /// The option's name without the dashes.
     pub key: String,
-    /// The option's values. Empty if the option has its default. A flag that is set has the single
-    /// value `true`.
+    /// The option's values, without any that is a declared default. Empty if the option is unset or
+    /// has its default. A flag that is set has the single value `true`.
     pub values: Vec<String>,
     /// Whether the option is a flag, which takes no value.
     pub is_flag: bool,
@@ -38,6 +38,7 @@ pub fn collect_given_option_values<T: Args + Serialize>(options: &T) -> Vec<Opti
         .collect()
 }
 
+/// Converts a serialised field into its values as text. `null` and `false` yield no values.
 fn json_to_strings(value: &Value) -> Vec<String> {
     match value {
         Value::Null | Value::Bool(false) => Vec::new(),

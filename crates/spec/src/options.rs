@@ -1,7 +1,8 @@
 //! Options shared by the command line, container engines and topology files. `define_options!`
 //! defines each option once. clap reads the option from command-line arguments, and
 //! [`SettableOptions::set_option`] reads it from any other [`OptionValueReader`], with the same
-//! parser.
+//! parser. Driver options are the key-value options that an engine passes to netpipe as its network
+//! driver, such as those of `docker network create -o`.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -158,6 +159,8 @@ impl IntoUsageError for Error {
     }
 }
 
+/// Parses an option's value with the type's `FromStr`. This is the default parser of
+/// `define_options!`.
 pub fn parse_option_value<T: FromStr<Err: IntoUsageError>>(text: &str) -> Result<T> {
     text.parse().map_err(IntoUsageError::into_error)
 }
@@ -165,7 +168,9 @@ pub fn parse_option_value<T: FromStr<Err: IntoUsageError>>(text: &str) -> Result
 /// One driver option from a container engine, with its JSON value: a string, a number, a list of
 /// strings or numbers, or a boolean.
 pub struct JsonOptionValue<'a> {
+    /// clap's definition of the option, which says whether a delimiter separates several values.
     pub arg: &'a Arg,
+    /// The option's name, for error messages.
     pub key: &'a str,
     pub value: &'a Value,
 }
@@ -295,7 +300,8 @@ impl DriverOptions {
             .and_then(|matches| T::from_arg_matches(&matches))
             .map_err(|error| Error::usage(format_clap_error(&error)))?;
 
-        // Overwrite these with the given values. An empty list counts as not given.
+        // Overwrite the defaults with the values that the engine gave. An empty list counts as not
+        // given.
         for arg in command.get_arguments() {
             let key = arg.get_long().unwrap_or_default();
             let Some(value) = &self.remove(key) else {
@@ -335,11 +341,14 @@ impl DriverOptions {
             .transpose()
     }
 
+    /// Removes the flag `key`, and returns its value. An absent flag is `false`.
     pub fn take_flag(&mut self, key: &str) -> Result<bool> {
         self.remove(key)
             .map_or(Ok(false), |value| json_to_bool(key, &value))
     }
 
+    /// Removes and returns the value of `key`, and remembers `key` as a valid name for "did you
+    /// mean" hints.
     fn remove(&mut self, key: &str) -> Option<Value> {
         self.known_keys.push(key.to_owned());
         self.values.remove(key)
@@ -361,6 +370,7 @@ impl DriverOptions {
     }
 }
 
+/// Converts each element of a list, or else the single value, with `json_to_string`.
 fn json_to_strings(key: &str, value: &Value) -> Result<Vec<String>> {
     let elements = value
         .as_array()
@@ -371,6 +381,8 @@ fn json_to_strings(key: &str, value: &Value) -> Result<Vec<String>> {
         .collect()
 }
 
+/// Converts a JSON string or number into text. Fails for other types, and for a string that is
+/// empty or too long.
 fn json_to_string(key: &str, value: &Value) -> Result<String> {
     let text = match value {
         Value::String(text) => text.clone(),
@@ -387,7 +399,7 @@ fn json_to_string(key: &str, value: &Value) -> Result<String> {
 }
 
 /// Reads a flag's value. Accepts strings as well as booleans, because Docker and Podman pass flags
-/// as strings.
+/// as strings. The empty string means true.
 fn json_to_bool(key: &str, value: &Value) -> Result<bool> {
     match value {
         Value::Bool(is_set) => Ok(*is_set),

@@ -42,6 +42,7 @@ impl FromStr for OvsdbRemote {
             return parse_loopback_tcp_remote(address).map_err(invalid);
         }
 
+        // Anything else must be a Unix socket: `unix:/PATH`, `unix:///PATH` or a bare path.
         let path = match text.split_once(':') {
             Some(("unix", path)) => path.strip_prefix("//").unwrap_or(path),
             Some(("ssl", _)) => return Err(invalid("netpipe does not support TLS for OVSDB")),
@@ -70,6 +71,8 @@ impl FromStr for OvsdbRemote {
     }
 }
 
+/// Parses the `IP[:PORT]` after `tcp:`. The address must be a loopback address. The error is the
+/// reason for the caller's message.
 fn parse_loopback_tcp_remote(text: &str) -> Result<OvsdbRemote, &'static str> {
     let unbracketed = text.trim_start_matches('[').trim_end_matches(']');
     let address = match (text.parse::<SocketAddr>(), unbracketed.parse::<IpAddr>()) {

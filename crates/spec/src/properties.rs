@@ -1,5 +1,5 @@
-//! Property tests that fuzz every parser of this crate: errors are well-formed, and values stay
-//! within bounds and round-trip.
+//! Property tests that fuzz the parsers of this crate's argument types: errors are well-formed, and
+//! values stay within bounds and round-trip.
 
 use std::fmt::{Debug, Display};
 use std::str::FromStr;
@@ -326,18 +326,19 @@ fn pipework_lines_give_valid_requests() {
         for warning in &parsed.warnings {
             assert_printable(warning);
         }
-        let PipeworkAction::Attach(plug) = parsed.action else {
+        let PipeworkAction::Attach(attach_command) = parsed.action else {
             return;
         };
 
-        let name = plug
+        // Translate the command once for each kind of link that the host could have.
+        let name = attach_command
             .link
             .to_string()
             .parse()
             .unwrap_or(IfName::eth_numbered(0));
         use ExistingLinkKind::{Bridge, Infiniband, Missing, Nic, Ovs};
         for existing_kind in [Missing, Bridge, Ovs, Infiniband, Nic] {
-            let translation = plug
+            let translation = attach_command
                 .clone()
                 .into_attach_request(&name, |_| Ok(existing_kind));
             if let Ok(translation) = translation.inspect_err(assert_error_printable) {

@@ -1,4 +1,5 @@
-//! Published ports: host ports that are forwarded to a container.
+//! Published ports: host ports that are forwarded to a container. A port can also be published on
+//! the whole fabric, which is the group of hosts whose tenant networks are joined by tunnels.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -58,8 +59,8 @@ impl PortMapping {
         self.host_port.checked_add(offset)
     }
 
-    /// Merges consecutive ports into ranges, because container engines pass a range as single
-    /// ports.
+    /// Sorts the mappings, drops duplicates, and merges consecutive ports into ranges. Container
+    /// engines pass a range as single ports.
     pub fn merge_into_ranges(mut mappings: Vec<Self>) -> Vec<Self> {
         mappings.sort_by_key(|mapping| {
             (
@@ -145,10 +146,11 @@ impl PortMapping {
             _ => true,
         };
 
-        let first = self.host_port.max(other.host_port);
-        let ports_overlap =
-            self.host_ports().contains(&first) && other.host_ports().contains(&first);
-        (addresses_overlap && ports_overlap && self.protocol == other.protocol).then_some(first)
+        let first_common_port = self.host_port.max(other.host_port);
+        let ports_overlap = self.host_ports().contains(&first_common_port)
+            && other.host_ports().contains(&first_common_port);
+        (addresses_overlap && ports_overlap && self.protocol == other.protocol)
+            .then_some(first_common_port)
     }
 
     /// Validates each mapping, since callers may build mappings without the parser, and checks that
@@ -180,6 +182,8 @@ impl PortMapping {
         Ok(())
     }
 
+    /// Checks that both port ranges lie within 1 to 65535, that the kernel can forward from the
+    /// address, and that a fabric-wide port has no address.
     fn validate(&self) -> Result<()> {
         let is_valid_range =
             |first: u16| first > 0 && self.count > 0 && first.checked_add(self.count - 1).is_some();

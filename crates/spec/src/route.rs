@@ -93,8 +93,9 @@ impl RouteSpec {
     }
 }
 
-/// Resolves the destination `default` to `0.0.0.0/0` or `::/0`, by the family of `via=`. Returns
-/// `None` for other destinations, and unless the route has both `table=` and `via=`.
+/// Resolves the destination `default` to `0.0.0.0/0` or `::/0`, by the family of `via=`. `text` is
+/// the whole route. Returns `None` for other destinations, and if `table=` or a valid `via=` is
+/// missing.
 fn parse_default_destination_for_table(destination: &str, text: &str) -> Option<IpNetwork> {
     let option = |key: &str| text.split(',').find_map(|option| option.strip_prefix(key));
     if destination != "default" || option("table=").is_none() {
@@ -107,6 +108,8 @@ fn parse_default_destination_for_table(destination: &str, text: &str) -> Option<
         .map(crate::default_route_prefix)
 }
 
+/// Parses a route's destination, which must have no host bits set. Always rejects `default`;
+/// `has_table` only selects the error message.
 fn parse_destination(text: &str, has_table: bool) -> Result<IpNetwork> {
     let invalid = |reason: &str| {
         let hint = "write a subnet such as 10.1.0.0/16 or fd01::/48";

@@ -1,4 +1,6 @@
-//! Service names, the `netpipe.service` container label, and the health of service backends.
+//! Service names, the `netpipe.service` container label, and the health of service backends. A
+//! service is one address in a tenant whose connections are balanced across containers, which are
+//! the service's backends.
 
 use std::str::FromStr;
 
@@ -129,19 +131,20 @@ impl FromStr for AnnouncedPort {
     }
 }
 
-/// The parsed value of the `netpipe.service` label: a comma-separated list of `NAME` and
-/// `NAME:PORT` entries.
+/// The parsed value of the `netpipe.service` label: a list of `NAME` and `NAME:PORT` entries,
+/// separated by commas or newlines.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ParsedServiceLabel {
     /// The entries without a port: the services that the container is a backend of.
     pub services: Vec<ServiceName>,
+    /// The entries with a port.
     pub announced: Vec<AnnouncedPort>,
 }
 
 impl ParsedServiceLabel {
     pub const LABEL_KEY: &str = "netpipe.service";
 
-    /// The maximum number of services and announced ports of one container.
+    /// The maximum number of entries in the label, and of services of one attachment.
     pub const MAX_ENTRIES: usize = 16;
 
     fn too_many_services_error() -> Error {

@@ -9,8 +9,8 @@ use std::str::FromStr;
 use crate::{escape_and_truncate, invalid_value_error, serde_as_text};
 use netpipe_base::{Error, Result};
 
-/// A data rate in bytes per second. Users write the rate in bits per second, which is rounded down
-/// to whole bytes.
+/// A data rate in bytes per second. Users write the rate in bits per second, and parsing rounds it
+/// down to whole bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BytesPerSecond(pub u64);
 
@@ -143,15 +143,17 @@ impl FromStr for BytesPerSecond {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        if let Some((bits, bytes)) = parse_rate_as_bits_and_bytes(text) {
+        if let Some((rate_if_bits, rate_if_bytes)) = parse_rate_as_bits_and_bytes(text) {
             let text = escape_and_truncate(text);
             return Err(
-                Error::usage(format!("`{text}` is ambiguous: bits or bytes a second"))
-                    .with_hint(format!("write {bits} for bits, or {bytes} for bytes")),
+                Error::usage(format!("`{text}` is ambiguous: bits or bytes a second")).with_hint(
+                    format!("write {rate_if_bits} for bits, or {rate_if_bytes} for bytes"),
+                ),
             );
         }
 
         let hint = "write 500kbit, 10mbit or 1gbit in bits a second; from 1kbit to 1tbit";
+        // Drop the `/s` of a unit such as `Mbit/s`.
         let without_suffix = text.strip_suffix("/s").filter(|rate| {
             let rate = rate.to_ascii_lowercase();
             rate.ends_with("bit") || rate.ends_with("bits")

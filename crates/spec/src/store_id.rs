@@ -38,8 +38,9 @@ impl StoreId {
 /// Returns the interface group in which to create a link that will get the owner mark `mark`.
 ///
 /// The kernel accepts a group in the message that creates a link, but an alias only in a later
-/// message (`rtnl_create_link` in net/core/rtnetlink.c). In between, the group identifies the
-/// link's owner if the link's MAC cannot. Marking the link resets its group to the default, 0.
+/// message (`rtnl_create_link` in net/core/rtnetlink.c). Until the alias is set, the group shows
+/// who created the link, for links that cannot be recognised by their MAC. Setting the mark also
+/// resets the group to the default, 0.
 pub fn link_creation_group_for_owner_mark(mark: &str) -> u32 {
     let digest = Md5::digest(mark.as_bytes());
     // Set the top bit to stay above the group numbers that people define in /etc/iproute2/group.

@@ -44,8 +44,9 @@ pub enum Target {
     Cgroup(String),
     /// A namespace file: `/proc/4242/ns/net`.
     Path(PathBuf),
-    /// This host, as a member of a tenant's network. Only a [`TargetArg`] or a record can produce
-    /// this variant, so no name or path from a container engine can select the host.
+    /// This host, as a member of a tenant's network. `FromStr` never produces this variant, so no
+    /// name or path from a container engine can select the host. Only a [`TargetArg`] or a record
+    /// is parsed into it.
     Host,
 }
 
@@ -54,6 +55,7 @@ pub enum Target {
 pub enum TargetArg {
     /// The bare word `host`: the container named `host` if it exists, and otherwise this host.
     HostWord,
+    /// Any other argument, whose meaning does not depend on which containers exist.
     Exact(Target),
 }
 
@@ -75,8 +77,8 @@ impl FromStr for TargetArg {
             return Ok(Self::HostWord);
         }
 
-        // The `denied` command prints a member host as `host@NAME`, so accept that form. No real
-        // container can have such a name.
+        // `netpipe denied` prints a host that is a network member as `host@NAME`, so accept that
+        // form. It is kept as a container name, which no real container can have.
         if let Some(host_name) = text.strip_prefix("host@")
             && is_valid_name(host_name, MAX_HOST_NAME_BYTES, "._-", "._-")
         {
@@ -121,8 +123,8 @@ impl Target {
         }
     }
 
-    /// Returns the path of the target's namespace file. Returns `None` for a container, a cgroup or
-    /// the host, which need a lookup.
+    /// Returns the path of the target's namespace file. Returns `None` for this host, and for a
+    /// container or a cgroup, whose process must be looked up first.
     pub fn netns_path(&self) -> Option<PathBuf> {
         match self {
             Self::Container(_) | Self::Cgroup(_) | Self::Host => None,

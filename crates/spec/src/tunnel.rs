@@ -46,8 +46,8 @@ impl TunnelKind {
         self != Self::Gre
     }
 
-    /// Checks that the tunnel can connect to more than one remote host, which requires VXLAN or a
-    /// bridge.
+    /// Checks that the tunnel can connect to more than one remote host (its peers), which requires
+    /// VXLAN or a bridge.
     pub fn check_supports_peers(self, has_bridge: bool) -> Result<()> {
         if has_bridge || self == Self::Vxlan {
             return Ok(());
@@ -87,7 +87,8 @@ impl TunnelKind {
     }
 
     /// Returns the bytes that the tunnel adds to each packet. This includes any inner Ethernet
-    /// header, because a link's MTU does not count that header.
+    /// header, because a link's MTU does not count that header. `keyed` says whether a GRE header
+    /// has a key.
     pub fn overhead(self, over_ipv6: bool, keyed: bool) -> u32 {
         let ip_header = if over_ipv6 {
             IPV6_HEADER_BYTES
@@ -124,6 +125,7 @@ pub struct TunnelEncapParams {
     pub ttl: u8,
     /// The type of service of the outer packets. 1 copies the inner packet's TOS.
     pub tos: u8,
+    /// The UDP destination port of VXLAN or Geneve. `None` for GRE.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub port: Option<u16>,
     /// Whether the tunnel learns from received frames which remote host has each MAC.

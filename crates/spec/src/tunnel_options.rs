@@ -100,6 +100,8 @@ define_options! {
 }
 
 impl TunnelBridgeAndIpOptions {
+    /// Returns `spec` with its bridge, VLANs, addresses, routes and MAC learning replaced by these
+    /// options.
     pub fn merge_into_spec(self, spec: TunnelSpec) -> TunnelSpec {
         TunnelSpec {
             learning: !self.no_learning,

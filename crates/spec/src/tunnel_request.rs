@@ -37,10 +37,12 @@ pub struct TunnelSpec {
     pub ttl: u8,
     /// The type of service of the outer packets. 1 copies the inner packet's TOS.
     pub tos: u8,
+    /// The UDP port of a VXLAN or Geneve tunnel. `None` means the kind's standard port.
     pub port: Option<UdpPort>,
     /// The tunnel's MTU. If `None`, it is the underlay's MTU minus the encapsulation overhead.
     pub mtu: Option<Mtu>,
-    /// Whether the tunnel learns from received frames which remote host has each MAC.
+    /// Whether a VXLAN tunnel learns from received frames which remote host has each MAC. Must be
+    /// `true` for the other kinds, which ignore it.
     pub learning: bool,
     /// The bridge to add the tunnel to as a port.
     pub bridge: Option<IfName>,
@@ -87,12 +89,14 @@ impl TunnelSpec {
         }
     }
 
+    /// Returns the addresses of all remote hosts: `remote`, followed by `peers`.
     pub fn remotes(&self) -> impl Iterator<Item = IpAddr> {
         self.remote.iter().chain(&self.peers).copied()
     }
 
     /// Sets the tunnel's VLANs so that it carries a network in `vlan`. With a `trunk`, the trunk
-    /// must include that VLAN. Without a trunk, the tunnel becomes an access port.
+    /// must include that VLAN. Without a trunk, the tunnel becomes an access port of `vlan`, if
+    /// there is one.
     pub fn with_network_vlan(self, vlan: Option<VlanId>, trunk: Option<Trunk>) -> Result<Self> {
         let vlans = VlanEdits::from_trunk(trunk);
         if let Some(id) = vlan
@@ -111,6 +115,8 @@ impl TunnelSpec {
         })
     }
 
+    /// Checks that the local and remote addresses are usable and distinct, that the tunnel has a
+    /// destination, and that a Geneve tunnel has no `--dev`.
     fn check_endpoints(&self) -> Result<()> {
         let Self { kind, dev, .. } = self;
         if let Some(local) = self.local {
@@ -174,6 +180,8 @@ impl TunnelSpec {
         }
     }
 
+    /// Checks that all endpoints have one address family that suits the kind, and that a link-local
+    /// endpoint comes with `--dev`.
     fn check_families(&self) -> Result<()> {
         let endpoints = Vec::from_iter(self.remotes().chain(self.local).chain(self.group));
         let has_ipv4 = endpoints.iter().any(IpAddr::is_ipv4);
@@ -201,6 +209,8 @@ impl TunnelSpec {
         Ok(())
     }
 
+    /// Checks the options that depend on the kind: GRE may have a key, VXLAN and Geneve need a VNI
+    /// and may have a port, and only VXLAN accepts `--no-learning`.
     fn check_key_and_vni(&self) -> Result<()> {
         let kind = self.kind;
         if kind.is_gre() {
@@ -237,6 +247,7 @@ impl TunnelSpec {
         Ok(())
     }
 
+    /// Checks the options that require a bridge, and those that a bridge port cannot have.
     fn check_bridge(&self) -> Result<()> {
         let Self { kind, bridge, .. } = self;
         if bridge.is_some() && !kind.carries_ethernet() {
@@ -278,6 +289,8 @@ impl TunnelSpec {
         Ok(())
     }
 
+    /// Checks the addresses and routes that this host gets on the tunnel, and that the MTU suits
+    /// them.
     fn check_addresses(&self) -> Result<()> {
         if !self.routes.is_empty() && self.kind.carries_ethernet() {
             return Err(usage_error(
@@ -321,7 +334,7 @@ impl TunnelSpec {
 }
 
 /// Checks that `ip` can be a tunnel endpoint: it must not be unspecified, multicast, loopback or
-/// reserved.
+/// reserved. The error names the command-line `option`, and has `hint`.
 ///
 /// # Errors
 /// A usage error that says why.

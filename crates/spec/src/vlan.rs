@@ -148,8 +148,8 @@ impl FromStr for Trunk {
             invalid_value_error(text, format_args!("a trunk: {reason}"), hint)
         };
 
-        let (list, last) = text.rsplit_once(',').unwrap_or((text, ""));
-        let (list, native) = match last.strip_prefix(NATIVE_PREFIX) {
+        let (list, last_item) = text.rsplit_once(',').unwrap_or((text, ""));
+        let (list, native) = match last_item.strip_prefix(NATIVE_PREFIX) {
             Some(id) => (list, Some(id.parse::<VlanId>()?)),
             None => (text, None),
         };
@@ -476,8 +476,8 @@ impl FromStr for VlanSet {
             if first > last {
                 return Err(invalid(format!("`{first}-{last}` is not ascending")));
             }
-            // A repeated VLAN is an error, so this loop runs at most once per VLAN ID, however long
-            // the input is.
+            // A repeated VLAN is an error, so across all parts each VLAN ID is inserted at most
+            // once, however long the input is.
             for id in (first.get()..=last.get()).filter_map(VlanId::new) {
                 if !set.insert(id) {
                     return Err(invalid(format!("{id} is listed twice")));

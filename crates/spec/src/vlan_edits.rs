@@ -10,6 +10,7 @@ use crate::{PortVlanMode, PortVlans, Trunk, VlanId, VlanSet};
 /// the VLAN that the bridge assigns to new ports.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VlanEdits {
+    /// The VLANs that netpipe has added the port to, and the PVID if netpipe has set it.
     #[serde(flatten)]
     pub added: PortVlans,
     /// Whether the port is removed from the bridge's default VLAN before the `added` VLANs are
@@ -19,6 +20,8 @@ pub struct VlanEdits {
 }
 
 impl VlanEdits {
+    /// Returns the edits that turn a new port into `trunk`, which includes leaving the default
+    /// VLAN. `None` gives no edits.
     pub fn from_trunk(trunk: Option<Trunk>) -> Self {
         trunk.map_or_else(Self::default, |trunk| Self {
             added: PortVlans::from(&PortVlanMode::Trunk(trunk)),
@@ -50,7 +53,8 @@ impl VlanEdits {
         port
     }
 
-    /// Returns the membership of `port` with these edits undone.
+    /// Returns the membership of `port` without the added VLANs, and with the default VLAN restored
+    /// if these edits changed it.
     pub fn reverted_from(&self, mut port: PortVlans, default_pvid: Option<VlanId>) -> PortVlans {
         port.remove(&self.added.all_vlans());
         let changed_default_vlan =
@@ -80,8 +84,8 @@ impl VlanEdits {
         current: &PortVlans,
         default_pvid: Option<VlanId>,
     ) -> Self {
-        // The port keeps the default VLAN if that is still its untagged PVID, unless earlier edits
-        // removed the VLAN and added it again.
+        // The port counts as removed from the default VLAN if that VLAN is no longer its untagged
+        // PVID, or if earlier edits removed the VLAN and then added it again.
         let is_untagged_pvid = |id| current.pvid == Some(id) && current.untagged.contains(id);
         let was_added_again = |id| self.no_default && self.added.contains(id);
         let no_default =

@@ -1,5 +1,7 @@
 //! Extends an access list so that it allows the observed traffic, with entries as narrow as the
-//! list's size limits permit.
+//! list's size limits permit. A peer is the other side of a connection: a client for an inbound
+//! list, and a destination for an outbound list. A peer's names are the words by which an entry can
+//! refer to the peer, such as its address, its network or `internet`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +20,8 @@ pub const PING_PLACEHOLDER_PORT: u16 = 7;
 /// of to each address.
 const MAX_LISTED_PUBLIC_CLIENTS: usize = 3;
 
-/// The widening levels, in the order they are tried.
+/// The combinations of name width and port merging, in the order in which they are tried until the
+/// extended list fits the size limits.
 const WIDENING_LEVELS: [(NameWidth, PortMerging); 8] = [
     (NameWidth::Narrowest, PortMerging::Adjacent),
     (NameWidth::Wider, PortMerging::Adjacent),
@@ -33,9 +36,14 @@ const WIDENING_LEVELS: [(NameWidth, PortMerging); 8] = [
 /// Which of a peer's names an entry uses. A wider name covers more peers with one entry.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum NameWidth {
+    /// The peer's preferred name, such as a container name, a domain or an address.
     Narrowest,
+    /// `internet` for a public client, and `lan` or `internet` for a destination without a domain.
     Wider,
+    /// The client's widest matching source, such as its network, or the wildcard of a parent
+    /// domain.
     Widest,
+    /// `any` for a client, and `lan` or `internet` for a destination.
     CatchAll,
 }
 
@@ -51,6 +59,8 @@ enum PortMerging {
 /// How closely an extended access list matches the observed traffic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ListExtensionPrecision {
+    /// The list did not have to be widened to fit. A port with many public clients is still opened
+    /// to `internet`.
     Exact,
     /// Exact entries would exceed the size limits, so the list allows more than was observed.
     Widened,
@@ -66,16 +76,17 @@ struct ObservedTraffic<Name> {
 }
 
 /// The ports that each peer name needs. An empty list means all ports. `None` means that the peer
-/// had only incidental traffic, which any entry allows.
+/// had only traffic that needs no port in its entry: pings inbound, or DNS lookups outbound.
 type RequiredPorts<Name> = Vec<(Name, Option<Vec<PortRange>>)>;
 
 impl InboundList {
     /// Returns this list plus the entries needed to allow the `observed` traffic, with `watch`
-    /// turned off.
+    /// turned off. The precision says whether the entries had to be widened, or did not fit at all.
     pub fn extended_to_allow(
         &self,
         observed: &[(&InboundClient, TrafficProtocolPort)],
     ) -> (Self, ListExtensionPrecision) {
+        // Collect the public clients of each port, to find the ports that have many.
         let mut public_clients: BTreeMap<TrafficProtocolPort, BTreeSet<InboundSource>> =
             BTreeMap::new();
         for &(client, traffic) in observed {
@@ -156,7 +167,7 @@ fn build_inbound_entries(required_ports: RequiredPorts<InboundSource>) -> Vec<In
 
 impl OutboundList {
     /// Returns this list plus the entries needed to allow the `observed` traffic, with `watch`
-    /// turned off.
+    /// turned off. The precision says whether the entries had to be widened, or did not fit at all.
     pub fn extended_to_allow(
         &self,
         observed: &[(&OutboundPeer, TrafficProtocolPort)],

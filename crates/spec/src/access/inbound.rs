@@ -1,4 +1,5 @@
-//! The inbound access list (`in`), whose entries have the form `[PORT… from] CLIENT…`.
+//! The inbound access list (`in`), whose entries have the form `[PORT… from] CLIENT…`. A tenant is
+//! the group of networks behind one router, which enforces the list.
 
 use std::fmt;
 
@@ -17,14 +18,17 @@ const SOURCE_SYNTAX_HINT: &str =
 /// The list of clients that may connect to a container.
 pub type InboundList = AccessList<InboundEntry>;
 
+/// One entry of an inbound list, which allows each of its clients to connect to each of its ports.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct InboundEntry {
     /// The allowed ports inside the container, not the published host ports. Empty for all ports
     /// and protocols.
     pub ports: Vec<PortRange>,
+    /// The allowed clients. The parser requires at least one.
     pub from: Vec<InboundSource>,
 }
 
+/// A client, or a class of clients, in an inbound entry.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum InboundSource {
     Any,

@@ -10,9 +10,9 @@ use super::{
 };
 
 impl<E: AccessEntryGrammar> AccessList<E> {
-    /// Returns the list that takes effect when `overriding` is set on top of `replaced`. The result
-    /// is normally `overriding`, but is the intersection of both lists if `overriding` may only
-    /// narrow.
+    /// Returns the list that takes effect when `overriding` is set on top of `replaced`. If only
+    /// one list is set, that list applies. Otherwise the result is `overriding`, or the
+    /// intersection of both lists if `overriding` may only narrow.
     pub fn effective_list(overriding: Option<&Self>, replaced: Option<&Self>) -> Option<Self> {
         let (Some(overriding), Some(replaced)) = (overriding, replaced) else {
             return overriding.or(replaced).cloned();
@@ -21,7 +21,8 @@ impl<E: AccessEntryGrammar> AccessList<E> {
             return Some(overriding.clone());
         }
 
-        // A list in `watch` mode blocks nothing, so it cannot narrow another list.
+        // Keep `replaced` if `overriding` merely repeats it, or is in `watch` mode and so blocks
+        // nothing.
         let repeats_replaced = overriding.entries == replaced.entries && !replaced.watch;
         if overriding.watch || repeats_replaced {
             return Some(replaced.clone());
@@ -39,7 +40,8 @@ impl<E: AccessEntryGrammar> AccessList<E> {
         })
     }
 
-    /// Returns entries, without duplicates, for the traffic that both lists allow.
+    /// Returns entries, without duplicates, for the traffic that both lists are known to allow. If
+    /// `other` is in `watch` mode, it allows everything.
     fn entries_also_allowed_by(&self, other: &Self) -> Vec<E> {
         let mut entries = Vec::new();
         for entry in &self.entries {
@@ -91,6 +93,9 @@ fn contains_subnet(outer: IpNetwork, inner: IpNetwork) -> bool {
     outer.prefix() <= inner.prefix() && outer.contains(inner.ip())
 }
 
+/// Returns one entry with the clients and ports that `a` and `b` have in common, or no entry.
+/// Clients are compared only by what is written, so a container name and its network do not
+/// intersect.
 pub(super) fn intersect_inbound_entries(a: &InboundEntry, b: &InboundEntry) -> Vec<InboundEntry> {
     let covers = |outer: &InboundSource, inner: &InboundSource| match (outer, inner) {
         (InboundSource::Subnet(outer), InboundSource::Subnet(inner)) => {
@@ -120,6 +125,8 @@ pub(super) fn intersect_inbound_entries(a: &InboundEntry, b: &InboundEntry) -> V
     vec![InboundEntry { ports, from }]
 }
 
+/// Returns the narrower destination with the common ports. Returns `None` if no port is common, or
+/// neither destination is known to cover the other.
 pub(super) fn intersect_outbound_entries(
     a: &OutboundEntry,
     b: &OutboundEntry,

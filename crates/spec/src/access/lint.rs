@@ -12,7 +12,7 @@ use netpipe_base::{Error, Result};
 const NEGATION_WORDS: &str = "not except but without excluding unless";
 
 /// Words that suggest excluding a client, but may also be a container's name. They get a warning
-/// when another client follows.
+/// when another client follows, and are rejected if that client may be outside the tenant.
 const AMBIGUOUS_NEGATION_WORDS: &str = "no never minus exclude block drop reject disallow forbid";
 
 /// Keywords of other rule languages, and YAML literals. An inbound list reads these words as
@@ -20,6 +20,7 @@ const AMBIGUOUS_NEGATION_WORDS: &str = "no never minus exclude block drop reject
 const UNSUPPORTED_KEYWORDS: &str =
     "and or to on only allow port ports tcp udp icmp true false yes no off null";
 
+/// Returns whether `source` is a container name that is one of the space-separated `words`.
 fn is_source_name_one_of(words: &str, source: &InboundSource) -> bool {
     matches!(source, InboundSource::Name(name) if words.split(' ').any(|word| word == name.as_str()))
 }
@@ -50,7 +51,7 @@ fn ineffective_negation_warning(word: &InboundSource) -> String {
 }
 
 /// Rejects an entry that tries to exclude a client. An ambiguous word such as `block` is rejected
-/// only before a client outside the tenant, as in `block internet`.
+/// only directly before `lan`, `internet`, `any` or an address, as in `block internet`.
 pub(super) fn reject_english_negation_words(entry: &InboundEntry) -> Result<()> {
     let is_inside_tenant = |source: &InboundSource| {
         matches!(

@@ -1,5 +1,7 @@
 //! The pair of inbound and outbound access lists of an attachment or network, and the check whether
-//! a network can enforce them.
+//! a network can enforce them. A list from a container's label may have been inherited from the
+//! container's image. Such a list has `only_narrows` set: it can restrict the network's default
+//! list, but not widen it.
 
 use std::fmt::Display;
 
@@ -44,9 +46,9 @@ impl AccessLists {
     /// Returns provisional lists for a link that belongs to one of several starting containers,
     /// before netpipe knows which container. The resulting lists only narrow.
     ///
-    /// A client dropped by `in` retries, so the inbound list allows only clients that every
-    /// candidate allows. `out` rejects connections immediately, so the outbound list allows
-    /// whatever any candidate allows. netpipe does not answer DNS for the link yet, so a domain
+    /// The inbound list allows only clients that every candidate allows: it drops packets, so a
+    /// blocked client retries. The outbound list allows whatever any candidate allows, because it
+    /// rejects connections immediately. netpipe does not answer DNS for the link yet, so a domain
     /// name is widened to any address, and DNS queries are allowed.
     pub fn provisional_for_starting(candidates: &[Self]) -> Self {
         Self {
@@ -55,8 +57,8 @@ impl AccessLists {
         }
     }
 
-    /// Returns the direction (`in` or `out`) and the effective text of each list that the network's
-    /// `defaults` have narrowed.
+    /// Returns the direction (`in` or `out`) and the effective text of each list whose text changes
+    /// when the network's `defaults` are applied. Only a list that may only narrow can change.
     pub fn narrowed_by_defaults(&self, defaults: Self) -> Vec<(&'static str, String)> {
         let effective = self.clone().with_defaults(defaults).text_by_direction();
         let mut narrowed = Vec::new();
@@ -181,6 +183,9 @@ impl AccessLists {
         }
     }
 
+    /// Fails if lists are set but the packets of the network `spec` may bypass a tenant's router.
+    /// `subject` names the network or link in the error. Lists that may come from an image are
+    /// ignored.
     pub fn check_enforceable(&self, subject: &dyn Display, spec: &NetworkSpec) -> Result<()> {
         let Self { inbound, outbound } = self.without_image_lists();
         let lists = match (inbound, outbound) {
@@ -213,7 +218,7 @@ fn provisional_inbound_list(candidates: &[AccessLists]) -> Option<InboundList> {
 }
 
 /// Returns the union of the candidates' outbound lists. Returns `None` if there is no candidate, a
-/// candidate may connect anywhere, or the union has too many entries.
+/// candidate has no list or one in `watch` mode, or the union has too many entries.
 fn provisional_outbound_list(candidates: &[AccessLists]) -> Option<OutboundList> {
     if candidates.is_empty() {
         return None;

@@ -26,8 +26,10 @@ const IPPROTO_ICMPV6: u8 = 58;
 #[serde(rename_all = "lowercase")]
 pub enum TrafficProtocolPort {
     Port(PortProtocol, u16),
+    /// ICMP or ICMPv6, which is assumed to be an echo request.
     Ping,
-    /// An IP protocol without ports, identified by its protocol number.
+    /// Any other traffic, identified by its IP protocol number. Only an entry without ports allows
+    /// it.
     Other(u8),
     /// A DNS query for a destination's name. The query does not reveal which port the container
     /// will connect to.
@@ -46,6 +48,7 @@ impl TrafficProtocolPort {
         }
     }
 
+    /// Returns the TCP or UDP port as a range of one port, or `None` for other traffic.
     pub fn ports(self) -> Option<PortRange> {
         match self {
             Self::Port(protocol, port) => Some(PortRange::single(protocol, port)),
@@ -112,6 +115,8 @@ pub struct OutboundPeer {
     pub address: Option<IpAddr>,
     /// The DNS names, in lower case, that resolved to `address` for the container.
     pub names: Vec<DnsAlias>,
+    /// Whether the address is private or in one of the host's subnets, and so matches `lan` instead
+    /// of `internet`.
     pub is_lan: bool,
 }
 
@@ -124,6 +129,7 @@ impl OutboundPeer {
             OutboundDestination::Subnet(subnet) => {
                 self.address.is_some_and(|ip| subnet.contains(ip))
             }
+            // A wildcard never matches a destination on the LAN; only an exact name does.
             OutboundDestination::Domain(domain) if domain.is_wildcard && self.is_lan => false,
             OutboundDestination::Domain(domain) => self
                 .names
@@ -168,7 +174,7 @@ impl OutboundPeer {
 
 impl InboundSource {
     /// Returns the source for a container's name, or `None` if a list would read the name as
-    /// something else, such as the keyword `lan` or a port.
+    /// something else, such as the keyword `lan` or a port, or would warn about it.
     pub fn from_container_name(name: &str) -> Option<Self> {
         let list = name
             .parse::<InboundList>()
@@ -223,8 +229,8 @@ impl OutboundList {
             .filter(|entry| peer.matches_destination(&entry.to))
     }
 
-    /// Returns the first entry that allows `traffic` to `peer`. An entry for an address or subnet
-    /// never allows a DNS lookup.
+    /// Returns the first entry that allows `traffic` to `peer`. For a DNS lookup, ports are
+    /// ignored, `internet` allows every name, and an address or subnet allows none.
     pub fn find_allowing_entry<'l>(
         &'l self,
         peer: &'l OutboundPeer,

@@ -31,8 +31,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use crate::{escape_and_truncate, invalid_value_error};
 use netpipe_base::{Error, Result};
 
-/// The maximum number of entries in an access list. Each entry may add one firewall rule that
-/// packets have to traverse.
+/// The maximum size of an access list, as the sum of its entries' `rule_count`. The limit bounds
+/// the firewall rules that packets have to traverse.
 pub const MAX_ENTRIES: usize = 64;
 
 /// The hint that explains why a container's effective list allows less than the container's label.
@@ -160,7 +160,8 @@ impl<E: AccessEntryGrammar> AccessList<E> {
         Ok(())
     }
 
-    /// Returns a warning for each way in which the list may not do what its author intended.
+    /// Returns warnings about ways in which the list may not do what its author intended. Of the
+    /// misleading entries, only the first is reported.
     pub fn lint_warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
         if let Err(error) = self.reject_misleading() {
@@ -183,6 +184,8 @@ impl<'de, E: AccessEntryGrammar> Deserialize<'de> for AccessList<E> {
     }
 }
 
+/// Parses the entries and the keywords `watch` and `none`, dropping duplicate entries. Fails if the
+/// list is empty or too large.
 fn parse_list<E: AccessEntryGrammar>(text: &str) -> Result<AccessList<E>> {
     let mut list = AccessList::NONE;
     let mut has_none = false;
@@ -199,6 +202,7 @@ fn parse_list<E: AccessEntryGrammar>(text: &str) -> Result<AccessList<E>> {
         }
     }
 
+    // Check the list as a whole.
     let count: usize = list.entries.iter().map(E::rule_count).sum();
     if has_none && count > 0 {
         return Err(
@@ -267,6 +271,7 @@ fn parse_subnet(word: &str) -> Result<IpNetwork> {
     Ok(subnet)
 }
 
+/// Parses an address or a subnet, allowing host bits and IPv4-mapped addresses.
 fn parse_subnet_lenient(word: &str) -> Option<IpNetwork> {
     match word.split_once('/') {
         Some((ip, prefix)) => {

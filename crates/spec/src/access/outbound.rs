@@ -20,6 +20,7 @@ const INSIDE_TENANT_HINT: &str = "`out` is for connections that leave the tenant
 /// The list of destinations outside its tenant that a container may connect to.
 pub type OutboundList = AccessList<OutboundEntry>;
 
+/// One entry of an outbound list, which allows connections to one destination.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct OutboundEntry {
     pub to: OutboundDestination,
@@ -27,6 +28,7 @@ pub struct OutboundEntry {
     pub ports: Option<PortRange>,
 }
 
+/// A destination, or a class of destinations, in an outbound entry.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum OutboundDestination {
     Any,
@@ -60,6 +62,7 @@ impl DomainPattern {
 }
 
 impl OutboundDestination {
+    /// Parses one destination without ports from the lower-case `word`.
     fn parse(word: &str) -> Result<Self> {
         let invalid = |hint| Err(invalid_value_error(word, "a destination", hint));
         match word {
@@ -83,6 +86,8 @@ impl OutboundDestination {
             );
         }
 
+        // What remains must be a DNS name or wildcard outside the tenant. A name without a dot
+        // would be a container's.
         let pattern = word.strip_suffix('.').unwrap_or(word);
         let is_wildcard = pattern.starts_with("*.");
         let domain = pattern.strip_prefix("*.").unwrap_or(pattern);
@@ -98,7 +103,8 @@ impl OutboundDestination {
     }
 }
 
-/// Returns whether netpipe's DNS agent resolves `name` to an address inside the tenant.
+/// Returns whether `name` is one of the special names that netpipe's own DNS server answers for
+/// containers and the host.
 fn is_internal_dns_name(name: &str) -> bool {
     matches!(name, "host.docker.internal" | "netpipe.internal")
         || name.ends_with(".netpipe.internal")
@@ -216,8 +222,9 @@ impl OutboundList {
         })
     }
 
-    /// Returns whether DNS lookups of unlisted names must be refused. Even a query alone can leak
-    /// data to the owner of the name.
+    /// Returns whether DNS lookups of unlisted names must be refused, because even a query can leak
+    /// data to the owner of the name. They are allowed in `watch` mode, and if the list has `any`
+    /// or `internet`.
     pub fn restricts_dns_lookups(&self) -> bool {
         let allows_any_name = self.entries.iter().any(|entry| {
             matches!(

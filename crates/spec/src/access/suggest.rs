@@ -151,7 +151,7 @@ fn push_corrected_inbound_entries(
         (_, []) if entry.has_from => return None,
         // In `80, 443 from any`, the first port belongs to the next entry.
         (_, []) => *carried_ports = entry.ports,
-        ([], [only]) if only == "none" => entries.push(only.clone()),
+        ([], [only_client]) if only_client == "none" => entries.push(only_client.clone()),
         // In `ping anywhere` or `http all`, the first word is a kind of traffic and not a client,
         // so make no guess.
         ([], [_, _, ..]) if !entry.has_from => return None,

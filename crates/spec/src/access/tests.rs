@@ -88,7 +88,7 @@ fn a_mistake_is_answered_with_the_corrected_list() {
         assert!(hints.contains(&format!("mean `{intended}`?")), "{hints}");
     }
 
-    // Where no correction is possible, the hint names the right tool.
+    // Where no correction is possible, the hint points to the right feature.
     for tenant_destination in ["db", "db:5432", "net:shop", "host.docker.internal:11434"] {
         assert!(
             parse_error_hints::<OutboundList>(tenant_destination).contains("`in`"),
@@ -344,7 +344,7 @@ fn suggested_correction<E: AccessEntryGrammar + Debug>(text: &str) -> Option<Acc
     intended.strip_suffix("`?")?.parse().ok()
 }
 
-/// Returns whether each entry of `list` allows only traffic that some entry of `intended` allows.
+/// Returns whether each entry of `list` is wholly covered by a single entry of `intended`.
 fn is_subset_of<E: AccessEntryGrammar>(list: &[E], intended: &[E]) -> bool {
     let is_covered = |entry: &E| {
         intended
@@ -432,6 +432,8 @@ fn no_suggestion_for_in_allows_more_than_was_meant() {
     assert!(suggestion_count.into_inner() > 100);
 }
 
+/// Builds lists from templates, where `P` is a port, and `D` and `E` are destinations. A template
+/// marked `true` intends to allow that port, and one marked `false` intends to allow nothing.
 #[test]
 fn no_suggestion_for_out_allows_more_than_was_meant() {
     const ENTRY_TEMPLATES: [(&str, bool); 13] = [

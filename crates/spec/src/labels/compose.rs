@@ -10,13 +10,14 @@ use super::definitions::{
 };
 use crate::{ComposeName, DnsAlias, ParsedServiceLabel};
 
+/// The Compose project and service that a container belongs to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ComposeIdentity {
     pub project: ComposeName,
     pub service: ComposeName,
-    /// For a one-off container, the names by which access lists match it: its Compose service and
-    /// the services in its label. DNS does not resolve these names to the container. Empty for
-    /// other containers.
+    /// For a one-off container (`docker compose run`), the names by which access lists match it:
+    /// its Compose service and the services in its `netpipe.service` label. DNS does not resolve
+    /// these names to the container. Empty for other containers.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub job_of: Vec<DnsAlias>,
     /// Whether the container can write to a volume, in which case a copy on another host would have
@@ -26,6 +27,8 @@ pub struct ComposeIdentity {
 }
 
 impl ComposeIdentity {
+    /// Reads the identity from a container's labels. Returns `None` if the project or service label
+    /// is missing or invalid.
     pub fn parse(labels: &BTreeMap<String, String>, has_volume: bool) -> Option<Self> {
         let (project, service) = compose_project_and_service(labels)?;
         let label: Option<ParsedServiceLabel> =
@@ -62,6 +65,7 @@ pub fn compose_project_and_service(
     parse_label(COMPOSE_PROJECT_LABEL).zip(parse_label(COMPOSE_SERVICE_LABEL))
 }
 
+/// Returns whether `docker compose run` created the container.
 pub fn is_one_off(labels: &BTreeMap<String, String>) -> bool {
     labels
         .get(COMPOSE_ONE_OFF_LABEL)
@@ -69,7 +73,8 @@ pub fn is_one_off(labels: &BTreeMap<String, String>) -> bool {
 }
 
 /// Returns the Compose service name that DNS resolves to this container. Returns `None` for a
-/// one-off container, and for a container that Compose did not create.
+/// one-off container, for a container that Compose did not create, and if the name is not a valid
+/// DNS name.
 pub fn compose_dns_alias(labels: &BTreeMap<String, String>) -> Option<DnsAlias> {
     if !labels.contains_key(COMPOSE_HASH_LABEL) || is_one_off(labels) {
         return None;

@@ -1,4 +1,5 @@
-//! The table of all labels that netpipe reads, and the entry points at which each takes effect.
+//! The table of the container labels that configure netpipe, and the entry points at which each
+//! takes effect. An entry point is a way of attaching a container, such as a Docker network or CNI.
 //! docs/reference.md shows the same table.
 
 use self::AttachEntryPointKind::{Attach, Cni, Device, DockerNetwork, Podman};
@@ -29,7 +30,8 @@ pub const COMPOSE_HOOK_LABEL: &str = "com.docker.compose.hook";
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AttachEntryPointKind {
     DockerNetwork,
-    /// The OCI hook, which gets Docker's labels and Podman's annotations.
+    /// The device `netpipe/net`, which runs netpipe's OCI hook. The hook gets Docker's labels and
+    /// Podman's annotations.
     Device,
     /// netpipe's Podman networks. Also applies to a Podman container's labels at any other entry
     /// point.
@@ -45,6 +47,7 @@ pub enum LabelValueKind {
     AccessList,
     Services,
     Ports,
+    /// The links to attach, as arguments of `netpipe attach`.
     Links,
     Addresses,
     /// `true` or `false`.
@@ -62,11 +65,13 @@ pub enum ImageLabelPolicy {
     Applies,
 }
 
+/// One row of the table of labels.
 #[derive(Debug, Clone, Copy)]
 pub struct LabelDefinition {
     pub name: &'static str,
     pub value_kind: LabelValueKind,
     pub image_policy: ImageLabelPolicy,
+    /// The entry points at which the label takes effect.
     pub entry_points: &'static [AttachEntryPointKind],
 }
 

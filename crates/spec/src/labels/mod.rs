@@ -1,4 +1,6 @@
-//! Parses a container's labels.
+//! Parses a container's labels. Access lists (`netpipe.in`, `netpipe.out`) limit a container's
+//! connections. A backend is a container that serves a load-balanced service (`netpipe.service`). A
+//! one-off container is one that `docker compose run` created.
 
 mod compose;
 mod definitions;
@@ -57,7 +59,7 @@ impl ServicesAndPorts {
 }
 
 /// The words that users mistakenly write for the `in` and `out` labels. Words of three or more
-/// letters also match with one letter wrong.
+/// letters also match with one typo.
 const ACCESS_LABEL_MISSPELLINGS: [(&str, &str); 2] = [
     (
         IN_LABEL,
@@ -152,9 +154,10 @@ pub fn check_known_name_and_bool_value(name: &str, value: &str) -> Result<()> {
     unknown_label_error(name).map_or(Ok(()), Err)
 }
 
-/// Removes the labels that have no effect at a plugin's entry point, and warns about unsupported or
-/// invalid netpipe labels. Errors in an access list or in a service backend's labels are left in
-/// place, so that they fail the container's start.
+/// Removes the labels that have no effect at a plugin's entry point, including all labels that
+/// netpipe does not read, and warns about unsupported or invalid netpipe labels. Errors in an
+/// access list, or in a backend's service or publish label, are left in place, so that they fail
+/// the container's start.
 pub fn remove_unsupported_and_warn(
     labels: &mut BTreeMap<String, String>,
     entry_point: AttachEntryPointKind,
@@ -168,6 +171,8 @@ pub fn remove_unsupported_and_warn(
             return true;
         }
 
+        // Validate the value. A service label that only announces ports, and the ports of a one-off
+        // container, are dropped without a warning.
         let definition = LabelDefinition::find(name);
         let validation = match definition.map(|definition| definition.value_kind) {
             Some(LabelValueKind::Services) => return is_backend,
@@ -204,8 +209,8 @@ pub fn requests_discovery_api_access(labels: &BTreeMap<String, String>) -> bool 
         == Some(true)
 }
 
-/// Returns whether the discovery API may show a label. Labels that name links, addresses, ports or
-/// clients are hidden, because the querying container may not be entitled to know them.
+/// Returns whether the discovery API may show a label. netpipe's attach, address, publish and
+/// access list labels are hidden, because the querying container may not be entitled to know them.
 pub fn is_label_shown_in_discovery(name: &str) -> bool {
     let value_kind = LabelDefinition::find(name).map(|definition| definition.value_kind);
     !matches!(
@@ -214,9 +219,10 @@ pub fn is_label_shown_in_discovery(name: &str) -> bool {
     ) && !is_access_list_label(name)
 }
 
-/// Removes the distrusted labels that the container's image has too, because an image's author must
-/// not control networking on this host. The user may have set the same access list as the image, so
-/// a valid list is kept under a prefixed name, as a list that may only narrow.
+/// Removes each label for which `is_from_image` and `is_distrusted_from_image` hold, because an
+/// image's author must not control networking on this host. The user may have set the same access
+/// list as the image, so a valid list is kept under a prefixed name, as a list that may only narrow
+/// the network's default list.
 pub fn strip_image_labels(
     labels: &mut BTreeMap<String, String>,
     is_from_image: impl Fn(&str, &str) -> bool,
@@ -240,6 +246,8 @@ pub fn strip_image_labels(
     }
 }
 
+/// Returns whether [`strip_image_labels`] has renamed the label, because it may come from the
+/// image.
 pub fn is_marked_as_image_label(name: &str) -> bool {
     name.starts_with(IMAGE_LABEL_PREFIX)
 }
@@ -258,9 +266,9 @@ pub fn declares_service_backend(labels: &BTreeMap<String, String>) -> bool {
         .is_some_and(|value| value.split([',', '\n']).any(is_name))
 }
 
-/// Adds a label's ports to the ports that the engine publishes, skipping any that conflict with the
-/// engine's. A `fabric:` port is added despite a conflict, so that later validation reports the
-/// conflict.
+/// Adds a label's ports to the ports that the engine publishes, skipping any that conflict with a
+/// port already in `published`. A `fabric:` port is added despite a conflict, so that later
+/// validation reports the conflict.
 pub fn merge_published_ports(published: &mut Vec<PortMapping>, label_ports: &[PortMapping]) {
     for port in label_ports {
         let is_free = published
@@ -341,6 +349,8 @@ fn parse_publish_label(text: &str) -> Result<Vec<PortMapping>> {
         .map_err(|error| prefix_error_with_label(PUBLISH_LABEL, error))
 }
 
+/// Builds the error for the label `name`, which is a misspelling of `label`. If `value` is a valid
+/// list, a hint shows the whole corrected label.
 fn mistyped_access_label_error(name: &str, value: &str, label: &str) -> Error {
     let corrected = parse_access_lists(&BTreeMap::from([(label.to_owned(), value.to_owned())]));
     let AccessLists { inbound, outbound } = corrected

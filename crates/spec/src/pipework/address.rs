@@ -76,8 +76,8 @@ fn check_family(arg: &str, address: IpAddr, family: PipeworkIpFamily) -> Result<
     .with_hint("omit -a: the address determines the family"))
 }
 
-/// Parses the address before `@`. Returns `None` for `0/0`, which `ip address` accepts without the
-/// kernel adding an address.
+/// Parses the address before `@`. Returns `None` for `0/0` and its long forms, by which pipework
+/// users ask for a link without an address.
 fn parse_ip_with_prefix(text: &str) -> Result<Option<IpNetwork>> {
     if matches!(text, "0/0" | "0.0.0.0/0" | "::/0") {
         return Ok(None);
@@ -94,6 +94,8 @@ fn parse_ip_with_prefix(text: &str) -> Result<Option<IpNetwork>> {
         .map(|address| Some(address.ip))
 }
 
+/// Parses the gateway after `@`. It must be of the family of `address` and differ from it, but may
+/// be outside its subnet.
 fn parse_gateway(text: &str, address: Option<IpNetwork>) -> Result<IpAddr> {
     let hint = "write it after the address, as in 10.0.0.5/24@10.0.0.1";
     let expected = "an IP address, so not a gateway";
@@ -116,8 +118,8 @@ fn parse_gateway(text: &str, address: Option<IpNetwork>) -> Result<IpAddr> {
     }
 }
 
-/// Returns an on-link route to a gateway that is outside the link's subnet. The script adds this
-/// route if `ip route get` finds no route to the gateway.
+/// Returns an on-link host route to `gateway`, or `None` if the gateway is in the subnet of `ip` or
+/// is IPv6 link-local. The script adds this route if `ip route get` finds no route to the gateway.
 pub(super) fn onlink_route_for_gateway(
     ip: Option<IpNetwork>,
     gateway: IpAddr,

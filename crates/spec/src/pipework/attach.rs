@@ -44,11 +44,14 @@ pub enum ExistingLinkKind {
 #[derive(Debug, Clone)]
 pub struct PipeworkAttachArgs {
     pub link: HostLinkArg,
+    /// Whether to move the NIC itself into the container, instead of creating a macvlan on it.
     direct_phys: bool,
     options: InterfaceOptions,
     guest: Target,
     address: PipeworkAddress,
     mac: Option<LiteralOrHashedMac>,
+    /// The text after `@` in the MAC argument. It stays unparsed until the link's kind is known: on
+    /// InfiniBand it is a partition key in hex, and otherwise a VLAN ID.
     vlan: Option<String>,
 }
 
@@ -108,7 +111,7 @@ impl PipeworkAttachArgs {
     }
 
     /// Returns `<NIC>.<VLAN>`, the name of the VLAN link that `--direct-phys` moves. Returns `None`
-    /// unless both `--direct-phys` and a VLAN were given.
+    /// if `--direct-phys` or the VLAN is missing, or the result is not a valid interface name.
     fn direct_phys_vlan_ifname(&self, nic: &IfName) -> Option<IfName> {
         if !self.direct_phys {
             return None;
@@ -128,6 +131,7 @@ impl PipeworkAttachArgs {
         name: &IfName,
         mut lookup_link: impl FnMut(&IfName) -> Result<ExistingLinkKind>,
     ) -> Result<TranslatedAttachRequest> {
+        // Find out what the host has under the name, and under `<NIC>.<VLAN>` for `--direct-phys`.
         let existing_kind = lookup_link(name)?;
         let kind = self.infer_link_kind(name, existing_kind)?;
         let warnings = self.ignored_arg_warnings(name, kind);
@@ -141,6 +145,7 @@ impl PipeworkAttachArgs {
             }
         }
 
+        // Build the request for that kind of link.
         let link = build_link_spec(kind, name);
         let mut request = AttachRequest::new(self.guest.clone(), link, Vec::new());
         request.ifname = Some(self.guest_ifname(kind)?);
@@ -152,8 +157,8 @@ impl PipeworkAttachArgs {
 
         request.mac.clone_from(&self.mac);
         self.set_request_vlan(&mut request, kind, existing_vlan_link)?;
-        // pipework has no `--vlan-filtering`, so requesting a VLAN on an existing bridge implies
-        // that option.
+        // pipework has no `--vlan-filtering`, so requesting a VLAN on an existing Linux bridge
+        // implies that option.
         request.vlan_filtering =
             existing_kind == ExistingLinkKind::Bridge && request.vlan.is_some();
         let keeps_renewing = self.set_request_address(&mut request);
@@ -252,7 +257,7 @@ impl PipeworkAttachArgs {
                     .with_hint("on an InfiniBand interface it is a key in hex, as in @8001")
                 })?);
             }
-            (LinkKind::Phys, Some(vlan)) => request.link = build_link_spec(kind, &vlan),
+            (LinkKind::Phys, Some(vlan_link)) => request.link = build_link_spec(kind, &vlan_link),
             (LinkKind::Phys, _) => {
                 // The script would create the VLAN link and move it. A passthru macvlan on the VLAN
                 // link is equivalent: it has exclusive use of the link and shares its MAC, and the

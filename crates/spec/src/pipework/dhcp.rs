@@ -65,11 +65,11 @@ impl DhcpOptionEffect {
 }
 
 impl DhcpClientProgram {
-    /// Returns the client program for `name`, and whether the client keeps renewing its lease.
+    /// Returns the client program for `name`, and whether the name alone makes the client keep
+    /// renewing its lease, as names that end in `-f` do.
     ///
-    /// Only the `-f` variants keep renewing. For `dhcp`, pipework runs the client in a helper
-    /// container, which stops as soon as the client has a lease and goes to the background
-    /// (pipework's README.md, *DHCP Options*).
+    /// For `dhcp`, pipework runs the client in a helper container, which stops as soon as the
+    /// client has a lease and goes to the background (pipework's README.md, *DHCP Options*).
     fn from_name(name: &str) -> Option<(Self, bool)> {
         Some(match name {
             "dhcp" | "udhcpc" => (Self::Udhcpc, false),
@@ -197,9 +197,12 @@ impl DhcpClientArgs {
     }
 }
 
+/// The state of parsing the OPTIONS in `CLIENT:OPTIONS`.
 struct DhcpArgParser<'a> {
     client: DhcpClientProgram,
+    /// The client's name as the user wrote it, for messages.
     name: &'a str,
+    /// The settings read so far.
     args: DhcpClientArgs,
     /// udhcpc's number of tries (`-t`), if given.
     tries: Option<u32>,

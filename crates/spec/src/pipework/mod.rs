@@ -1,4 +1,5 @@
 //! Parses the command line of the pipework shell script, for netpipe's pipework-compatible command.
+//! "The script" is that original pipework, and GUEST is its word for the container.
 
 mod address;
 mod attach;
@@ -62,7 +63,9 @@ struct ArgReader {
 /// `-a`, but netpipe accepts any order.
 #[derive(Debug, Clone, Default)]
 struct InterfaceOptions {
+    /// The name of the interface inside the container (`-i`).
     ifname: Option<IfName>,
+    /// The name of the host's end of the veth pair (`-l`).
     host_ifname: Option<IfName>,
     family: Option<PipeworkIpFamily>,
 }
@@ -109,11 +112,11 @@ fn iproute_command_for(arg: &str) -> Option<&'static [&'static str]> {
 }
 
 fn parse_args_into_action(reader: &mut ArgReader) -> Result<PipeworkAction> {
-    let Some(mut first) = reader.next_arg()? else {
+    let Some(mut first_arg) = reader.next_arg()? else {
         return Err(usage_error_with_synopsis("pipework needs arguments"));
     };
 
-    if first == "--wait" {
+    if first_arg == "--wait" {
         let options = reader.parse_options()?;
         reader.skip_rest_with_warnings("behind --wait");
         let ifname = match options.ifname {
@@ -123,9 +126,10 @@ fn parse_args_into_action(reader: &mut ArgReader) -> Result<PipeworkAction> {
         return Ok(PipeworkAction::Wait(ifname));
     }
 
-    let direct_phys = first == "--direct-phys";
+    // The other forms all start with `[--direct-phys] FIRST [OPTIONS] GUEST`.
+    let direct_phys = first_arg == "--direct-phys";
     if direct_phys {
-        first = reader.next_arg()?.ok_or_else(|| {
+        first_arg = reader.next_arg()?.ok_or_else(|| {
             usage_error_with_synopsis("--direct-phys requires a network interface after it")
         })?;
     }
@@ -136,21 +140,22 @@ fn parse_args_into_action(reader: &mut ArgReader) -> Result<PipeworkAction> {
         _ => return Err(usage_error_with_synopsis("no GUEST is given")),
     };
 
-    if let Some(program) = iproute_command_for(&first) {
+    if let Some(program) = iproute_command_for(&first_arg) {
         let mut command: Vec<OsString> = program.iter().map(Into::into).collect();
         command.extend(reader.remaining.by_ref());
         if command.len() == program.len() {
             return Err(usage_error_with_synopsis(format!(
-                "`{first}` needs arguments after GUEST"
+                "`{first_arg}` needs arguments after GUEST"
             )));
         }
         return Ok(PipeworkAction::Run(GuestIprouteCommand { guest, command }));
     }
 
+    // The first argument names a link, so `ADDRESS [MAC][@VLAN]` follows.
     let address = reader.parse_address(options.family)?;
     let mac = reader.next_arg()?.unwrap_or_default();
     reader.skip_rest_with_warnings("after the MAC and VLAN");
-    let args = PipeworkAttachArgs::parse(direct_phys, &first, options, guest, address, &mac)?;
+    let args = PipeworkAttachArgs::parse(direct_phys, &first_arg, options, guest, address, &mac)?;
     Ok(PipeworkAction::Attach(Box::new(args)))
 }
 
@@ -216,8 +221,8 @@ impl ArgReader {
         Ok(address)
     }
 
-    /// Skips the remaining arguments, with a warning for each. The pipework script ignores them
-    /// too.
+    /// Skips the remaining arguments, with a warning for each that is not empty. The pipework
+    /// script ignores them too. `position` says in the warning where the argument stands.
     fn skip_rest_with_warnings(&mut self, position: &str) {
         for arg in self.remaining.by_ref().filter(|arg| !arg.is_empty()) {
             let arg = arg.to_string_lossy();

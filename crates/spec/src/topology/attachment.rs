@@ -90,6 +90,7 @@ pub(super) fn parse_attachments(
         }
     };
 
+    // In the mapping form, each key is a target, and its value is one attachment or a list.
     let mut items = Vec::new();
     for entry in entries {
         let YamlMapEntry {
@@ -117,6 +118,8 @@ pub(super) fn parse_attachments(
     items
 }
 
+/// Parses and validates one attachment. `target` is the mapping key above the attachment, or `None`
+/// in the list form. Returns `None` after adding a problem if the attachment is invalid.
 fn parse_attachment(
     node: &YamlNode,
     path: &str,
@@ -140,6 +143,7 @@ fn parse_attachment(
         .parse_one_with("wait", problems, parse_wait_as_bool_or_seconds)
         .flatten();
 
+    // Assemble the request.
     let target = target?;
     let link = link?;
     let is_host_word = target == TargetArg::HostWord;
@@ -156,8 +160,9 @@ fn parse_attachment(
         return None;
     }
 
-    // Validate as if `net:NAME` had `default-route` set. A managed network provides the default
-    // route that `metric` needs, and only the host knows whether the network is managed.
+    // Validate as if `net:NAME` had `default-route` set. The key `metric` needs a default route,
+    // which a managed network (with a tenant or NAT) provides, and the file alone does not tell
+    // whether the network is managed.
     let requested_default_route = request.default_route;
     if matches!(link, LinkArg::Network(_)) {
         request.default_route = true;
@@ -299,6 +304,8 @@ fn parse_sysctls(fields: &MappingFields<'_>, problems: &mut FileProblems) -> Vec
         .collect()
 }
 
+/// Parses the value of `wait` into seconds. `true` means the default time, and `false` gives
+/// `None`.
 fn parse_wait_as_bool_or_seconds(text: &str) -> Result<Option<u32>> {
     let hint = "write true, or a number of seconds from 1 to 86400";
     match parse_yaml_bool(text) {

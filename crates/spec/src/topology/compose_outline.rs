@@ -22,8 +22,9 @@ fn find_yaml_mapping_value<'n>(node: &'n YamlNode, key: &str) -> Option<&'n Yaml
         .map(|entry| &*entry.node)
 }
 
-/// Returns a service's `mac_address`, if the project's files state it literally. Compose does not
-/// pass this setting to Docker for a service with `network_mode`.
+/// Returns a service's `mac_address` from the last of the project's files that states it literally.
+/// `files` holds the files' contents. Compose does not pass this setting to Docker for a service
+/// with `network_mode`.
 pub fn find_mac_address(files: &[String], service: &ComposeName) -> Option<Mac> {
     files.iter().rev().find_map(|text| {
         let root = yaml_tree::parse(text, &mut FileProblems::default())?;
@@ -44,8 +45,9 @@ fn count_post_start_hooks(service: &YamlNode) -> usize {
 }
 
 impl PostStartHookCountByService {
-    /// Parses and merges a project's files. Returns `None` if a file is invalid or has a tag such
-    /// as `!reset`, which may remove services or hooks.
+    /// Parses the contents of a project's files, and keeps each service's largest hook count.
+    /// Returns `None` if a file is invalid or has a tag such as `!reset`, which may remove services
+    /// or hooks.
     pub fn parse(files: &[String]) -> Option<Self> {
         let mut hook_counts: BTreeMap<ComposeName, usize> = BTreeMap::new();
         for text in files {

@@ -55,8 +55,8 @@ fn check_unique_ifnames(topology: &Topology, problems: &mut FileProblems) {
     }
 }
 
-/// Checks that no veth pair is defined at both of its ends. Two pairs between the same targets must
-/// name all their interfaces.
+/// Checks that no veth pair is defined at both of its ends. Two targets may each list a veth to the
+/// other only if all four interfaces are named.
 fn check_veths_defined_once(topology: &Topology, problems: &mut FileProblems) {
     let mut veths: HashMap<(&Target, &Target), &AttachmentItem> = HashMap::new();
     for item in &topology.attachments {
@@ -87,7 +87,7 @@ fn check_veths_defined_once(topology: &Topology, problems: &mut FileProblems) {
 /// may have very many networks.
 struct NetworkIndex<'t> {
     names: HashSet<&'t NetworkName>,
-    /// The networks on each bridge and VLAN.
+    /// The networks on each bridge and VLAN, except those with `vlan: auto`.
     by_bridge_and_vlan: HashMap<(&'t IfName, Option<VlanId>), Vec<&'t NetworkName>>,
 }
 
@@ -128,11 +128,15 @@ impl<'t> NetworkIndex<'t> {
             return None;
         };
 
+        // The link's default network applies, unless the file declares exactly one network on this
+        // bridge and VLAN and none with the default name.
         let vlan = item.request.vlan;
         let default_network = NetworkName::default_for_link(&link.name, vlan);
         let networks_on_link = self.by_bridge_and_vlan.get(&(&link.name, vlan));
         match networks_on_link.map(Vec::as_slice) {
-            Some([only]) if !self.names.contains(&default_network) => Some(only.to_string()),
+            Some([only_network]) if !self.names.contains(&default_network) => {
+                Some(only_network.to_string())
+            }
             _ => Some(default_network.to_string()),
         }
     }
@@ -224,12 +228,14 @@ fn declared_host_links(
 fn check_unique_host_link_names(topology: &Topology, problems: &mut FileProblems) {
     let mut sections: HashMap<&IfName, &str> = HashMap::new();
     for (name, position, section) in declared_host_links(topology) {
-        let Some(first) = sections.get(name) else {
+        let Some(first_section) = sections.get(name) else {
             sections.insert(name, section);
             continue;
         };
-        let error = Error::usage(format!("`{name}` is already the name of {first}.{name}"))
-            .with_hint("give each link of the host its own name");
+        let error = Error::usage(format!(
+            "`{name}` is already the name of {first_section}.{name}"
+        ))
+        .with_hint("give each link of the host its own name");
         problems.add(position, &format!("{section}.{name}"), error);
     }
 }
@@ -280,7 +286,7 @@ fn collect_lower_links(topology: &Topology) -> HashMap<&IfName, Vec<&IfName>> {
     lower_links
 }
 
-/// Reports each link that would be stacked on itself, directly or through other links.
+/// Reports the cycles in which a link would be stacked on itself, directly or through other links.
 fn check_link_stacking_cycles(topology: &Topology, problems: &mut FileProblems) {
     let lower_links = collect_lower_links(topology);
     let declarations: HashMap<&IfName, (FilePosition, &str)> = declared_host_links(topology)
@@ -324,9 +330,9 @@ fn stacking_cycle_error(top: &IfName, others: &[&IfName]) -> Error {
 /// link.
 const CYCLE_REPORT_LIMIT: usize = 8;
 
-/// Finds the cycles reachable from `start` by a depth-first search of the lower links. Each cycle
-/// begins at the link that the search reached first. Every link is visited only once, so the time
-/// is linear in the file's size.
+/// Finds cycles reachable from `start` by a depth-first search of the lower links. Each cycle
+/// begins at the link that the search reached first. `visited` is shared between calls, so each
+/// link is searched only once and the time is linear in the file's size.
 fn find_link_stacking_cycles<'t>(
     start: &'t IfName,
     lower_links: &HashMap<&'t IfName, Vec<&'t IfName>>,

@@ -13,7 +13,8 @@ use netpipe_base::{Error, Result};
 /// A key that is allowed in a YAML mapping.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct AllowedYamlKey {
-    /// The key's name, which is the long name of the matching command-line option.
+    /// The key's name. For a key that mirrors a command-line option, this is the option's long
+    /// name.
     pub name: &'static str,
     /// An alternative plural spelling, for a key that may have several values.
     pub plural: Option<&'static str>,

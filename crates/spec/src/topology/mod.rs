@@ -24,7 +24,7 @@ use netpipe_base::Error;
 /// The supported version of the topology file format.
 const FORMAT_VERSION: &str = "1";
 
-/// The keys allowed at the top level of a topology file.
+/// The keys allowed at the top level of a topology file. `a/b` gives two spellings of one key.
 static TOP_LEVEL_KEYS: AllowedYamlKeys = AllowedYamlKeys::new(|| {
     field_reader::allowed_keys_from_names(
         "version name network/networks bridge/bridges tunnel/tunnels attachment/attachments \
@@ -56,6 +56,8 @@ pub struct Topology {
 }
 
 impl Topology {
+    /// Parses and checks a topology file. The error lists the problems found, each with its
+    /// position.
     pub fn parse(text: &str) -> Result<Self, FileProblems> {
         let mut problems = FileProblems::default();
         let root = yaml_tree::parse(text, &mut problems);
@@ -64,6 +66,7 @@ impl Topology {
         match topology {
             Some(topology) if problems.is_empty() => Ok(topology),
             _ if problems.is_empty() => {
+                // The key path is `""`, because the problem concerns the whole file.
                 problems.add(FilePosition { line: 1, column: 1 }, "", empty_file_error());
                 Err(problems)
             }
@@ -71,6 +74,8 @@ impl Topology {
         }
     }
 
+    /// Reads the topology from the file's root node, adding any errors to `problems`. The result is
+    /// valid only if no problem was added.
     fn from_yaml_node(root: &yaml_tree::YamlNode, problems: &mut FileProblems) -> Option<Self> {
         if matches!(root.value, yaml_tree::YamlValue::Empty) {
             problems.add(root.position, "", empty_file_error());
@@ -112,7 +117,8 @@ impl Topology {
     }
 }
 
-/// Returns the keys allowed in an item of the given section, such as `networks`.
+/// Returns the keys allowed in an item of the section `networks`, `bridges` or `tunnels`. Any other
+/// `section` gives the keys of an attachment.
 pub fn section_key_names(section: &str) -> Vec<&'static str> {
     let keys = match section {
         "networks" => &sections::NETWORK_KEYS,

@@ -11,6 +11,7 @@ use netpipe_base::Result;
 pub(super) struct CliOptionsAsYamlKeys<T> {
     /// Each option, with the name of its struct field in kebab case.
     args: Vec<(Arg, String)>,
+    /// The options with nothing given. `None` if clap cannot parse an empty command line for `T`.
     defaults: Option<T>,
 }
 
@@ -24,8 +25,9 @@ impl<T: SettableOptions + Clone> CliOptionsAsYamlKeys<T> {
         }
     }
 
-    /// Returns the options' names as allowed keys. For a list option, the plural name of its struct
-    /// field is accepted as a key too.
+    /// Returns the options' names as allowed keys. If an option's struct field has another name, as
+    /// `routes` has for `--route`, that name is accepted as the key's plural. `in`, `out` and
+    /// `remote` are exceptions.
     pub fn list_keys(&'static self) -> Vec<AllowedYamlKey> {
         self.args
             .iter()
@@ -42,7 +44,7 @@ impl<T: SettableOptions + Clone> CliOptionsAsYamlKeys<T> {
     }
 
     /// Reads all options from a mapping, except the keys in `skipped_keys`, which have their own
-    /// syntax in files.
+    /// syntax in files. An invalid value adds a problem, but does not make the result `None`.
     pub fn read_options(
         &self,
         fields: &MappingFields<'_>,
@@ -98,6 +100,7 @@ impl OptionValueReader for YamlOptionValue<'_> {
             problems,
             ..
         } = self;
+        // An access list or a trunk is one value, but may be written as a YAML list of its entries.
         let value = match *key {
             "in" | "out" => fields.parse_joined_list(key, ", ", problems, parse),
             "trunk" => fields.parse_joined_list(key, ",", problems, parse),

@@ -22,8 +22,8 @@ impl fmt::Display for FilePosition {
 #[derive(Debug)]
 pub struct FileProblem {
     pub position: FilePosition,
-    /// The key path of the faulty item, such as `attachments.web[0].mtu`. Empty for an error about
-    /// the whole file.
+    /// The key path of the faulty item, such as `attachments.web[0].mtu`. Empty for an error at the
+    /// top level, and for errors of YAML syntax or structure.
     pub path: String,
     /// The error's message and hints.
     pub error: Error,
@@ -96,6 +96,8 @@ impl FileProblems {
         self.problems.is_empty()
     }
 
+    /// Returns the number of problems found, including dropped ones. Parsers compare the count
+    /// before and after reading an item, to learn whether the item had an error.
     pub fn count(&self) -> usize {
         self.problems.len() + self.dropped_count
     }

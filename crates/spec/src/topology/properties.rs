@@ -36,7 +36,7 @@ attachments:
 const YAML_SPECIAL_CHARS: &str =
     "a1<<:-#'\"\\ \t\n,[]{}&*!|>%@`~?=./é\0\x1b\x7f\u{85}\u{2028}\u{feff}";
 
-/// A file either parses, or each of its problems names a line that exists in the file.
+/// A file either parses, or each of its problems names a line in the file or just past its end.
 #[test]
 fn files_parse_or_report_located_problems() {
     let samples = [
@@ -138,8 +138,8 @@ fn written_yaml_trees_parse_back() {
     });
 }
 
-/// Every valid option value survives being written to YAML and parsed again, both as a key and as a
-/// value.
+/// Arbitrary targets, interface names, client IDs and sysctls survive being written to YAML, as
+/// keys or values, and parsed again.
 #[test]
 fn written_option_values_parse_back() {
     netpipe_fuzz::fuzz_generated(300, &|generator| {

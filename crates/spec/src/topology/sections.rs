@@ -61,8 +61,8 @@ static VLAN_KEYS: AllowedYamlKeys =
 pub struct NetworkItem {
     pub position: FilePosition,
     pub name: NetworkName,
-    /// The network's settings. A managed network may omit its subnets and gateways, which netpipe
-    /// then chooses.
+    /// The network's settings. A managed network, which has a tenant or NAT, may omit its subnets
+    /// and gateways, and netpipe then chooses them.
     pub request: NetworkRequest,
 }
 
@@ -71,6 +71,7 @@ pub struct NetworkItem {
 pub struct BridgeItem {
     pub position: FilePosition,
     pub name: IfName,
+    /// Whether the bridge is an Open vSwitch bridge instead of a Linux bridge.
     pub ovs: bool,
     pub datapath: Option<OvsDatapath>,
     /// The host's addresses on the bridge.
@@ -281,6 +282,8 @@ pub(super) fn parse_tunnels(
     })
 }
 
+/// Reads a tunnel's keys into a request that is not validated yet. `name` is `None` if the tunnel's
+/// name was invalid, and the result is then `None` too.
 fn parse_tunnel(
     fields: &MappingFields<'_>,
     name: Option<IfName>,

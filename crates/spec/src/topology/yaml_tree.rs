@@ -43,7 +43,8 @@ pub(super) enum YamlValue {
     /// Any other scalar, including numbers and booleans, as text.
     Text(String),
     List(Vec<Rc<YamlNode>>),
-    /// A mapping's entries in file order, without duplicate keys.
+    /// A mapping's entries, without duplicate keys: first its own in file order, then those merged
+    /// in with `<<`.
     Map(Vec<YamlMapEntry>),
 }
 
@@ -90,8 +91,11 @@ struct CompletedNode {
 /// A list or mapping whose end has not been reached yet.
 struct OpenCollection {
     position: FilePosition,
+    /// The parser's ID for the collection's anchor (`&NAME`), or `NO_ANCHOR`.
     anchor: usize,
+    /// The number of nodes in the collection so far, including itself, with aliases expanded.
     node_count: usize,
+    /// The number of levels in the collection so far, including itself.
     depth: usize,
     items: CollectionItems,
 }
@@ -108,6 +112,7 @@ struct PendingKey {
     is_merge_key: bool,
 }
 
+/// A mapping whose entries are still being read.
 #[derive(Default)]
 struct OpenMapping {
     entries: Vec<YamlMapEntry>,
@@ -209,7 +214,9 @@ fn marker_to_position(mark: Marker) -> FilePosition {
 struct TreeBuilder<'p> {
     /// The collections that are still open, the innermost last.
     stack: Vec<OpenCollection>,
+    /// The completed nodes that have an anchor, by the parser's anchor ID.
     anchors: HashMap<usize, CompletedNode>,
+    /// The number of nodes in the document so far, with aliases expanded.
     node_count: usize,
     root: Option<Rc<YamlNode>>,
     problems: &'p mut FileProblems,
@@ -254,6 +261,7 @@ impl TreeBuilder<'_> {
         }
     }
 
+    /// Adds the node that `anchor` names in the place of an alias (`*NAME`).
     fn expand_alias(
         &mut self,
         position: FilePosition,
@@ -361,7 +369,7 @@ impl TreeBuilder<'_> {
             self.anchors.insert(anchor, completed.clone());
         }
 
-        let depth = self.stack.len();
+        let open_depth = self.stack.len();
         let Some(collection) = self.stack.last_mut() else {
             self.root = Some(completed.node);
             return Ok(());
@@ -369,7 +377,8 @@ impl TreeBuilder<'_> {
 
         collection.node_count += completed.node_count;
         collection.depth = collection.depth.max(completed.depth + 1);
-        if depth + completed.depth > MAX_DEPTH + 1 {
+        // `open_collection` limits the written depth, but an alias can bring in a deep subtree.
+        if open_depth + completed.depth > MAX_DEPTH + 1 {
             return Err(too_deep_error(completed.node.position));
         }
 

@@ -106,6 +106,8 @@ impl YamlOutputNode {
         out
     }
 
+    /// Returns whether the node is written on one line: a scalar, a list of scalars or an empty
+    /// mapping.
     fn is_single_line(&self) -> bool {
         match self {
             Self::Text(_) => true,
@@ -162,8 +164,8 @@ impl YamlOutputNode {
     }
 }
 
-/// Formats a string as a YAML scalar: unquoted if that is unambiguous, and otherwise as a JSON
-/// string.
+/// Formats a string as a YAML scalar: unquoted if netpipe's parser reads it back as the same text,
+/// and otherwise as a JSON string. Words such as `true` and numbers stay unquoted.
 fn quote_if_needed(text: &str) -> String {
     let is_plain = text
         .chars()
