@@ -1,5 +1,7 @@
-//! Exports this host's networks, bridges, tunnels and attachments as a topology file. Applying the
-//! file on this host changes nothing, and applying it on an empty host reproduces the objects.
+//! Exports this host's networks, bridges, tunnels and attachments as a topology file. The aim is
+//! that applying the file on this host changes nothing, and applying it on an empty host reproduces
+//! the objects. Links that a container engine manages are left out. An automatic bridge is one that
+//! an attachment or tunnel created on demand.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
@@ -129,6 +131,7 @@ impl Exporter<'_> {
             .filter_map(|record| Some((record.name, record.topology?)))
             .collect();
 
+        // Add the Linux bridges.
         for linux_bridge in bridge::list(ctx)? {
             // A bridge whose name netpipe would reject must belong to another program.
             let Ok(name) = linux_bridge.link.name.parse::<IfName>() else {
@@ -143,6 +146,7 @@ impl Exporter<'_> {
             }
         }
 
+        // Add the Open vSwitch bridges that were created explicitly.
         if ctx.has_ovs() {
             for state in ovs_bridge::list(ctx)? {
                 let Ok(name) = state.bridge.name.parse::<IfName>() else {
@@ -160,6 +164,8 @@ impl Exporter<'_> {
         Ok(section)
     }
 
+    /// Builds the `vlans` section from the recorded VLANs of bridge ports. Warns about VLANs that
+    /// are left out because they have no record, or their port has left the bridge.
     fn vlans_section(&mut self) -> Result<MappingBuilder> {
         let ctx = self.ctx;
         let mut section = MappingBuilder::new();
@@ -265,8 +271,9 @@ impl Exporter<'_> {
     }
 }
 
-/// Returns whether a Linux bridge needs an entry in the file. An automatic bridge is recreated by
-/// its attachments and tunnels, so it needs one only if it has recorded port VLANs or NIC ports.
+/// Returns whether a Linux bridge needs an entry in the file. A bridge from `bridge add` always
+/// does, and another program's bridge never. An automatic bridge is recreated by its attachments
+/// and tunnels, so it needs one only if it has recorded port VLANs or NIC ports.
 fn needs_bridge_entry(ctx: &Context, name: &IfName, linux_bridge: &LinuxBridge) -> Result<bool> {
     if linux_bridge.link.alias.as_deref() == Some(PERMANENT_BRIDGE_OWNER_MARK) {
         return Ok(true);
@@ -314,13 +321,14 @@ fn linux_bridge_to_yaml(
     name: &IfName,
     linux_bridge: &LinuxBridge,
 ) -> Result<MappingBuilder> {
+    // Addresses that moved from a NIC are exported with its port, as `take-address`.
     let records = port::list_nic_port_records_of_bridge(ctx, name)?;
-    let moved: Vec<_> = records
+    let moved_configs: Vec<_> = records
         .iter()
         .filter_map(|record| record.moved.as_ref())
         .collect();
     let is_moved_from_port = |ip| {
-        let mut addresses = moved.iter().flat_map(|moved| &moved.addresses);
+        let mut addresses = moved_configs.iter().flat_map(|moved| &moved.addresses);
         addresses.any(|address| address.ip == ip)
     };
 
@@ -348,7 +356,11 @@ fn linux_bridge_to_yaml(
     let link = &linux_bridge.link;
     let custom_mac = link.mac.filter(|mac| *mac != default_mac(ctx, name));
     // A bridge that took over a NIC's addresses also took over its MAC.
-    let mac = if moved.is_empty() { custom_mac } else { None };
+    let mac = if moved_configs.is_empty() {
+        custom_mac
+    } else {
+        None
+    };
     let protocol = link.vlan_filtering.then_some(link.vlan_protocol);
     let mut out = MappingBuilder::new();
     out.add_options(&BridgeOptions {
@@ -391,6 +403,7 @@ fn list_unrecorded_ports<'f>(
         .collect()
 }
 
+/// Adds the `port` key: the names in `plain_ports`, followed by a mapping for each recorded NIC.
 fn add_bridge_ports_to_yaml(
     out: &mut MappingBuilder,
     records: &[NicPortRecord],
@@ -520,6 +533,7 @@ fn attachment_to_yaml(
     networks: &[(NetworkName, NetworkSpec)],
     mtus: &HashMap<String, u32>,
 ) -> Result<MappingBuilder> {
+    // Strip the settings that the attachment only inherited from its network.
     let network = networks
         .iter()
         .find(|(name, _)| record.network.as_ref() == Some(name));

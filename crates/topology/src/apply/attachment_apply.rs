@@ -1,5 +1,7 @@
-//! Applies a file's attachments. Targets that need only plain new attachments are batched, and all
-//! other targets are handled one by one. Either way, a target gets all of its changes or none.
+//! Applies a file's attachments. A task is the change of one attachment, and a plan holds the tasks
+//! of one target (a container or namespace). Targets that need only plain new attachments are
+//! batched, and all other targets are handled one by one. Either way, a target gets all of its
+//! changes or none.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -46,7 +48,8 @@ pub(super) fn apply_plans(
         progress(finished_count, total);
     }
 
-    // Run the remaining plans one by one. Each queue keeps the order of the file.
+    // Run the unbatchable plans one by one. `batch_queue` has plans left only after a signal, and
+    // those are reported as not started.
     for plan in batch_queue.into_iter().chain(unbatchable) {
         let task_count = plan.tasks.len();
         if note_pending_signal_in_report(ctx, report) {
@@ -99,14 +102,14 @@ fn take_next_batch(plans: &mut VecDeque<TargetChangePlan>) -> Option<Vec<TargetC
 
     while let Some(plan) = plans.front() {
         let op_count = count_plan_txn_ops(plan);
-        let has_own_lock = match &plan.resolved_target {
+        let has_distinct_lock = match &plan.resolved_target {
             Ok(resolved_target) => {
                 let bucket = lock::hash_name_to_lock_bucket(&resolved_target.target.to_string());
                 lock_buckets.insert(bucket)
             }
             Err(_) => true,
         };
-        let fits_into_batch = op_count <= remaining_ops && has_own_lock;
+        let fits_into_batch = op_count <= remaining_ops && has_distinct_lock;
         if !fits_into_batch && !batch.is_empty() {
             break;
         }
@@ -234,7 +237,8 @@ fn move_rejected_task_first(tasks: Vec<AttachmentTask>) -> VecDeque<AttachmentTa
     tasks
 }
 
-/// Applies one target's changes in file order. If any change fails, all are rolled back.
+/// Applies one target's changes in file order, except that a rejected task fails first. If any
+/// change fails, all are rolled back.
 fn apply_target_plan(
     ctx: &Context,
     plan: TargetChangePlan,
@@ -244,6 +248,7 @@ fn apply_target_plan(
     let wait = plan.wait.or(options.wait);
     let options = &ApplyOptions { wait, ..*options };
 
+    // A target that could not be found fails all of its tasks.
     if let Err(error) = plan.resolved_target {
         let target = plan.tasks.first().map(|task| task.request.target.clone());
         let target = target.map(|target| target.to_string()).unwrap_or_default();
@@ -337,6 +342,7 @@ fn apply_one_attachment_change(
         undos.push(AttachmentUndo::Unclaim(new_services));
     }
 
+    // Change the access lists first, separately from the task's action.
     if let Some((before, lists)) = task.record.as_ref().zip(task.lists.clone()) {
         record = Some(access::set_access_lists_and_names(
             ctx,
@@ -347,6 +353,7 @@ fn apply_one_attachment_change(
         undos.push(AttachmentUndo::Relist(Box::new(before.clone())));
     }
 
+    // Run the action.
     let require_record = || record.as_ref().ok_or_else(missing_record_error);
     let outcome = match &task.action {
         AttachmentAction::Rejected(error) => return Err(clone_error(error)),
@@ -391,6 +398,7 @@ fn rerun_attach_and_update_services(
     let record = task.record.as_ref();
     let record_topology = record.and_then(|record| record.topology.as_ref());
     let mut request = task.request.clone();
+    // An attachment that belongs to this topology may be recreated even without `--replace`.
     let is_owned = record_topology.is_some() && record_topology == ctx.origin.topology_name();
     if options.replace || is_owned {
         request.replace = true;
@@ -406,6 +414,7 @@ fn rerun_attach_and_update_services(
     attach::attach_target(ctx, &request, options.wait)
 }
 
+/// Makes the kernel match the attachment's record, and returns the record as it is afterwards.
 fn repair_attachment(ctx: &Context, recorded: &AttachmentRecord) -> Result<AttachOutcome> {
     let kind = netpipe_reconcile::ObjectKind::Attachment;
     let key = keys::attachment_key(&recorded.owner);
@@ -448,6 +457,7 @@ fn apply_traffic_shaping(
     }
 
     let owner = outcome.record.owner.clone();
+    // A file without `shape` clears the existing shaping only for these actions.
     let may_clear = matches!(
         task.action,
         AttachmentAction::Reshape | AttachmentAction::Replace
@@ -506,6 +516,7 @@ pub(super) enum AttachmentUndo {
     PutBack(Box<AttachmentRecord>),
     /// Changes the link in place, back to the settings in this record.
     Revert(Box<AttachmentRecord>),
+    /// Restores an interface's earlier traffic shaping. `None` clears the shaping.
     Reshape(Target, IfName, Option<TrafficShape>),
     /// Restores the access lists that this record has.
     Relist(Box<AttachmentRecord>),
@@ -633,8 +644,9 @@ fn restore_replaced_attachment(ctx: &Context, before: &AttachmentRecord) -> Resu
     attach::restore_torn_down_attachment(ctx, &resolved_target, before)
 }
 
-/// Unpublishes ports that the file moves to another attachment, before any attachment is changed.
-/// Ports can therefore move between attachments in any order.
+/// Unpublishes the ports that the file moves from a replaced attachment to another attachment,
+/// before any attachment is changed. Ports can therefore move between attachments in any order. A
+/// rollback of the target does not publish these ports again.
 pub(super) fn unpublish_reassigned_ports(ctx: &Context, plans: &mut [TargetChangePlan]) {
     let can_run = |plan: &TargetChangePlan| {
         let is_rejected =

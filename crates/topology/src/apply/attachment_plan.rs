@@ -1,5 +1,6 @@
 //! Decides what each attachment of a file needs, by comparing it with its record and having the
-//! reconciler compare the record with the kernel.
+//! reconciler compare the record with the kernel. To prune settings is to remove from an attachment
+//! the settings that the file omits. Drift is a difference between a record and the kernel.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -38,9 +39,11 @@ pub(super) enum AttachmentAction {
     Reattach,
     /// The attachment gets exactly the request's settings, in place if possible.
     Replace,
+    /// The attachment's traffic shaping differs from the file, and nothing needs an attach.
     Reshape,
     /// Only the attachment's access lists or services differ from the file.
     Update,
+    /// The attachment cannot be applied, for this reason. The whole target then fails.
     Rejected(Error),
 }
 
@@ -49,6 +52,7 @@ pub(super) enum AttachmentAction {
 pub(super) struct AttachmentTask {
     pub request: AttachRequest,
     pub action: AttachmentAction,
+    /// The existing record that the request was paired with, if any.
     pub record: Option<AttachmentRecord>,
     /// The new access lists, or `None` if the lists stay the same. The lists are set before
     /// `action` runs.
@@ -56,13 +60,16 @@ pub(super) struct AttachmentTask {
     /// The new services, or `None` if the services stay the same. The services are changed in
     /// place.
     pub services: Option<Vec<ServiceName>>,
+    /// The entry for the report or the dry run.
     pub change: ResourceChange,
 }
 
+/// The changes that one target needs.
 #[derive(Debug)]
 pub(super) struct TargetChangePlan {
     /// The resolved target, or the error that resolving it gave.
     pub resolved_target: Result<ResolvedTarget>,
+    /// How long to wait for the target's container to run. `None` means not to wait.
     pub wait: Option<Duration>,
     /// The target's attachments that need a change, in file order.
     pub tasks: Vec<AttachmentTask>,
@@ -104,6 +111,8 @@ pub(super) fn plan_attachments(
     plans
 }
 
+/// Groups the file's attachments by target, in file order. Different paths of one network namespace
+/// count as one target.
 pub(super) fn group_by_target(topology: &Topology) -> Vec<(Target, Vec<&AttachmentItem>)> {
     let mut groups: Vec<(Target, Vec<&AttachmentItem>)> = Vec::new();
     let mut group_indexes: BTreeMap<Target, usize> = BTreeMap::new();
@@ -137,6 +146,8 @@ fn build_attachment_task(
         Err(error) => (AttachmentAction::Rejected(error), Vec::new()),
     };
 
+    // A replacement carries the lists and services in its request. Any other action changes them
+    // separately.
     let mut lists = None;
     let mut services = None;
     match (&action, record) {
@@ -172,8 +183,8 @@ fn build_attachment_task(
     })
 }
 
-/// Returns the access lists that an attachment is to have: the file's lists, plus the record's
-/// lists for directions that the file omits, unless settings are pruned.
+/// Returns the access lists that an attachment is to have: the file's lists and, unless settings
+/// are pruned, the record's lists for directions that the file omits.
 fn desired_access_lists(
     host_records: &HostRecordsSnapshot<'_>,
     request: &AttachRequest,
@@ -219,6 +230,7 @@ fn with_label_access_lists(
     Ok(request)
 }
 
+/// Plans the changes for the `items` of one target. Waits for the target's container if requested.
 fn plan_attachments_of_target(
     host_records: &HostRecordsSnapshot<'_>,
     checker: &mut DriftChecker<'_>,
@@ -527,6 +539,8 @@ fn diff_request_with_record(
     diff
 }
 
+/// Returns whether the attachment is a service backend, and another attachment on this host
+/// publishes one of its ports.
 fn shares_port_with_other_backend(
     host_records: &HostRecordsSnapshot<'_>,
     record: &AttachmentRecord,
@@ -544,6 +558,8 @@ fn shares_port_with_other_backend(
         })
 }
 
+/// Returns whether the attachment may be recreated: it belongs to this topology, or `replace` is
+/// set for the apply or the attachment.
 fn may_replace(
     host_records: &HostRecordsSnapshot<'_>,
     request: &AttachRequest,
@@ -580,6 +596,7 @@ fn decide_attachment_action(
         return Ok((AttachmentAction::Reattach, vec![reason]));
     }
 
+    // An unfinished record must be recovered first, which both of these actions do.
     let prunes_settings = host_records.should_prune_settings_of(record.topology.as_ref());
     let is_replaceable = may_replace(host_records, request, record);
     let is_exact = prunes_settings && is_replaceable;
@@ -592,6 +609,7 @@ fn decide_attachment_action(
         return Ok((action, vec![format!("it is {}", record.state_label())]));
     }
 
+    // Compare the record with the file.
     let diff = diff_request_with_record(host_records, request, record);
     let list_differences = describe_list_differences(host_records, request, record);
     let shape_difference = describe_shape_difference(request, record, prunes_settings);
@@ -663,8 +681,8 @@ fn describe_list_differences(
     differences
 }
 
-/// Describes how the traffic shaping of an attachment or its peer differs from the request. Returns
-/// `None` if it does not differ.
+/// Describes how the traffic shaping of an attachment or its peer differs from the request, or
+/// returns `None`. Shaping that the request omits is a difference only if `prunes` is set.
 fn describe_shape_difference(
     request: &AttachRequest,
     record: &AttachmentRecord,

@@ -1,4 +1,6 @@
-//! Compares and applies a file's bridges, each with its ports.
+//! Compares and applies a file's bridges, each with its ports. A plain port is listed by name only,
+//! in the bridge's record. A NIC port has options and a record of its own. To prune is to remove
+//! what the file omits.
 
 use std::net::IpAddr;
 
@@ -35,7 +37,9 @@ pub(super) struct BridgeTask {
     vanished_ports: Vec<IfName>,
     /// The ports that pruning removes, each as the request that would restore it.
     pruned_ports: Vec<port::NicPortAddRequest>,
+    /// The bridge and NIC ports whose kernel state differs from their records.
     repairs: PendingRepairs,
+    /// The equivalent commands, for a dry run.
     pub commands: Vec<String>,
 }
 
@@ -135,7 +139,7 @@ fn build_bridge_task(
         commands: Vec::new(),
     };
 
-    // Pruning its settings reconfigures the bridge. Otherwise add only what its record lacks.
+    // If settings are pruned, reconfigure the bridge. Otherwise add only what its record lacks.
     let is_owned =
         record.is_some_and(|record| host_records.is_owned_by_topology(record.topology.as_ref()));
     let all_options = build_exact_request(item, record);
@@ -281,6 +285,7 @@ fn will_attachment_release_ip(
     })
 }
 
+/// Returns the recorded plain ports that the file no longer lists, and that no longer exist.
 fn list_vanished_ports(
     ctx: &Context,
     item: &BridgeItem,
@@ -322,6 +327,8 @@ fn list_ports_to_prune(
     Ok(requests.collect())
 }
 
+/// Adds to `task` the repairs of the file's recorded NIC ports, and the NIC ports that are new,
+/// changed, or not active in this boot.
 fn plan_nic_port_adds_and_repairs(
     ctx: &Context,
     item: &BridgeItem,
@@ -381,6 +388,7 @@ fn build_exact_request(item: &BridgeItem, record: Option<&BridgeRecord>) -> Desi
     request
 }
 
+/// Returns the commands that are equivalent to `task`.
 fn dry_run_commands(ctx: &Context, task: &BridgeTask) -> Result<Vec<String>> {
     let name = &task.name;
     let mut commands = Vec::new();
@@ -396,6 +404,7 @@ fn dry_run_commands(ctx: &Context, task: &BridgeTask) -> Result<Vec<String>> {
     let vanished = task.vanished_ports.iter();
     commands.extend(vanished.map(|nic| format!("netpipe bridge port del {name} {nic}")));
 
+    // Append the commands for repairs and NIC ports, without duplicates.
     let mut follow_up_commands = task.repairs.dry_run_commands(ctx)?;
     let is_changed = !commands.is_empty() || !task.repairs.is_empty();
     for request in &task.ports {
@@ -424,6 +433,8 @@ fn dry_run_commands(ctx: &Context, task: &BridgeTask) -> Result<Vec<String>> {
         }
     }
 
+    // The deferred addresses come last. By then the bridge is up (`true`), and no command has to
+    // enter a target (`""`).
     if let Some(deferred) = &task.deferred_addresses {
         commands.extend(steps_to_shell_commands(
             &bridge::plan_addresses_and_link_up(deferred, &[], true),
@@ -437,9 +448,9 @@ pub(super) fn apply_planned_bridge_change(ctx: &Context, task: &BridgeTask) -> R
     // Remove pruned ports first: the bridge may have adopted their MAC and MTU, and a new port may
     // lead into the same LAN.
     let mut pruned_ports = task.pruned_ports.iter();
-    let removed = pruned_ports
+    let removal_result = pruned_ports
         .try_for_each(|request| port::delete(ctx, &request.bridge, &request.nic).map(drop));
-    removed
+    removal_result
         .and_then(|()| create_or_update_bridge(ctx, task))
         .map_err(|error| restore_pruned_ports_on_error(ctx, &task.pruned_ports, error))
 }

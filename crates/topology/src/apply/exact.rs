@@ -73,6 +73,8 @@ impl ExactObjectRequest {
         Self::new(ctx, topology, None)
     }
 
+    /// Builds the request for the attachment that `request` selects among the target's attachments,
+    /// or for a new attachment.
     pub fn for_attachment(
         ctx: &Context,
         mut request: AttachRequest,

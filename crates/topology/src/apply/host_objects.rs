@@ -18,8 +18,8 @@ pub(super) enum HostObjectTask {
     Vlan(Box<PortVlanItem>),
 }
 
-/// The planners for unmanaged networks, bridges, VLANs, tunnels and managed networks. An apply
-/// calls each planner only after the sections before it have been applied.
+/// The planners for unmanaged networks, bridges, VLANs, tunnels and managed networks. An apply runs
+/// VLANs before bridges, and calls each planner only after the earlier sections have been applied.
 pub(super) const SECTION_PLANNERS: [fn(&HostRecordsSnapshot<'_>) -> SectionPlan<HostObjectTask>;
     5] = [
     |host_records| plan_networks(host_records, false),
@@ -34,6 +34,7 @@ pub(super) const SECTION_PLANNERS: [fn(&HostRecordsSnapshot<'_>) -> SectionPlan<
 pub(super) struct DeferredBridgeAddresses(Vec<(usize, DesiredBridgeConfig)>);
 
 impl DeferredBridgeAddresses {
+    /// Adds the deferred addresses. A failure turns the bridge's entry in `report` into a failure.
     pub fn add_to_bridges(self, ctx: &Context, report: &mut ApplyReport) {
         for (index, config) in self.0 {
             if let Err(error) = ctx.run_unless_interrupted(|| bridge::add(ctx, &config))
@@ -83,6 +84,8 @@ pub(super) fn apply_network_and_link_sections(
     DeferredBridgeAddresses(deferred)
 }
 
+/// Plans the managed networks, which have a tenant or NAT, if `after_bridges`, and otherwise the
+/// other networks.
 fn plan_networks(
     host_records: &HostRecordsSnapshot<'_>,
     after_bridges: bool,
@@ -113,6 +116,7 @@ fn plan_vlans(host_records: &HostRecordsSnapshot<'_>) -> SectionPlan<HostObjectT
     )
 }
 
+/// Builds a section's plan from the result for each item, in which `None` means unchanged.
 fn collect_section_plan<T>(
     planned: impl ExactSizeIterator<Item = Option<(ResourceChange, Result<T>)>>,
     to_task: fn(Box<T>) -> HostObjectTask,

@@ -24,7 +24,8 @@ fn declared_bridge_kind(topology: &Topology, name: &IfName) -> Option<LinkKind> 
     })
 }
 
-/// Fails if creating or changing the network failed earlier in this apply.
+/// Fails if an earlier failure in this apply left a managed network missing, or left a network with
+/// another bridge or VLAN than the file's.
 fn require_network_was_applied(
     host_records: &HostRecordsSnapshot<'_>,
     network: &NetworkItem,
@@ -98,6 +99,7 @@ pub(super) fn file_item_to_attach_request(
     let topology = host_records.topology;
     let mut request = item.request.clone();
 
+    // Resolve the link, and learn the VLAN and default route that a network implies.
     let declared_network = match &item.link {
         LinkArg::Network(name) => topology
             .networks

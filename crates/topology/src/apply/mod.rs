@@ -3,9 +3,10 @@
 //! compares the file with the records and orders the changes. Comparing the host with a record, and
 //! repairing the host, is left to the reconciler.
 //!
-//! Objects whose names or addresses a new object may need are pruned first: attachments, tunnels,
-//! and managed networks without members. Objects that an old object may still use are pruned last:
-//! bridges and other networks.
+//! To prune is to remove the objects that the file does not list. A managed network has a tenant or
+//! NAT, so netpipe provides its gateway. Objects whose names or addresses a new object may need are
+//! pruned first: attachments, tunnels, and managed networks without members. Objects that an old
+//! object may still use are pruned last: bridges and other networks.
 
 mod attachment_apply;
 mod attachment_plan;
@@ -147,8 +148,10 @@ type ChangeWithCommands = (ResourceChange, Result<Vec<String>>);
 /// The result of a dry run: the changes that `apply` would make.
 #[derive(Debug, Default)]
 pub struct ApplyPlan {
-    /// The changes, in the order in which they would run.
+    /// The changes, in the order in which they would run, except that VLANs are listed after
+    /// bridges.
     pub changes: Vec<ChangeWithCommands>,
+    /// The number of objects that already match the file.
     pub unchanged: usize,
     /// The additional objects that `--prune` would remove.
     pub prunable: Vec<String>,
@@ -161,7 +164,7 @@ pub enum ChangeResult {
     Attached(Box<AttachOutcome>),
     /// The change failed and was rolled back.
     Failed(Error),
-    /// The change was rolled back because another change of the same target failed.
+    /// The change was rolled back, or never run, because another change of the same target failed.
     RolledBack,
     /// The change was not started because a signal arrived.
     NotStarted,
@@ -182,7 +185,9 @@ impl ChangeResult {
 pub struct ApplyReport {
     /// Each change with its result, in the order in which the changes ran.
     pub changes: Vec<(ResourceChange, ChangeResult)>,
+    /// The number of objects that already matched the file.
     pub unchanged: usize,
+    /// The number of the signal that interrupted the apply, if any.
     pub signal: Option<i32>,
 }
 
@@ -214,7 +219,7 @@ fn context_with_topology_as_owner(ctx: &Context, topology: &Topology) -> Context
 
 /// Applies a topology. Each target gets all of its attachments or none. A failed change is added to
 /// the report, and the other changes continue. A signal rolls back the current change and prevents
-/// further changes.
+/// further changes. `progress` gets the numbers of finished and of all attachment changes.
 ///
 /// # Errors
 /// Fails if the store or the kernel cannot be read before anything has been changed.
@@ -236,6 +241,7 @@ pub fn apply(
     }
     host_records.pruned_networks.clone_from(&to_prune.networks);
 
+    // Apply the networks, bridges, tunnels and VLANs.
     let deferred_ports = host_objects::apply_network_and_link_sections(&host_records, &mut report);
     ownership::claim_shared_objects_in_file(&host_records, &mut report);
 

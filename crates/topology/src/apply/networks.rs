@@ -1,4 +1,5 @@
-//! Compares and applies a file's networks, including the routers and NAT of managed networks.
+//! Compares and applies a file's networks, including the routers and NAT of managed networks, which
+//! have a tenant or NAT. A network's members are its attachments.
 
 use std::collections::BTreeSet;
 
@@ -135,6 +136,8 @@ fn plan_existing_network_edit(
 
     let mut after = record.clone();
     after.spec.clone_from(spec);
+    // A change beyond access lists and the exit makes this topology the owner, except with
+    // `--exact`.
     if !record.spec.eq_ignoring_access_and_exit(spec)
         && host_records.options.prune != PruneMode::Settings
     {
@@ -248,6 +251,7 @@ fn plan_router_and_nat_repairs(
 ) -> Result<PendingRepairs> {
     let ctx = host_records.ctx;
     let mut ids = Vec::new();
+    // Check for leftover routers and NAT only while no object has been compared yet.
     if compared_objects.is_empty() && host_records.options.prune != PruneMode::No {
         ids = list_unused_routers_and_nat(host_records)?;
     }
@@ -293,8 +297,8 @@ fn list_unused_routers_and_nat(host_records: &HostRecordsSnapshot<'_>) -> Result
     Ok(ids)
 }
 
-/// Rejects a change to a network that this topology does not own, unless `--replace` is given or
-/// only access lists or the exit change.
+/// Rejects a change to a network that this topology does not own, unless `--replace` is given, or
+/// the network has no topology and only its access lists or exit change.
 pub(super) fn check_ownership_allows_change(
     host_records: &HostRecordsSnapshot<'_>,
     name: &NetworkName,

@@ -1,4 +1,6 @@
-//! Tracks a topology's claims on networks, bridges and tunnels that it shares with other users.
+//! Tracks a topology's claims on networks, bridges and tunnels that it shares with other users. A
+//! claim records that the topology needs an object that something else created, so that the object
+//! is not removed.
 
 use super::snapshot::HostRecordsSnapshot;
 use super::{ApplyReport, ChangeAction, ChangeResult, PruneMode, ResourceChange, ResourceKind};
@@ -75,7 +77,7 @@ fn build_report_entry_for_object(
 
 /// Claims the file's objects that another topology or command created, so that their creators no
 /// longer remove them. Objects whose change failed are skipped. A file without a name claims
-/// objects as a command would.
+/// objects as a command would, but only those that belong to no topology.
 pub(super) fn claim_shared_objects_in_file(
     host_records: &HostRecordsSnapshot<'_>,
     report: &mut ApplyReport,
@@ -89,8 +91,8 @@ pub(super) fn claim_shared_objects_in_file(
         })
     };
 
-    // An exported file has no name, and applying it must not claim objects that belong to a
-    // topology.
+    // A file without a name may be an export of several topologies, and applying it must not claim
+    // their objects. `--exact` may.
     let claims_from_topologies = host_records.ctx.origin.topology_name().is_some()
         || host_records.options.prune == PruneMode::Settings;
     let mut objects = Vec::new();
@@ -115,12 +117,15 @@ pub(super) fn claim_shared_objects_in_file(
 /// The objects that a topology has used, but that its file no longer defines.
 #[derive(Debug, Default)]
 pub(super) struct ObjectsDroppedFromFile {
+    /// The objects to remove.
     pub unused: Vec<NetworkBridgeOrTunnelName>,
     /// The objects that stay because they have other users, each with the report entry that says
     /// so.
     pub shared: Vec<(NetworkBridgeOrTunnelName, ResourceChange)>,
 }
 
+/// Finds the objects that pruning removes or releases. With `--prune=all`, every recorded object
+/// that the file does not define counts as unused.
 pub(super) fn find_objects_dropped_from_file(
     host_records: &HostRecordsSnapshot<'_>,
 ) -> Result<ObjectsDroppedFromFile> {

@@ -27,6 +27,7 @@ use netpipe_registry::record::{AttachmentRecord, PERMANENT_BRIDGE_OWNER_MARK};
 use netpipe_spec::{AttachRequest, IfName, LinkKind, Topology, VlanId};
 use netpipe_sys::link::Link;
 
+/// Plans all changes of an apply with their commands, without changing anything.
 pub(super) fn build_plan(
     ctx: &Context,
     topology: &Topology,
@@ -41,6 +42,7 @@ pub(super) fn build_plan(
         ..ApplyPlan::default()
     };
 
+    // Plan the networks, bridges, VLANs and tunnels.
     for plan_section in host_objects::SECTION_PLANNERS {
         let (tasks, unchanged_count) = plan_section(&host_records);
         plan.unchanged += unchanged_count;
@@ -51,6 +53,7 @@ pub(super) fn build_plan(
         }));
     }
 
+    // Plan the attachments as if the pruned ones were detached and the new bridges existed.
     let mut report = ApplyReport::default();
     let new_bridges = predict_new_bridge_links(&host_records)?;
     host_records.simulate_detach(|owner| to_prune.will_detach(owner));
@@ -333,8 +336,8 @@ fn is_duplicate_bridge_step(
     creates_bridge && users.count() > 1
 }
 
-/// Returns the additional objects that `--prune` would remove. The list is empty if the plan has an
-/// error, or if the file has no name and so owns no objects.
+/// Returns the additional objects that `--prune` would remove. The list is empty if the apply
+/// already prunes, if the plan has an error, or if the file has no name and so owns no objects.
 pub(super) fn list_prunable_objects(
     ctx: &Context,
     topology: &Topology,
@@ -386,7 +389,8 @@ fn describe_prune_only_changes(
     details.retain(|reason| !is_planned(reason));
 
     if change.kind == ResourceKind::Bridge || change.reasons.is_empty() {
-        // A bridge's reasons describe only its drift, so compare its commands instead.
+        // A bridge's reasons do not cover all of its changes, and another change may have no
+        // reasons, so compare the commands instead.
         let planned_commands = planned_change.and_then(|(_, commands)| commands.as_ref().ok());
         details = commands
             .iter()

@@ -1,4 +1,5 @@
-//! Removes objects that are no longer in the file.
+//! Removes objects that are no longer in the file. A managed network has a tenant or NAT. A claim
+//! records that a topology needs an object that it shares with other users.
 
 use std::collections::BTreeMap;
 
@@ -53,7 +54,8 @@ pub(super) struct PruneSet {
 }
 
 impl PruneSet {
-    /// Adds all bridges that carry netpipe's owner mark, including bridges without a record.
+    /// Adds the Linux bridges that `bridge add` or a topology created, and all of netpipe's Open
+    /// vSwitch bridges, even if they have no record.
     fn include_unrecorded_bridges(&mut self, host_records: &HostRecordsSnapshot<'_>) -> Result<()> {
         let links = links::list(&mut host_records.ctx.open_host_netlink()?)?;
         let linux_bridges = links
@@ -90,6 +92,7 @@ impl PruneSet {
     }
 }
 
+/// Decides which objects the apply removes. The set is empty unless the prune mode removes objects.
 pub(super) fn select_objects_to_prune(host_records: &HostRecordsSnapshot<'_>) -> Result<PruneSet> {
     if !host_records.options.prune.removes_objects() {
         return Ok(PruneSet::default());
@@ -208,6 +211,7 @@ fn find_kept_records(host_records: &HostRecordsSnapshot<'_>) -> BTreeMap<Target,
     kept_by_target
 }
 
+/// Plans the detaches of the prunable attachments that the file no longer requests.
 fn select_attachments_to_prune(
     host_records: &HostRecordsSnapshot<'_>,
     is_prunable: &dyn Fn(Option<&TopologyName>) -> bool,
@@ -316,7 +320,7 @@ impl PruneSet {
     }
 
     /// Removes the remaining pruned networks, port VLANs and bridges, and releases the claims on
-    /// shared objects.
+    /// shared objects. Does nothing after a signal.
     pub fn remove_after_apply(&self, ctx: &Context, report: &mut ApplyReport) {
         if report.signal.is_some() {
             return;
@@ -376,6 +380,7 @@ impl PruneSet {
         }
     }
 
+    /// Deletes an object that was found to be unused. Fails if it has gained another user since.
     fn delete_host_object(&self, ctx: &Context, object: &NetworkBridgeOrTunnelName) -> Result<()> {
         if self.release_object_claim(ctx, object)? {
             return Ok(());
@@ -386,7 +391,8 @@ impl PruneSet {
     }
 
     /// Releases the topology's claim on an object, and deletes the object if the topology was its
-    /// last user. Returns whether it was deleted.
+    /// last user. With `--prune=all`, deletes it regardless of its users. Returns whether it was
+    /// deleted.
     fn release_object_claim(
         &self,
         ctx: &Context,
@@ -487,6 +493,8 @@ fn remove_recorded_port_vlans(
     vlan::replace_port_vlans(ctx, bridge, port, &VlanEdits::default(), dry_run)
 }
 
+/// Prepares an object's deletion. For a network, fails if it has stray links, which exist in the
+/// kernel without a record. For a bridge, removes its recorded NIC ports.
 fn check_net_strays_or_unplug_bridge_nics(
     ctx: &Context,
     object: &NetworkBridgeOrTunnelName,

@@ -10,6 +10,7 @@ use netpipe_reconcile::{ObjectId, ObjectKind, ReconciledObject};
 #[derive(Debug, Default)]
 pub(super) struct PendingRepairs {
     objects: Vec<ObjectId>,
+    /// The differences between these objects and their records, for the user.
     pub reasons: Vec<String>,
 }
 
@@ -63,6 +64,7 @@ pub(crate) fn reconcile_object_with_record(ctx: &Context, id: &ObjectId) -> Resu
     };
 
     let error_prefix = format!("cannot repair {}", object.label());
+    // The final `true` requests a repair, and not only a check.
     let outcome = netpipe_reconcile::check_or_repair_object(
         ctx,
         &mut DriftChecker::new(ctx),

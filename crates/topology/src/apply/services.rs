@@ -1,4 +1,4 @@
-//! Removes a service once the file takes its last backend out of the service.
+//! When pruning, removes a service once the file takes its last backend out of the service.
 //!
 //! A backend that is only detached or stopped may come back, so in that case the service keeps its
 //! address until `gc`.
@@ -12,9 +12,9 @@ use netpipe_context::Context;
 use netpipe_registry::service::ServiceId;
 use netpipe_tenants::services::allocate;
 
-/// Removes the services that the changes in `report` left without backends. `host_records` holds
-/// the attachments from before those changes. The changes are already complete, so a failure here
-/// is only a warning.
+/// Removes the services that the changes in `report` left without backends, if the apply prunes.
+/// `host_records` holds the attachments from before those changes. The changes are already
+/// complete, so a failure here is only a warning.
 pub(super) fn prune_services_left_by_backends(
     host_records: &HostRecordsSnapshot<'_>,
     report: &ApplyReport,
