@@ -1,5 +1,5 @@
-//! Starts, supervises and stops a host's fabric controller. The controller outlives the command or
-//! agent that starts it.
+//! Starts, supervises and stops a host's fabric controller, the process that keeps the host in its
+//! fabric. The controller outlives the command or agent that starts it.
 
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -19,15 +19,18 @@ use netpipe_sys::{process, watch, watchdog};
 
 const LOCK_CLASS: &str = "controller";
 
-/// How long the controller may take to exit. A Raft leader first transfers its leadership.
+/// How long the controller may take to exit after each signal. A Raft leader first transfers its
+/// leadership.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The delay before a controller that has exited is restarted.
+/// The minimum time between two starts of the controller.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 
 /// The size above which the controller's log file is deleted when the log is next opened.
 const MAX_LOG_BYTES: u64 = 1 << 20;
 
+/// Takes the lock that marks this process as the controller. Returns `None` if another process
+/// holds it.
 pub(super) fn try_lock_instance(state_dir: &Path) -> Result<Option<PidFileLock>> {
     lock::try_acquire_pid_lock(state_dir, LOCK_CLASS, "")
 }
@@ -117,7 +120,8 @@ pub fn stop(state_dir: &Path) -> Result<()> {
     )))
 }
 
-/// Keeps the controller running while the host is in a fabric, until this process gets a signal.
+/// Starts a thread that keeps the controller running while the host is in a fabric, until this
+/// process gets a signal. A hung controller is killed and restarted.
 pub fn supervise(state_dir: PathBuf, interrupt: Interrupt) {
     std::thread::spawn(move || {
         while interrupt.fail_if_interrupted().is_ok()

@@ -1,5 +1,8 @@
 //! The steps that `init` and `join` share: reading the host's records, preparing its tunnel
 //! endpoint (VTEP), and switching to the fabric's store.
+//!
+//! The underlay is the network that carries the tunnels. The hub is the namespace that holds the
+//! host's end of them.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -125,8 +128,8 @@ impl<'o> LockedLocalHost<'o> {
             .build_context(access_mode, self.standalone_ctx.interrupt.clone())
     }
 
-    /// Returns the records in the host's local store, or none if the host has moved to a shared
-    /// store.
+    /// Returns the transferable records in the host's local store, as keys and values, or none if
+    /// the host has moved to a shared store.
     pub fn read_local_records(&self) -> Result<Vec<(String, String)>> {
         self.standalone_ctx.records.check_embedded_store_allowed()?;
         if is_taken_over_by_member(self.state_dir())
@@ -192,6 +195,7 @@ impl<'o> LockedLocalHost<'o> {
             ..self.options.clone()
         };
 
+        // `None` and `false`: no store member settings, and no runtime in Docker's daemon.json.
         SetupPlan::new(
             &options,
             None,
@@ -479,7 +483,7 @@ impl UnderlayOptions {
         })
     }
 
-    /// Saves the options of a repeated `init` or `join` to the membership file.
+    /// Saves `--advertise` and `--mtu` of a repeated `init` or `join` to the membership file.
     pub(super) fn save_to_membership(
         &self,
         state_dir: &Path,
@@ -497,6 +501,7 @@ impl UnderlayOptions {
         }
 
         let result = FabricMembership::update_file(state_dir, |stored| {
+            // `chosen` has the address and MTU to which the host returns whenever it can.
             let (chosen_local, chosen_mtu) = &mut stored.chosen;
             if let Some((local, address)) = new_addresses {
                 *chosen_local = local;

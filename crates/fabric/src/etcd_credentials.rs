@@ -11,6 +11,7 @@ use netpipe_context::records::membership::{
     ExternalEtcdConfig, FabricFileName, FabricMembership, OriginalTlsFilePaths,
 };
 
+/// An external etcd's settings, with the contents of its TLS files and its password.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct EtcdCredentials {
     pub etcd: ExternalEtcdConfig,
@@ -21,6 +22,7 @@ pub struct EtcdCredentials {
 }
 
 impl EtcdCredentials {
+    /// Reads the credentials of `remote`. Fails if one of its URLs works only on this host.
     pub fn from_store_config(remote: &SharedStoreConfig) -> Result<Self> {
         let access = &remote.access;
         let tls = &remote.access.tls;
@@ -73,6 +75,8 @@ impl EtcdCredentials {
         })
     }
 
+    /// Writes the TLS files and the password to the fabric's directory, deletes those that are
+    /// unset, and returns the settings.
     pub fn save(self, state_dir: &Path) -> Result<ExternalEtcdConfig> {
         for (file, text) in [
             (FabricFileName::EtcdCa, self.ca),

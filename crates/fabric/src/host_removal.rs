@@ -1,4 +1,7 @@
 //! Removes a host from the fabric, and revokes its access.
+//!
+//! A manager is a host that administers the fabric and has the CA's key. A voter is a host whose
+//! store member votes in Raft.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -80,6 +83,8 @@ impl FabricAdminClient {
         Ok(node.is_some())
     }
 
+    /// Records a manager as a holder of the CA's key. Returns the operations that write the removal
+    /// record and prune old ones.
     fn save_ca_owner_and_plan_removal(&self, host: &str, node: &NodeRecord) -> Result<Vec<Op>> {
         if node.manager {
             self.update_ca_record(|record| _ = record.holders.insert(node.key))?;
@@ -166,6 +171,7 @@ impl FabricAdminClient {
         let retry_timer = ctx.interrupt.retry_timer(QUORUM_TIMEOUT, RETRY_INTERVAL);
 
         loop {
+            // Find the voters other than `host`, and the majority of all voters.
             let (hosts, members) = self.retry_while_unreachable(ctx, |admin| {
                 Ok((admin.read_hosts()?, admin.list_members()?))
             })?;
@@ -181,6 +187,7 @@ impl FabricAdminClient {
                 return Ok(());
             }
 
+            // Probe those voters.
             let unresponsive: Vec<_> = voters
                 .iter()
                 .filter(|(name, (_, vtep))| {

@@ -282,6 +282,7 @@ fn bootstrap_store_with_first_host(
     join_request: &JoinRequest,
     created: &mut Option<CreatedFabric>,
 ) -> Result<()> {
+    // Create the fabric's record, unless the store has one.
     let (admin, _member) = start_or_open_store(host, host.state_dir(), membership)?;
     let if_no_fabric = Txn::when([Compare::key_missing(keys::fabric_settings_key())]);
     let put = Op::put(keys::fabric_settings_key(), encode(&membership.fabric)?);
@@ -300,6 +301,7 @@ fn bootstrap_store_with_first_host(
     }
     *admission = Some(admin.add_joining_host(joining_host, join_request)?);
 
+    // Record which store member belongs to this host.
     if admin.runs_own_store {
         let id = admin.list_members()?.first().map(|member| member.id);
         admin.update_record(

@@ -133,7 +133,9 @@ pub fn join(
     }
 }
 
-/// Updates a fabric host's list of managers from a join token.
+/// Asks the token's and the known managers for the current fabric record, and saves it if it is
+/// newer. Also renews the host's certificate if that is due. Fails if the token is for another
+/// fabric.
 fn update_managers_from_token(
     state_dir: &Path,
     membership: &FabricMembership,
@@ -198,6 +200,8 @@ fn build_membership_from_offer(
         .with_hint("pass such an address to --advertise, or omit the option"));
     }
 
+    // The host is behind NAT if the manager sees another address than the source. Only WireGuard
+    // supports that.
     let behind_nat = underlay_options.advertise.is_none() && offer.observed_address != source;
     if behind_nat && offer.fabric.transport != FabricTransport::Wireguard {
         let seen = offer.observed_address;
@@ -215,6 +219,7 @@ fn build_membership_from_offer(
         address = offer.observed_address;
     }
 
+    // A shared store that is already configured must be this fabric's.
     if let Some(remote) = host.standalone_ctx.records.shared_store_config() {
         let stored =
             fabric::read_fabric_record(&*remote.connect(&host.standalone_ctx.host, None)?)?;
@@ -322,5 +327,6 @@ pub(super) fn apply_options_and_finish_enrolment(
 
     let updated =
         FabricMembership::read(host.state_dir())?.ok_or_else(crate::not_in_fabric_error)?;
+    // 0: a repeated run imports no records.
     host.switch_to_fabric_store(&updated, host.plan_setup()?, 0)
 }
