@@ -20,6 +20,7 @@ pub struct RaftCommand {
 pub enum StateMachineOperation {
     /// A put, a delete or a transaction.
     Txn(Txn),
+    /// Discards the key history before this revision.
     Compact(Revision),
     /// Grants a lease. The id is chosen before the command enters the log.
     LeaseGrant {
@@ -63,12 +64,14 @@ impl fmt::Display for RaftCommand {
 /// The result of applying a command. Every member computes an identical result.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ApplyOutcome {
+    /// The store's revision after the command; 0 for a log entry that is not a command.
     pub revision: Revision,
     pub result: Result<ApplyResponse, EtcdError>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ApplyResponse {
+    /// The command succeeded and returns no data.
     Done,
     Txn(TxnResponse),
     Lease(LeaseGrant),

@@ -1,8 +1,8 @@
 //! Threads that serve client connections in addition to the Raft thread.
 //!
-//! Each thread has its own runtime, so a connection stays on one thread and its tasks wake no other
-//! thread. A round trip to the Raft thread takes two wake-ups, but under load both threads are
-//! already awake, so the wake-ups are free.
+//! Each thread has its own runtime, so a connection's tasks stay on one thread. A round trip to the
+//! Raft thread takes two wake-ups, which cost little under load, when both threads are already
+//! awake.
 
 use std::thread::JoinHandle;
 
@@ -19,6 +19,7 @@ pub struct ConnectionThreads(Vec<ConnectionThread>);
 
 struct ConnectionThread {
     runtime: Handle,
+    /// Dropping this sender makes the thread exit.
     stop: Option<oneshot::Sender<()>>,
     join_handle: Option<JoinHandle<()>>,
 }

@@ -176,8 +176,8 @@ impl From<KvError> for EtcdError {
             return Self::internal(error);
         }
 
-        // The store's error messages match etcd's. The exception is an invalid compare, which no
-        // client can send.
+        // The store's error messages match etcd's. The exception is a compare with an unknown
+        // operator or target, for which etcd has no message.
         let text = error.to_string();
         Self::from_etcd_message(&text).unwrap_or_else(|| Self::new(Code::InvalidArgument, text))
     }

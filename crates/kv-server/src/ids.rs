@@ -11,6 +11,7 @@ pub(super) fn derive_initial_member_id<'a>(
     urls: impl IntoIterator<Item = &'a str>,
     token: &str,
 ) -> MemberId {
+    // The time is empty, so that every founding member derives the same id.
     hash_urls_and_token(urls, token, "")
 }
 

@@ -1,5 +1,5 @@
-//! netpipe's key-value server: a cluster of members that replicate with Raft and serve the etcd v3
-//! API. It must not know networks or netpipe's records.
+//! netpipe's key-value server: a cluster of members (server processes) that replicate with Raft and
+//! serve the etcd v3 API. It must not know networks or netpipe's records.
 //!
 //! Start reading at `serve::run_member`. A request arrives in `service`, is validated there, and
 //! becomes a [`RaftCommand`] if it is a write. [`RaftNode`] replicates the command with openraft

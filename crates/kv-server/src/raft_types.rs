@@ -11,7 +11,8 @@ pub type MemberId = u64;
 /// A member's replicated description, stored in the Raft membership.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RaftMember {
-    /// The member's name; empty until the member has started.
+    /// The member's name. For a member that was added later or found through DNS, it is empty until
+    /// the member has started.
     pub name: String,
     /// The URLs at which other members reach this member.
     pub peer_urls: Vec<String>,

@@ -16,14 +16,14 @@ pub(super) fn send_stopping() {
     send_state("STOPPING=1");
 }
 
-/// Sends `state` to systemd. Failures are ignored, because they only affect the status that systemd
-/// shows.
+/// Sends `state` to systemd, if `NOTIFY_SOCKET` is set. Failures are ignored.
 fn send_state(state: &str) {
     let Some(path) = std::env::var_os("NOTIFY_SOCKET") else {
         return;
     };
 
     let bytes = path.as_encoded_bytes();
+    // A leading `@` marks a socket in the abstract namespace.
     let address = match bytes.strip_prefix(b"@") {
         Some(name) => SocketAddr::from_abstract_name(name),
         None => SocketAddr::from_pathname(&path),

@@ -44,6 +44,7 @@ pub struct LatencyHistogram {
     /// The upper bound of the first bucket.
     first_bound: Duration,
     bucket_count: usize,
+    /// For each bucket, the number of durations up to its upper bound.
     counts: [AtomicU64; MAX_BUCKETS],
     total_count: AtomicU64,
     total_nanoseconds: AtomicU64,
@@ -74,6 +75,7 @@ impl LatencyHistogram {
         self.total_nanoseconds.fetch_add(nanoseconds, Relaxed);
     }
 
+    /// Returns the upper bound and the counter of each bucket in use.
     fn buckets(&self) -> impl Iterator<Item = (Duration, &AtomicU64)> {
         let bounds = (0..).map(|nth| self.first_bound * (1 << nth));
         bounds.zip(&self.counts).take(self.bucket_count)
@@ -138,7 +140,7 @@ fn increment_op_counters(responses: &[OpResponse]) -> usize {
     op_count
 }
 
-/// A histogram of round-trip times for each of the other cluster members.
+/// A histogram of round-trip times for each peer that this member has measured.
 static PEER_ROUND_TRIP_TIMES: Mutex<BTreeMap<MemberId, LatencyHistogram>> =
     Mutex::new(BTreeMap::new());
 

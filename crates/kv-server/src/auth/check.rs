@@ -18,16 +18,16 @@ impl AuthState {
         self.enabled
     }
 
-    /// Returns the auth revision. Every change of users or roles increments it; enabling
-    /// authentication does not.
+    /// Returns the auth revision. Every change of users or roles increments it, and so does
+    /// disabling authentication; enabling authentication does not.
     pub fn revision(&self) -> u64 {
         self.revision
     }
 
-    /// Returns whether `user` exists and has not been revoked. A role whose name is `revocation`
-    /// marks the user as revoked. Always true while authentication is off.
-    pub fn has_unrevoked_user(&self, user: &str, revocation: &str) -> bool {
-        let is_revoked = self.roles.contains_key(revocation);
+    /// Returns whether `user` exists and no role is named `revocation_role`; such a role marks the
+    /// client's certificate as revoked. Always true while authentication is off.
+    pub fn has_unrevoked_user(&self, user: &str, revocation_role: &str) -> bool {
+        let is_revoked = self.roles.contains_key(revocation_role);
         !self.enabled || (self.users.contains_key(user) && !is_revoked)
     }
 
@@ -136,6 +136,7 @@ impl AuthState {
         put: &PutRequest,
         leases: LeaseKeysLookup<'_>,
     ) -> EtcdResult {
+        // An empty range end selects the single key.
         self.check_range(identity, &put.key, &[], PermissionType::Write)?;
         if self.enabled && put.lease != 0 {
             self.check_lease_write(identity, &leases(put.lease)?)?;
@@ -202,6 +203,7 @@ impl AuthState {
         self.check_keys(identity, keys, PermissionType::Read)
     }
 
+    /// Checks that `identity` has `access` to each of `keys`. An administrator always passes.
     fn check_keys(
         &self,
         identity: &UserIdentity,

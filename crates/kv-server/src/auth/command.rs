@@ -62,6 +62,7 @@ impl PermissionType {
 pub struct Permission {
     pub access: PermissionType,
     pub key: Vec<u8>,
+    /// The range's exclusive end. Empty means only `key`; a zero byte means all keys from `key` on.
     pub range_end: Vec<u8>,
 }
 
@@ -71,12 +72,12 @@ pub struct Permission {
 /// the command enters the log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AuthCommand {
-    /// Turns authentication on; there must be a user `root` with the role `root`.
+    /// Turns authentication on. Fails unless a user `root` with the role `root` exists.
     Enable,
     /// Turns authentication off, and revokes all tokens.
     Disable,
     /// Registers the token `prefix.INDEX` on all members, where `INDEX` is this command's log
-    /// index. The password has already been checked.
+    /// index. The proposing member has already checked the password.
     Authenticate {
         user: String,
         /// The random first part of the token.

@@ -20,8 +20,10 @@ use netpipe_base::{Error, Result, ResultExt as _, duration, escape_and_truncate,
 /// How long a JWT is valid by default (etcd: `DefaultTTL`).
 const DEFAULT_JWT_TTL: Duration = Duration::from_secs(300);
 
+/// Signs and verifies JWTs with the key from `--auth-token`.
 #[derive(Debug)]
 pub struct JwtTokenProvider {
+    /// The signing algorithm's JWT name, such as `RS256`.
     method: String,
     key: JwtKey,
     ttl: Duration,
@@ -123,8 +125,9 @@ impl JwtTokenProvider {
         Ok(format!("{signing_input}.{}", BASE64.encode(signature)))
     }
 
-    /// Returns a token's user, or `None` if the token is not signed with this key and method, has
-    /// expired, or names no user.
+    /// Returns a token's user. Returns `None` if the token is malformed, is not signed with this
+    /// key and method, is outside its validity period, or names no user or the server's internal
+    /// identity.
     pub fn verify_token(&self, token: &str) -> Option<UserIdentity> {
         let (signing_input, signature) = token.rsplit_once('.')?;
         let (header, claims) = signing_input.split_once('.')?;

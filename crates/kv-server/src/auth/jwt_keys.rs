@@ -119,28 +119,37 @@ impl JwtKey {
 }
 
 impl SignatureAlgorithm {
-    fn parse_key_pair(self, private: Option<&[u8]>, public: Option<&[u8]>) -> Result<JwtKey> {
-        let private = private.map(|pem| self.parse_private_key(pem)).transpose()?;
-        let public = public.map(|pem| self.parse_public_key(pem)).transpose()?;
+    /// Parses the PEM keys, of which at least one is required. If both are given, they must match.
+    fn parse_key_pair(
+        self,
+        private_key: Option<&[u8]>,
+        public_key: Option<&[u8]>,
+    ) -> Result<JwtKey> {
+        let private_key = private_key
+            .map(|pem| self.parse_private_key(pem))
+            .transpose()?;
+        let public_key = public_key
+            .map(|pem| self.parse_public_key(pem))
+            .transpose()?;
 
-        let derived_public = private.as_ref().map(|private| match private {
+        let derived_public = private_key.as_ref().map(|private_key| match private_key {
             JwtPrivateKey::Rsa(_, pair) => pair.public_key().as_ref().to_vec(),
             JwtPrivateKey::Ecdsa(pair) => pair.public_key().as_ref().to_vec(),
         });
-        if let (Some(derived_public), Some(public)) = (&derived_public, &public)
-            && derived_public != public
+        if let (Some(derived_public), Some(public_key)) = (&derived_public, &public_key)
+            && derived_public != public_key
         {
             return Err(Error::usage("pub-key does not belong to priv-key"));
         }
 
-        let public = derived_public
-            .or(public)
+        let public_key = derived_public
+            .or(public_key)
             .ok_or_else(|| missing_key_error("priv-key or pub-key"))?;
-        let public = match self {
-            Self::Rsa(_, verification) => UnparsedPublicKey::new(verification, public),
-            Self::Ecdsa(_, verification) => UnparsedPublicKey::new(verification, public),
+        let public_key = match self {
+            Self::Rsa(_, verification) => UnparsedPublicKey::new(verification, public_key),
+            Self::Ecdsa(_, verification) => UnparsedPublicKey::new(verification, public_key),
         };
-        Ok(JwtKey::Pair(private, public))
+        Ok(JwtKey::Pair(private_key, public_key))
     }
 
     fn parse_public_key(&self, pem: &[u8]) -> Result<Vec<u8>> {

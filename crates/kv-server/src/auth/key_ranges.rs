@@ -2,8 +2,8 @@
 
 use std::cmp::Ordering;
 
-/// The start or end of a key range. The empty string is an open end and sorts after every key, as
-/// in etcd's `BytesAffineComparable`.
+/// The start or end of a key range. An empty bound means unbounded and sorts after every key, as in
+/// etcd's `BytesAffineComparable`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct KeyBound(Vec<u8>);
 
@@ -76,7 +76,7 @@ impl KeyRangeSet {
         let Self(ranges) = self;
         let (begin, end) = key_range_to_interval(key, range_end);
 
-        // Only the last range that starts at or before `begin` can contain the request.
+        // Only the last range that starts at or before `begin` can contain the requested range.
         let candidate_count = ranges.partition_point(|(start, _)| start.compare(&begin).is_le());
         let Some((_, set_end)) = ranges[..candidate_count].last() else {
             return false;

@@ -1,8 +1,9 @@
 //! A cluster's users, roles, permissions and tokens, compatible with etcd's.
 //!
 //! [`AuthState`] is the replicated part: users and roles, changed only by [`AuthCommand`]s from the
-//! log. [`AuthStore`] holds that state and the tokens in a member's memory. The state machine and
-//! the services share it:
+//! log. Its auth revision is a counter of those changes. [`AuthStore`] holds that state and the
+//! simple tokens (random strings, unlike JWTs) in a member's memory. The state machine and the
+//! services share the store:
 //!
 //! - The state machine loads the state at startup and from snapshots
 //!   ([`AuthStore::replace_state`]). It applies auth commands ([`AuthStore::apply`]) and stores the
@@ -99,6 +100,7 @@ pub struct AuthStore {
     applied_index: watch::Sender<u64>,
     passwords: PasswordHasher,
     client_cert_auth: bool,
+    /// How long a request waits for its token to be replicated to this member.
     token_timeout: Duration,
 }
 
@@ -150,6 +152,7 @@ impl AuthStore {
         drop(state);
         self.enabled.store(enabled, Ordering::Release);
 
+        // Update the simple tokens, which are kept only in memory.
         match command {
             AuthCommand::Authenticate { user, .. } => {
                 if let Some(token) = &result.token {
@@ -166,8 +169,8 @@ impl AuthStore {
         Ok(result)
     }
 
-    /// Records that the log has been applied up to `index`. From then on, an unknown token with a
-    /// log index up to `index` is rejected without waiting for replication.
+    /// Records that the log has been applied up to `index`. From then on, an unknown token that was
+    /// issued at or before `index` is rejected without waiting for replication.
     pub fn set_applied_index(&self, index: u64) {
         self.applied_index.send_if_modified(|applied_index| {
             let advanced = index > *applied_index;

@@ -18,6 +18,7 @@ const BCRYPT_COST_RANGE: std::ops::RangeInclusive<u32> = 4..=31;
 #[derive(Debug)]
 pub(super) struct PasswordHasher {
     cost: u32,
+    /// Limits the number of concurrent hash computations.
     permits: Arc<Semaphore>,
 }
 

@@ -1,7 +1,7 @@
 //! Encodes users and roles as key-value rows, which the state machine stores and includes in
 //! snapshots.
 //!
-//! The values are etcd's `authpb` messages.
+//! The values of users and roles are etcd's `authpb` messages.
 
 use prost::Message;
 
@@ -33,6 +33,7 @@ pub(super) fn encode_enabled_and_revision_row(state: &AuthState) -> RowUpdate {
     (SETTINGS_KEY.to_vec(), Some(value))
 }
 
+/// Encodes the row of the user `name`, or its deletion if `state` has no such user.
 pub(super) fn encode_user_row(state: &AuthState, name: &str) -> RowUpdate {
     let value = state.users.get(name).map(|user| {
         authpb::User {
@@ -48,6 +49,7 @@ pub(super) fn encode_user_row(state: &AuthState, name: &str) -> RowUpdate {
     ([USER_KEY_PREFIX, name.as_bytes()].concat(), value)
 }
 
+/// Encodes the row of the role `name`, or its deletion if `state` has no such role.
 pub(super) fn encode_role_row(state: &AuthState, name: &str) -> RowUpdate {
     let value = state.roles.get(name).map(|permissions| {
         authpb::Role {

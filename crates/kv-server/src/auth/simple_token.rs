@@ -67,8 +67,8 @@ impl SimpleTokens {
         self.order.clear();
     }
 
-    /// Removes some expired tokens. Each `add` checks more tokens than it adds, so the table's size
-    /// stays proportional to the tokens in use.
+    /// Checks up to `MAX_TOKENS_PER_SWEEP` tokens, and removes the expired ones. Running this on
+    /// every `add` keeps the table's size proportional to the tokens in use.
     fn remove_expired(&mut self, now: Instant) {
         for _ in 0..MAX_TOKENS_PER_SWEEP.min(self.order.len()) {
             let Some(token) = self.order.pop_front() else {

@@ -11,7 +11,8 @@ use super::key_ranges::{KeyRangeSet, is_valid_permission_range};
 use super::rows;
 use crate::error::{EtcdError, EtcdResult};
 
-/// The maximum total size of a role's permissions, which are stored in one row.
+/// The maximum total size of the keys and range ends in a role's permissions, which are stored in
+/// one row.
 const MAX_ROLE_PERMISSION_BYTES: usize = 8 << 20;
 
 /// The name of the administrator user, and of the role that grants every permission.
@@ -47,6 +48,7 @@ pub(super) struct UserPermittedRanges {
 #[derive(Debug, PartialEq, Eq)]
 pub struct AuthState {
     pub(super) enabled: bool,
+    /// The auth revision: incremented when a user or role changes, or authentication is disabled.
     pub(super) revision: u64,
     pub(super) users: BTreeMap<String, AuthUser>,
     pub(super) roles: BTreeMap<String, Vec<Permission>>,
@@ -133,6 +135,7 @@ impl AuthState {
         self.bump_revision_and_encode(&[], &[])
     }
 
+    /// Builds the token `prefix.index` for `user`, who must exist and have a password.
     fn build_simple_token(
         &self,
         user: &str,
@@ -194,6 +197,7 @@ impl AuthState {
     }
 
     fn grant_role(&mut self, name: &str, role: &str) -> EtcdResult<IssuedTokenAndAuthRowUpdates> {
+        // The role `root` can be granted without having been added.
         let role_exists = role == ROOT_NAME || self.roles.contains_key(role);
         let user = self.user_mut(name)?;
         if !role_exists {
@@ -310,6 +314,8 @@ impl AuthState {
             .collect()
     }
 
+    /// Completes a change of a role's permissions: recomputes the permitted ranges of the role's
+    /// users, increments the auth revision, and returns the changed rows.
     fn finish_role_change(&mut self, role: &str) -> IssuedTokenAndAuthRowUpdates {
         for name in self.users_with_role(role) {
             self.rebuild_user_permissions(&name);
@@ -317,8 +323,8 @@ impl AuthState {
         self.bump_revision_and_encode(&[], &[role])
     }
 
-    /// Completes a change: increments the auth revision, and returns the rows of the changed users
-    /// and roles.
+    /// Completes a change: increments the auth revision, and recomputes the permitted ranges of
+    /// `users`. Returns the rows of `users` and `roles`, and the settings row.
     fn bump_revision_and_encode(
         &mut self,
         users: &[&str],

@@ -40,10 +40,12 @@ pub(super) fn set_cert_validity_period(params: &mut CertificateParams, days: u32
 pub(super) struct ClusterCa {
     cert: CertificateDer<'static>,
     issuer: Issuer<'static, KeyPair>,
+    /// The path of the CA's certificate, for error messages.
     path: String,
 }
 
 impl ClusterCa {
+    /// Loads the CA from `directory`, or creates it if neither its certificate nor its key exists.
     pub(super) fn load_or_create(directory: &CertDirectory) -> Result<(Self, CertSummary)> {
         let cert_path = directory.cert_path(CA_FILE_STEM);
         let key_path = directory.key_path(CA_FILE_STEM);
@@ -101,12 +103,12 @@ impl ClusterCa {
         let cert = CertificateDer::from_pem_slice(cert_pem.as_bytes())
             .map_err(|cause| unusable_error(&cert_path, cause.into()))?;
         let key_pem = CertDirectory::read_pem_file(&key_path)?;
-        let pair =
+        let key_pair =
             KeyPair::from_pem(&key_pem).map_err(|cause| unusable_error(&key_path, cause.into()))?;
 
         let subject = EndEntityCert::try_from(&cert)
             .map_err(|cause| unusable_error(&cert_path, cause.into()))?;
-        if subject.subject_public_key_info().as_ref() != pair.subject_public_key_info() {
+        if subject.subject_public_key_info().as_ref() != key_pair.subject_public_key_info() {
             return Err(Error::failed(format!(
                 "{} is not the key of {}",
                 key_path.display(),
@@ -118,7 +120,7 @@ impl ClusterCa {
         let summary = build_ca_summary(directory, &name, None);
         let authority = Self {
             cert,
-            issuer: Issuer::new(build_ca_params(&name), pair),
+            issuer: Issuer::new(build_ca_params(&name), key_pair),
             path: summary.cert.display().to_string(),
         };
         Ok((authority, summary))
@@ -178,6 +180,7 @@ fn build_ca_summary(directory: &CertDirectory, name: &str, until: Option<String>
 fn build_ca_params(name: &str) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name = build_distinguished_name(name);
+    // Path length 0: this CA cannot sign intermediate CAs.
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     params

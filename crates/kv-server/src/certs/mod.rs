@@ -1,7 +1,7 @@
 //! Creates a cluster's CA, and the server, peer and client certificates that the CA signs.
 //!
-//! All files are in one directory that only its owner can read. The CA is created once and never
-//! replaced: renewed certificates come from that CA, so that clients need no new files.
+//! All files are in one directory, and only their owner can read the keys. The CA is created once
+//! and never replaced: renewed certificates come from that CA, so that clients need no new files.
 
 mod authority;
 mod files;
@@ -37,6 +37,7 @@ pub struct CertGenerationOptions {
     /// The users to create client certificates for. If empty, creates the server and peer
     /// certificates, and a client certificate for `root`.
     pub users: Vec<String>,
+    /// The validity of the new certificates, in days. A new CA has its own, fixed validity.
     pub days: u32,
     /// Whether to overwrite existing certificates.
     pub force: bool,
@@ -51,6 +52,7 @@ pub enum CertPurpose {
     Client,
 }
 
+/// A certificate and its files, as reported to the user.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct CertSummary {
     pub purpose: CertPurpose,
@@ -58,6 +60,7 @@ pub struct CertSummary {
     pub name: String,
     pub cert: PathBuf,
     pub key: PathBuf,
+    /// The subject alternative names; empty for the CA and for client certificates.
     pub hosts: Vec<String>,
     /// The last day of validity, such as `2027-11-23`; `None` for a CA that already existed.
     pub until: Option<String>,
@@ -77,10 +80,10 @@ struct LeafCertSpec {
 ///
 /// # Errors
 ///
-/// Fails if a host, a user name or the number of days is invalid, if the CA in the directory was
-/// not created by netpipe, or if a file cannot be written. If a certificate already exists, fails
-/// before creating anything unless `force` is set; renewing the server and peer certificates also
-/// requires `hosts`.
+/// Fails if a host, a user name or the number of days is invalid, if the CA in the directory is
+/// incomplete or its signatures do not verify, or if a file cannot be written. If a certificate
+/// already exists, fails before creating anything unless `force` is set; renewing the server and
+/// peer certificates also requires `hosts`.
 pub fn create_certificates(options: &CertGenerationOptions) -> Result<Vec<CertSummary>> {
     let hosts = build_subject_alt_names(&options.hosts)?;
     let leaves = build_leaf_specs(&options.users)?;
@@ -137,6 +140,8 @@ fn check_overwrite_allowed(options: &CertGenerationOptions, path: &Path) -> Resu
     Ok(())
 }
 
+/// Returns a client certificate for each user, or the server, peer and `root` certificates if
+/// `users` is empty.
 fn build_leaf_specs(users: &[String]) -> Result<Vec<LeafCertSpec>> {
     if users.is_empty() {
         let leaf = |purpose, file: &str, name: &str| LeafCertSpec {
@@ -200,6 +205,7 @@ fn build_subject_alt_names(hosts: &[String]) -> Result<Vec<SanType>> {
     Ok(unique)
 }
 
+/// Validates a host name, which may start with the wildcard `*.`.
 fn parse_dns_name(host: &str) -> Result<rcgen::string::Ia5String> {
     use tokio_rustls::rustls::pki_types::DnsName;
     let name = host.strip_prefix("*.").unwrap_or(host);
@@ -216,6 +222,7 @@ fn parse_dns_name(host: &str) -> Result<rcgen::string::Ia5String> {
 }
 
 impl LeafCertSpec {
+    /// Generates a key, has the CA sign a certificate for it, and writes both files.
     fn issue_and_write(
         &self,
         directory: &CertDirectory,
@@ -225,6 +232,7 @@ impl LeafCertSpec {
     ) -> Result<CertSummary> {
         let key = KeyPair::generate().map_err(|cause| self.creation_error(cause))?;
 
+        // Describe the certificate.
         let mut params = CertificateParams::default();
         params.distinguished_name = build_distinguished_name(&self.name);
         let until = authority::set_cert_validity_period(&mut params, days);
@@ -247,6 +255,7 @@ impl LeafCertSpec {
             .map(format_subject_alt_name)
             .collect();
 
+        // Sign the certificate, and write the files.
         let cert = authority.sign(&params, &key)?;
         directory.write_key(&self.file, &key.serialize_pem())?;
         directory.write_cert(&self.file, &cert.pem())?;

@@ -155,6 +155,7 @@ fn nothing_is_overwritten_unasked_and_the_ca_never() {
     let before = read();
 
     let error = create_certificates(&sample_cert_options(directory)).unwrap_err();
+    // Exit code 3 means a conflict; 2, below, means a usage error.
     assert_eq!(error.exit_code(), 3);
     assert!(error.to_string().contains("server.crt"), "{error}");
     assert!(read() == before);

@@ -1,5 +1,6 @@
-//! Discovers a new cluster's members when `--initial-cluster` does not list them: through keys in
-//! another store (etcd 3.6: `v3discovery`), or through DNS SRV records.
+//! Discovers a new cluster's founding members as an alternative to `--initial-cluster`: through
+//! keys in another store, the discovery store (etcd 3.6: `v3discovery`), or through DNS SRV
+//! records.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -41,8 +42,9 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 const WATCH_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl RawFlagValueParser<'_> {
-    /// Registers this member and returns the founding members. Returns `None` if discovery is not
-    /// configured, or this member has already been bootstrapped.
+    /// Returns the founding members, from the discovery store (after registering this member there)
+    /// or from DNS. Returns `None` if discovery is not configured, or this member has already been
+    /// bootstrapped.
     pub(super) fn register_and_discover_members(
         &self,
         name: &str,
@@ -103,6 +105,8 @@ impl RawFlagValueParser<'_> {
         Ok(Some((client_config, token.into())))
     }
 
+    /// Returns the members in the SRV records of `domain`. This member is called `name`, and the
+    /// others are named by their `HOST:PORT`. Fails if this member is not listed.
     fn lookup_members_by_srv(
         &self,
         domain: &str,
@@ -184,8 +188,8 @@ impl ClusterDiscoveryClient {
         self.wait_for_founders(&prefix, &key, size)
     }
 
-    /// Writes this member's name and URLs under `prefix`, unless they are already there. Returns the
-    /// key of the registration.
+    /// Writes this member's name and URLs under `prefix`, unless they are already there. Returns
+    /// the key of the registration. Fails if a different registration uses `name`.
     fn register(&self, prefix: &str, name: &str, own_urls: &[MemberUrl]) -> Result<String> {
         let registration = own_urls
             .iter()
@@ -317,6 +321,7 @@ fn parse_registered_member_urls<'a>(
             .or_fail_with(|| "a member sent an invalid response".into())?;
         for part in text.split(',') {
             let (name, url) = part.split_once('=').unwrap_or_default();
+            // `false`: a URL without a scheme means `http://`.
             let urls = url::parse_url_list(url, false)?;
             cluster.entry(name.into()).or_default().extend(urls);
         }

@@ -19,6 +19,7 @@ pub(super) struct RawFlagValueParser<'a> {
 }
 
 impl RawFlagValueParser<'_> {
+    /// Returns the flag's value, or `None` if the flag is unset or empty.
     fn explicit_value(&self, name: &str) -> Option<&str> {
         self.flags
             .get(name)
@@ -242,6 +243,8 @@ impl RawFlagValueParser<'_> {
         }
     }
 
+    /// Parses `--initial-cluster` into peer URLs by member name. Without the flag, this member is
+    /// the only member.
     pub(super) fn parse_initial_cluster(
         &self,
         name: &str,
@@ -306,7 +309,8 @@ impl RawFlagValueParser<'_> {
         }
     }
 
-    /// Returns a warning for each etcd flag that was set but has no effect in netpipe.
+    /// Returns a warning for each etcd flag that has no effect in netpipe but was set to a
+    /// non-default value.
     pub(super) fn ignored_flag_warnings(&self) -> Vec<String> {
         let is_overridden = |flag: &&server_flags::ServerFlagDefinition| {
             self.explicit_value(flag.name)

@@ -1,4 +1,7 @@
 //! A member's configuration, parsed from its flags and validated.
+//!
+//! Client URLs serve the etcd API, and peer URLs carry the traffic between members. The server can
+//! also run "as etcd", with etcd's defaults and log format.
 
 mod discovery;
 pub mod file;
@@ -54,7 +57,9 @@ pub struct MemberTlsConfig {
     pub client_cert: Option<PathBuf>,
     pub client_key: Option<PathBuf>,
     pub ca: Option<PathBuf>,
+    /// The certificate revocation list.
     pub crl: Option<PathBuf>,
+    /// Whether `--client-cert-auth` (for peers, `--peer-client-cert-auth`) is set.
     pub client_auth: bool,
     /// The common names allowed in a client's certificate; empty allows any.
     pub allowed_names: Vec<String>,
@@ -70,6 +75,7 @@ pub struct MemberTlsConfig {
 pub struct MemberConfig {
     pub name: String,
     pub data_dir: PathBuf,
+    /// The Raft log's directory (`--wal-dir`); `None` keeps the log in `data_dir`.
     pub log_dir: Option<PathBuf>,
     /// The host's state directory. The server imports the embedded store from there, and local
     /// netpipe commands look there to find the server. `None` if `--data-dir` is set, or when
@@ -82,15 +88,18 @@ pub struct MemberConfig {
     pub listen_peer: Vec<MemberUrl>,
     pub advertise_peer: Vec<MemberUrl>,
     pub listen_metrics: Vec<MemberUrl>,
+    /// The peer URLs of the cluster's initial members, by member name.
     pub initial_cluster: BTreeMap<String, Vec<MemberUrl>>,
     /// Whether `initial_cluster` came from DNS SRV records, which have the members' URLs but not
     /// their names.
     pub discovered_by_srv: bool,
     /// The initial cluster token, from which the member and cluster ids are derived.
     pub token: String,
+    /// Whether this member founds a new cluster or joins a running cluster.
     pub bootstrap: InitialClusterState,
     /// Whether the member may listen on non-loopback addresses without TLS.
     pub insecure: bool,
+    /// Whether to restart as the only member of the cluster, keeping the data.
     pub force_new_cluster: bool,
     pub client_tls: MemberTlsConfig,
     pub peer_tls: MemberTlsConfig,
@@ -112,6 +121,7 @@ pub struct MemberConfig {
     pub quota: u64,
     pub max_txn_ops: usize,
     pub max_request_bytes: usize,
+    /// The maximum number of concurrent HTTP/2 streams on a client connection.
     pub max_streams: u32,
     /// How often an idle client is pinged; zero disables pings.
     pub keepalive: Duration,
@@ -121,6 +131,7 @@ pub struct MemberConfig {
     pub compaction: AutoCompactionPolicy,
     /// How often the leader compares the hashes of the members' data; zero disables the check.
     pub corrupt_check: Duration,
+    /// Whether to compare the hash of this member's data with the peers' at startup.
     pub initial_corrupt_check: bool,
     /// The provider that signs auth tokens as JWTs; `None` for simple tokens.
     pub signer: Option<Arc<JwtTokenProvider>>,
@@ -136,8 +147,9 @@ pub struct MemberConfig {
     pub max_segment: u32,
     /// The log level, as a `tracing` filter name such as `warn` or `off`.
     pub log_level: Option<&'static str>,
+    /// Whether the server runs as etcd, with etcd's defaults and log format.
     pub as_etcd: bool,
-    /// One warning line for each flag that was set but has no effect.
+    /// One warning line for each flag that has no effect but was set to a non-default value.
     pub warnings: Vec<String>,
 }
 
@@ -172,6 +184,8 @@ impl MemberConfig {
     }
 
     fn parse_flags_and_discover(flags: &RawFlags, profile: &FlagDefaultsProfile) -> Result<Self> {
+        // Parse TLS first, because it decides the scheme of URLs given without one. The empty flag
+        // prefix selects the client flags.
         let parser = RawFlagValueParser { flags };
         let self_signed_days = parser.self_signed_validity_days()?;
         let client_tls = parser.parse_tls_config("", self_signed_days)?;
@@ -194,6 +208,7 @@ impl MemberConfig {
             state_dir.clone()
         };
 
+        // Find the initial members. Discovery blocks until all of them have registered.
         let advertise_client = parser.advertised_client_urls(&listen_client, &client_tls)?;
         let initial_cluster =
             match parser.register_and_discover_members(&name, &advertise_peer, &data_dir)? {
@@ -201,6 +216,7 @@ impl MemberConfig {
                 None => parser.parse_initial_cluster(&name, &advertise_peer)?,
             };
 
+        // Parse the remaining flags.
         let config = Self {
             data_dir,
             log_dir: parser.parse_path("wal-dir"),

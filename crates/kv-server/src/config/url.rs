@@ -13,7 +13,7 @@ pub struct MemberUrl {
     pub tls: bool,
     /// A host name, an IP address (IPv6 without brackets), or the path of a Unix socket.
     pub host: String,
-    /// The TCP port; 0 lets the kernel choose.
+    /// The TCP port. 0 lets the kernel choose, and is also the value for a Unix socket.
     pub port: u16,
 }
 
@@ -32,6 +32,7 @@ impl MemberUrl {
         self.host.starts_with('/').then_some(Path::new(&self.host))
     }
 
+    /// Returns `HOST:PORT`, or the path of a Unix socket.
     pub fn authority(&self) -> String {
         if self.socket_path().is_some() {
             self.host.clone()

@@ -1,4 +1,7 @@
 //! Assigns new records to positions in the log's segments, and writes them in batches.
+//!
+//! A segment is one file of the log, and a spare is a preallocated file that will become a segment.
+//! A position is a segment number and an offset packed into a `u64`.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -51,6 +54,7 @@ pub(super) struct Appender {
 #[derive(Debug)]
 pub(super) struct LogWriteBatch {
     writes: Vec<SegmentWrite>,
+    /// The checksum of the record before the batch; after `write`, of the batch's last record.
     last_checksum: u64,
     durable_position: u64,
     end_position: u64,
@@ -116,9 +120,9 @@ impl Appender {
         bytes: &[u8],
         metadata: &LogMetadata,
     ) -> io::Result<RecordLocation> {
-        let len = bytes.len() as u64 + segment_tail_reserve_bytes(kind);
-        if self.current.size.saturating_sub(self.tail) < len {
-            self.start_next_segment(len, metadata)?;
+        let needed_bytes = bytes.len() as u64 + segment_tail_reserve_bytes(kind);
+        if self.current.size.saturating_sub(self.tail) < needed_bytes {
+            self.start_next_segment(needed_bytes, metadata)?;
         }
 
         let offset = self.tail;
@@ -185,7 +189,7 @@ impl Appender {
         Ok(())
     }
 
-    /// Returns whether to allocate a spare segment now: there is none, and the current segment is
+    /// Returns whether to allocate a spare segment now: no spare exists, and the current segment is
     /// over half full.
     pub(super) fn needs_preallocation(&self) -> bool {
         self.spares.is_empty() && self.tail > self.current.size / 2
@@ -251,6 +255,7 @@ impl Appender {
     }
 }
 
+/// Returns how many bytes must stay free in a segment after a record of `kind`.
 fn segment_tail_reserve_bytes(kind: LogRecordKind) -> u64 {
     if kind == LogRecordKind::Entry {
         METADATA_RESERVE_BYTES
@@ -269,6 +274,8 @@ impl LogWriteBatch {
     ) -> io::Result<()> {
         let sync = sync || self.has_new_segment();
 
+        // A new segment keeps its spare name until it is synced, so that recovery never sees a
+        // half-written segment.
         for write in &mut self.writes {
             self.last_checksum = write.fill_checksums(self.last_checksum, self.durable_position)?;
             let segment = &write.segment;
@@ -299,7 +306,8 @@ impl LogWriteBatch {
     }
 
     /// Zeroes the batch's first record header after a failed write, so that recovery does not
-    /// replay the batch. Errors are ignored.
+    /// replay the batch. Does nothing if the batch has no record in the existing segment. Errors
+    /// are ignored.
     pub(super) fn zero_first_record_header(&self) {
         let Some(write) = self.writes.first() else {
             return;

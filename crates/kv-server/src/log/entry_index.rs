@@ -56,7 +56,8 @@ impl EntryIndex {
         self.locations.front().copied()
     }
 
-    /// Returns whether an entry with `index` may be appended next.
+    /// Returns whether an entry with `index` may be appended next. `purged` is the last purged
+    /// entry; a log that is empty and was never purged accepts any index.
     pub(super) fn is_next_index(&self, index: u64, purged: Option<LogId>) -> bool {
         if !self.locations.is_empty() {
             return index == self.next_index();
@@ -124,6 +125,7 @@ impl EntryIndex {
         }
     }
 
+    /// Removes the entries up to and including `until`.
     pub(super) fn purge(&mut self, until: LogId) {
         while self.first_index <= until.index && !self.locations.is_empty() {
             self.evict_first_if_cached();
@@ -180,6 +182,7 @@ impl EntryIndex {
             return (Vec::new(), Vec::new());
         }
 
+        // A slot is an index into `locations`.
         let slot = |index: u64| usize::try_from(index - self.first_index).unwrap_or(usize::MAX);
         if limit < u64::MAX {
             let fitting_count = self.count_within_limit(slot(start)..slot(end), limit);

@@ -26,7 +26,7 @@ const MAX_INLINE_SYNC_ENTRIES: u64 = 4;
 /// The average sync time above which syncs move to a blocking thread, so that they do not delay
 /// other requests.
 const MAX_INLINE_SYNC_LATENCY: Duration = Duration::from_micros(700);
-/// How long the commit hint (a record with the committed index) may stay unwritten. A process
+/// The delay before the commit hint (a record with the committed index) is written. A process
 /// killed in that time loses the hint.
 const COMMIT_HINT_DELAY: Duration = Duration::from_millis(20);
 /// An upper bound on the size of any record other than an entry.
@@ -131,7 +131,9 @@ impl RaftLogInner {
         self.schedule_segment_maintenance();
     }
 
-    /// Writes the queued records, and returns whether more have been queued meanwhile.
+    /// Writes the queued records, syncs them if `sync` is set or they require it, and notifies
+    /// their waiters. Returns whether more records have been queued meanwhile and the log has not
+    /// failed.
     fn flush_once(&self, sync: bool) -> bool {
         let mut flush = self.lock_state().take_pending_flush();
         let sync = sync || flush.needs_sync();
@@ -237,7 +239,7 @@ impl RaftLogInner {
             state.commit_hint_timer_running = false;
         }
 
-        // Write the commit hint without a sync: losing it in a power cut is acceptable.
+        // Do not force a sync for the commit hint: losing it in a power cut is acceptable.
         let has_more = self.flush_once(false);
         if has_more {
             self.flush_all_blocking();

@@ -2,11 +2,13 @@
 //! acknowledges them.
 //!
 //! The log is a chain of records (`record`) in the segment files (`segment`) of a directory
-//! (`files`). Entries, votes, truncations and purges are recorded in the order in which openraft
-//! requested them, so a vote is never reordered with entries. `appender` assigns records to
-//! segments, `flush` writes and syncs them, and `recover` replays them at startup. `entry_index`
-//! locates each entry and caches the newest, and `read` loads the rest. `preallocation` creates and
-//! deletes segments, and `storage` implements openraft's traits.
+//! (`files`). A spare is a preallocated file that will become a segment, and a position is a
+//! segment number and an offset packed into a `u64`. Entries, votes, truncations and purges are
+//! recorded in the order in which openraft requested them, so a vote is never reordered with
+//! entries. `appender` assigns records to segments, `flush` writes and syncs them, and `recover`
+//! replays them at startup. `entry_index` locates each entry and caches the newest, and `read`
+//! loads the rest. `preallocation` creates and deletes segments, and `storage` implements
+//! openraft's traits.
 //!
 //! Recovery must tell an interrupted last write from corruption. It stops at the first invalid
 //! record. Each record stores how far the log was durable when the record was written. If a later
@@ -66,7 +68,8 @@ pub struct ClusterAndMemberId {
 /// The log's tuning parameters. Sizes are in bytes.
 #[derive(Debug, Clone, Copy)]
 pub struct RaftLogSizeConfig {
-    /// The size of a segment file. The log uses up to two segments more than its entries need.
+    /// The standard size of a segment file. A record that is too large for this size gets a larger
+    /// segment.
     pub segment_bytes: u64,
     /// The size of the first segment file. It is smaller than the others, because a new member must
     /// wait until it is allocated.
@@ -98,9 +101,9 @@ pub struct RaftLogDiskUsageAndErrors {
     pub bytes: u64,
     /// Statistics of the syncs since the log was opened.
     pub syncs: FsyncStats,
-    /// The error that prevents allocating another segment, usually a full disk; `None` if there is
-    /// no such error. The last segment still accepts records, but callers should then make only
-    /// writes that free space.
+    /// The error of the last failed attempt to allocate a segment, usually a full disk; `None` once
+    /// a spare has been added. The last segment still accepts records, but callers should then make
+    /// only writes that free space.
     pub full: Option<String>,
     /// The write error after which the log rejects writes until it is reopened. Reads still work.
     pub failed: Option<String>,
@@ -111,6 +114,7 @@ pub struct RaftLogDiskUsageAndErrors {
 #[derive(Debug, Clone, Copy, Default)]
 pub struct FsyncStats {
     pub count: u64,
+    /// The number of Raft entries that the syncs covered.
     pub entries: u64,
     /// The total duration of all syncs, including the writes before them.
     pub time: Duration,
@@ -125,9 +129,11 @@ struct LogMetadata {
     /// A random number that changes the chained checksums of all following records, so that
     /// leftover records from a lost write cannot pass as valid.
     salt: u64,
+    /// The member and cluster that the log belongs to; `None` until `persist_owner` is called.
     owner: Option<ClusterAndMemberId>,
     vote: Option<Vote>,
     committed: Option<LogId>,
+    /// The id of the last entry that was purged from the start of the log.
     purged: Option<LogId>,
 }
 
@@ -225,7 +231,8 @@ impl RaftLog {
         }
     }
 
-    /// Returns the bytes left for records if the disk is full, and otherwise `None`.
+    /// Returns the bytes left for records if the last segment allocation failed, usually on a full
+    /// disk. Otherwise returns `None`.
     pub fn bytes_left_if_disk_full(&self) -> Option<u64> {
         let state = self.0.lock_state();
         state
@@ -244,6 +251,7 @@ impl RaftLog {
         self.0.lock_state().stopped = true;
     }
 
+    /// Returns the log directory's path, for messages.
     fn path(&self) -> String {
         self.0.files.path("").trim_end_matches('/').to_owned()
     }

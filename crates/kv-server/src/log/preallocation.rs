@@ -1,4 +1,5 @@
-//! Allocates spare segments before they are needed, and recycles or deletes purged segments.
+//! Allocates spare segments (empty files for the log to continue in) before they are needed.
+//! Recycles or deletes retired segments, whose entries have all been purged.
 
 use std::io;
 use std::sync::Arc;
@@ -25,8 +26,8 @@ pub(super) fn parse_preallocated_file_name(name: &str) -> Option<u64> {
 
 impl RaftLogInner {
     /// Allocates a spare segment of `size` bytes on a blocking thread, for a write that is waiting.
-    /// Retries while too many files are open or the disk is full: both are temporary, whereas a
-    /// failed log stops the member, including its reads.
+    /// Until the member shuts down, retries while too many files are open or the disk is full: both
+    /// are temporary, whereas a failed log stops the member, including its reads.
     pub(super) async fn preallocate_with_retries(self: &Arc<Self>, size: u64) -> io::Result<()> {
         if self.settings.run_inline {
             return self.preallocate_segment(size);

@@ -1,4 +1,4 @@
-//! Reads log entries that are no longer cached from disk.
+//! Reads log entries: the newest from the cache, and the others from the segment files.
 
 use std::io;
 use std::ops::Range;
@@ -87,6 +87,7 @@ impl SegmentReadSpan {
         })
     }
 
+    /// Reads and verifies this span's records, and appends their entries to `entries`.
     fn read_entries(&self, files: &dyn LogFileSystem, entries: &mut Vec<Entry>) -> io::Result<()> {
         let (Some(first), Some(last)) = (self.locations.first(), self.locations.last()) else {
             return Ok(());

@@ -55,6 +55,7 @@ pub(super) enum LogRecordKind {
 }
 
 impl LogRecordKind {
+    /// Returns the kind with this number, or `None` for 0, which is what unwritten space holds.
     fn from_number(number: u32) -> Option<Self> {
         Some(match number {
             0 => return None,
@@ -77,7 +78,9 @@ pub(super) struct LogRecord<'b> {
     /// How far the log was synced when this record was written.
     pub(super) durable_position: u64,
     pub(super) kind: LogRecordKind,
+    /// The record's body, followed by the padding.
     pub(super) body: &'b [u8],
+    /// The record's total length in bytes, with header and padding.
     pub(super) len: usize,
 }
 
@@ -108,7 +111,7 @@ pub(super) fn encode_without_checksum(
 }
 
 /// Completes the header of the record at the start of `bytes`. Returns the record's checksum and
-/// length.
+/// length, or `None` if `bytes` does not start with a whole record.
 pub(super) fn fill_header_and_checksum(
     bytes: &mut [u8],
     previous_checksum: u64,

@@ -1,4 +1,5 @@
-//! Recovers the log's state at startup by replaying its segments.
+//! Recovers the log's state at startup by replaying its segments (the log's files). A spare is a
+//! preallocated file that has not become a segment yet.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -24,33 +25,35 @@ pub(super) fn replay_or_create_log(
     files: &dyn LogFileSystem,
     settings: &RaftLogSizeConfig,
 ) -> netpipe_base::Result<RaftLogState> {
+    // Find the segments, and create the first segment if the log is new.
     let names = files
         .list_file_names()
         .map_err(|error| cannot_read_error(files, "", error))?;
-    let mut numbers: Vec<u32> = names
+    let mut segment_numbers: Vec<u32> = names
         .iter()
         .filter_map(|name| LogSegment::number_from_file_name(name))
         .collect();
-    numbers.sort_unstable();
+    segment_numbers.sort_unstable();
 
-    let mut spare_number = names
+    let mut last_spare_number = names
         .iter()
         .filter_map(|name| parse_preallocated_file_name(name))
         .max()
         .unwrap_or(0);
-    if numbers.is_empty() {
-        spare_number += 1;
-        let spare_name = preallocated_file_name(spare_number);
+    if segment_numbers.is_empty() {
+        last_spare_number += 1;
+        let spare_name = preallocated_file_name(last_spare_number);
         create_first_segment(files, &spare_name, settings.first_segment_bytes)
             .map_err(|error| cannot_write_error(files, error))?;
-        numbers.push(FIRST_SEGMENT_NUMBER);
+        segment_numbers.push(FIRST_SEGMENT_NUMBER);
     }
 
+    // Replay the segments in order, and prepare the log for appending.
     let mut replay = ReplayState::new(files);
-    for number in numbers {
+    for number in segment_numbers {
         replay.replay_segment(number)?;
     }
-    let mut state = replay.verify_sync_and_finish(settings.segment_bytes, spare_number)?;
+    let mut state = replay.verify_sync_and_finish(settings.segment_bytes, last_spare_number)?;
     state.appender.spares = reuse_or_delete_preallocated(files, &names, settings.segment_bytes);
 
     queue_newly_salted_metadata(files, &mut state)
@@ -157,7 +160,7 @@ struct ReplayState<'f> {
     entries: EntryIndex,
     /// The checksum of the last replayed record; `None` before the first segment.
     last_checksum: Option<u64>,
-    /// The contents of the most recently replayed segment.
+    /// The contents of the most recently replayed segment file.
     bytes: Vec<u8>,
     /// The offset in that segment just after its last valid record.
     tail: usize,
@@ -185,6 +188,8 @@ impl<'f> ReplayState<'f> {
         )
     }
 
+    /// Reads the segment `number`, checks that it continues the previous segment, and replays its
+    /// records.
     fn replay_segment(&mut self, number: u32) -> netpipe_base::Result<()> {
         let previous = self.segments.keys().next_back().copied();
         if let Some(previous) = previous
@@ -202,6 +207,7 @@ impl<'f> ReplayState<'f> {
         bytes.resize(size, 0);
         segment.disk.read(0, &mut bytes).map_err(read_error)?;
 
+        // Every segment starts with a metadata record.
         let first_record = parse_record_at(&bytes, &segment, FIRST_RECORD_OFFSET as usize);
         let Some(first_record) =
             first_record.filter(|record| record.kind == LogRecordKind::Metadata)
@@ -324,6 +330,7 @@ impl<'f> ReplayState<'f> {
             .and_then(|()| self.files.sync())
             .map_err(|error| cannot_read_error(self.files, &name, error))?;
 
+        // The committed log id must not point beyond the recovered entries.
         let last_id = self.entries.last_log_id().or(self.metadata.purged);
         if self.metadata.committed > last_id {
             self.metadata.committed = last_id;
@@ -347,7 +354,8 @@ impl<'f> ReplayState<'f> {
         ))
     }
 
-    /// Fails if the oldest entries are missing although they were never purged.
+    /// Fails if the oldest entries are missing, together with an earlier segment, although they
+    /// were never purged.
     fn check_first_segment_present(&self) -> netpipe_base::Result<()> {
         let expected = self.metadata.purged.map_or(0, |id| id.index + 1);
         let oldest = self

@@ -6,9 +6,10 @@
 //! 512  records, see [`super::record`]
 //! ```
 //!
-//! A segment is allocated at full size and zeroed before use, so that syncing a record writes no
-//! file system metadata. It is created as a spare file, and is renamed only after its header has
-//! been synced. An invalid header therefore means disk corruption.
+//! A segment's file is allocated at full size before use, so that syncing a record writes no file
+//! system metadata. The file starts as a spare, either new and zeroed or a recycled segment, and is
+//! renamed only after its header has been synced. An invalid header therefore means disk
+//! corruption.
 
 use std::hash::{BuildHasher, RandomState};
 use std::io;
@@ -43,6 +44,7 @@ pub(super) struct LogSegment {
     pub(super) disk: Box<dyn StorageFile>,
 }
 
+/// A spare: a file of full size that is ready to become a segment.
 #[derive(Debug)]
 pub(super) struct PreallocatedSegment {
     pub(super) name: String,
@@ -107,6 +109,7 @@ impl LogSegment {
         self.disk.write(0, &header)
     }
 
+    /// Opens the segment `number`, and validates its header and its length.
     pub(super) fn open(files: &dyn LogFileSystem, number: u32) -> netpipe_base::Result<Self> {
         let name = Self::file_name(number);
         let read_error = |error| cannot_read_error(files, &name, error);

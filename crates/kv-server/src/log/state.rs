@@ -1,4 +1,7 @@
-//! The log's in-memory state. Each change queues records, which `flush` writes later.
+//! The log's in-memory state. Changes queue records, which `flush` writes later.
+//!
+//! A segment is one file of the log, and a spare is a preallocated file that will become a segment.
+//! The commit hint is a lazily written record with the committed index.
 
 use std::collections::VecDeque;
 use std::io;
@@ -24,7 +27,7 @@ pub(super) struct RaftLogState {
     pub(super) appender: Appender,
     /// The callbacks to run once the records queued so far are durable.
     pub(super) waiters: FlushWaiters,
-    /// The number of entries that are queued but not yet written.
+    /// The number of entries that have been queued since the last flush started.
     pub(super) queued_entries: u64,
     /// Whether a flush is running. It continues until the queue is empty.
     pub(super) flushing: bool,
@@ -32,7 +35,7 @@ pub(super) struct RaftLogState {
     pub(super) flush_scheduled: bool,
     /// Whether records have been queued since the last flush started.
     pub(super) dirty: bool,
-    /// Whether the committed index has changed since it was last written to the log.
+    /// Whether a committed index has been saved that no flush has picked up yet.
     pub(super) commit_hint_pending: bool,
     /// Whether the timer that writes the committed index to the log (the commit hint) is running.
     pub(super) commit_hint_timer_running: bool,
@@ -44,10 +47,13 @@ pub(super) struct RaftLogState {
     pub(super) deletion_failed: bool,
     /// Whether a background task is allocating a spare segment or deleting purged segments.
     pub(super) maintenance_running: bool,
+    /// The number in the name of the newest spare file.
     pub(super) last_spare_number: u64,
+    /// Why the last allocation of a spare failed; `None` once a spare has been added.
     pub(super) allocation_error: Option<String>,
     /// Whether the member is shutting down, so that writes no longer wait for disk space.
     pub(super) stopped: bool,
+    /// The write error after which the log rejects all writes.
     pub(super) failed: Option<io::Error>,
     pub(super) syncs: FsyncStats,
     /// The moving average of recent sync times.
@@ -125,7 +131,7 @@ impl RaftLogState {
         }
     }
 
-    /// Adds a spare segment, and clears the disk-full error.
+    /// Adds a spare segment, and clears `allocation_error`.
     pub(super) fn add_preallocated_segment(&mut self, spare: PreallocatedSegment) {
         self.appender.spares.push(spare);
         if self.allocation_error.take().is_some() {
@@ -195,8 +201,8 @@ impl RaftLogState {
         Ok(true)
     }
 
-    /// Marks the segments that hold no live entries for deletion. They are deleted once the records
-    /// queued so far are durable.
+    /// Marks the segments before the oldest remaining entry, except the current segment, for
+    /// deletion. They are deleted once the records queued so far are durable.
     pub(super) fn retire_unused_segments(&mut self) {
         if self.deletion_failed {
             return;
@@ -274,8 +280,8 @@ impl RaftLogState {
         }
     }
 
-    /// Marks the log as failed, and discards all changes that are not durable. Returns the waiters
-    /// of the discarded records.
+    /// Marks the log as failed, and discards the unsynced entries and the unwritten metadata
+    /// changes, except a purge. Returns the waiters of the records that were still queued.
     pub(super) fn mark_failed_and_roll_back(&mut self, error: &io::Error) -> FlushWaiters {
         self.failed = Some(clone_io_error(error));
         let pending = self.take_pending_flush();

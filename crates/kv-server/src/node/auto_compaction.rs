@@ -78,10 +78,11 @@ fn revision_sample_interval(policy: AutoCompactionPolicy) -> Option<Duration> {
     }
 }
 
+/// Samples of the store's revision over time, which decide when and how far to compact.
 struct RevisionHistory {
     policy: AutoCompactionPolicy,
-    /// The sampled revisions with their times, starting with the newest sample that is older than
-    /// the retention.
+    /// The sampled revisions with their times, oldest first. At most one sample is older than the
+    /// retention.
     samples: VecDeque<(Instant, Revision)>,
     last_compaction: Option<Instant>,
 }

@@ -1,5 +1,6 @@
 //! A member's background tasks: tracking the leader, expiring leases and promoting members while
-//! leading, publishing the member's name and URLs, and detecting its removal.
+//! leading, publishing the member's name and URLs, and detecting the member's removal from the
+//! cluster.
 
 use std::time::Duration;
 
@@ -69,10 +70,12 @@ impl RaftNode {
                 )
             };
 
+            // Keep the connection pool's URLs up to date with the membership.
             for (id, member) in self.members() {
                 self.inner.peers.set_peer_urls(id, &member.peer_urls);
             }
 
+            // Report no leader if this member leads without a quorum, or the leader is silent.
             let is_leader = state == ServerState::Leader;
             let live_leader = if is_leader && !self.has_recent_quorum_ack() {
                 None
@@ -121,7 +124,8 @@ impl RaftNode {
         });
     }
 
-    /// Returns whether a majority has recently acknowledged this leader.
+    /// Returns whether a majority has recently acknowledged this leader. Also true for a sole
+    /// voter, and before the first acknowledgement.
     fn has_recent_quorum_ack(&self) -> bool {
         let metrics = self.inner.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -149,8 +153,8 @@ impl RaftNode {
         }
     }
 
-    /// Publishes this member's name and client URLs to the cluster (etcd: `publishV3`). Returns
-    /// true if the cluster's member list was already up to date.
+    /// Asks the leader to publish this member's name and client URLs, if they are outdated (etcd:
+    /// `publishV3`). Returns true only if the member list was already up to date.
     pub(super) async fn publish_name_and_urls(&self) -> bool {
         let config = &self.inner.config;
         let client_urls: Vec<String> = config
@@ -244,7 +248,7 @@ impl RaftNode {
     }
 
     /// Returns whether this member is in the member list of `peer`, or `None` if none of the peer's
-    /// URLs responds with a list for this cluster.
+    /// URLs responds with a non-empty list for this cluster.
     async fn peer_lists_this_member(&self, peer: &crate::RaftMember) -> Option<bool> {
         for url in peer.peer_urls.iter().filter_map(|url| url.parse().ok()) {
             let response = fetch_member_list(&self.inner.connector, &url).await;

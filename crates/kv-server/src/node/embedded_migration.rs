@@ -1,4 +1,5 @@
-//! Migrates a host's embedded store into the first member of a cluster, and back.
+//! Migrates a host's embedded store (the local file that netpipe uses without a server) into the
+//! first member of a cluster, and back.
 //!
 //! The store's file is atomically exchanged with a placeholder, so that no process finds the file
 //! missing and creates an empty store. A concurrent writer still writes to the file being imported,
@@ -22,7 +23,8 @@ use netpipe_store::{Kv as _, LocalKv};
 /// The subdirectory that keeps the embedded store's file after a member has imported it.
 const MIGRATED_STORE_DIR: &str = "kv.taken";
 
-/// Imports the host's embedded store, if there is one, as the state of the cluster's first member.
+/// Replaces the host's embedded store with a placeholder, and imports the store's data, if any, as
+/// the state of the cluster's first member. Does nothing without `config.local_state_dir`.
 pub(super) fn migrate_store_to_first_member(
     config: &MemberConfig,
     identity: &MemberBootstrapRecord,
@@ -33,8 +35,9 @@ pub(super) fn migrate_store_to_first_member(
 
     let error_message = || cannot_take_over_message(state_dir);
     let migrated_dir = state_dir.join(MIGRATED_STORE_DIR);
+    // This file first holds the placeholder, and after the exchange the store.
     let swap_path = migrated_dir.join("note");
-    let store_path = migrated_dir.join(STORE_FILE_NAME);
+    let moved_store_path = migrated_dir.join(STORE_FILE_NAME);
 
     // Move the store aside. Each step is skipped if an interrupted earlier start has done it.
     if !is_taken_over_by_member(state_dir) {
@@ -43,11 +46,11 @@ pub(super) fn migrate_store_to_first_member(
         replace_store_with_marker(state_dir, &swap_path, is_sole_founder)?;
     }
     if swap_path.exists() {
-        fs::rename(&swap_path, &store_path)
+        fs::rename(&swap_path, &moved_store_path)
             .and_then(|()| sync_dir(&migrated_dir))
             .or_fail_with(error_message)?;
     }
-    if !store_path.exists() {
+    if !moved_store_path.exists() {
         return Ok(());
     }
 
@@ -65,8 +68,9 @@ fn cannot_take_over_message(state_dir: &Path) -> String {
     format!("cannot take over the store in {}", state_dir.display())
 }
 
-/// Replaces the host's store with a placeholder, and moves any existing store to `swap_path`. Fails
-/// if there is a store with records, unless this member is the cluster's only founder.
+/// Replaces the host's store with a placeholder. If this member is the cluster's only founder,
+/// moves any existing store to `swap_path`. Otherwise deletes a store that has only leased keys,
+/// and fails for any other store.
 fn replace_store_with_marker(
     state_dir: &Path,
     swap_path: &Path,
@@ -77,6 +81,7 @@ fn replace_store_with_marker(
     // The netpipe agent creates a store as soon as it runs. A store that has only leased keys holds
     // no lasting records, so it can be deleted.
     if !is_sole_founder && store_path.exists() {
+        // The empty prefix selects all keys.
         let pairs = LocalKv::open_read_only(state_dir).get_prefix(b"")?;
         if pairs.iter().all(|pair| pair.lease != 0) {
             fs::remove_file(&store_path).or_fail_with(error_message)?;
@@ -100,6 +105,7 @@ fn replace_store_with_marker(
         )));
     }
 
+    // Write the placeholder, and atomically put it in the store's place.
     let migrated_dir = state_dir.join(MIGRATED_STORE_DIR);
     fs::create_dir_all(&migrated_dir).or_fail_with(error_message)?;
     fs::write(swap_path, PLACEHOLDER_FILE_TEXT).or_fail_with(error_message)?;
@@ -126,9 +132,11 @@ pub async fn migrate_to_embedded_store(state_dir: &Path, data_dir: &Path) -> Res
         )));
     }
 
+    // Bring the member's state file up to date with its log.
     let lock = DataDirLock::acquire(data_dir)?;
     replay_member_raft_log_and_checkpoint(data_dir, error_message).await?;
 
+    // Do not overwrite a real store; only the placeholder may be replaced.
     let store_path = state_dir.join(STORE_FILE_NAME);
     let export_dir = state_dir.join("kv.back");
     let was_migrated = is_taken_over_by_member(state_dir);
@@ -173,8 +181,8 @@ async fn replay_member_raft_log_and_checkpoint(
     machine.write_checkpoint().await.or_fail_with(error_message)
 }
 
-/// Renames a former member's data directory to `NAME.old`, so that it is not started again, and
-/// deletes its external log.
+/// Renames a former member's data directory to `NAME.old`, so that the member is not started again.
+/// Deletes any earlier `NAME.old`, and the member's log if `--wal-dir` placed it elsewhere.
 fn rename_member_data_dir_to_old(data_dir: &Path) -> std::io::Result<()> {
     log_dir::delete_external_log(data_dir);
     let old_path = data_dir.with_extension("old");

@@ -16,6 +16,7 @@ use netpipe_base::{Error, Result, ResultExt as _, create_private_dir, private_op
 /// The format version of the data directory.
 const FORMAT_VERSION: u32 = 1;
 
+/// The contents of `member.json`: the member's ids and its configuration at bootstrap.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct MemberBootstrapRecord {
     pub(crate) format: u32,
@@ -127,8 +128,8 @@ fn identity_file_path(directory: &Path) -> PathBuf {
     directory.join("member.json")
 }
 
-/// Fails if `directory` holds a real etcd's data, because this member would ignore that data and
-/// start empty.
+/// Fails if `directory` holds a real etcd's data and no netpipe member, because this member would
+/// ignore that data and start empty.
 pub(crate) fn reject_etcd_data_dir(directory: &Path) -> Result<()> {
     if identity_file_path(directory).exists() || !directory.join("member").is_dir() {
         return Ok(());

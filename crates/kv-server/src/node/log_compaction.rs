@@ -22,8 +22,8 @@ const MIN_SNAPSHOT_INTERVAL: Duration = Duration::from_secs(2);
 const LOG_SOFT_LIMIT_BYTES: u64 = 64 << 20;
 
 /// The log size above which entries are purged even while a member receives a snapshot or lags.
-/// Below this size, purging waits for that member; otherwise the entries that it needs next would
-/// always be gone, and it would never become a voter.
+/// Below this size, purging waits for that member; otherwise the entries that the member needs next
+/// could be purged again and again, and it would never catch up.
 const LOG_HARD_LIMIT_BYTES: u64 = 1 << 30;
 
 /// How often the log retries allocating a segment while the disk is full.
@@ -46,6 +46,7 @@ impl RaftNode {
         Ok(())
     }
 
+    /// Returns whether the disk is full and the log has less than `LOG_RESERVE_BYTES` left.
     pub(super) fn is_log_full(&self) -> bool {
         self.inner
             .log
@@ -67,9 +68,9 @@ impl RaftNode {
     }
 
     /// Checks whether the data has outgrown this member's quota, which happens if other members
-    /// have a larger quota (etcd: `applierV3Capped`). If so, compacts, and raises the `NoSpace`
-    /// alarm if compaction does not free enough. A disarmed alarm stays off until the data grows
-    /// again.
+    /// have a larger quota (etcd: `applierV3Capped`). If so, compacts if auto-compaction is on, and
+    /// raises the `NoSpace` alarm if the data is still too large. Runs only if the data has grown
+    /// since `checked_revision`, so a disarmed alarm stays off until the next growth.
     async fn compact_or_raise_quota_alarm(&self, checked_revision: &mut Revision) {
         let machine = &self.inner.state_machine;
         let revision = machine.last_growth_revision();
@@ -78,6 +79,7 @@ impl RaftNode {
         }
         *checked_revision = revision;
 
+        // 0: check the current size, without a pending write.
         self.compact_if_over_quota(0).await;
         if machine.fits_quota(0) {
             return;
@@ -95,7 +97,8 @@ impl RaftNode {
     }
 
     /// Triggers a snapshot when the log has grown by `--snapshot-count` entries, is too large, or
-    /// is out of space. openraft then purges all but the catch-up entries.
+    /// is out of space. openraft then purges all but the last `--snapshot-catchup-entries` entries.
+    /// Also checks the quota on every poll.
     pub(super) async fn run_log_compaction(self) {
         let mut last_snapshot = Instant::now();
         let mut purged_index = 0;

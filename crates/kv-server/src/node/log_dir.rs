@@ -1,7 +1,7 @@
-//! Locates a member's log: in its data directory, or behind a symlink there (etcd: `--wal-dir`).
-//! With the symlink, every program that opens the data finds the log. A forgotten flag or an
-//! unmounted disk cannot make a member start with an empty log, which would lose acknowledged
-//! entries and votes.
+//! Locates a member's log: in its data directory, or in an external directory behind a symlink
+//! there (etcd: `--wal-dir`). With the symlink, every program that opens the data finds the log. A
+//! forgotten flag or an unmounted disk cannot make a member start with an empty log, which would
+//! lose acknowledged entries and votes.
 
 use std::fs;
 use std::os::unix::ffi::OsStrExt as _;
@@ -38,6 +38,7 @@ pub(super) fn resolve_log_dir(data_dir: &Path) -> Result<PathBuf> {
         .with_hint(format!("or, if it was moved: ln -sfn NEW {link}")));
     }
 
+    // The owner file must name this data directory.
     let owner_file = external_dir.with_file_name(LOG_OWNER_FILE);
     let recorded_owner = fs::read(&owner_file).ok();
     let expected_owner = canonicalize_dir(data_dir)?;

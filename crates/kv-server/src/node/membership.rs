@@ -1,5 +1,8 @@
 //! Membership changes, which the leader makes one at a time. The checks and error messages follow
 //! etcd (`server/etcdserver/server.go`).
+//!
+//! The quorum checks count a member as started if it has a name. A member that is added as a voter
+//! begins as a Raft learner, and is promoted automatically once it has caught up.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,8 +30,8 @@ type MemberList = Vec<(MemberId, RaftMember)>;
 
 impl RaftNode {
     /// Asks the leader to change the membership. Returns the affected member's id, and all members
-    /// after the change. As in etcd, fails if the URLs are invalid or in use, a learner lags, or
-    /// the quorum would be at risk.
+    /// after the change. As in etcd, fails if the URLs are invalid or in use, a learner to promote
+    /// lags, or (with `--strict-reconfig-check`) the quorum would be at risk.
     pub(crate) async fn request_membership_change(
         &self,
         change: MemberChange,
@@ -39,6 +42,7 @@ impl RaftNode {
         }
     }
 
+    /// Makes a membership change on the leader.
     pub(super) async fn apply_membership_change(&self, change: MemberChange) -> PeerResponse {
         let _guard = self.inner.membership_change_lock.lock().await;
         let result = match change {
@@ -289,6 +293,8 @@ impl RaftNode {
         (matched_index, last_index)
     }
 
+    /// Returns whether `id` is this member, or has answered this leader's heartbeat within two
+    /// election timeouts.
     pub(super) fn is_connected(&self, id: MemberId) -> bool {
         if id == self.inner.id {
             return true;

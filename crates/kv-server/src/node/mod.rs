@@ -39,7 +39,7 @@ use netpipe_base::lock_ignoring_poison;
 use netpipe_store::{LeaseId, LeaseTtl};
 use read_index::ReadIndexQueue;
 
-/// How long a request waits for a leader change before it tries the leader again.
+/// How long a request waits for a leader change before it is retried.
 const LEADER_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A handle to the running member, through which the services propose changes and read. Clones
@@ -61,15 +61,17 @@ struct RaftNodeInner {
     read_index_queue: ReadIndexQueue,
     /// Serialises membership changes.
     membership_change_lock: tokio::sync::Mutex<()>,
-    /// Each request holds a read lock from choosing a leader until the response arrives. Taking the
-    /// write lock therefore waits for all requests in flight.
+    /// `send_to_leader` holds a read lock from choosing a leader until the response arrives. Taking
+    /// the write lock therefore waits for all such requests in flight.
     requests_in_flight: tokio::sync::RwLock<()>,
     /// The lowest number of bytes that the database has used since the quota last forced a
     /// compaction. The mutex is held while such a compaction runs.
     lowest_used_bytes: tokio::sync::Mutex<u64>,
     /// When this member last received a message from a leader.
     last_leader_contact: Mutex<Option<Instant>>,
+    /// The current leader; `None` if there is none, or it has been silent for too long.
     leader: watch::Sender<Option<MemberId>>,
+    /// Why the member must stop; `None` while it may run.
     stop_reason: watch::Sender<Option<NodeStopReason>>,
     /// Keeps other processes from opening the data directory.
     _lock: DataDirLock,
@@ -104,6 +106,7 @@ pub struct RaftStatus {
     pub last_index: u64,
     /// The index of the last entry applied to the state machine.
     pub applied: u64,
+    /// Whether Raft treats this member as a learner, even if it was added as a voter.
     pub learner: bool,
 }
 
@@ -183,8 +186,8 @@ impl RaftNode {
             .term
     }
 
-    /// Returns the current leader, or `None` if no leader has been in contact for two election
-    /// timeouts.
+    /// Returns the current leader. Returns `None` if no leader is known, or if for two election
+    /// timeouts the leader has been silent or, being this member, has had no quorum.
     pub fn leader(&self) -> Option<MemberId> {
         *self.inner.leader.borrow()
     }
@@ -193,15 +196,15 @@ impl RaftNode {
         self.inner.leader.subscribe()
     }
 
-    /// Returns a future that completes once this member has had no leader for `duration`.
+    /// Returns a future that completes once this member has had no leader for `duration`, or the
+    /// member has been dropped.
     pub fn wait_until_leaderless(
         &self,
         duration: Duration,
     ) -> impl Future<Output = ()> + Send + 'static {
         let mut leader_changes = self.watch_leader();
         async move {
-            // The wait also ends on a member that was removed from the cluster, because it has no
-            // leader.
+            // The outer wait fails only when the member has been dropped.
             while leader_changes.wait_for(Option::is_none).await.is_ok() {
                 let leader_elected = leader_changes.wait_for(Option::is_some);
                 if tokio::time::timeout(duration, leader_elected)
@@ -356,6 +359,7 @@ impl RaftNode {
             .is_some_and(|contact| contact.elapsed() < duration)
     }
 
+    /// Asks the member to stop. Only the first reason is kept.
     fn signal_stop(&self, reason: NodeStopReason) {
         self.inner.stop_reason.send_if_modified(|current| {
             let is_first = current.is_none();

@@ -99,8 +99,8 @@ impl RaftNode {
         is_sole_voter && self.inner.state_machine.is_primary_lessor()
     }
 
-    /// Handles a request that needs the leader. Responds `NotLeader` if this member is not the
-    /// leader.
+    /// Handles a request that needs the leader. Responds `NotLeader` if this member turns out not
+    /// to be the leader, and to the requests that any member answers.
     pub(super) async fn handle_as_leader(&self, request: PeerRequest) -> PeerResponse {
         let machine = &self.inner.state_machine;
         match request {

@@ -1,5 +1,5 @@
 //! Compacts history ahead of the configured retention when the member would otherwise reach its
-//! quota. etcd raises an alarm instead, and so needs an administrator after each burst of writes.
+//! quota. etcd raises an alarm instead, which an administrator must clear.
 
 use std::time::Duration;
 
@@ -12,7 +12,8 @@ const EARLY_COMPACTION_TIMEOUT: Duration = Duration::from_secs(4);
 
 impl RaftNode {
     /// Compacts history ahead of the configured retention if writing another `bytes` would exceed
-    /// the quota. Never compacts earlier than that, because clients may rely on the retention.
+    /// the quota, and not before, because clients may rely on the retention. Does nothing if
+    /// auto-compaction is off or the disk is full.
     pub async fn compact_if_over_quota(&self, bytes: usize) {
         let machine = &self.inner.state_machine;
         // Track the lowest database usage. Data written since that low point may have become
@@ -32,7 +33,8 @@ impl RaftNode {
         }
     }
 
-    /// Compacts the oldest history in steps, until a quarter of the quota is free.
+    /// Compacts the oldest history in steps, until `bytes` fit and a quarter of the quota is free,
+    /// or no history is left.
     async fn compact_to_free_quota(&self, bytes: usize) {
         let machine = &self.inner.state_machine;
         let mut lowest_used = self.inner.lowest_used_bytes.lock().await;
@@ -42,14 +44,14 @@ impl RaftNode {
             return;
         }
 
-        // If live keys fill the quota, compacting on every write would free nothing and only break
-        // watches.
+        // Skip the compaction if the usage has hardly changed since its low point. Live keys then
+        // fill the quota, so compacting would free nothing and only break watches.
         let is_futile = machine.count_used_bytes().abs_diff(*lowest_used) < machine.quota() / 32;
         if machine.fits_quota(bytes) || is_futile {
             return;
         }
 
-        // Compact half the history, then seven eighths, then all of it. Small steps come first,
+        // Keep half of the history, then an eighth of the rest, then none. Small steps come first,
         // because lagging watches need the newest revisions.
         for divisor in [2, 8, i64::MAX] {
             let revisions =
@@ -58,10 +60,10 @@ impl RaftNode {
                 return;
             };
 
-            let oldest = revision - (revision - compacted) / divisor;
-            // An inner `Compacted` error is ignored: another member compacted first, which frees
-            // the space too.
-            let compact = StateMachineOperation::Compact(oldest);
+            let oldest_kept_revision = revision - (revision - compacted) / divisor;
+            // A rejection inside the outcome, such as `Compacted`, is ignored: if another member
+            // compacted first, that frees the space too.
+            let compact = StateMachineOperation::Compact(oldest_kept_revision);
             let result = self
                 .propose(RaftCommand::with_internal_identity(compact))
                 .await;
@@ -72,7 +74,9 @@ impl RaftNode {
                 return;
             }
 
-            tracing::info!("compacted up to revision {oldest} to stay within the quota");
+            tracing::info!(
+                "compacted up to revision {oldest_kept_revision} to stay within the quota"
+            );
             let target_bytes = machine.quota() / 4 * 3;
             if machine.fits_quota(bytes) && machine.count_used_bytes() <= target_bytes {
                 break;

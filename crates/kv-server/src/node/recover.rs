@@ -21,7 +21,7 @@ use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_store::Revision;
 use netpipe_store::bolt::{self, BoltReader};
 
-/// How many entries are read from the log at once.
+/// Roughly how many entries are read from the log at once.
 const REPLAY_BATCH_ENTRIES: u64 = 1000;
 
 /// The log index of a restored or imported state. It is above 0, so that a member with an empty log
@@ -146,6 +146,7 @@ pub(super) async fn force_single_member_cluster(
     machine: &StateMachine,
     log: &mut RaftLog,
 ) -> Result<()> {
+    // Apply the log. A member without entries, or without peers, needs no change.
     let last_log_id = apply_remaining_log_entries(machine, log)
         .await
         .or_fail_with(|| format!("cannot read the log in {}", config.data_dir.display()))?;
@@ -159,6 +160,7 @@ pub(super) async fn force_single_member_cluster(
         return Ok(());
     }
 
+    // Build a membership with this member as the only voter.
     let member = RaftMember {
         learner: false,
         ..members.get_node(&own_id).cloned().unwrap_or_default()

@@ -1,5 +1,8 @@
 //! Starts a member: determines its identity, opens its storage, and bootstraps or joins the
 //! cluster.
+//!
+//! A member's identity is its member and cluster id, stored in `member.json`. The founders are the
+//! members that bootstrap a new cluster together.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -110,7 +113,8 @@ impl RaftNode {
     }
 
     /// Initialises Raft with the founding `members`, unless it is already initialised or this
-    /// member joined later. Every founder calls this with an identical list.
+    /// member joined later. Every founder calls this with an identical list. A restarted sole voter
+    /// starts an election at once.
     async fn bootstrap_cluster_if_new(
         &self,
         members: BTreeMap<MemberId, RaftMember>,
@@ -313,9 +317,9 @@ fn list_other_peer_urls(config: &MemberConfig) -> impl Iterator<Item = &MemberUr
         .flat_map(|(_, urls)| urls)
 }
 
-/// Fails if a peer reports that this member has started before, or is not in the cluster. A member
-/// that lost its data must not rejoin under its old id, because it could contradict its earlier
-/// votes and acknowledgements.
+/// Fails if a peer belongs to another cluster, or reports that this member has started before or is
+/// not in the cluster. A member that lost its data must not rejoin under its old id, because it
+/// could contradict its earlier votes and acknowledgements.
 async fn reject_repeated_bootstrap(
     config: &MemberConfig,
     connector: &PeerConnector,
@@ -380,6 +384,8 @@ async fn fetch_identity_from_peers(
                     continue;
                 }
             };
+            // A member publishes its client URLs when it first starts, so having any means that
+            // this member has lost its data.
             let own_entry = members
                 .iter()
                 .find(|(_, member)| member.peer_urls == own_urls);
@@ -449,8 +455,8 @@ fn open_state_machine(config: &MemberConfig) -> Result<StateMachine> {
     StateMachine::open(&config.data_dir, &options)
 }
 
-/// Creates the external log directory if `--wal-dir` is set. Call this before changing anything
-/// else in the data directory, so that a failure leaves nothing behind.
+/// Creates the external log directory if `--wal-dir` is set. Call this before writing the state or
+/// the identity file, so that a failure leaves no half-initialised member.
 fn ensure_external_log_dir_if_set(config: &MemberConfig) -> Result<()> {
     match &config.log_dir {
         Some(external_dir) => log_dir::ensure_external_log_dir(&config.data_dir, external_dir),

@@ -14,8 +14,8 @@ use crate::{EtcdError, MemberId};
 /// How long to wait for one leadership transfer attempt before the next attempt.
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// How long a stopping leader waits for a successor, and then again for its peers' requests to
-/// finish.
+/// The timeout of each step in a stopping leader's handover: finding a successor, and waiting for
+/// its peers' requests to finish.
 const SHUTDOWN_HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl RaftNode {
@@ -31,6 +31,7 @@ impl RaftNode {
         }
     }
 
+    /// Keeps transferring leadership to the voter `target` until it leads or the request times out.
     pub(super) async fn transfer_leadership_to(&self, target: MemberId) -> PeerResponse {
         if !self.voter_ids().contains(&target) {
             return PeerResponse::Refused(EtcdError::BadLeaderTransferee);
@@ -99,8 +100,8 @@ impl RaftNode {
         false
     }
 
-    /// Responds to the stopping leader `leaving` once this member follows another leader and its
-    /// own requests in flight have finished. Each of the two waits has a timeout.
+    /// Responds to the stopping leader `leaving` once this member follows another leader and this
+    /// member's requests in flight have finished. Each of the two waits has a timeout.
     pub(super) async fn drain_requests_to_old_leader(&self, leaving: MemberId) -> PeerResponse {
         let has_new_leader = self
             .wait_for_matching_leader(SHUTDOWN_HANDOVER_TIMEOUT, |id| id != leaving)
@@ -113,9 +114,9 @@ impl RaftNode {
         PeerResponse::Done
     }
 
-    /// Stops the member. A leader first transfers leadership, and waits until the requests that
-    /// peers forwarded to it are answered. The new leader commits those changes, so the peers must
-    /// not retry them.
+    /// Stops the member. A leader first tries to transfer leadership, and waits briefly until the
+    /// requests that peers forwarded to it are answered. The new leader commits those changes, so
+    /// the peers must not retry them.
     pub async fn stop(&self) {
         if self.is_leader() {
             self.hand_over_leadership().await;

@@ -99,6 +99,7 @@ impl PendingResponses {
     }
 }
 
+/// A sequence of requests and responses that share one frame id on a `PeerConnection`.
 #[derive(Debug)]
 pub(super) struct MultiplexedRequestStream {
     id: u32,
@@ -163,22 +164,23 @@ impl PeerConnection {
             .map_err(|error| ConnectError::Failed(error.to_string()))?;
 
         let (mut reader, writer) = tokio::io::split(stream);
-        let (out, frames) = mpsc::channel(MAX_QUEUED_FRAMES);
+        let (outgoing, outgoing_frames) = mpsc::channel(MAX_QUEUED_FRAMES);
         let pending = Arc::new(PendingResponses::default());
         let pending_for_sender = Arc::clone(&pending);
         let send_task = tokio::spawn(async move {
-            let _ = frame::send_queued_frames(writer, frames).await;
+            let _ = frame::send_queued_frames(writer, outgoing_frames).await;
             pending_for_sender.close();
         });
 
+        // The handshake has the frame id 0; requests start at 1.
         let hello_frame = frame::encode(PeerFrameKind::Hello, 0, hello)
             .map_err(|error| ConnectError::Failed(error.to_string()))?;
-        let _ = out.send(hello_frame).await;
+        let _ = outgoing.send(hello_frame).await;
         receive_hello_response(&mut reader, url).await?;
 
         let receive_task = tokio::spawn(dispatch_incoming_frames(reader, Arc::clone(&pending)));
         Ok(Self {
-            outgoing: out,
+            outgoing,
             pending,
             next_id: AtomicU32::new(1),
             tasks: [send_task.abort_handle(), receive_task.abort_handle()],
@@ -212,6 +214,7 @@ impl PeerConnection {
         id
     }
 
+    /// Sends one request, and waits up to `limit` for its response.
     pub(super) async fn call<T: DeserializeOwned>(
         &self,
         kind: PeerFrameKind,
@@ -291,6 +294,7 @@ impl std::fmt::Display for ConnectError {
 /// not delay urgent messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum PeerConnectionPurpose {
+    /// Replication of log entries.
     Log,
     /// Heartbeats, votes, and every `PeerRequest`.
     Control,
@@ -345,6 +349,7 @@ pub(in super::super) struct PeerConnectionPool {
     peer_urls: Mutex<HashMap<MemberId, Vec<String>>>,
     /// The peers that rejected this member as unknown, with the time of the rejection.
     rejected_by: Mutex<HashMap<MemberId, Instant>>,
+    /// Tells log compaction about members that are catching up.
     pub(in super::super) catch_up: CatchUpLogRetention,
 }
 
@@ -425,7 +430,8 @@ impl PeerConnectionPool {
         slot.store_connect_result(result)
     }
 
-    /// Tries the member's peer URLs in order, and records whether the member rejects this one.
+    /// Tries the peer URLs of member `to` in order, and records whether it rejects this member as
+    /// unknown.
     async fn connect_to_member(&self, to: MemberId) -> Result<PeerConnection, ConnectError> {
         let urls = {
             let peer_urls = lock_ignoring_poison(&self.peer_urls);

@@ -47,6 +47,7 @@ pub(super) enum PeerFrameKind {
     PreVote,
     /// Asks the receiver to take over as leader.
     Transfer,
+    /// Starts a snapshot transfer; `Chunk` frames follow.
     Snapshot,
     /// A chunk of a snapshot; an empty chunk ends the snapshot.
     Chunk,

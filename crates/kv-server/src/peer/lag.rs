@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 pub(in super::super) struct CatchUpLogRetention {
     /// Cloned for each snapshot transfer in progress, so that the reference count tracks them.
     snapshot_transfers: Arc<()>,
+    /// A member whose log ends before this index gets a snapshot instead of entries.
     min_replicated_index: AtomicU64,
 }
 

@@ -39,6 +39,7 @@ pub(super) const MAGIC: [u8; 8] = *b"netpipe\x01";
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) enum PeerHelloResponse {
+    /// The receiver accepts the connection. Holds the receiver's id.
     Yes(MemberId),
     /// The receiver rejects the connection.
     No(HandshakeRejectionReason),
@@ -89,13 +90,14 @@ pub(in super::super) enum PeerRequest {
     Change(MemberChange),
     /// Asks the leader to transfer leadership to the member with the given id.
     MoveLeader(MemberId),
-    /// Notifies the receiver that it has been removed from the cluster.
+    /// Notifies the receiver that it has been removed from the cluster. The receiver checks this
+    /// with its peers before it stops.
     Removed,
     /// Requests the hash of the receiver's key-value history up to this revision.
     Hash(Revision),
     /// Announces that the sender has transferred leadership and will stop. The receiver responds
-    /// once it has no requests in flight to the sender. Older releases close the connection
-    /// instead.
+    /// once it has no requests in flight to the sender, or after a timeout. Older releases close
+    /// the connection instead.
     Leaving,
 }
 
@@ -128,14 +130,16 @@ pub(in super::super) enum PeerResponse {
     Members(u64, Vec<(MemberId, RaftMember)>),
     /// The log index of a proposed command, and its result.
     Proposed(u64, ApplyOutcome),
+    /// The log index that a linearizable read must wait for.
     Index(u64),
     /// A renewed lease's TTL, in seconds.
     Ttl(i64),
+    /// The response to `TimeToLive`.
     Lease(LeaseTtl),
     /// The id of the affected member, and all members after the change.
     Changed(MemberId, Vec<(MemberId, RaftMember)>),
     Done,
-    /// The receiver is not the leader, and has not acted on the request.
+    /// The receiver is not the leader, and the request may be sent again.
     NotLeader,
     Refused(EtcdError),
     /// The key-value hash, and the revision up to which history is compacted.

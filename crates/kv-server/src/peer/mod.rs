@@ -2,8 +2,9 @@
 //! forwarded to the leader.
 //!
 //! Each connection starts with a handshake that states the sender, its cluster and the protocol
-//! version. A sender that is not a member of this cluster is rejected, without affecting other
-//! connections. All incoming data is limited in size.
+//! version. A sender of another cluster is rejected, and so is an unknown member while there is an
+//! active leader. An anonymous sender may ask for the member list. All incoming data is limited in
+//! size.
 
 mod client;
 mod frame;

@@ -101,7 +101,9 @@ struct AppendPipeline<S> {
     /// The requests that are still to be sent; `None` once there are no more.
     requests: Option<S>,
     stream: MultiplexedRequestStream,
+    /// The number of requests that have been sent but not answered.
     in_flight: usize,
+    /// When the last response arrived, or a request was sent while none was in flight.
     last_progress: Instant,
     /// The peer's id if this stream carries heartbeats. Only heartbeats measure the round-trip
     /// time, because entries also wait for the peer's disk.
@@ -156,7 +158,8 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> AppendPipeline<
         response.map_err(|error| io_error_to_rpc_error(&error))
     }
 
-    /// Sends a request. Fails with a timeout instead if the member must get a snapshot.
+    /// Sends a request. Fails with a timeout instead if the request has entries and the member must
+    /// get a snapshot.
     async fn send_request(&mut self, request: AppendEntriesRequest<TypeConfig>) -> io::Result<()> {
         if self.in_flight == 0 {
             self.last_progress = Instant::now();

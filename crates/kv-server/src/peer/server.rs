@@ -120,14 +120,15 @@ async fn tell_joining_peer_no_members_yet(
     };
     let (mut reader, writer) = tokio::io::split(connection);
     let hello = receive_hello(&mut reader).await?;
+    // The cluster id 0 marks a sender that is not a member yet.
     let is_joining = hello.is_some_and(|hello| hello.cluster == 0);
     if !is_joining {
         return Ok(());
     }
 
-    let (out, frames) = mpsc::channel(MAX_QUEUED_FRAMES);
-    let writer_task = tokio::spawn(frame::send_queued_frames(writer, frames));
-    queue_hello_response(&out, &PeerHelloResponse::Yes(own_id)).await?;
+    let (outgoing, outgoing_frames) = mpsc::channel(MAX_QUEUED_FRAMES);
+    let writer_task = tokio::spawn(frame::send_queued_frames(writer, outgoing_frames));
+    queue_hello_response(&outgoing, &PeerHelloResponse::Yes(own_id)).await?;
 
     while let Some(frame) = frame::receive(&mut reader, frame::MAX_HANDSHAKE_BODY_BYTES).await? {
         let is_list_request = frame.kind == PeerFrameKind::Request
@@ -136,15 +137,16 @@ async fn tell_joining_peer_no_members_yet(
             break;
         }
         let empty_list = PeerResponse::Members(cluster, Vec::new());
-        queue_response_or_error_frame(&out, frame.id, Ok::<_, io::Error>(empty_list)).await;
+        queue_response_or_error_frame(&outgoing, frame.id, Ok::<_, io::Error>(empty_list)).await;
     }
 
-    drop(out);
+    drop(outgoing);
     let _ = writer_task.await;
     Ok(())
 }
 
-/// Serves one connection until it ends.
+/// Serves one connection until it ends. If `at_limit`, there are too many connections, and the
+/// handshake is rejected.
 async fn serve_connection(
     handler: impl PeerRequestHandler,
     connection: IncomingConnection,
@@ -155,9 +157,10 @@ async fn serve_connection(
         return Ok(());
     };
 
-    let (out, frames) = mpsc::channel(MAX_QUEUED_FRAMES);
-    let mut writer_task = tokio::spawn(frame::send_queued_frames(writer, frames));
+    let (outgoing, outgoing_frames) = mpsc::channel(MAX_QUEUED_FRAMES);
+    let mut writer_task = tokio::spawn(frame::send_queued_frames(writer, outgoing_frames));
 
+    // Answer the handshake.
     let rejection = if at_limit {
         Some(HandshakeRejectionReason::Busy)
     } else {
@@ -168,8 +171,9 @@ async fn serve_connection(
         Some(rejection) => PeerHelloResponse::No(rejection.clone()),
         None => PeerHelloResponse::Yes(own_id),
     };
-    queue_hello_response(&out, &hello_response).await?;
+    queue_hello_response(&outgoing, &hello_response).await?;
 
+    // Serve an accepted peer's frames.
     let result = match rejection {
         Some(rejection) => {
             tracing::info!("refused the member {:x}: {rejection}", hello.from);
@@ -180,7 +184,7 @@ async fn serve_connection(
                 handler,
                 peer_id: hello.from,
                 is_joining: hello.cluster == 0,
-                outgoing: out,
+                outgoing,
                 call_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_CALLS)),
                 append_stream: None,
                 incoming_snapshot: None,
@@ -200,8 +204,8 @@ async fn serve_connection(
     result
 }
 
-/// Receives the handshake. Returns `None` if the connection closes first, or the first frame is not
-/// a netpipe handshake.
+/// Receives the handshake. Returns `None` if the connection closes first, or the first frame has
+/// the wrong kind or magic. Fails on a timeout or a malformed frame.
 async fn receive_hello(reader: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<PeerHello>> {
     let frame = timeout(
         HANDSHAKE_TIMEOUT,
@@ -256,6 +260,7 @@ struct PeerSession<D> {
     /// Whether the peer is not a member yet, and so may only list the members.
     is_joining: bool,
     outgoing: mpsc::Sender<Vec<u8>>,
+    /// Limits the number of requests that are handled concurrently.
     call_permits: Arc<Semaphore>,
     /// The id of the open append stream, and the channel that feeds its requests to Raft.
     append_stream: Option<(u32, mpsc::Sender<AppendEntriesRequest<TypeConfig>>)>,

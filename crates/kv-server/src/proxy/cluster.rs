@@ -14,13 +14,14 @@ type GrpcResult<T> = Result<Response<T>, Status>;
 /// proxies.
 pub struct ProxyClusterService {
     pub forwarder: RequestForwarder,
+    /// The member list entry that represents this proxy.
     pub own_member: pb::Member,
     pub resolver: Option<ProxyRegistrar>,
 }
 
 impl ProxyClusterService {
-    /// Returns the proxies that are registered in the store. An error gives an empty list, so that
-    /// the client still learns of this proxy, which it can evidently reach.
+    /// Returns the proxies that are registered in the store. On an error, returns an empty list, so
+    /// that the client still gets this proxy's entry.
     async fn list_registered_proxies(&self) -> Vec<pb::Member> {
         let Some(resolver) = &self.resolver else {
             return Vec::new();

@@ -27,7 +27,7 @@ const GRPC_PREFIX_BYTES: usize = 5;
 
 const RANGE_METHOD: &str = "/etcdserverpb.KV/Range";
 
-/// The only client-streaming call besides watches. Its whole stream goes to one member.
+/// The only client-streaming call that is forwarded. Its whole stream goes to one member.
 const KEEP_ALIVE_METHOD: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 
 /// The gRPC methods that are safe to retry, because they change no stored data.
@@ -104,8 +104,8 @@ impl RequestForwarder {
         }
     }
 
-    /// Sends a buffered request to one member after another, until it succeeds or a retry is
-    /// unsafe.
+    /// Sends a buffered request to one member after another, until it succeeds, fails in a way that
+    /// rules out a retry, or all members have been tried.
     async fn send_with_failover(
         &self,
         head: &http::request::Parts,
@@ -113,6 +113,7 @@ impl RequestForwarder {
     ) -> Result<RouterHttpResponse, Status> {
         let path = head.uri.path();
         let is_read = RETRYABLE_READ_METHODS.contains(&path);
+        // Choose which member to prefer.
         let policy = if !is_read {
             MemberSelectionPolicy::Leader
         } else if path == RANGE_METHOD && is_serializable_range(body) {
@@ -135,6 +136,7 @@ impl RequestForwarder {
                 self.members.mark_unreachable(&member);
             }
 
+            // Try another member only if the request cannot take effect twice.
             let not_executed =
                 was_not_executed(&failure) || FAILOVER_ERROR_MESSAGES.contains(&failure.message());
             let may_repeat = is_read && is_member_unavailable(&failure);
@@ -147,6 +149,8 @@ impl RequestForwarder {
         last_result.map_err(explain_if_not_sent)
     }
 
+    /// Sends a request to `member`, and marks the member as unreachable if a call that should be
+    /// quick is slow. `is_read` means that the request is safe to repeat.
     async fn send_to_member(
         &self,
         member: &UpstreamMember,

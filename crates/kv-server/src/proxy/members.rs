@@ -30,6 +30,7 @@ const UNREACHABLE_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// The minimum interval between probes, because many requests may fail at once.
 const MIN_PROBE_INTERVAL: Duration = Duration::from_millis(100);
 
+/// A cluster member to which the proxy forwards requests.
 pub struct UpstreamMember {
     url: MemberEndpointUrl,
     transport: FailoverTransport,
@@ -55,9 +56,10 @@ pub enum MemberSelectionPolicy {
     /// Picks the leader if this proxy has no request in flight to it, and otherwise uses round
     /// robin. The leader is preferred because a follower must consult it for a read.
     IdleLeader,
-    /// Always the first reachable member.
+    /// The first reachable member in the pool, so that successive requests reach the same member.
     Sticky,
-    /// The leader, to which a follower would forward the request anyway.
+    /// The leader, to which a follower would forward the request anyway. Falls back to round robin
+    /// if the leader is unknown, unreachable or already tried.
     Leader,
 }
 
@@ -67,6 +69,7 @@ pub struct UpstreamMemberPool {
     /// The leader's id as of the last status request; 0 if unknown.
     leader: AtomicU64,
     round_robin_counter: AtomicUsize,
+    /// Wakes `run_member_sync` when a member is marked as unreachable.
     member_failed: Notify,
 }
 
@@ -284,8 +287,8 @@ impl UpstreamMemberPool {
         self.leader.store(leader, Ordering::Relaxed);
     }
 
-    /// Adds newly listed members to the pool, and drops discovered members that are no longer
-    /// listed.
+    /// Adds newly listed members other than learners to the pool, and drops discovered members that
+    /// are no longer listed.
     async fn apply_member_list(&self, response: &pb::MemberListResponse) {
         let mut discovered = Vec::new();
         for listed in &response.members {

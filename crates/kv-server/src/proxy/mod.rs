@@ -52,6 +52,8 @@ pub struct ProxyConfig {
     pub namespace: String,
     /// The proxy's name in member lists.
     pub name: String,
+    /// Registers this proxy in the store and lists the other proxies; `None` if proxies do not
+    /// register.
     pub resolver: Option<ProxyRegistrar>,
     /// The client URL under which the proxy lists itself as a member. With `None`, clients get the
     /// real member list.

@@ -35,7 +35,8 @@ pub fn is_namespaced_method(path: &str) -> bool {
         .any(|prefix| path.starts_with(prefix))
 }
 
-/// A call whose keys are rewritten before it is passed to the inner service, which sees all keys.
+/// A call whose keys get the namespace's prefix before the call is passed to `inner`, a service
+/// that sees all keys.
 #[derive(Clone)]
 pub struct NamespacedCall<S> {
     pub namespace: KeyNamespace,
@@ -88,6 +89,7 @@ impl<S: InProcessGrpcService + 'static> NamespacedCall<S> {
             futures_util::stream::iter(message).boxed()
         };
 
+        // Forward the call, and strip the prefix from its responses.
         let request = Request::from_parts(metadata, extensions, requests);
         let mut grpc = client::Grpc::new(self.inner).max_decoding_message_size(usize::MAX);
         let output_type = self.method.output();

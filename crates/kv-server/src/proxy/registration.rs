@@ -22,6 +22,7 @@ pub struct ProxyRegistrar {
     pub ttl: u32,
 }
 
+/// The JSON value of a proxy's key, in etcd's format.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 struct RegisteredEndpoint {
@@ -37,6 +38,7 @@ impl ProxyRegistrar {
     /// unreachable. Never returns.
     pub async fn keep_registered(&self, members: &UpstreamMemberPool, own_member: &pb::Member) {
         let renew_interval = Duration::from_secs(self.ttl.into()) / 3;
+        // 0 means that no lease has been granted yet.
         let mut lease = 0;
         loop {
             let delay = match self.register(members, own_member, &mut lease).await {
@@ -58,8 +60,10 @@ impl ProxyRegistrar {
         own_member: &pb::Member,
         lease: &mut LeaseId,
     ) -> Result<(), Status> {
-        let member = members.pick_internal_connection()?;
-        *lease = self.renew_or_grant_lease(&member, *lease).await?;
+        let connection_to_member = members.pick_internal_connection()?;
+        *lease = self
+            .renew_or_grant_lease(&connection_to_member, *lease)
+            .await?;
 
         let endpoint = RegisteredEndpoint {
             op: 0,
@@ -77,14 +81,14 @@ impl ProxyRegistrar {
             ..pb::RangeRequest::default()
         };
 
-        let existing = member
+        let existing = connection_to_member
             .call_with_reauth(|connection| async move { connection.kv().range(get.clone()).await })
             .await?;
         if existing.get_ref().kvs.iter().any(|kv| kv.lease == *lease) {
             return Ok(());
         }
 
-        let put_call = member
+        let put_call = connection_to_member
             .call_with_reauth(|connection| async move { connection.kv().put(put.clone()).await });
         put_call.await.map(drop)
     }
@@ -92,11 +96,11 @@ impl ProxyRegistrar {
     /// Renews the lease `id` and returns it. Grants a new lease if `id` is 0 or has expired.
     async fn renew_or_grant_lease(
         &self,
-        member: &EtcdConnection,
+        connection_to_member: &EtcdConnection,
         id: LeaseId,
     ) -> Result<LeaseId, Status> {
         if id != 0 {
-            let renewal = member
+            let renewal = connection_to_member
                 .call_with_reauth(|connection| async move {
                     connection.renew_lease(id, SLOW_MEMBER_TIMEOUT).await
                 })
@@ -108,7 +112,7 @@ impl ProxyRegistrar {
 
         let ttl = self.ttl.into();
         let grant = pb::LeaseGrantRequest { ttl, id: 0 };
-        let grant_call = member.call_with_reauth(|connection| async move {
+        let grant_call = connection_to_member.call_with_reauth(|connection| async move {
             connection.lease().lease_grant(grant).await
         });
         Ok(grant_call.await?.get_ref().id)
@@ -126,8 +130,8 @@ impl ProxyRegistrar {
             ..pb::RangeRequest::default()
         };
 
-        let member = members.pick_internal_connection()?;
-        let response = member.call_with_reauth(|connection| async move {
+        let connection_to_member = members.pick_internal_connection()?;
+        let response = connection_to_member.call_with_reauth(|connection| async move {
             connection.kv().range(request.clone()).await
         });
         let kvs = response.await?.into_inner().kvs;

@@ -35,7 +35,9 @@ pub struct ProxyServiceDispatcher {
 
 #[derive(Clone)]
 enum ServingMode {
+    /// Serves all requests, with access to all keys.
     All,
+    /// Serves all requests, but restricts keys to a prefix.
     Namespaced(KeyNamespace),
     /// Serves only health checks and metrics.
     MetricsOnly,
@@ -45,6 +47,7 @@ struct RouterServices {
     forwarder: RequestForwarder,
     upstream_watches: Arc<SharedUpstreamWatches>,
     watch: WatchServer<ProxyWatchService>,
+    /// The service that lists proxies as members; `None` forwards cluster calls unchanged.
     cluster: Option<ClusterServer<ProxyClusterService>>,
     gateway: JsonGateway,
     max_request_bytes: usize,
@@ -120,8 +123,8 @@ impl ProxyServiceDispatcher {
 
     async fn handle_plain_http(self, request: http::Request<Body>) -> RouterHttpResponse {
         let path = request.uri().path();
-        // Reject writes from browsers: any web page could otherwise use this host's store on its
-        // visitor's behalf.
+        // Reject everything but `GET` from browsers: any web page could otherwise use this host's
+        // store on its visitor's behalf.
         let is_from_browser = request.headers().contains_key(header::ORIGIN);
         if is_from_browser && request.method() != Method::GET {
             return text_response(StatusCode::FORBIDDEN, "no page may use this store\n");

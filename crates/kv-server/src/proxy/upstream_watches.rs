@@ -1,4 +1,5 @@
-//! The proxy's watches at members. Clients that watch the same keys share one upstream watch.
+//! The proxy's watches at members, called upstream watches. Clients that watch the same keys with
+//! the same options and credentials can share one upstream watch, as its subscribers.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -74,8 +75,8 @@ pub struct UpstreamWatchSpec {
 #[derive(Debug, Clone)]
 pub enum UpstreamWatchUpdate {
     Events(Arc<pb::WatchResponse>),
-    /// All events up to the header's revision have been sent. The `bool` is true if this update
-    /// answers a progress request.
+    /// A progress notification up to the header's revision. The `bool` is true if this update
+    /// answers a progress request, and false if it is periodic.
     Progress(pb::ResponseHeader, bool),
     /// The member cancelled the watch: it was rejected, or its start revision has been compacted.
     Refused(Arc<pb::WatchResponse>),
@@ -100,7 +101,9 @@ struct UpstreamWatch {
     /// Whether the watch has caught up with the current revision, and is no longer replaying
     /// history.
     is_live: bool,
+    /// Each subscription's id and update queue.
     subscribers: Vec<(u64, mpsc::Sender<UpstreamWatchUpdate>)>,
+    /// Signalled to ask the member for a progress notification.
     progress_requested: Arc<Notify>,
     task: AbortHandle,
 }
@@ -125,6 +128,8 @@ impl UpstreamWatch {
 
 pub struct SharedUpstreamWatches {
     forwarder: RequestForwarder,
+    /// The upstream watches by their parameters. Watches with equal parameters can be at different
+    /// revisions.
     watches: Mutex<HashMap<Arc<UpstreamWatchSpec>, Vec<UpstreamWatch>>>,
     next_id: AtomicU64,
 }
@@ -186,7 +191,9 @@ struct ConsecutiveFailures {
 enum WatchEndReason {
     /// The upstream watch has no subscribers left, or was merged into another watch.
     Unwanted,
+    /// The member cancelled the watch with this response.
     Refused(pb::WatchResponse),
+    /// The member failed; the watch can resume at another member.
     Lost(Status),
 }
 
@@ -213,8 +220,9 @@ impl SharedUpstreamWatches {
         (upstream_watches.clone().count(), subscriber_counts.sum())
     }
 
-    /// Subscribes to an upstream watch that has not passed the revision `start` yet, or starts a
-    /// new watch. `is_live` says whether `start` is still in the future.
+    /// Subscribes to an upstream watch that is exactly at the revision `start`, or is up to date
+    /// and has not passed `start`. Starts a new watch if there is none. `is_live` says whether
+    /// `start` is still in the future.
     pub fn subscribe(
         self: &Arc<Self>,
         spec: &Arc<UpstreamWatchSpec>,
@@ -327,6 +335,7 @@ impl SharedUpstreamWatches {
         progress_requested: &Notify,
         failures: &mut ConsecutiveFailures,
     ) -> WatchEndReason {
+        // Open the watch at the next member.
         let Some(member) = self
             .forwarder
             .members
@@ -360,6 +369,7 @@ impl SharedUpstreamWatches {
         }
         *failures = ConsecutiveFailures::default();
 
+        // Pass the member's responses on to the subscribers.
         loop {
             if response.canceled {
                 return WatchEndReason::Refused(response);
@@ -400,8 +410,9 @@ impl SharedUpstreamWatches {
                 }),
                 UpstreamWatchUpdate::Events(Arc::new(response)),
             ),
-            // Do not advance the watch's revision on a requested progress notification: some etcd
-            // releases send the notification before they have sent all events.
+            // A negative watch id marks the answer to a progress request. Do not advance the
+            // watch's revision then: some etcd releases send that answer before they have sent all
+            // events.
             None if response.watch_id < 0 => (None, UpstreamWatchUpdate::Progress(header, true)),
             None => (
                 Some(WatchPosition {
@@ -440,6 +451,7 @@ impl SharedUpstreamWatches {
             .subscribers
             .retain(|(_, sender)| sender.try_send(update.clone()).is_ok());
 
+        // Merge this watch into another, remove it, or put it back.
         let is_over =
             matches!(update, UpstreamWatchUpdate::Refused(_)) || watch.subscribers.is_empty();
 

@@ -1,4 +1,5 @@
-//! The proxy's `Watch` service, which serves clients' watches from shared upstream watches.
+//! The proxy's `Watch` service. It serves clients' watches from upstream watches, which are the
+//! proxy's shared watches at members.
 
 use std::collections::{BTreeSet, HashMap};
 use std::pin::Pin;
@@ -101,11 +102,13 @@ struct ClientWatchStream {
     upstream_watches: Arc<SharedUpstreamWatches>,
     max_fragment_bytes: usize,
     auth: AuthHeaders,
+    /// Whether the client set `hasleader`, and so wants an error if the cluster has no leader.
     needs_leader: bool,
     responses: ResponseSender,
     /// The stream's watches by id.
     watches: HashMap<i64, WatchTask>,
     next_id: i64,
+    /// The task of each watch; a task returns its watch's id.
     tasks: JoinSet<i64>,
     pending_progress: Arc<Mutex<PendingProgressRequest>>,
 }
@@ -115,12 +118,14 @@ struct ClientWatchStream {
 struct PendingProgressRequest {
     /// The ids of the watches that have not reported their progress yet.
     waiting_for: BTreeSet<i64>,
+    /// The header with the lowest revision that has been reported so far.
     lowest_header: Option<pb::ResponseHeader>,
 }
 
 impl PendingProgressRequest {
     /// Records that watch `id` reported its progress, or ended if `header` is `None`. Once every
-    /// watch has done so, returns a progress response with the lowest reported revision.
+    /// watch has done so, returns a progress response with the lowest reported revision, if any
+    /// watch reported one.
     fn record_watch_progress(
         &mut self,
         id: i64,
@@ -258,6 +263,7 @@ impl ClientWatchStream {
             return Ok(());
         }
 
+        // Sort the filters, so that equivalent watches have equal parameters.
         let mut filters = create.filters.clone();
         filters.sort_unstable();
         let spec = UpstreamWatchSpec {
@@ -268,6 +274,7 @@ impl ClientWatchStream {
             auth: self.auth.clone(),
         };
 
+        // Check the client's permission, and get the current revision.
         let header = match self.fetch_current_revision(&spec).await? {
             Ok(header) => header,
             Err(status) => {
@@ -280,6 +287,7 @@ impl ClientWatchStream {
             }
         };
 
+        // Allocate an id, confirm the watch to the client, and start it.
         if self.watches.len() >= MAX_WATCHES_PER_STREAM {
             return Err(Status::resource_exhausted("etcdserver: too many watchers"));
         }
@@ -414,6 +422,7 @@ struct ClientWatcher {
     /// The first revision whose events have not been sent to the client.
     next_revision: Revision,
     progress_notify: bool,
+    /// The maximum size of a response fragment; `None` if the client accepts no fragments.
     max_fragment_bytes: Option<usize>,
     needs_leader: bool,
     /// Whether the client has received all events up to the current revision.
@@ -426,6 +435,7 @@ struct ClientWatcher {
 impl ClientWatcher {
     /// Forwards updates to the client until the watch ends, and returns the watch's id.
     async fn forward_updates(mut self) -> i64 {
+        // `false`: no progress request is pending yet.
         let mut subscription = self.subscribe_upstream(false);
         let mut progress_pending = false;
         loop {
@@ -438,7 +448,7 @@ impl ClientWatcher {
                 }
             };
 
-            // This watch fell behind, and the upstream watch has dropped it.
+            // No update means that this watch fell behind, and the upstream watch has dropped it.
             let Some(update) = update else {
                 subscription = self.subscribe_upstream(progress_pending);
                 continue;
@@ -469,6 +479,8 @@ impl ClientWatcher {
         }
     }
 
+    /// Subscribes from this watch's next revision, and repeats the progress request if one is
+    /// pending.
     fn subscribe_upstream(&self, progress_pending: bool) -> WatchSubscription {
         let subscription =
             self.upstream_watches

@@ -32,9 +32,9 @@ fn save_endpoints(node: &RaftNode, socket: &Path, tls: &ClientTlsFiles) {
     }
 }
 
-/// Chooses the certificate that netpipe on this host presents to other members. The peer
-/// certificate is preferred, because it certainly allows client authentication, but works only if
-/// clients and peers share a CA.
+/// Chooses the certificate that netpipe on this host presents to other members; none without a
+/// client CA. The peer certificate is preferred, because it certainly allows client authentication,
+/// but works only if clients and peers share a CA.
 fn select_outgoing_tls_files(client: &MemberTlsConfig, peer: &MemberTlsConfig) -> ClientTlsFiles {
     let use_peer_cert = client.ca == peer.ca && peer.cert.is_some();
     let files = if use_peer_cert { peer } else { client };
@@ -49,8 +49,9 @@ fn select_outgoing_tls_files(client: &MemberTlsConfig, peer: &MemberTlsConfig) -
     }
 }
 
-/// Returns the client URLs of `member` that this host can connect to. These are its `https` URLs if
-/// `tls` is configured, and otherwise its `http` URLs.
+/// Returns the client URLs of `member` that this host can connect to: its `https` URLs if `tls` is
+/// configured, and otherwise its `http` URLs. Omits wildcard addresses, and loopback addresses
+/// unless the member runs on this host.
 fn dialable_client_urls(member: &RaftMember, tls: &ClientTlsFiles) -> Vec<String> {
     let parse_url = |url: &String| url.parse::<MemberUrl>().ok();
     let is_wildcard = |url: &MemberUrl| ["0.0.0.0", "::"].contains(&url.host.as_str());

@@ -36,7 +36,8 @@ pub(super) const MAX_METRICS_CONNECTIONS: usize = 32;
 /// not delayed.
 const STARTUP_QUORUM_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// The TCP listen backlog. The kernel caps it at `net.core.somaxconn` (listen(2)).
+/// The TCP listen backlog of a socket bound to a not yet assigned address. The kernel caps it at
+/// `net.core.somaxconn` (listen(2)).
 const LISTEN_BACKLOG: u32 = 4096;
 
 /// The exit statuses after a second signal: 128 plus the signal's number, as in a shell.
@@ -93,6 +94,7 @@ pub async fn run_member(mut config: MemberConfig) -> Result<()> {
         () = shutdown => ShutdownCause::Signal,
     };
 
+    // Shut down, and report why.
     sd_notify::send_stopping();
     node.stop().await;
     match cause {
@@ -113,7 +115,8 @@ struct Readiness {
     notified_systemd: bool,
 }
 
-/// Waits until the member is ready. If that takes long, reports readiness to systemd early.
+/// Waits until the member is ready. If that takes long, reports readiness to systemd early, except
+/// when running as etcd.
 async fn wait_until_ready(node: &RaftNode) -> Readiness {
     let mut ready = pin!(node.publish_and_wait_ready());
     if let Ok(result) = tokio::time::timeout(STARTUP_QUORUM_TIMEOUT, &mut ready).await {
@@ -160,8 +163,8 @@ fn spawn_client_servers(
 /// Binds the Unix socket through which netpipe on this host reaches the member, and keeps the file
 /// of fallback endpoints next to it updated.
 ///
-/// Returns `None` when running as etcd. With `--data-dir`, also returns `None` if the state
-/// directory is missing or another member has already bound the socket.
+/// Returns `None` when running as etcd. With `--data-dir`, also returns `None` if binding fails,
+/// for example because the state directory is missing or another member has the socket.
 fn bind_unix_socket_and_sync_members_file(node: &RaftNode) -> Result<Option<ConnectionListener>> {
     let config = node.config();
     let (listener, path) = if let Some(state_dir) = &config.local_state_dir {
@@ -281,7 +284,8 @@ pub(super) fn with_shared_connection_limit(
 }
 
 /// Binds a listener for each URL, and replaces port 0 in the URL with the port that the kernel
-/// chose.
+/// chose. `flag` names the option in errors, and `insecure` allows non-loopback addresses without
+/// TLS.
 pub(super) async fn bind_listeners(
     flag: &str,
     urls: &mut [MemberUrl],

@@ -18,7 +18,8 @@ use crate::{
 };
 use netpipe_store::proto::etcdserverpb as pb;
 
-/// How many times `Authenticate` checks a password, if users or roles keep changing meanwhile.
+/// The maximum number of times that `Authenticate` checks a password, if users or roles keep
+/// changing meanwhile.
 const MAX_AUTHENTICATE_ATTEMPTS: usize = 16;
 
 impl EtcdServices {
@@ -184,6 +185,8 @@ impl pb::auth_server::Auth for EtcdServices {
             }));
         }
 
+        // Issue a simple token, and return it only if the auth revision has not changed since the
+        // password check.
         for _ in 0..MAX_AUTHENTICATE_ATTEMPTS {
             let auth_revision = self.auth().check_password(&name, password.clone()).await?;
 

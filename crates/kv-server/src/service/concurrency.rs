@@ -1,5 +1,6 @@
-//! The shared basis of locks and elections: each candidate creates a key with a lease, and the
-//! oldest key wins (etcd: `client/v3/concurrency`).
+//! The shared basis of locks and elections. Each candidate (a client that wants the lock or the
+//! leadership) creates a key with a lease under `name/`, and the oldest key wins (etcd:
+//! `client/v3/concurrency`).
 
 use futures_util::StreamExt as _;
 use tonic::Status;
@@ -33,6 +34,7 @@ fn status_to_unknown_status(status: &Status) -> Status {
 pub struct CandidateKeyGuard {
     services: EtcdServices,
     pub key: Vec<u8>,
+    /// The key's create revision. A key that was recreated later is not deleted.
     pub revision: Revision,
     disarmed: bool,
 }
@@ -106,6 +108,7 @@ impl EtcdServices {
             return Ok(lease);
         }
         let identity = self.identify_candidate(credentials).await?;
+        // The id 0 lets the server choose the lease's id.
         let (_, grant) = self
             .grant_lease(identity, DEFAULT_SESSION_TTL_SECS, 0)
             .await

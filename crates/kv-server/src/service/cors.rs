@@ -47,7 +47,8 @@ impl EtcdServices {
             }
         }
 
-        // The gateway ignores a certificate's common name, so reject a client that relies on it.
+        // The JSON gateway ignores a certificate's common name, so reject a client that may rely on
+        // it.
         let has_common_name = peer.is_some_and(|peer| peer.common_name.is_some());
         let uses_cert_auth = is_encrypted
             && has_common_name
@@ -61,8 +62,8 @@ impl EtcdServices {
 
         let is_from_browser = request.headers().contains_key(header::ORIGIN);
         if is_from_browser && config.cors_origins.is_empty() && request.method() != Method::GET {
-            // Reject the request: omitting the CORS headers would hide the response, but not
-            // prevent the write.
+            // No origin is allowed, so reject the request: omitting the CORS headers would hide the
+            // response, but not prevent the write.
             let message = "no page may use this store: name those that may with --cors\n";
             return ControlFlow::Break(text_response(StatusCode::FORBIDDEN, message));
         }

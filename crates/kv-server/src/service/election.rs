@@ -1,4 +1,7 @@
 //! The service `Election` (etcd: `server/etcdserver/api/v3election` on `concurrency.Election`).
+//!
+//! The leader here is the client whose key under the election's name is the oldest, not the Raft
+//! leader.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -41,6 +44,8 @@ impl pb::election_server::Election for EtcdServices {
             _ => None,
         };
 
+        // Delete the key if this request is cancelled, and update its value if the key already
+        // existed.
         let create_revision = existing
             .as_ref()
             .map_or(revision, |existing| existing.create_revision);
@@ -50,7 +55,8 @@ impl pb::election_server::Election for EtcdServices {
                 .await?;
         }
 
-        // The candidate is elected once its key is the oldest. The key then stays.
+        // The candidate is elected once all older keys are deleted. Its key must then outlive this
+        // request.
         self.wait_for_older_keys_deleted(&credentials, &name, create_revision)
             .await?;
         key_guard.disarm();
@@ -144,7 +150,8 @@ fn missing_leader_field_error() -> Status {
 }
 
 impl EtcdServices {
-    /// Changes the value of the leader's key, and returns the revision of that change.
+    /// Changes the value of a candidate's key, and returns the revision of that change. Fails
+    /// unless the key exists with this `create_revision`.
     async fn put_leader_value(
         &self,
         credentials: &RequestCredentials,
@@ -173,6 +180,7 @@ struct ElectionObserver {
     services: EtcdServices,
     credentials: RequestCredentials,
     name: Vec<u8>,
+    /// The watch on the current leader's key; `None` while the leader is unknown.
     leader_watch: Option<WatchResponseStream>,
     pending_updates: VecDeque<pb::LeaderResponse>,
 }

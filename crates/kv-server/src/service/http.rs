@@ -101,7 +101,9 @@ const READINESS_CHECKS: [&str; 4] = [
 ];
 
 struct HealthQueryParams<'a> {
+    /// The checks or alarms to ignore, from `?exclude=NAME`.
     excluded: Vec<&'a str>,
+    /// Whether `/health` only needs a local read, which works without a leader.
     serializable: bool,
     verbose: bool,
 }
@@ -145,6 +147,7 @@ async fn handle_health_request(
     }
 }
 
+/// Runs the checks of `/health`. The error is the reason for the response's body.
 async fn check_alarms_and_readability(
     services: &EtcdServices,
     query: &HealthQueryParams<'_>,
@@ -221,6 +224,7 @@ async fn run_named_health_check(services: &EtcdServices, name: &str) -> Result<(
         }
         "non_learner" if services.is_learner() => Err("not supported for learner".into()),
         "non_learner" => Ok(()),
+        // The flag means serializable; the remaining name is `serializable_read`.
         "linearizable_read" => check_store_readable(services, false).await,
         _ => check_store_readable(services, true).await,
     }

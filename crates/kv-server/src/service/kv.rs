@@ -160,6 +160,8 @@ impl EtcdServices {
         }
     }
 
+    /// Reads a range as `identity`. Fails if the user may not read it, or if users or roles changed
+    /// during the read.
     pub(super) async fn read_range(
         &self,
         identity: &UserIdentity,
@@ -204,8 +206,8 @@ impl EtcdServices {
         Ok(())
     }
 
-    /// Checks that another `bytes` fit into the quota, compacting first if needed. Otherwise raises
-    /// the `NoSpace` alarm and fails (etcd: `quotaAlarmer`).
+    /// Checks that another `bytes` fit into the quota, first compacting if that is needed and
+    /// allowed. Otherwise raises the `NoSpace` alarm and fails (etcd: `quotaAlarmer`).
     pub(super) async fn ensure_quota_or_raise_alarm(&self, bytes: usize) -> EtcdResult {
         self.node.compact_if_over_quota(bytes).await;
         if self.node.state_machine().fits_quota(bytes) {
@@ -230,6 +232,7 @@ impl EtcdServices {
         ))
     }
 
+    /// Replicates a transaction. Returns the store's revision after it, and its response.
     pub(super) async fn propose_txn(
         &self,
         identity: UserIdentity,
@@ -254,6 +257,7 @@ impl EtcdServices {
         let machine = self.state_machine_for_read(serializable).await?;
         let auth = machine.auth();
         if auth.enabled() {
+            // A read-only transaction has no puts, so no lease's keys need to be looked up.
             auth.state()
                 .check_txn(&identity, &txn, &|_| Ok(Vec::new()))?;
         }
@@ -334,6 +338,7 @@ fn validate_txn_request(txn: &pb::TxnRequest, max_ops: usize) -> EtcdResult {
         .len()
         .max(txn.success.len())
         .max(txn.failure.len());
+    // Nested transactions may use only what this level leaves of the limit.
     let remaining_ops = max_ops.checked_sub(op_count).ok_or(EtcdError::TooManyOps)?;
 
     if txn.compare.iter().any(|compare| compare.key.is_empty()) {

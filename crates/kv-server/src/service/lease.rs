@@ -73,14 +73,17 @@ impl pb::lease_server::Lease for EtcdServices {
         request: Request<pb::LeaseTimeToLiveRequest>,
     ) -> GrpcResult<pb::LeaseTimeToLiveResponse> {
         let identity = self.identify_user(&request).await?;
-        let pb::LeaseTimeToLiveRequest { id, keys } = request.into_inner();
-        let lease = self.node.lease_time_to_live(id, keys).await?;
+        let pb::LeaseTimeToLiveRequest {
+            id,
+            keys: with_keys,
+        } = request.into_inner();
+        let lease = self.node.lease_time_to_live(id, with_keys).await?;
 
         let auth = self.auth();
         if auth.enabled() {
             let auth_state = auth.state();
             auth_state.check_authenticated(&identity)?;
-            if keys {
+            if with_keys {
                 auth_state.check_lease_read(&identity, &lease.keys)?;
                 auth_state.check_auth_revision(&identity)?;
             }
@@ -101,6 +104,7 @@ impl pb::lease_server::Lease for EtcdServices {
         let machine = self.node.state_machine();
         let leases = machine.lease_ids();
 
+        // The user must be allowed to read the keys of all leases; `true` asks for a lease's keys.
         if self.auth().enabled() {
             let mut keys = Vec::new();
             for id in &leases {
@@ -188,8 +192,8 @@ impl EtcdServices {
         }
     }
 
-    /// Returns the minimum lease TTL in seconds, 1.5 election timeouts, so that a lease outlasts an
-    /// election (etcd: `NewServer`, `minTTL`).
+    /// Returns the minimum lease TTL in seconds: 1.5 election timeouts, rounded up, so that a lease
+    /// outlasts an election (etcd: `NewServer`, `minTTL`).
     fn min_ttl_secs(&self) -> i64 {
         let config = self.node.config();
         let heartbeat = config.heartbeat_interval.as_millis().max(1);
@@ -211,6 +215,7 @@ impl EtcdServices {
         let auth = self.auth();
         if auth.enabled() {
             let identity = auth.identify_user(credentials).await?;
+            // `true` asks for the lease's keys, which the user must be allowed to write.
             let lease = machine
                 .lease_time_to_live(id, true)
                 .map_err(EtcdError::from)?;

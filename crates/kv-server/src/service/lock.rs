@@ -29,6 +29,7 @@ impl pb::lock_server::Lock for EtcdServices {
             .otherwise([Op::get(key.clone()), get_owner()]);
         let (revision, response) = self.propose_txn_as_user(&credentials, create_key).await?;
 
+        // Find the create revision of this lease's key, which is its place in the queue.
         let mut responses = response.responses.into_iter();
         let create_revision = match responses.next() {
             Some(OpResponse::Put(_)) => revision,

@@ -44,7 +44,7 @@ impl pb::maintenance_server::Maintenance for EtcdServices {
             (AlarmAction::Activate, Some(kind)) => AlarmRequest::Raise(alarm(kind)),
             (AlarmAction::Deactivate, Some(kind)) => AlarmRequest::End(alarm(kind)),
             // For an alarm without a kind, etcd records an alarm that has no effect. Treat such a
-            // request as a read.
+            // request as a query for `NoSpace` alarms.
             _ => AlarmRequest::Get(Some(AlarmKind::NoSpace)),
         };
 

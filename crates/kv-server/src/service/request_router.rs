@@ -98,26 +98,28 @@ impl MemberRequestRouter {
         self.0.services.max_message_bytes()
     }
 
+    /// Routes a gRPC call to its service, and counts the call in the metrics.
     pub fn dispatch_grpc(&self, request: http::Request<Body>) -> StatusCountingGrpcCall {
         let routes = &*self.0;
         let call_counters = &routes.services.call_counters;
         let path = request.uri().path();
-        let method = call_counters.find_method(path);
+        let method_counters = call_counters.find_method(path);
         let service = path.get(1..).unwrap_or_default().split('/').next();
-        let is_streaming = method
+        let is_streaming = method_counters
             .as_ref()
-            .is_some_and(|method| method.is_server_streaming);
+            .is_some_and(|method_counters| method_counters.is_server_streaming);
         let requires_leader = is_streaming && has_require_leader_header(request.headers());
 
+        // Reject calls that this member cannot serve at present.
         if let Err(error) = routes
             .services
             .check_leader_and_learner(path, request.headers())
         {
             let response = Status::from(error).into_http();
-            return StatusCountingGrpcCall::new(Box::pin(ready(Ok(response))), method);
+            return StatusCountingGrpcCall::new(Box::pin(ready(Ok(response))), method_counters);
         }
 
-        let inner: BoxFuture<RouterHttpResponse, Infallible> = match service {
+        let response_future: BoxFuture<RouterHttpResponse, Infallible> = match service {
             Some("etcdserverpb.KV") => routes.kv.clone().call(request),
             Some("etcdserverpb.Watch") => routes.watch.clone().call(request),
             Some("etcdserverpb.Auth") => routes.auth.clone().call(request),
@@ -130,14 +132,15 @@ impl MemberRequestRouter {
             _ => Box::pin(ready(Ok(unknown_service_error(path).into_http()))),
         };
 
+        // A stream that requires a leader must end when the leader is lost.
         if requires_leader {
             let services = routes.services.clone();
             return StatusCountingGrpcCall::new(
-                Box::pin(async move { services.end_stream_on_leader_loss(inner).await }),
-                method,
+                Box::pin(async move { services.end_stream_on_leader_loss(response_future).await }),
+                method_counters,
             );
         }
-        StatusCountingGrpcCall::new(inner, method)
+        StatusCountingGrpcCall::new(response_future, method_counters)
     }
 }
 
@@ -215,6 +218,8 @@ impl Future for RouterResponseFuture {
 /// tonic's "too large" error with grpc-go's.
 pub struct StatusCountingGrpcCall {
     inner: BoxFuture<RouterHttpResponse, Infallible>,
+    /// The counters of the call's method; `None` for an unknown method, or once the call is
+    /// counted.
     method: Option<Arc<GrpcMethodCounters>>,
 }
 

@@ -13,7 +13,8 @@ use netpipe_store::{KvError, KvResult, Op, Txn};
 /// The reason of an alarm (etcd: `AlarmType`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum AlarmKind {
-    /// A member's database has reached its quota. Puts and lease grants are rejected.
+    /// A member's database has reached its quota. Puts, transactions that contain a put, and lease
+    /// grants are rejected.
     NoSpace,
     /// A member's data differs from the leader's. All changes to keys and leases are rejected.
     Corrupt,
@@ -32,6 +33,7 @@ pub enum AlarmRequest {
     /// Lists the alarms of one kind, or all alarms for `None`.
     Get(Option<AlarmKind>),
     Raise(MemberAlarm),
+    /// Disarms the alarm.
     End(MemberAlarm),
 }
 

@@ -19,6 +19,8 @@ use netpipe_store::{KvError, KvResult};
 type ApplyResult = EtcdResult<ApplyResponse>;
 
 impl AppliedStoreData {
+    /// Applies the command at log index `index`. After a storage failure, this and all later calls
+    /// fail.
     pub(super) fn apply(&mut self, index: u64, command: &RaftCommand) -> io::Result<ApplyOutcome> {
         self.check_not_failed()?;
         let result = match self.try_apply(index, command) {
@@ -133,6 +135,8 @@ impl AppliedStoreData {
             .observer
             .clone()
             .filter(|observer| observer.needs_events());
+        // The time is 0, so no lease expires here: only the leader decides expiry, through
+        // `LeaseRevoke`.
         let mut writer = MvccWriter::begin_and_expire_leases(&mut self.tables, 0)?;
         if observer.is_some() {
             writer.start_collecting_events();
@@ -159,7 +163,7 @@ impl AppliedStoreData {
     }
 
     /// Updates the lease timers after a lease grant or revoke. After a compaction, marks the
-    /// compacted rows for deletion by the next checkpoint.
+    /// compacted rows for deletion by the following checkpoints.
     fn track_lease_or_compaction(
         &mut self,
         change: &StateMachineOperation,

@@ -1,8 +1,9 @@
 //! Checkpoints: writes the applied changes to the database on a blocking thread, so that commands
 //! do not wait for the disk.
 //!
-//! Changes stay in memory, and are read from there, until a checkpoint has written them. Only the
-//! task that set `checkpointing` may write or replace the database.
+//! Changes stay in memory, and are read from there, until a checkpoint has written them. A
+//! checkpoint also sweeps: it deletes a batch of compacted rows. Only the task that set
+//! `checkpointing` may write or replace the database.
 
 use std::io;
 use std::sync::{Arc, Weak};
@@ -22,6 +23,7 @@ const BACKPRESSURE_THRESHOLD_BYTES: usize = 2 * CHECKPOINT_THRESHOLD_BYTES;
 
 struct CheckpointJob {
     view: CheckpointView,
+    /// The changes to write, which no later command modifies.
     frozen: ChangesToCheckpoint,
     position: AppliedLogIdAndMembership,
 }
@@ -38,6 +40,8 @@ impl CheckpointJob {
         }
     }
 
+    /// Writes the checkpoint, and then switches the state to the new database view. A write error
+    /// marks the state as failed.
     fn run(self, inner: &Weak<StateMachineInner>) {
         let result = self
             .view

@@ -39,8 +39,8 @@ struct CacheAndSyncLimits {
     max_unsynced_bytes: usize,
 }
 
-/// The limits for the live database. Hot pages stay in redb's cache, and the kernel's page cache
-/// holds the rest for free.
+/// The limits for the live database. The cache is small, because the kernel's page cache holds the
+/// other pages.
 const RUNTIME_LIMITS: CacheAndSyncLimits = CacheAndSyncLimits {
     cache_bytes: 12 << 20,
     max_unsynced_bytes: 256 << 10,
@@ -85,6 +85,7 @@ pub(super) struct CheckpointView {
     pub(super) checkpoint_db: Arc<CheckpointDb>,
     pub(super) rows: Arc<ReadTransaction>,
     pub(super) position: AppliedLogIdAndMembership,
+    /// The approximate bytes of the stored rows, without free pages.
     pub(super) live_bytes: u64,
 }
 
@@ -212,13 +213,15 @@ impl CheckpointDb {
 
     /// Bulk-loads a new, compact database at `path`. `load_batch` fills one commit, and returns the
     /// approximate bytes added and whether more remains. A full disk is an error, unless
-    /// `retry_flags` is set.
+    /// `retry_flags` is set, in which case writes wait for space.
     pub(super) fn bulk_load_file(
         path: &Path,
         retry_flags: Option<&Arc<DiskFullRetryFlags>>,
         position: &AppliedLogIdAndMembership,
         load_batch: impl FnMut(&WriteTransaction) -> KvResult<(u64, bool)>,
     ) -> netpipe_base::Result<()> {
+        // Without `retry_flags`, pretend to be shutting down, so that a write does not wait for
+        // space.
         let no_retries = Arc::new(DiskFullRetryFlags {
             shutting_down: AtomicBool::new(true),
             ..DiskFullRetryFlags::default()
@@ -235,6 +238,7 @@ impl CheckpointDb {
         position: &AppliedLogIdAndMembership,
         mut load_batch: impl FnMut(&WriteTransaction) -> KvResult<(u64, bool)>,
     ) -> KvResult<()> {
+        // Create an empty database, and grow its file.
         drop(Self::create_empty(
             disk.clone(),
             disk_full_flags,
@@ -249,6 +253,7 @@ impl CheckpointDb {
         // cleanly.
         let open = || Self::open_redb(disk.clone(), disk_full_flags, BULK_LOAD_LIMITS);
 
+        // Load the rows, one commit for each batch.
         let database = open()?;
         let mut live_bytes = 0;
         loop {
@@ -324,7 +329,7 @@ fn put_position_and_live_bytes(
     Ok(())
 }
 
-/// Grows a closed database to redb's header plus a power-of-two number of pages.
+/// Grows a closed database to redb's header page plus a power-of-two number of pages.
 ///
 /// redb doubles a full file, and allocates from the smallest free block. With any other file size,
 /// that block is at the end of the file, and compacting the file later takes longer than the bulk

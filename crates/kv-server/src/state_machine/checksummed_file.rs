@@ -6,10 +6,11 @@
 //! 4096   512 checksums (8 each), then their 512 blocks of 4 KiB; repeated
 //! ```
 //!
-//! redb's first block has no checksum here, because redb overwrites it in place and verifies it
-//! itself. redb writes any other block only while no committed page refers to it, and its checksum
-//! is written by the sync before that commit. So after a power cut, the checksums of all referenced
-//! blocks are intact, even if a checksum sector is out of step with its unreferenced blocks.
+//! redb's first block is not verified here, because redb overwrites it in place and verifies it
+//! itself. redb writes any other block only while no committed page refers to it, and the block's
+//! checksum is written by the sync before that commit. So after a power cut, the checksums of all
+//! referenced blocks are intact, even if a checksum sector is out of step with its unreferenced
+//! blocks.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -68,7 +69,7 @@ struct BlockChecksums {
     by_block: Vec<u64>,
     /// The checksum sectors that have changed since the last sync.
     dirty_sectors: BTreeSet<usize>,
-    /// The number of bytes written since the last sync.
+    /// The number of bytes written since `write_block` last synced.
     unsynced_bytes: usize,
 }
 
@@ -253,6 +254,7 @@ impl ChecksummedFile {
     }
 }
 
+/// Returns the file offset of redb's block number `block`.
 fn data_block_offset(block: u64) -> u64 {
     let first_data_block = checksum_block_offset(block / BLOCKS_PER_GROUP) + BLOCK_BYTES;
     first_data_block + block % BLOCKS_PER_GROUP * BLOCK_BYTES
@@ -262,6 +264,7 @@ fn checksum_block_offset(group: u64) -> u64 {
     (HEADER_BLOCKS + group * FILE_BLOCKS_PER_GROUP) * BLOCK_BYTES
 }
 
+/// Returns how many data blocks a file of `len` bytes holds.
 fn count_data_blocks(len: u64) -> u64 {
     let file_blocks = (len / BLOCK_BYTES).saturating_sub(HEADER_BLOCKS);
     let full_groups = file_blocks / FILE_BLOCKS_PER_GROUP;
@@ -338,7 +341,7 @@ impl StorageBackend for ChecksummedFile {
             if data.len() == BLOCK_SIZE {
                 self.write_block(block, data)?;
             } else if block == 0 {
-                // redb's first block has no checksum, so a part of it can be written in place.
+                // redb's first block is not verified, so a part of it can be written in place.
                 self.retry_while_disk_full(|| {
                     self.disk
                         .write(data_block_offset(0) + block_offset as u64, data)

@@ -8,7 +8,7 @@ use netpipe_store::{KvError, KvResult, OpResponse, RangeRequest, RangeResponse, 
 /// The budget for one chunk, in the units of [`RangeScan::read_next_chunk`]: about a thousand rows.
 const CHUNK_BUDGET: usize = 1 << 20;
 
-/// How many chunked attempts a compaction may interrupt before the read is done in one piece.
+/// How many chunked attempts may be interrupted by compaction before the read is done in one piece.
 const MAX_CHUNKED_ATTEMPTS: usize = 3;
 
 impl StateMachine {

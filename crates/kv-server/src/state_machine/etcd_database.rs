@@ -31,7 +31,8 @@ const AUTH_ENABLED_KEY: &[u8] = b"authEnabled";
 const AUTH_REVISION_KEY: &[u8] = b"authRevision";
 /// The byte that ends the key of a deletion in etcd's `key` bucket.
 const TOMBSTONE_SUFFIX: u8 = b't';
-/// The offsets in a key of that bucket: revision (8), `_`, index within the revision (8), suffix.
+/// The offsets in a key of etcd's `key` bucket: revision (8), `_`, index within the revision (8),
+/// suffix.
 const SUB_REVISION_OFFSET: usize = 9;
 const TOMBSTONE_SUFFIX_OFFSET: usize = 17;
 
@@ -46,6 +47,7 @@ struct LeaseProto {
 /// Writes a checkpoint as a bbolt database into an empty file, and returns the file's length.
 pub(super) fn export_checkpoint_to_bolt_file(view: &CheckpointView, file: &File) -> KvResult<u64> {
     let mut state = LoadedCheckpoint::new(view)?;
+    // The time is 0, so that no lease counts as expired.
     let reader = MvccReader::begin(&state.tables, 0)?;
     let mut out = BoltWriter::new(file);
 
@@ -103,6 +105,8 @@ fn encode_revision_key(revision: Revision, sub: u32) -> Vec<u8> {
     [&revision.to_be_bytes()[..], b"_", &sub].concat()
 }
 
+/// Appends a put or a deletion to the `key` bucket. `sub` is the change's index within its
+/// revision.
 fn write_key_event(out: &mut BoltWriter<'_>, sub: u32, event: KvEvent) -> std::io::Result<()> {
     let mut revision_key = encode_revision_key(event.kv.mod_revision, sub);
     let kv = match event.kind {
@@ -159,6 +163,7 @@ pub(super) fn import_state_from_bolt_file(
     bolt: &BoltReader,
     txn: &WriteTransaction,
 ) -> netpipe_base::Result<(Revision, u64)> {
+    // Find the compacted revision.
     let mut compacted = 0;
     bolt.for_each_in_bucket(b"meta", &mut |name, value| {
         if COMPACT_REVISION_KEYS.contains(&name) {
@@ -168,6 +173,7 @@ pub(super) fn import_state_from_bolt_file(
         Ok(())
     })?;
 
+    // Import the key history, and then the leases.
     let mut importer = HistoryImporter::begin(txn, compacted)?;
     let mut last_revision = 0;
     bolt.for_each_in_bucket(b"key", &mut |revision_key, value| {
@@ -220,6 +226,7 @@ fn import_alarms_and_auth(
         }
         Ok(())
     })?;
+    // A store whose users and roles never changed needs no settings row.
     if revision > AuthState::default().revision() {
         let row = encode_enabled_and_revision(enabled, revision);
         importer.add_system_row(&[AUTH_KEY_PREFIX, SETTINGS_KEY].concat(), &row)?;

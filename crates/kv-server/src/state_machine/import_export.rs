@@ -1,5 +1,8 @@
 //! Creates and exports state files while no member is running: for `snapshot restore`, and to
 //! migrate between an embedded store and a cluster.
+//!
+//! The state file is the member's database. A partial file is a temporary file that is still being
+//! written.
 
 use std::ffi::OsStr;
 use std::io;
@@ -97,6 +100,8 @@ pub fn export_to_embedded_store(dir: &Path, state_dir: &Path) -> netpipe_base::R
     )?)
 }
 
+/// Creates the state file in `dir` atomically. `fill` writes all rows, and returns their size in
+/// bytes. Fails if the file exists.
 fn create_state_file(
     dir: &Path,
     position: &AppliedLogIdAndMembership,

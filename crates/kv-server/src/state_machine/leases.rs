@@ -36,7 +36,8 @@ impl StateMachine {
     }
 
     /// Renews a lease on the leader, without a log entry. Returns its TTL in seconds, or 0 if it
-    /// does not exist. For an expired lease, waits until it has been revoked.
+    /// does not exist. For an expired lease, waits until it has been revoked or this member has
+    /// lost the leadership.
     ///
     /// # Errors
     ///

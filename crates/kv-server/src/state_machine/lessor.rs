@@ -41,11 +41,13 @@ pub(super) struct Lessor {
     leases: HashMap<LeaseId, LeaseTimer>,
     /// The leases, ordered by when each is next due for revocation.
     due: BTreeSet<(Instant, LeaseId)>,
+    /// Whether the timers are running, which they do only on the leader.
     is_primary: bool,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
 struct LeaseTimer {
+    /// The granted TTL, in seconds.
     ttl: i64,
     /// When the lease expires; `None` while this member is not the leader.
     deadline: Option<Instant>,

@@ -47,7 +47,8 @@ impl StateMachine {
             .saturating_add(state.tables.unfrozen_bytes() as u64)
     }
 
-    /// Returns the revision of the last put or lease grant since startup, or 0.
+    /// Returns the store's revision after the last lease grant or transaction with a put, or 0 if
+    /// there has been none since startup.
     pub fn last_growth_revision(&self) -> Revision {
         self.lock_state().last_growth_revision
     }
@@ -56,8 +57,8 @@ impl StateMachine {
         self.inner.quota
     }
 
-    /// Hashes the key-value history up to `revision`, or the current revision for 0. All members
-    /// return an equal hash.
+    /// Hashes the key-value history up to `revision`, or the current revision for 0. Members that
+    /// have compacted to the same revision return an equal hash.
     pub async fn hash_kv(&self, revision: Revision) -> EtcdResult<StoreHash> {
         self.hash_on_blocking_thread(move |reader| reader.hash_kv(revision))
             .await

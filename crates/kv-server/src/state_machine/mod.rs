@@ -1,4 +1,6 @@
-//! The Raft state machine: applies the log's commands to the tables, identically on every member.
+//! The Raft state machine: applies the log's commands to the tables (keys, history and leases),
+//! identically on every member. Changes are kept in memory until a checkpoint writes them to the
+//! database.
 //!
 //! - `apply`: applies one command; `state`: the in-memory result of all commands so far.
 //! - `lessor`, `leases`: lease expiry, which only the leader decides.
@@ -63,6 +65,7 @@ pub const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
 
 #[derive(Debug, Clone)]
 pub struct QuotaAndAuthConfig {
+    /// The limit on the database's used size, in bytes.
     pub quota: u64,
     pub auth: MemberAuthConfig,
 }

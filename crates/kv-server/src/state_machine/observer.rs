@@ -6,9 +6,9 @@ use std::sync::Arc;
 use netpipe_store::Revision;
 use netpipe_store::state::KvEvent;
 
-/// Receives every change, in order. Calls are made while the state machine's lock is held, so they
-/// must be quick and must not call the state machine. Code in [`super::StateMachine::with_reader`]
-/// never overlaps with a call.
+/// Receives the events of each change to keys, in order, while `needs_events` is true. Calls are
+/// made while the state machine's lock is held, so they must be quick and must not call the state
+/// machine. Code in [`super::StateMachine::with_reader`] never overlaps with a call.
 pub trait ApplyObserver: Debug + Send + Sync {
     /// Returns whether the observer currently needs events. Called before each change.
     fn needs_events(&self) -> bool;

@@ -90,7 +90,8 @@ impl LocalOrReceivedSnapshot {
     }
 }
 
-/// The bytes of a snapshot, read in chunks of about 256 KiB.
+/// The bytes of a snapshot, read in chunks of about 256 KiB. The reader is `None` while a blocking
+/// thread uses it.
 #[derive(Debug)]
 pub struct SnapshotChunks(Option<ChunkReader>);
 
@@ -143,6 +144,7 @@ impl SnapshotChunks {
     }
 }
 
+/// A snapshot that is being received from the leader into a temporary file.
 #[derive(Debug)]
 pub struct IncomingSnapshot {
     temp_file: TempSnapshotFile,
@@ -270,6 +272,7 @@ impl StateMachine {
         tokio::task::spawn_blocking(install).await?
     }
 
+    /// Builds a new database from the snapshot `data`, and switches the in-memory state to it.
     fn replace_state_blocking(
         &self,
         position: &AppliedLogIdAndMembership,
@@ -316,6 +319,7 @@ impl StateMachine {
         let disk_full_flags = &self.inner.disk_full_flags;
         let retry_flags = wait_for_space.then_some(disk_full_flags);
 
+        // Load the rows into the temporary file, and check that the result opens.
         let mut rows = rows.peekable();
         let fill = |txn: &_| import_next_batch(txn, &mut rows);
 
@@ -326,6 +330,7 @@ impl StateMachine {
         let view = Arc::new(database).open_read_view().map_err(to_io_error)?;
         let loaded = LoadedCheckpoint::new(&view).map_err(to_io_error)?;
 
+        // Replace the state file.
         let dir_handle = File::open(dir)?;
         std::fs::rename(&temp_file.path, dir.join(STATE_FILE))?;
         if let Err(error) = dir_handle.sync_all() {

@@ -65,6 +65,8 @@ impl SnapshotEncoder {
         })
     }
 
+    /// Returns the next piece of the stream: first the header, then one block at a time. Returns
+    /// `None` after the end marker.
     pub(super) fn encode_next_chunk(&mut self) -> KvResult<Option<Vec<u8>>> {
         if let Some(header) = self.header.take() {
             let header = postcard::to_stdvec(&header).map_err(|cause| {
@@ -153,6 +155,7 @@ impl<R: Read> SnapshotDecoder<R> {
             ));
         }
 
+        // Start with a placeholder header, and replace it with the first block's contents.
         let mut decoder = Self {
             reader,
             header: SnapshotHeader {
@@ -190,7 +193,8 @@ impl<R: Read> SnapshotDecoder<R> {
         self.ended = len == 0;
         self.block.clear();
         self.block_offset = 0;
-        // Grow the buffer as data arrives, so that a bogus length allocates no memory.
+        // Grow the buffer as data arrives, so that a bogus length does not allocate memory up
+        // front.
         let expected_len = if self.ended { size_of::<u64>() } else { len };
         let bytes_read = self
             .reader

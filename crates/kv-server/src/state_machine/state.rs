@@ -1,5 +1,5 @@
-//! The state machine's in-memory state: the tables, the alarms, the lessor and the checkpoint
-//! flags.
+//! The state machine's in-memory state: the tables, the alarms, the lessor (which keeps the lease
+//! timers), and the flags of checkpoints (which write the changes to the database).
 
 use std::io;
 use std::sync::Arc;
@@ -33,7 +33,8 @@ pub(super) struct AppliedStoreData {
     pub(super) alarms: AlarmSet,
     pub(super) auth: Arc<AuthStore>,
     pub(super) lessor: Lessor,
-    /// Notified when a lease is revoked, or this member stops being the leader.
+    /// Notified when a lease is revoked, a snapshot is installed, or this member stops being the
+    /// leader.
     pub(super) lease_ended: Arc<Notify>,
     pub(super) observer: Option<Arc<dyn ApplyObserver>>,
     pub(super) position: AppliedLogIdAndMembership,
@@ -45,7 +46,8 @@ pub(super) struct AppliedStoreData {
     pub(super) needs_sweep: bool,
     /// Whether the running checkpoint deletes compacted rows.
     pub(super) sweep_running: bool,
-    /// The revision of the last put or lease grant since startup.
+    /// The revision after the last lease grant or transaction with a put; 0 if there has been none
+    /// since startup.
     pub(super) last_growth_revision: Revision,
     /// The disk error that has stopped the state machine; `None` while it works.
     pub(super) failure: Option<String>,
@@ -57,6 +59,7 @@ pub(super) struct LoadedCheckpoint {
     pub(super) tables: MvccTables,
     revision: Revision,
     pub(super) alarms: AlarmSet,
+    /// Each lease's id and granted TTL in seconds.
     pub(super) leases: Vec<(LeaseId, i64)>,
     pub(super) auth: AuthState,
 }

@@ -63,6 +63,8 @@ impl PeerConnector {
         Ok(endpoint.connect_with_connector_lazy(Self { tls }))
     }
 
+    /// Connects to `host`. Uses TLS if this connector has a TLS configuration, and then also checks
+    /// the server's allowed names.
     pub async fn connect(&self, host: &str, port: u16) -> Result<Box<dyn AsyncByteStream>> {
         let connect_error = || Error::failed(format!("cannot connect to {host}:{port}"));
         let stream = TcpStream::connect((host, port))

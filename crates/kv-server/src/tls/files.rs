@@ -75,8 +75,8 @@ pub(super) struct RustlsConfigs {
     pub(super) server: Arc<ServerConfig>,
     /// The verifier of client certificates that `server` uses.
     pub(super) client_verifier: Arc<dyn ClientCertVerifier>,
-    /// The configuration for outgoing connections; `None` if there is no CA to verify servers
-    /// against.
+    /// The configuration for outgoing connections; `None` if servers must be verified but there is
+    /// no CA.
     pub(super) client: Option<Arc<ClientConfig>>,
 }
 
@@ -166,8 +166,8 @@ impl CertsAndKeys {
     }
 }
 
-/// Builds the verifier for outgoing connections. Returns `None` if there is no CA to verify servers
-/// against.
+/// Builds the verifier for outgoing connections. Returns `None` if servers must be verified but
+/// there is no CA.
 fn build_server_verifier(
     files: &TlsPathsAndPolicy,
     certs: &CertsAndKeys,
@@ -194,6 +194,8 @@ fn build_server_verifier(
     Ok(Some(verifier))
 }
 
+/// Builds the verifier for incoming connections, which requires a client certificate only if there
+/// is a CA.
 fn build_client_verifier(
     files: &TlsPathsAndPolicy,
     certs: &CertsAndKeys,
@@ -249,6 +251,7 @@ fn build_client_config(
         .with_custom_certificate_verifier(verifier)
         .with_client_auth_cert(chain.clone(), key.clone_key())
         .map_err(|cause| unusable_file_error(&files.cert, cause))?;
+    // Outgoing connections offer only HTTP/2.
     config.alpn_protocols = vec![ALPN_PROTOCOLS[0].to_vec()];
     Ok(config)
 }

@@ -33,6 +33,7 @@ impl TlsListenerKind {
 }
 
 /// Fails if the flags ask for checks of client certificates, but name no CA to verify them against.
+/// With `--auto-tls`, `--client-cert-auth` needs no CA.
 fn require_ca_for_cert_checks(kind: TlsListenerKind, flags: &MemberTlsConfig) -> Result<()> {
     if flags.ca.is_some() {
         return Ok(());
@@ -60,7 +61,8 @@ fn client_cert_and_key_paths(
 }
 
 /// Loads the TLS configuration from the client or peer flags; `None` if they enable no TLS. With
-/// `--auto-tls`, creates a self-signed certificate for `hosts` in `directory`.
+/// `--auto-tls` and no certificate file, uses a self-signed certificate in `directory`, which is
+/// created for `hosts` if it is missing.
 pub fn load_or_create_from_flags(
     kind: TlsListenerKind,
     flags: &MemberTlsConfig,

@@ -48,8 +48,8 @@ const HUFFMAN_URL_SCHEMES: [[u8; 5]; 3] = [
 /// client's and the server's HPACK dynamic tables stay in step.
 const HUFFMAN_FILLER_BYTE: u8 = 0xfc;
 
-/// A filter for a connection's incoming bytes, which overwrites an `:authority` that is a URL and
-/// changes nothing else.
+/// A filter for a connection's incoming bytes, which overwrites an `:authority` that is a
+/// Huffman-coded URL or path, and changes nothing else.
 #[derive(Debug, Default)]
 pub(super) struct AuthorityRewriter {
     scan_state: FrameScanState,
@@ -61,6 +61,7 @@ pub(super) struct AuthorityRewriter {
 
 #[derive(Debug, Default, Clone, Copy)]
 enum FrameScanState {
+    /// Too few bytes have arrived to tell whether the connection is HTTP/2.
     #[default]
     Unknown,
     /// The connection is HTTP/2, and this many bytes remain of the most recently scanned frame.
@@ -167,8 +168,8 @@ fn rewrite_frame(bytes: &mut [u8]) -> Option<usize> {
     Some(frame_len)
 }
 
-/// Scans a header block for `:authority`, and overwrites its value if that is a Huffman-coded URL
-/// or path. Returns `None` if the block ends before an authority is found.
+/// Scans a header block for `:authority`, from `offset` on, and overwrites its value if that is a
+/// Huffman-coded URL or path. Returns `None` if the block ends before an authority is found.
 fn overwrite_authority_if_url(fields: &mut [u8], mut offset: usize) -> Option<()> {
     loop {
         // The first bits select the HPACK representation (RFC 7541, section 6).

@@ -16,6 +16,8 @@ const REPEAT_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 pub(super) struct HandshakeFailureLog(Mutex<HashMap<String, Instant>>);
 
 impl HandshakeFailureLog {
+    /// Logs `error` as a warning, or at a lower level if the connection was merely closed or the
+    /// warning was logged recently.
     pub(super) fn log_rate_limited(&self, error: &dyn Error) {
         let cause = error.source().and_then(|source| source.downcast_ref());
         let mut recent = lock_ignoring_poison(&self.0);

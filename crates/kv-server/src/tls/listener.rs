@@ -54,6 +54,7 @@ enum ListenSocket {
 
 pub type IncomingConnections = ReceiverStream<io::Result<IncomingConnection>>;
 
+/// An accepted connection whose TLS handshake, if any, has succeeded.
 pub struct IncomingConnection {
     stream: Box<dyn AsyncByteStream>,
     peer: RemoteAddrAndTlsInfo,
@@ -79,7 +80,7 @@ struct ConnectionPermit {
     _limit_permit: Option<OwnedSemaphorePermit>,
     /// Counts the connection towards the load of its runtime.
     _runtime_load: Arc<()>,
-    /// Whether this is a client connection, whose bytes are counted in the metrics.
+    /// Whether the connection's bytes count towards the member's client metrics.
     is_client: bool,
 }
 
@@ -150,8 +151,8 @@ impl ConnectionListener {
         }
     }
 
-    /// Sets a filter that closes a client's connection as soon as its certificate is no longer
-    /// allowed.
+    /// Sets a filter that closes a client's connection at its next read or write once its
+    /// certificate is no longer allowed. Clients without a certificate are not affected.
     pub fn with_client_filter(self, client_filter: Option<ClientAllowedPredicate>) -> Self {
         Self {
             client_filter,
@@ -179,6 +180,7 @@ impl ConnectionListener {
     pub fn start_accepting(
         self,
     ) -> impl Stream<Item = io::Result<IncomingConnection>> + Send + Unpin + 'static {
+        // `false`: the bytes are not counted in the member's client metrics.
         let (queue, connections) = RuntimeAcceptQueue::new(Handle::current(), false);
         tokio::spawn(self.run_accept_loop(vec![queue]));
         connections
@@ -330,6 +332,7 @@ async fn handshake_and_enqueue(
         }
     };
 
+    // If the client has a certificate, keep it, so that it can be checked again later.
     let peer = transport.remote_addr_and_tls_info();
     let revalidator = match (tls, generation, transport.peer_cert_chain()) {
         (Some(tls), Some(generation), Some(chain)) => {
@@ -358,8 +361,8 @@ async fn handshake_and_enqueue(
     drop(sender.send(Ok(connection)).await);
 }
 
-/// Registers the socket with the current runtime, and performs the TLS handshake if `tls` is set.
-/// A failed handshake is logged, and gives `None`.
+/// Registers the socket with the current runtime, and performs the TLS handshake if `tls` is set
+/// and the socket is TCP. A failed handshake is logged, and gives `None`.
 async fn open_transport(
     socket: AcceptedSocket,
     tls: Option<&ReloadingTls>,

@@ -41,7 +41,7 @@ pub use revalidation::{CertNameAndRevokingAuthRole, ClientAllowedPredicate};
 
 use netpipe_base::{Error, Result, lock_ignoring_poison};
 
-/// How often open connections check the TLS files for changes, in milliseconds.
+/// The minimum interval at which open connections check the TLS files for changes, in milliseconds.
 const RELOAD_CHECK_INTERVAL_MILLIS: u64 = 200;
 
 /// The TLS files and rules for either client or peer connections, from etcd's flags.

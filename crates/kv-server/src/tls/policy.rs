@@ -110,7 +110,7 @@ const OTHER_GO_CIPHER_NAMES: &str = "\
     TLS_ECDHE_RSA_WITH_AES_128_CBC_SHA TLS_ECDHE_RSA_WITH_AES_256_CBC_SHA \
     TLS_ECDHE_ECDSA_WITH_AES_128_CBC_SHA256 TLS_ECDHE_RSA_WITH_AES_128_CBC_SHA256";
 
-/// Returns whether Go knows a cipher suite by this name.
+/// Returns whether Go's `crypto/tls` knows a cipher suite by this name.
 fn is_go_cipher_suite_name(name: &str) -> bool {
     let supported = ring::default_provider().cipher_suites;
     OTHER_GO_CIPHER_NAMES

@@ -10,11 +10,13 @@ use webpki::EndEntityCert;
 use super::ReloadingTls;
 use netpipe_store::local_member::revoked_key_marker_role_name;
 
-/// The size of an uncompressed P-256 public point, with which such a key's description ends.
+/// The size of an uncompressed P-256 public point, which is the end of such a key's
+/// `SubjectPublicKeyInfo`.
 const P256_POINT_BYTES: usize = 65;
 
 /// A client's identity, taken from its certificate.
 pub struct CertNameAndRevokingAuthRole {
+    /// The certificate's common name.
     pub name: Arc<str>,
     /// The name of the auth role whose existence marks this certificate's key as revoked.
     pub revocation_role: String,
@@ -27,7 +29,8 @@ impl CertNameAndRevokingAuthRole {
             .and_then(|der| EndEntityCert::try_from(der).ok());
         let info = certificate.map(|certificate| certificate.subject_public_key_info());
 
-        // A host in a fabric is identified by the SHA-256 of its key's public point.
+        // A host in a fabric (netpipe's network of hosts) is identified by the SHA-256 of its key's
+        // public point.
         let point = info
             .as_ref()
             .and_then(|info| info.last_chunk::<P256_POINT_BYTES>());
@@ -62,6 +65,8 @@ pub(super) struct ClientCertRevalidator {
     pub handshake_time: UnixTime,
     /// The reload count of the TLS files when the chain was last verified.
     pub generation: u64,
+    /// The client's identity and the filter that it must pass; `None` if the listener has no
+    /// filter.
     pub client: Option<(CertNameAndRevokingAuthRole, ClientAllowedPredicate)>,
 }
 

@@ -81,7 +81,7 @@ fn rights_are_as_of_the_moment_they_are_used() {
         |state: &AuthState, identity| state.check_range(identity, b"a", b"", PermissionType::Read);
     assert_eq!(read(&state, &alice), Ok(()));
 
-    // Any change of the users makes an earlier identity outdated.
+    // Adding a user increments the auth revision, so an identity from before is rejected.
     apply_commands(&mut state, [add_user_command("bob")]);
     assert_eq!(read(&state, &alice), Err(EtcdError::AuthOldRevision));
     assert_eq!(

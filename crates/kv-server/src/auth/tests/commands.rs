@@ -30,7 +30,8 @@ fn only_root_with_the_role_turns_it_on() {
     assert_eq!((state.enabled(), state.revision()), (false, revision + 1));
 }
 
-/// Returns commands that fail even for an administrator, each with its expected error.
+/// Returns commands that fail on `sample_enabled_state` even for an administrator, each with its
+/// expected error.
 fn invalid_command_cases() -> Vec<(AuthCommand, EtcdError)> {
     let name = |name: &str| name.to_owned();
     vec![

@@ -19,6 +19,7 @@ fn build_credentials(token: Option<&str>, name: Option<&str>) -> RequestCredenti
     }
 }
 
+/// Applies an `Authenticate` command at the log index `index`, and returns the token `abc.INDEX`.
 fn authenticate(auth: &AuthStore, index: u64, user: &str) -> Option<String> {
     let command = AuthCommand::Authenticate {
         user: user.to_owned(),

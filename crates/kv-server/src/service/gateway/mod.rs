@@ -27,6 +27,7 @@ use super::request_router::RouterHttpResponse;
 use netpipe_base::ResultExt as _;
 use netpipe_store::proto::FILE_DESCRIPTOR_SET;
 
+/// Translates JSON requests into gRPC calls, using the protobuf descriptors of etcd's API.
 pub struct JsonGateway {
     descriptors: DescriptorPool,
 }
@@ -38,8 +39,8 @@ impl JsonGateway {
         Ok(Self { descriptors })
     }
 
-    /// Handles an HTTP request by making the gRPC call that its path maps to. `max_message_bytes`
-    /// limits each message.
+    /// Handles an HTTP request by making the gRPC call that its path maps to. Each JSON message may
+    /// have about twice `max_message_bytes`.
     pub async fn handle_request<S: InProcessGrpcService>(
         &self,
         service: &S,
@@ -92,6 +93,7 @@ impl<S> InProcessGrpcService for S where
 {
 }
 
+/// Decodes the request's JSON body, calls `method` on `service`, and encodes the response as JSON.
 async fn call_grpc_with_json_request<S: InProcessGrpcService>(
     service: &S,
     max_message_bytes: usize,
@@ -111,6 +113,7 @@ async fn call_grpc_with_json_request<S: InProcessGrpcService>(
         decode_type: method.output(),
     };
 
+    // With a streaming request, pass the remaining messages on as they arrive.
     if method.is_client_streaming() {
         // For streams, etcd's gateway returns a plain Go error, which maps to `Unknown`.
         let first_message = first_message.map_err(Status::unknown)?;
@@ -120,6 +123,7 @@ async fn call_grpc_with_json_request<S: InProcessGrpcService>(
         return Ok(build_streaming_response(responses.await?.into_inner()).await);
     }
 
+    // Otherwise send one message; an empty body means a message with default values.
     let message = first_message
         .map_err(Status::invalid_argument)?
         .unwrap_or_else(|| DynamicMessage::new(method.input()));

@@ -24,6 +24,7 @@ pub struct JsonMessageReader {
 /// is scanned only once.
 #[derive(Default)]
 struct JsonValueScanner {
+    /// The position of the next byte to scan.
     offset: usize,
     /// The number of objects and arrays open at `offset`.
     depth: usize,
@@ -54,8 +55,8 @@ impl JsonValueScanner {
 }
 
 impl JsonMessageReader {
-    /// Creates a reader for messages of `message_type`, each of at most `max_message_bytes` of
-    /// JSON.
+    /// Creates a reader for messages of `message_type`. Reading fails once an incomplete message
+    /// has more than `max_message_bytes` of JSON.
     pub fn new(body: Body, message_type: MessageDescriptor, max_message_bytes: usize) -> Self {
         Self {
             body,
@@ -67,6 +68,8 @@ impl JsonMessageReader {
         }
     }
 
+    /// Polls for the next message. Gives `None` at the end of the body, and an error text for
+    /// invalid JSON.
     pub fn poll_message(
         &mut self,
         cx: &mut Context<'_>,

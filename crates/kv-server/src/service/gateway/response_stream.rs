@@ -16,7 +16,9 @@ use super::codec::message_to_json;
 /// A body with one line of JSON per message: `{"result":…}`, and a final `{"error":…}` if the call
 /// fails.
 pub struct JsonLinesBody {
+    /// The first message or error, until it has been written.
     first: Option<Result<DynamicMessage, Status>>,
+    /// The rest of the stream; `None` once it has ended or failed.
     responses: Option<Streaming<DynamicMessage>>,
 }
 

@@ -45,6 +45,7 @@ pub struct GrpcMethodCounters {
     /// Whether the response is a stream, which can fail after it has started.
     pub is_server_streaming: bool,
     started: AtomicU64,
+    /// The number of finished calls, indexed by gRPC code.
     handled: [AtomicU64; GRPC_CODE_NAMES.len()],
 }
 
@@ -146,6 +147,7 @@ impl GrpcCallCounters {
 /// A streaming body that counts its final status. A client that disconnects counts as `Canceled`.
 struct MeteredStreamBody {
     body: tonic::body::Body,
+    /// The counters to update; `None` once the status has been counted.
     method: Option<Arc<GrpcMethodCounters>>,
 }
 

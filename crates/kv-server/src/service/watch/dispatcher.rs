@@ -1,9 +1,10 @@
 //! Dispatches the state machine's events to watchers.
 //!
-//! As in etcd (`server/storage/mvcc/watchable_store.go`), a *synced* watcher has new events put
-//! straight into its stream's queue. An *unsynced* watcher reads history from the tables, because
-//! it started at an old revision or its stream's queue was full. No watcher blocks the others, and
-//! each stream's memory is bounded.
+//! A stream is one client's `Watch` call, with any number of watchers. As in etcd
+//! (`server/storage/mvcc/watchable_store.go`), a *synced* watcher has new events put straight into
+//! its stream's queue. An *unsynced* watcher reads history from the tables, because it started at
+//! an old revision, its stream's queue was full, or a snapshot was installed. No watcher blocks the
+//! others, and each stream's memory is bounded.
 //!
 //! The state machine calls the dispatcher while holding its lock, so code in `with_reader` runs
 //! entirely before or after a change. The lock order is state machine, dispatcher, stream.
@@ -46,6 +47,7 @@ pub struct WatchDispatcher {
 struct WatchDispatcherState {
     watchers: WatcherIndex<WatcherId, Arc<SharedWatchStream>>,
     streams: HashMap<u64, Arc<SharedWatchStream>>,
+    /// The id of the next stream.
     next_stream: u64,
 }
 

@@ -49,8 +49,8 @@ impl WatchedKeyRange {
 /// The start of a range, and its exclusive end, or `None` if unbounded.
 type KeyRangeBounds = (Vec<u8>, Option<Vec<u8>>);
 
-/// Watchers, indexed by key range. A lookup's cost does not depend on the number of unrelated
-/// watchers, except for ranges that are neither a key nor a prefix.
+/// Watchers, indexed by key range. A lookup costs one hash lookup for the key and one for each
+/// prefix length in use. Only ranges that are neither a key nor a prefix are scanned.
 pub struct WatcherIndex<Id, Watcher> {
     keys: HashMap<Vec<u8>, HashMap<Id, Watcher>>,
     /// Prefix watchers by prefix length, so that a lookup checks one prefix of the key for each

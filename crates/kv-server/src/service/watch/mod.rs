@@ -1,4 +1,8 @@
 //! The service `Watch`.
+//!
+//! A stream is one gRPC call, and carries any number of watchers. This file handles a stream's
+//! requests, `dispatcher` passes new events to the streams, and `response_stream` sends the
+//! responses.
 
 mod dispatcher;
 mod index;
@@ -55,8 +59,9 @@ struct WatchRequestHandler {
 }
 
 impl WatchRequestHandler {
-    /// Handles a client's watch requests until the client closes its side of the stream. As in
-    /// etcd, the client's watchers keep running after that.
+    /// Handles a client's watch requests until the client closes its side of the stream, or a
+    /// request fails. As in etcd, the client's watchers keep running after the client has closed
+    /// its side.
     async fn serve_requests(self, mut requests: Streaming<WatchRequest>) {
         loop {
             self.stream.wait_for_queue_space().await;
@@ -101,6 +106,7 @@ impl WatchRequestHandler {
         });
     }
 
+    /// Creates a watcher, or sends a rejection. An error ends the whole stream.
     async fn create_watch(&self, create: WatchCreateRequest) -> Result<(), Status> {
         if create.start_revision < 0 {
             self.send_create_rejection(EtcdError::Compacted.text().to_owned());
@@ -114,6 +120,7 @@ impl WatchRequestHandler {
             return Ok(());
         }
 
+        // Convert the request, and register the watcher.
         let id = create.watch_id;
         let progress_notify = create.progress_notify;
         let Some(spec) = request_to_watch_spec(create) else {
@@ -166,8 +173,8 @@ impl WatchRequestHandler {
     }
 
     fn send_with_current_header(&self, mut response: WatchResponse) {
-        // Read the revision before locking the stream. Reading it locks the state machine, and a
-        // write takes these two locks in that order.
+        // Read the revision before locking the stream: a write locks the state machine first and
+        // then the stream, so the opposite order could deadlock.
         let revision = self.services.node.state_machine().revision();
         response.header = self.services.response_header(revision);
         self.stream.lock_state().queue_control_response(response);

@@ -1,5 +1,8 @@
 //! The response side of a watch stream, which produces responses only as fast as the client reads
 //! them.
+//!
+//! A synced watcher gets new events through the stream's queue. An unsynced watcher is behind, and
+//! catches up by reading history from the tables.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -57,6 +60,7 @@ pub struct WatchResponseStream {
     pending_responses: VecDeque<WatchResponse>,
     /// The task that handles the client's requests; aborted when this stream is dropped.
     request_task: Option<AbortHandle>,
+    /// The timer for periodic progress notifications; `None` until a watcher wants them.
     progress_timer: Option<Pin<Box<Sleep>>>,
     ended: bool,
 }
@@ -121,6 +125,7 @@ impl WatchResponseStream {
         let dispatcher = &services.watch_dispatcher;
         let machine = services.node.state_machine();
         let created_response = |_, _| WatchResponse::default();
+        // The id 0 picks a free watch id, and `false` turns progress notifications off.
         responses
             .stream
             .create_watcher(dispatcher, machine, 0, spec, false, created_response)?
@@ -128,6 +133,8 @@ impl WatchResponseStream {
         Ok(responses)
     }
 
+    /// Returns the next response that needs no reading of history: a pending response, or one built
+    /// from the stream's queue.
     fn pop_queued_response(&mut self) -> Option<WatchResponse> {
         if let Some(response) = self.pending_responses.pop_front() {
             return Some(response);
@@ -162,6 +169,8 @@ impl WatchResponseStream {
         }
     }
 
+    /// Builds a response with `events`. If it must be fragmented, returns the first fragment and
+    /// keeps the rest in `pending_responses`.
     fn build_response_queue_fragments(
         &mut self,
         watch_id: i64,
@@ -274,8 +283,8 @@ impl WatchResponseStream {
     }
 
     /// Returns the response to a pending progress request. Returns `None` if there is no request,
-    /// events are still outstanding, no watcher is active, or a watcher starts at a future
-    /// revision.
+    /// or events are still outstanding. The request is dropped without a response if no watcher is
+    /// active, or a watcher starts at a future revision.
     fn take_requested_progress(&mut self) -> Option<WatchResponse> {
         if !self.stream.lock_state().progress_requested {
             return None;
@@ -353,6 +362,7 @@ fn interval_with_jitter(interval: Duration, stream_id: u64) -> Duration {
     interval + interval / 1000 * u32::try_from(stream_id % 100).unwrap_or(0)
 }
 
+/// The past events that one catch-up step has read for a watcher.
 #[derive(Default)]
 struct HistoryBatch {
     events: Vec<mvccpb::Event>,
@@ -378,7 +388,7 @@ fn read_past_events_batch(
         next_revision: start_revision,
         ..HistoryBatch::default()
     };
-    let mut revisions = 0;
+    let mut revision_count = 0;
     let mut bytes = 0;
     let mut scanned = 0;
     let mut last_revision = 0;
@@ -390,7 +400,7 @@ fn read_past_events_batch(
             range_end: range_end.clone(),
             start_revision: history.next_revision,
             prev_kv: spec.prev_kv,
-            limit: HISTORY_EVENTS_PER_READ.min(MAX_REVISIONS_PER_RESPONSE - revisions),
+            limit: HISTORY_EVENTS_PER_READ.min(MAX_REVISIONS_PER_RESPONSE - revision_count),
         })?;
         for event in &batch.events {
             if !spec.matches_event_filter(event) {
@@ -398,7 +408,7 @@ fn read_past_events_batch(
             }
             if event.kv.mod_revision != last_revision {
                 last_revision = event.kv.mod_revision;
-                revisions += 1;
+                revision_count += 1;
             }
             bytes += estimate_event_bytes(event);
             history.events.push(event_to_proto(event, spec));
@@ -408,7 +418,7 @@ fn read_past_events_batch(
         history.revision = batch.revision;
         scanned += HISTORY_EVENTS_PER_READ;
         let is_full =
-            revisions >= MAX_REVISIONS_PER_RESPONSE || bytes >= MAX_HISTORY_RESPONSE_BYTES;
+            revision_count >= MAX_REVISIONS_PER_RESPONSE || bytes >= MAX_HISTORY_RESPONSE_BYTES;
         if history.is_caught_up() || is_full || scanned >= MAX_EVENTS_SCANNED_PER_POLL {
             return Ok(history);
         }
@@ -432,8 +442,8 @@ fn event_to_proto(event: &KvEvent, spec: &WatchSpec) -> mvccpb::Event {
     }
 }
 
-/// Splits a response into fragments smaller than `max_bytes`, each with at least one event (etcd:
-/// `sendFragments`).
+/// Splits a response into fragments smaller than `max_bytes`, except that a single larger event
+/// gets a fragment to itself (etcd: `sendFragments`).
 pub fn split_into_fragments(
     mut response: WatchResponse,
     max_bytes: usize,
@@ -475,6 +485,7 @@ impl Stream for WatchResponseStream {
         }
 
         loop {
+            // Send queued responses first, then history, then a requested progress notification.
             if let Some(response) = this.pop_queued_response() {
                 return Poll::Ready(Some(Ok(response)));
             }

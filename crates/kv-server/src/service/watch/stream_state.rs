@@ -1,4 +1,8 @@
 //! The state of one client's watch stream: its watchers, and the queue of responses to send.
+//!
+//! A synced watcher gets new events through the queue. An unsynced watcher is behind, and reads
+//! history from the tables. Control responses report that a watch was created, rejected or
+//! cancelled.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -16,8 +20,8 @@ use netpipe_store::proto::etcdserverpb::WatchResponse;
 use netpipe_store::state::{KvEvent, KvEventKind};
 use netpipe_store::{KeyValue, Revision};
 
-/// The maximum bytes of events queued for a stream. A watcher whose events do not fit becomes
-/// unsynced, and reads them from the tables later.
+/// The bytes of queued events at which a stream's queue is full. A watcher that gets further events
+/// then becomes unsynced, and reads them from the tables later.
 const MAX_QUEUE_BYTES: usize = 1024 * 1024;
 
 /// The number of queued control responses (created, cancelled) at which the stream stops reading
@@ -30,12 +34,15 @@ const MAX_KEY_BYTES_PER_STREAM: usize = 16 * 1024 * 1024;
 /// The approximate memory of a watcher in bytes, besides its key.
 const WATCHER_OVERHEAD_BYTES: usize = 256;
 
+/// The keys that a watcher watches, and its options.
 #[derive(Debug, Clone)]
 pub struct WatchSpec {
     pub key_range: Arc<WatchedKeyRange>,
     /// The request's `key` and `range_end`, for reading history.
     pub range: (Vec<u8>, Vec<u8>),
+    /// Whether puts are filtered out.
     pub no_put: bool,
+    /// Whether deletes are filtered out.
     pub no_delete: bool,
     pub prev_kv: bool,
     /// Whether a large response may be split into fragments.
@@ -54,8 +61,8 @@ pub struct Watcher {
     /// Whether the watcher was cancelled because of compaction. It stays in the map only to reserve
     /// its id.
     pub compacted: bool,
-    /// Whether a progress notification is due at the next tick; `None` if the client did not ask
-    /// for notifications.
+    /// Whether a progress notification is due when the timer next fires; `None` if the client did
+    /// not ask for notifications, or the watcher was cancelled.
     pub progress_due: Option<bool>,
 }
 
@@ -95,8 +102,10 @@ pub enum WatchQueueItem {
 pub struct WatchStreamState {
     pub watchers: HashMap<i64, Watcher>,
     next_id: i64,
+    /// The bytes counted against `MAX_KEY_BYTES_PER_STREAM`.
     key_bytes: usize,
     pub queue: VecDeque<WatchQueueItem>,
+    /// The approximate bytes of the events in `queue`.
     queue_bytes: usize,
     queued_control_responses: usize,
     /// The ids of the unsynced watchers, in the order in which they read history.
@@ -127,6 +136,7 @@ impl WatchStreamState {
         Some(item)
     }
 
+    /// Returns whether nothing is queued, and no watcher has history to read.
     pub fn is_idle(&self) -> bool {
         self.queue.is_empty() && self.unsynced.is_empty()
     }
@@ -340,6 +350,7 @@ impl SharedWatchStream {
         state.wake();
     }
 
+    /// Discards the queue, and removes the stream and its watchers from the dispatcher.
     pub fn close(&self, dispatcher: &WatchDispatcher) {
         let mut state = self.lock_state();
         state.closed = true;

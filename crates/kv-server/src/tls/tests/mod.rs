@@ -52,6 +52,7 @@ fn build_tls_options(directory: &Path, name: &str) -> TlsPathsAndPolicy {
     }
 }
 
+/// Creates a temporary directory with a CA and its `server`, `peer` and `client` certificates.
 fn create_temp_pki() -> TempDir {
     let directory = tempfile::tempdir().unwrap();
     create_certs(directory.path(), &[]);
@@ -181,7 +182,7 @@ fn plain_text_and_no_certificate_are_refused() {
             .unwrap();
         let mut response = Vec::new();
         plain.read_to_end(&mut response).await.unwrap();
-        // The server sends only a TLS alert (RFC 8446, section 6).
+        // The server sends only a TLS alert: a record of type 21 and 7 bytes (RFC 8446, section 6).
         assert_eq!((response[0], response.len()), (21, 7));
 
         // A TLS client without a certificate is disconnected.
@@ -297,7 +298,7 @@ fn a_certificate_may_be_its_own_ca() {
         for (server, server_ca, client, client_ca, should_connect) in [
             ("own", "own", "own", "own", true),
             ("own", "other", "other", "own", true),
-            // The certificate has the trusted certificate's subject, but a different key.
+            // The presented certificate has the trusted certificate's subject, but a different key.
             ("own", "own", "other", "own", false),
             ("own", "own", "own", "other", false),
             // Only the server's certificate must match the address that was dialled.

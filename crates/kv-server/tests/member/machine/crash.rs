@@ -14,7 +14,7 @@ use crate::disk::FaultDisk;
 const ENTRIES_PER_CHECKPOINT: u64 = 12;
 
 /// Applies `log` up to `last_index` with regular checkpoints, until the disk fails. Returns the
-/// index of the last successful checkpoint.
+/// index of the last checkpoint known to have succeeded.
 async fn apply_until_disk_fails(
     disk: &FaultDisk,
     log: &mut RandomCommandLog,
@@ -47,8 +47,8 @@ async fn apply_until_disk_fails(
     checkpointed
 }
 
-/// Returns what the disk may hold after a cut: all unsynced sectors, none of them, a random half,
-/// and all but one.
+/// Returns what the disk may hold after a power cut: all unsynced sectors, none of them, a random
+/// half, and all but number 16.
 fn build_disk_images(disk: &FaultDisk, seed: u64) -> [Vec<u8>; 4] {
     let mut rng = seeded_rng(seed);
     [

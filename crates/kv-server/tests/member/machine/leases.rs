@@ -24,7 +24,8 @@ async fn the_leader_ends_what_has_expired_and_a_late_renewal_hears_of_it() {
     apply_change(&machine, 2, grant(6, 100)).await;
     apply_change(&machine, 3, StateMachineOperation::Txn(put)).await;
 
-    // Leases can only be renewed once the timers run.
+    // Leases can only be renewed once the timers run. The store has raised the TTL of 1 to its
+    // minimum.
     assert_eq!(machine.lease_keepalive(5).await, Err(EtcdError::NotLeader));
     assert_eq!(machine.lease_time_to_live(5, false).unwrap().ttl, 2);
 
@@ -49,7 +50,7 @@ async fn the_leader_ends_what_has_expired_and_a_late_renewal_hears_of_it() {
         }
     };
 
-    // Run the expiry loop until the short lease has taken its key with it.
+    // Run the expiry loop until the short lease's key has been deleted.
     let key_deleted = async {
         while key_exists(&machine, "leased") {
             tokio::time::sleep(Duration::from_millis(20)).await;

@@ -102,7 +102,8 @@ async fn build_large_machine() -> (StateMachine, u64) {
     (machine, index)
 }
 
-/// Updates the last key and adds a new key, to interfere with a running read.
+/// Applies the entry after `index`, which updates the last key and adds a new key, to interfere
+/// with a running read.
 async fn update_and_add_key(machine: &StateMachine, index: u64) {
     let last_key = format!("k{:05}", KEY_COUNT - 1);
     let change = Txn::unconditional([Op::put(last_key, "new"), Op::put("k99999", "new")]);

@@ -97,7 +97,7 @@ async fn what_was_compacted_goes_and_counts_in_no_hash() {
         }
     }
 
-    // Compact both machines, but delete the compacted rows in only one.
+    // Compact both machines, but wait for the deletion of the compacted rows only in `machine`.
     machine.write_checkpoint().await.unwrap();
     let size_before = machine.db_size_in_use();
     index += 1;

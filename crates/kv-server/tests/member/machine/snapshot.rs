@@ -158,7 +158,7 @@ async fn a_saved_file_has_etcds_sum_and_makes_a_new_member() {
     assert_eq!(format_full_state(&target), format_full_state(&machine));
     assert_eq!(applied_index(&target), 1);
 
-    // The checksum detects damage anywhere in the file.
+    // The checksum detects damage at the start, in the middle and at the end of the file.
     for offset in [0, 20, bytes.len() / 2, bytes.len() - 1] {
         let mut damaged = bytes.clone();
         damaged[offset] ^= 1;

@@ -21,6 +21,7 @@ use crate::disk::FaultDisk;
 pub struct RandomCommandLog {
     rng: Box<dyn FnMut() -> u64>,
     pub changes: Vec<StateMachineOperation>,
+    /// The store's revision after the last `apply_range`; random compactions stay at or below it.
     revision: i64,
 }
 
@@ -116,7 +117,8 @@ impl RandomCommandLog {
         self.changes.push(change);
     }
 
-    /// Applies the entries `first_index..=last_index`, counted from 1, and returns their outcomes.
+    /// Applies the entries `first_index..=last_index`, counted from 1. Returns a stand-in outcome
+    /// for each, as `try_apply_change` does.
     pub async fn apply_range(
         &mut self,
         machine: &StateMachine,
@@ -142,7 +144,8 @@ pub async fn apply_change(
     try_apply_change(machine, index, change).await.unwrap()
 }
 
-/// Applies one command at `index`. Fails if the disk fails.
+/// Applies one command at `index`. Fails if the disk fails. The returned outcome is a stand-in,
+/// whose `revision` is the number of revisions added.
 pub async fn try_apply_change(
     machine: &StateMachine,
     index: u64,

@@ -85,8 +85,8 @@ fn a_flipped_bit_is_named_and_never_served() {
 
     let mut detected = 0;
     for (name, bytes) in image.iter().filter(|(name, _)| name.ends_with(".log")) {
-        // The last record is the commit hint. No later record proves it durable, so damage to it
-        // may go unnoticed, which is harmless.
+        // The log's last record is the commit hint (a record with the committed index). No later
+        // record proves it durable, so damage to it may go unnoticed, which is harmless.
         let (hint_start, end) = find_last_record_bounds(bytes);
         let protected_end = if name == last_segment {
             hint_start
@@ -124,7 +124,8 @@ fn a_lost_sector_is_found() {
 
     let mut detected = 0;
     for (name, bytes) in image.iter().filter(|(name, _)| name.ends_with(".log")) {
-        // Only the commit hint proves the last entry durable, and one lost sector may destroy both.
+        // Only the commit hint (the last record) proves the last entry durable, and one lost sector
+        // may destroy both.
         let (hint_start, end) = find_last_record_bounds(bytes);
         let hint_sectors = hint_start / SECTOR_BYTES..end.div_ceil(SECTOR_BYTES);
         for sector in 0..bytes.len() / SECTOR_BYTES {

@@ -23,6 +23,7 @@ struct FileSystemState {
     names: FileIndexByName,
     /// The directory's names at its last sync, followed by the names after each later change.
     name_history: Vec<FileIndexByName>,
+    /// The value of `operation_count` at which operations start to fail; `None` for never.
     fail_after: Option<usize>,
     operation_count: usize,
     capacity: Option<usize>,
@@ -34,7 +35,9 @@ type FileIndexByName = BTreeMap<String, usize>;
 
 #[derive(Debug, Default)]
 struct FileContent {
+    /// The contents as of the last sync.
     durable: Vec<u8>,
+    /// The contents with all writes.
     cached: Vec<u8>,
     unsynced_sectors: BTreeMap<usize, ()>,
 }
@@ -66,13 +69,14 @@ impl FaultyFileSystem {
         self.0.lock().unwrap()
     }
 
-    /// Makes every write and sync fail once `operations` more of them have succeeded.
+    /// Makes every change and sync, of a file or the directory, fail once `operations` more of them
+    /// have succeeded.
     pub fn fail_after_ops(&self, operations: usize) {
         let mut state = self.lock_state();
         (state.fail_after, state.operation_count) = (Some(operations), 0);
     }
 
-    /// Returns the number of writes and syncs since creation or [`Self::fail_after_ops`].
+    /// Returns the number of changes and syncs since creation or [`Self::fail_after_ops`].
     pub fn operation_count(&self) -> usize {
         self.lock_state().operation_count
     }
@@ -87,7 +91,7 @@ impl FaultyFileSystem {
         self.lock_state().capacity = capacity;
     }
 
-    /// Returns the total size of all files in bytes.
+    /// Returns the total size in bytes of all files ever created, including deleted files.
     pub fn total_bytes(&self) -> usize {
         self.lock_state()
             .files

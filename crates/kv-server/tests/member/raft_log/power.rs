@@ -14,8 +14,8 @@ use super::work::{
     block_on, build_entry, open_log, read_log_contents, sample_operations,
 };
 
-/// Applies `steps` until the disk fails. Returns the log's expected contents after each change, and
-/// how many of those states were acknowledged.
+/// Applies `steps` until the disk fails. Returns `initial` and the log's expected contents after
+/// each change, and how many of those states were acknowledged.
 async fn apply_until_disk_fails(
     files: &FaultyFileSystem,
     steps: &[LogOperation],
@@ -43,7 +43,7 @@ async fn apply_until_disk_fails(
     (models, acknowledged)
 }
 
-/// Runs the sample operations on a new log, whose disk fails after `operations` operations.
+/// Runs the sample operations on a new log, whose disk fails after `operations` disk operations.
 /// Returns the files, and the results of `apply_until_disk_fails`.
 async fn run_samples_until_cut(operations: usize) -> (FaultyFileSystem, Vec<LogContents>, usize) {
     let files = FaultyFileSystem::with_contents(&DirectoryImage::new());
@@ -83,8 +83,8 @@ fn build_power_cut_images(files: &FaultyFileSystem, seed: u64) -> Vec<DirectoryI
     images
 }
 
-/// Asserts that the log recovers to an allowed state and accepts further appends. Returns the
-/// recovered contents.
+/// Asserts that the log recovers to the last acknowledged state of `models` or a later one, and
+/// accepts further appends. Returns the recovered contents.
 async fn assert_log_recovers(
     image: &DirectoryImage,
     models: &[LogContents],

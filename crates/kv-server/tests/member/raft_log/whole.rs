@@ -192,7 +192,8 @@ fn a_full_disk_refuses_the_append_and_the_log_is_as_it_was() {
         assert!(log.status().failed.is_none());
         assert_eq!(read_log_contents(&mut log).await.unwrap(), expected);
 
-        // The current segment still takes small entries, and after those a vote and a purge.
+        // The current segment still takes small entries. Once an entry no longer fits, a vote and a
+        // purge still do.
         apply_to_log_and_model(&mut log, &LogOperation::Append(1, 2, 200), &mut models)
             .await
             .unwrap();

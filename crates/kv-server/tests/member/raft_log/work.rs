@@ -33,14 +33,17 @@ pub const SMALL_SEGMENT_SETTINGS: RaftLogSizeConfig = RaftLogSizeConfig {
 pub enum LogOperation {
     /// Appends entries: the term, the number of entries, and the size of each value.
     Append(u64, usize, usize),
+    /// Saves a vote in this term.
     Vote(u64),
     /// Deletes this many entries from the end.
     Truncate(u64),
     /// Purges all but this many entries. With 0, the purge extends one index beyond the last entry.
     Purge(u64),
+    /// Saves the last entry as committed.
     Commit,
 }
 
+/// What a log holds, either read from it or expected of it (a model).
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct LogContents {
     pub vote: Option<Vote>,
@@ -74,7 +77,8 @@ pub fn open_log(files: &FaultyFileSystem) -> netpipe_base::Result<RaftLog> {
     RaftLog::open_with_settings(Arc::new(files.clone()), SMALL_SEGMENT_SETTINGS)
 }
 
-/// Builds a put entry with a value of `size` bytes that is unique to its term and index.
+/// Builds a put entry with a value that is unique to its term and index. The value has `size`
+/// bytes, or more if `size` is too small for that.
 pub fn build_entry(term: u64, index: u64, size: usize) -> Entry {
     let text = format!("{term}/{index}/");
     let value = text.repeat(size / text.len() + 1)[..size.max(text.len())].to_owned();
@@ -100,7 +104,8 @@ pub async fn append_and_sync(log: &mut RaftLog, entries: Vec<Entry>) -> io::Resu
         .unwrap_or_else(|_| Err(io::Error::other("nobody told")))
 }
 
-/// Applies `step` to the log, and appends each state that the log passes through to `models`.
+/// Applies `step` to the log, and appends each expected state that the log passes through to
+/// `models`, even if the log fails.
 pub async fn apply_to_log_and_model(
     log: &mut RaftLog,
     step: &LogOperation,
