@@ -65,8 +65,8 @@ pub fn earliest_expiry(chain: &[CertNamesAndExpiry]) -> Option<u64> {
     chain.iter().map(|certificate| certificate.expires_at).min()
 }
 
-/// Splits the first element off `der` (X.690), if it has one of `tags`. Returns the element's
-/// contents, and the remaining bytes.
+/// Splits the first element off `der` (X.690), if it has one of `tags` and is shorter than 64 KiB.
+/// Returns the element's contents, and the remaining bytes.
 pub fn split_der_element<'d>(der: &'d [u8], tags: &[u8]) -> Option<(&'d [u8], &'d [u8])> {
     let (tag, rest) = der.split_first()?;
     if !tags.contains(tag) {

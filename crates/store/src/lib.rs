@@ -56,7 +56,7 @@ pub type KvResult<T, E = KvError> = std::result::Result<T, E>;
 /// The semantics follow the [etcd v3 API](https://etcd.io/docs/v3.5/learning/api/), and the
 /// conformance suite in `tests/store` checks them. A change is durable once its call returns `Ok`.
 pub trait Kv: Send + Sync {
-    /// Returns the keys of a range, as of one revision (etcd: `KV.Range`).
+    /// Returns the keys and values of a range, as of one revision (etcd: `KV.Range`).
     ///
     /// # Errors
     /// [`KvError::EmptyKey`], [`KvError::Compacted`], [`KvError::FutureRevision`], or a storage
@@ -102,8 +102,8 @@ pub trait Kv: Send + Sync {
         self.wrapped_store()?.compact(revision)
     }
 
-    /// Grants a lease of `ttl` seconds (at least 2). If `id` is 0, the store chooses the id (etcd:
-    /// `Lease.LeaseGrant`).
+    /// Grants a lease of `ttl` seconds; a shorter TTL is raised to the store's minimum, usually 2.
+    /// If `id` is 0, the store chooses the id (etcd: `Lease.LeaseGrant`).
     ///
     /// # Errors
     /// [`KvError::LeaseExists`], [`KvError::LeaseTtlTooLarge`].

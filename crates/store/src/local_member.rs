@@ -1,5 +1,5 @@
-//! Finds the cluster member on this host: its Unix socket, and the file next to it that lists the
-//! other members.
+//! Finds the cluster member on this host: its Unix socket, and the members file next to it, which
+//! lists the other members.
 
 use std::fmt::Write as _;
 use std::fs::{self, File};
@@ -77,6 +77,7 @@ pub fn client_config_for_member_socket(socket: &Path) -> Option<KvClientConfig> 
     })
 }
 
+/// Adds the endpoints and TLS paths from a members file to `client_config`. Ignores invalid lines.
 fn parse_members_file(mut client_config: KvClientConfig, members_text: &str) -> KvClientConfig {
     for line in members_text.lines() {
         match line.split_once(' ') {
@@ -94,8 +95,9 @@ fn parse_members_file(mut client_config: KvClientConfig, members_text: &str) -> 
     client_config
 }
 
-/// Returns the name of the auth role that marks a key as revoked; `digest` is the key's SHA-256.
-/// While that role exists, a member with `--known-users-only` rejects the key.
+/// Returns the name of the auth role that marks a private key as revoked; `digest` is the
+/// hexadecimal SHA-256 of its public key. While that role exists, a member with
+/// `--known-users-only` rejects certificates for that key.
 ///
 /// A role is needed because all of a fabric's managers authenticate as the user `root`, so deleting
 /// a user cannot lock out a single manager.

@@ -1,4 +1,7 @@
-//! A store's location, and a handle that reopens the store when a member imports or exports it.
+//! A store's location, and a handle that reopens the store when it moves.
+//!
+//! A cluster member can import (take over) a host's embedded store, which is then reached through
+//! that member, and can export it again.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -8,8 +11,8 @@ use crate::watch::WatchableKv;
 use crate::{KvClientConfig, KvError, KvResult, LocalKv, MemberEndpointUrl, local_member};
 use netpipe_base::{Error, lock_ignoring_poison};
 
-/// The location of a store. In both variants, `marker_key` is the key that each change to a shared
-/// store also writes: see [`KvClientConfig::open_store`].
+/// The location of a store. In both variants, `marker_key` is the key that changes to a shared
+/// store also write: see [`KvClientConfig::open_store`].
 #[derive(Debug, Clone)]
 pub enum StoreLocation {
     /// The embedded store in a state directory, or the local member that has imported it.
@@ -25,10 +28,11 @@ pub enum StoreLocation {
     },
 }
 
-/// A store that is opened on first use. It is reopened when a member imports or exports the
-/// embedded store, or the member list changes.
+/// A store that is opened on first use. A host's store is reopened when a member imports or exports
+/// the embedded store, or that member's list of other members changes.
 pub(crate) struct LazyStoreHandle {
     location: StoreLocation,
+    /// The open store, and the member endpoints at the time it was opened.
     cached: Mutex<Option<(Arc<dyn WatchableKv>, TakeoverMemberUrls)>>,
 }
 

@@ -1,5 +1,5 @@
 //! The server's flags: etcd's (`server/etcdmain/help.go`, 3.4 to 3.7), with shorter netpipe aliases
-//! for the most common.
+//! for the most common, and a few that only netpipe has.
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FlagValueKind {
@@ -12,7 +12,7 @@ pub enum FlagValueKind {
 /// The effect of an etcd flag on netpipe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EtcdFlagSupport {
-    /// The flag works as it does in etcd.
+    /// The flag has an effect, and for etcd's own flags the same as in etcd.
     Supported,
     /// The flag has no effect, because netpipe lacks the feature. A non-default value causes a
     /// warning.
@@ -21,11 +21,13 @@ pub enum EtcdFlagSupport {
 
 #[derive(Debug, Clone, Copy)]
 pub struct ServerFlagDefinition {
-    /// The flag's name in etcd.
+    /// The flag's name in etcd; a few flags, such as `insecure`, exist only in netpipe.
     pub name: &'static str,
     /// netpipe's shorter name for the flag, which the help shows; `None` if it has no alias.
     pub alias: Option<&'static str>,
     pub kind: FlagValueKind,
+    /// The default value, normally etcd's. The parser overrides some, such as those of `name` and
+    /// `log-level`.
     pub default: &'static str,
     pub support: EtcdFlagSupport,
     /// The help text; empty for flags that the help does not list.

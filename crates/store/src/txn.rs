@@ -222,6 +222,7 @@ pub enum OpResponse {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TxnResponse {
     pub revision: Revision,
+    /// Whether all compares held, so that `success` ran instead of `failure`.
     pub succeeded: bool,
     /// The responses to the operations of the branch that ran, in order.
     pub responses: Vec<OpResponse>,

@@ -2,7 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-/// A point in the store's history. An empty store is at revision 1, and each change increments it.
+/// A point in the store's history. An empty store is at revision 1, and each transaction that
+/// changes keys increments it.
 pub type Revision = i64;
 
 /// The id of a lease; 0 means no lease.
@@ -153,8 +154,8 @@ pub struct LeaseTtl {
     pub revision: Revision,
 }
 
-/// Returns the range end for all keys that start with `prefix`: the prefix with its last byte below
-/// 0xff incremented, or `\0` (unbounded) if there is no such byte.
+/// Returns the range end for all keys that start with `prefix`: the prefix without its trailing
+/// 0xff bytes, and with its last byte incremented. Returns `\0` (unbounded) if no byte is left.
 pub fn prefix_range_end(prefix: &[u8]) -> Vec<u8> {
     let mut end = prefix.to_vec();
     while let Some(last) = end.pop() {

@@ -15,10 +15,11 @@ const MAX_HOSTNAME_LEN: usize = 253;
 const MAX_SOCKET_PATH_BYTES: usize = 107;
 
 /// A member's address, in the syntax of etcdctl's `--endpoints`: `http://HOST:PORT`,
-/// `https://HOST:PORT`, or `HOST:PORT`, which uses TLS if any TLS option is set. `srv:DOMAIN` and
-/// `srv:DOMAIN/NAME` mean all members in the domain's SRV records.
+/// `https://HOST:PORT`, `unix:///PATH`, or `HOST:PORT`, which uses TLS if any TLS option is set.
+/// `srv:DOMAIN` and `srv:DOMAIN/NAME` mean all members in the domain's SRV records.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct MemberEndpointUrl {
+    /// Whether the scheme is `https`; `None` if the endpoint has no scheme that says so.
     tls: Option<bool>,
     /// The host, with an IPv6 address in brackets; or a Unix socket's path; or the whole `srv:…`
     /// text.

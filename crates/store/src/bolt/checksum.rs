@@ -16,6 +16,7 @@ const SECTOR_BYTES: u64 = 512;
 pub struct SnapshotChecksumVerifier {
     /// The running SHA-256 of everything before `tail`.
     digest: Context,
+    /// The last bytes received, at most 32, which are not hashed yet.
     tail: Vec<u8>,
     size: u64,
 }

@@ -85,6 +85,7 @@ impl BoltReader {
         self.page_count * self.page_size as u64
     }
 
+    /// Visits each bucket's name, followed by that bucket's keys and values.
     pub fn for_each_row(
         &self,
         visit: &mut dyn FnMut(BucketNameOrKeyValue<'_>) -> Result<()>,
@@ -117,6 +118,7 @@ impl BoltReader {
             }
             visit(flags, name, value, page_budget)
         };
+        // The walk starts at depth 0.
         self.walk_tree(self.root_page, 0, &mut page_budget, &mut visit_bucket)
     }
 
@@ -261,6 +263,7 @@ fn read_valid_meta_pages(file: &File) -> Vec<MetaPage> {
     first.into_iter().chain(second).collect()
 }
 
+/// Reads the meta page at the offset `start`. Returns `None` if it is unreadable or invalid.
 fn read_meta_page(file: &File, start: u64) -> Option<MetaPage> {
     let mut page = [0; PAGE_HEADER_BYTES + META_CHECKSUM_OFFSET + 8];
     file.read_exact_at(&mut page, start).ok()?;

@@ -23,6 +23,7 @@ const MAX_INLINE_BUCKET_BYTES: usize = PAGE_BYTES / 4;
 #[derive(Debug)]
 pub struct BoltWriter<'f> {
     pages: PageWriter<'f>,
+    /// The root tree, with one element for each finished bucket.
     buckets: TreeLevel,
     /// The name and contents of the bucket being written.
     current_bucket: Option<(Vec<u8>, TreeLevel)>,
@@ -60,6 +61,7 @@ impl<'f> BoltWriter<'f> {
         pairs.append_element(pair, &mut self.pages)
     }
 
+    /// Finishes the current bucket, if any, and adds it to the root tree.
     fn end_bucket(&mut self) -> io::Result<()> {
         let Some((name, pairs)) = self.current_bucket.take() else {
             return Ok(());
@@ -69,6 +71,7 @@ impl<'f> BoltWriter<'f> {
         let fits_inline =
             pairs.parent.is_none() && PAGE_HEADER_BYTES + pairs.size <= MAX_INLINE_BUCKET_BYTES;
         if fits_inline {
+            // An inline leaf has the page id 0, and no overflow pages.
             value.extend(encode_branch_or_leaf_page(0, 0, &pairs.elements)?);
         } else {
             let root = pairs.write_remaining_pages(&mut self.pages)?;
@@ -163,11 +166,14 @@ impl PageElement {
 #[derive(Debug, Default)]
 struct TreeLevel {
     elements: Vec<PageElement>,
+    /// The encoded size of `elements`, in bytes.
     size: usize,
     parent: Option<Box<TreeLevel>>,
 }
 
 impl TreeLevel {
+    /// Adds an element. If it does not fit, first writes the current page and links it into the
+    /// parent level.
     fn append_element(
         &mut self,
         element: PageElement,

@@ -41,7 +41,8 @@ impl CacheInner {
         self.wait_for_revision(revision)
     }
 
-    /// Waits until the contents and the subscribers have all changes up to `revision`.
+    /// Waits until the contents and the subscribers have all changes up to `revision`. Returns at
+    /// once on the cache's own thread, and fails after `CATCH_UP_TIMEOUT`.
     pub(super) fn wait_for_revision(&self, revision: Revision) -> KvResult<()> {
         let has_reached =
             |progress: &SyncProgress| progress.is_watching() && progress.revision >= revision;
@@ -97,6 +98,7 @@ impl CacheInner {
             (contents.revision, counts.collect())
         };
 
+        // In one transaction, check that no key is newer than the cache, and count the keys.
         let not_modified = self.ranges.iter().map(|range| {
             let older = CompareTarget::Mod(cached_revision + 1);
             Compare::new(range.key.clone(), CompareOp::Less, older)
@@ -131,6 +133,7 @@ impl CacheInner {
 }
 
 impl SyncProgress {
+    /// Returns whether the cache is connected, and need not load all keys again.
     pub(super) fn is_watching(&self) -> bool {
         self.state == ConnectionState::Current && !self.must_list
     }

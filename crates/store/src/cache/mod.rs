@@ -1,4 +1,5 @@
-//! An in-memory cache of key ranges: listed once, and then kept current by a watch.
+//! An in-memory cache of key ranges. The cache first lists them (reads all their keys from the
+//! store), and then keeps them current with a watch.
 
 mod catch_up;
 mod compressed_value;
@@ -43,10 +44,11 @@ type SubscriberCallback = Box<dyn FnMut(KvCacheEvent<'_>, &CacheContents) + Send
 /// Key ranges of a store in memory, kept current by a thread that stops when the last clone is
 /// dropped.
 ///
-/// As a [`Kv`], the cache serves reads within one of its ranges from memory, even while the store
-/// is unreachable. These reads see all earlier writes through this cache, but may lag behind other
-/// writers: see [`KvCache::wait_until_current`]. All other calls go to the store, as do reads
-/// before the keys have first been loaded.
+/// As a [`Kv`], the cache serves the reads that [`KvCache::covers_request`] accepts from memory,
+/// even while the store is unreachable. While the store is reachable, these reads see all earlier
+/// writes through this cache, but may lag behind other writers: see
+/// [`KvCache::wait_until_current`]. Other reads and all writes go to the store, as do reads before
+/// the keys have first been loaded.
 #[derive(Clone)]
 pub struct KvCache {
     inner: Arc<CacheInner>,
@@ -66,6 +68,7 @@ struct CacheInner {
     /// The error of the last failed attempt to watch the store.
     last_error: Mutex<String>,
     waker: WatchWaker,
+    /// The id of the cache's thread, which must never wait for itself.
     thread: OnceLock<ThreadId>,
 }
 
@@ -77,6 +80,7 @@ struct SyncProgress {
     revision: Revision,
     /// The revision of the last write through this cache, which reads must see.
     min_read_revision: Revision,
+    /// Whether the cache's thread must load all keys, instead of continuing its watch.
     must_list: bool,
     stopped: bool,
 }
@@ -166,6 +170,7 @@ impl KvCache {
         register(listener);
     }
 
+    /// Sends `Listed` if the keys are loaded, and `Lost` if the store is unreachable.
     fn replay_state_to(&self, mut subscriber: impl FnMut(KvCacheEvent<'_>, &CacheContents)) {
         let contents = self.inner.contents();
         if contents.revision > 0 {
@@ -222,8 +227,8 @@ impl KvCache {
         read(&self.inner.contents())
     }
 
-    /// Returns whether the cache can serve a request: current keys, in key order, within one cached
-    /// range.
+    /// Returns whether the cache can serve a request: current keys, in key order, without revision
+    /// filters, within one cached range.
     pub fn covers_request(&self, request: &RangeRequest) -> bool {
         CacheContents::supports_request(request)
             && self
@@ -233,7 +238,8 @@ impl KvCache {
                 .any(|range| range.contains_range(&request.key, &request.range_end))
     }
 
-    /// Serves a read from memory. Returns `None` if the read must go to the store.
+    /// Serves a read from memory, first waiting for this cache's own writes to arrive. Returns
+    /// `None` if the read must go to the store.
     pub fn range_from_memory(&self, request: &RangeRequest) -> Option<RangeResponse> {
         let progress = *lock_ignoring_poison(&self.inner.progress);
         if progress.revision == 0 || !self.covers_request(request) {

@@ -1,4 +1,5 @@
-//! A cache's background thread, which lists the keys, applies their changes, and reconnects.
+//! A cache's background thread, which lists (loads) the keys, applies their changes, and
+//! reconnects.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -72,7 +73,8 @@ fn list_range_into(store: &dyn Kv, range: &KeyRange, contents: &mut CacheContent
 
 impl CacheInner {
     /// Opens a watch, lists the keys if necessary, and applies changes until the watch fails.
-    /// Returns `Compacted` if the keys must be listed again.
+    /// Returns `Compacted` if the keys must be listed again, or the cache has been dropped. Sets
+    /// `was_connected` once the cache is in sync.
     fn list_and_watch(&self, was_connected: &mut bool) -> KvResult<Infallible> {
         let store = self.store.get_or_open()?;
         let must_list = lock_ignoring_poison(&self.progress).must_list;
@@ -103,6 +105,8 @@ impl CacheInner {
         }
     }
 
+    /// Replaces the contents with a fresh listing of all ranges, and sends `Listed` to the
+    /// subscribers.
     fn reload_all_keys(&self, store: &dyn Kv) -> KvResult<()> {
         let min_read_revision = lock_ignoring_poison(&self.progress).min_read_revision;
         let mut new_contents = CacheContents::default();
@@ -168,6 +172,8 @@ impl CacheInner {
         Ok(())
     }
 
+    /// Applies a batch's new events for cached keys to the contents, and then notifies the
+    /// subscribers.
     fn apply_batch(&self, mut batch: WatchBatch) {
         let mut subscribers = lock_ignoring_poison(&self.subscribers);
         let mut contents = self.contents_mut();
@@ -200,6 +206,7 @@ impl CacheInner {
         self.update_progress(|progress| progress.revision = progress.revision.max(batch.revision));
     }
 
+    /// Records `error`, and sends `Lost` to the subscribers unless the store was lost already.
     fn mark_disconnected(&self, error: &KvError) {
         *lock_ignoring_poison(&self.last_error) = error.to_string();
         let mut subscribers = lock_ignoring_poison(&self.subscribers);

@@ -51,6 +51,7 @@ impl KvClientConfig {
         members
     }
 
+    /// Requests `/metrics` from the member at `url`. Returns `None` if no connection can be set up.
     fn fetch_member_certs_and_quota(&self, url: String) -> Option<MemberCertsAndQuota> {
         let mut chain = Vec::new();
         let usage = match url.split_once("://")? {

@@ -1,4 +1,4 @@
-//! A stream wrapper that sends the HTTP/2 frames of one message in one packet.
+//! A stream wrapper that tries to send the HTTP/2 frames of one message in one packet.
 //!
 //! `h2` flushes after a request's headers, and again between a response and its trailers. Each
 //! packet wakes the receiver, which costs more than everything else that a proxy does for a call.
@@ -30,7 +30,8 @@ impl<S: AsyncWrite + Unpin> WriteCoalescingStream<S> {
 }
 
 impl<S: AsyncWrite + Unpin> Drop for WriteCoalescingStream<S> {
-    /// Flushes the buffer, because the TLS layer writes its final alert without flushing.
+    /// Flushes the buffer if that does not block, because the TLS layer writes its final alert
+    /// without flushing.
     fn drop(&mut self) {
         let mut cx = Context::from_waker(Waker::noop());
         let _ = Pin::new(&mut self.stream).poll_flush(&mut cx);

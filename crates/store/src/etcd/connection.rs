@@ -120,8 +120,8 @@ impl EtcdConnection {
         }
     }
 
-    /// Obtains a new auth token if `status` says that the old token was rejected, and returns
-    /// whether it obtained one. A call rejected for its token was not executed, so it can be
+    /// Authenticates again if a user is configured and `status` says that the token was rejected.
+    /// Returns whether it did. A call rejected for its token was not executed, so it can be
     /// repeated.
     pub async fn renew_token_if_rejected(&self, status: &Status) -> Result<bool> {
         let needs_token = self.user.is_some() && grpc_error::needs_new_token(status);
@@ -175,7 +175,8 @@ impl EtcdConnection {
         }
     }
 
-    /// Makes a call, and repeats it once with a new token if the token was rejected.
+    /// Makes a call, and repeats it once with a new token if the token was rejected. Without a
+    /// configured user, instead repeats it while it fails because users or roles have changed.
     pub async fn call_with_reauth<T, F, R>(&self, call: F) -> std::result::Result<T, Status>
     where
         F: Fn(Self) -> R,

@@ -109,8 +109,9 @@ impl KvClientConfig {
         self.resolve_srv_endpoints()?.build_transport()
     }
 
-    /// Returns a copy with each `srv:` endpoint replaced by the members in DNS. As in etcd, their
-    /// certificates must be valid for the domain, so that forged DNS responses cannot redirect the
+    /// Returns a copy that includes the members from `member_provider`, and has each `srv:`
+    /// endpoint replaced by the members in DNS. As in etcd, certificates must then be valid for the
+    /// domain (unless `server_name` is set), so that forged DNS responses cannot redirect the
     /// client.
     pub(super) fn resolve_srv_endpoints(&self) -> Result<Self> {
         let mut config = self.clone();
@@ -223,6 +224,7 @@ impl KvClientConfig {
         Ok((config, self.load_verifier()?))
     }
 
+    /// Builds the verifier of the members' certificates, from the CA file or else the system's CAs.
     pub(super) fn load_verifier(&self) -> Result<Arc<dyn ServerCertVerifier>> {
         let roots = match &self.tls.ca {
             Some(path) => read_ca_file(path)?,

@@ -55,8 +55,8 @@ impl Kv for EtcdKv {
     }
 
     fn lease_grant(&self, ttl: i64, id: LeaseId) -> KvResult<LeaseGrant> {
-        // Choose the id here, so that after a lost response `LeaseExists` proves that the earlier
-        // attempt succeeded.
+        // Unless the caller chose an id, pick a random one here, so that after a lost response
+        // `LeaseExists` proves that the earlier attempt succeeded.
         let random = RandomState::new().hash_one(()) >> 1;
         let lease_id = match id {
             0 => i64::try_from(random).unwrap_or(i64::MAX).max(1),

@@ -1,13 +1,13 @@
 //! Determines the outcome of a write whose response was lost.
 //!
-//! A writing transaction also puts a marker: a key that all its writer's transactions share, with a
-//! value unique to the transaction. The key's history shows whether the transaction ran, at which
-//! revision, and with which branch. Reading the changed keys could not show that, because another
-//! writer may have written equal values or overwritten them.
+//! Each writing branch of a transaction also puts a marker: a key that all its writer's
+//! transactions share, with a value unique to the transaction. The key's history shows whether the
+//! transaction wrote, at which revision, and with which branch. Reading the changed keys could not
+//! show that, because another writer may have written equal values or overwritten them.
 //!
-//! A transaction that has not run may still be in flight, and could run later. So each transaction
-//! has one extra compare: that its fence key, which only its writer knows, is missing. The writer
-//! creates that key before it looks up the outcome.
+//! A transaction that has not run may still be in flight, and could run later. So where possible, a
+//! transaction gets one extra compare: that its fence key, which only its writer knows, is missing.
+//! The writer creates that key before it looks up the outcome.
 
 use std::hash::{BuildHasher, RandomState};
 
@@ -59,7 +59,8 @@ pub(super) fn is_write_op(op: &Op) -> bool {
 
 impl<'a> TxnWithCommitMarker<'a> {
     /// Prepares `original` for sending. If there is a marker `key`, adds a put of it to each branch
-    /// that writes and has room for one, and adds the compare on the fence key.
+    /// that writes and has room for one. Also adds the compare on the fence key, if there is room
+    /// and the failure branch does not write.
     pub(super) fn new(original: &'a Txn, key: Option<&'a [u8]>, revision_before: Revision) -> Self {
         let mut txn = original.clone();
         let nonce = || RandomState::new().hash_one(());
@@ -100,6 +101,7 @@ impl<'a> TxnWithCommitMarker<'a> {
             && is_marked(&self.txn.failure, &self.original.failure)
     }
 
+    /// Removes the response to the marker's put, which the caller did not ask for.
     pub(super) fn strip_marker_response(&self, mut response: TxnResponse) -> TxnResponse {
         let original = self.original_branch_ops(response.succeeded);
         response.responses.truncate(original.len());
@@ -120,9 +122,9 @@ fn unknown_outcome_error(reason: &str) -> KvError {
 }
 
 impl EtcdKv {
-    /// Creates the transaction's fence key so that the transaction can no longer run, and then
-    /// looks up its outcome. Returns its response if it ran, or `None` if it did not and now never
-    /// will.
+    /// Creates the transaction's fence key so that the transaction can no longer write, and then
+    /// looks up its outcome. Returns its response if it wrote, or `None` if it did not and now
+    /// never will. Fails if the outcome cannot be determined.
     pub(super) async fn fence_and_recover_response(
         &self,
         sent: &TxnWithCommitMarker<'_>,
@@ -165,7 +167,7 @@ impl EtcdKv {
     }
 
     /// Searches the history of the marker key for the transaction. Returns the transaction's
-    /// response if it has run, and otherwise `None`.
+    /// response if it has written, and otherwise `None`.
     async fn find_response_by_marker(
         &self,
         sent: &TxnWithCommitMarker<'_>,

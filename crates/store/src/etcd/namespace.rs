@@ -25,6 +25,7 @@ impl KeyNamespace {
             return Ok(());
         }
 
+        // An unbounded range must stop at the end of the namespace.
         if end.as_slice() == b"\0" {
             *end = prefix_range_end(&self.0);
         } else if !end.is_empty() {

@@ -186,7 +186,8 @@ fn time_until(deadline: Instant) -> io::Result<Duration> {
     Ok(remaining)
 }
 
-/// Returns the targets in an SRV response as `HOST:PORT`, ordered by priority and then weight.
+/// Returns the targets in an SRV response as `HOST:PORT`, ordered by ascending priority and then
+/// descending weight. REFUSED becomes a `PermissionDenied` error.
 fn parse_srv_response(response: &[u8]) -> io::Result<Vec<String>> {
     let packet = Packet::parse(response).map_err(invalid_data_error)?;
     match packet.rcode() {

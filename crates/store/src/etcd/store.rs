@@ -42,14 +42,16 @@ const SPACE_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A client for a store that serves etcd's v3 API. Each call blocks on the client's private
 /// runtime, so it works from any thread.
 ///
-/// Reads are retried at other members until one responds. If the response to a write is lost, the
-/// client looks up the write's outcome (see [`EtcdKv::with_marker_key`]), and retries only if the
-/// write was not applied and never will be.
+/// Reads are retried at other members until one responds or a deadline passes. If the response to a
+/// transaction is lost, the client looks up its outcome (see [`EtcdKv::with_marker_key`]), and
+/// retries only if the transaction was not applied and never will be.
 pub struct EtcdKv {
     /// The private runtime; `None` only during `drop`.
     runtime: Option<Runtime>,
     pub(super) connection: EtcdConnection,
     pub(super) namespace: KeyNamespace,
+    /// The key, without the namespace's prefix, that writing transactions also put; see
+    /// `lost_response`.
     marker_key: Option<Vec<u8>>,
     /// The highest revision seen in any response.
     highest_revision: AtomicI64,
@@ -91,8 +93,8 @@ impl EtcdKv {
         self
     }
 
-    /// Makes each write also put `key`, so that the outcome of a write whose response was lost can
-    /// be looked up. Several writers may share the key.
+    /// Makes writing transactions also put `key`, so that the outcome of a transaction whose
+    /// response was lost can be looked up. Several writers may share the key.
     #[must_use]
     pub fn with_marker_key(mut self, key: impl Into<Vec<u8>>) -> Self {
         self.marker_key = Some(key.into());
@@ -179,7 +181,7 @@ impl EtcdKv {
     }
 
     /// Returns a revision that the store has already reached. If no response has been seen yet,
-    /// reads the marker key to get one.
+    /// reads the marker key to get one, or returns 0 without a marker key.
     async fn revision_lower_bound(&self) -> KvResult<Revision> {
         let highest_revision = self.highest_revision.load(Ordering::Relaxed);
         if highest_revision == 0
@@ -194,6 +196,7 @@ impl EtcdKv {
     /// Runs a transaction, with retries. A write is sent again only once it is certain that the
     /// earlier attempt has not run and never will.
     pub(super) async fn run_txn_at_most_once(&self, txn: Txn) -> KvResult<TxnResponse> {
+        // Only a writing transaction needs a marker, and a revision from which to search for it.
         let is_read_only = !txn.success.iter().chain(&txn.failure).any(is_write_op);
         let marker_key = if is_read_only {
             None
@@ -246,7 +249,8 @@ impl EtcdKv {
 
     /// Returns whether the store is full, by sending a write whose compare never holds. A full
     /// store rejects it before evaluating the compare (etcd: `applierV3Capped.Txn`). Unlike reading
-    /// the alarms, this needs no role, and also detects a full disk.
+    /// the alarms, this needs no role, and also detects a full disk. Returns false without a marker
+    /// key or a timely response.
     pub(super) async fn is_out_of_space(&self) -> bool {
         let Some(marker_key) = &self.marker_key else {
             return false;

@@ -29,7 +29,8 @@ const TOKEN_HEADER: &str = "token";
 /// token has expired.
 const AUTHENTICATE_METHOD: &str = "/etcdserverpb.Auth/Authenticate";
 
-/// The methods that stream, or block until something happens, and so have no timeout.
+/// The methods that stream, block until something happens, or may take very long, and so have no
+/// timeout.
 const LONG_RUNNING_METHODS: [&str; 7] = [
     "/etcdserverpb.Watch/Watch",
     "/etcdserverpb.Lease/LeaseKeepAlive",
@@ -57,6 +58,7 @@ pub struct FailoverTransport {
 pub(super) type ReloadEndpointsFn = Box<dyn Fn() -> Result<Vec<(String, Endpoint)>> + Send + Sync>;
 
 struct TransportInner {
+    /// The URL and endpoint of each member when the transport was built.
     members: Vec<(String, Endpoint)>,
     reload_endpoints: ReloadEndpointsFn,
     dial_timeout: Duration,
@@ -72,6 +74,7 @@ struct ConnectionState {
     /// close the new one.
     generation: u64,
     channel: Option<Channel>,
+    /// Whether a connection has been attempted before, so that the next attempt is a reconnection.
     has_dialled: bool,
 }
 
@@ -181,8 +184,9 @@ impl FailoverTransport {
     }
 }
 
-/// Returns a hint if `reason` is a TLS error, which shows that the member is running but
-/// misconfigured. The error is recognised by rustls's message, because only the text survives gRPC.
+/// Returns a hint if `reason` is a TLS error, which shows that the member is running, but that it
+/// or this client is misconfigured. The error is recognised by rustls's message, because only the
+/// text survives gRPC.
 pub fn hint_for_tls_error_text(reason: &str) -> Option<&'static str> {
     const WRONG_CA_HINT: &str = "another CA has signed the store's certificate: pass that CA's file with --kv-cacert \
          (--cacert for `netpipe kv`)";
@@ -298,6 +302,8 @@ impl TransportInner {
         }
     }
 
+    /// Sends a request with the auth token. After a failure or an `Unavailable` response, the next
+    /// request goes to another member.
     async fn send_request(
         &self,
         mut request: Request<Body>,

@@ -30,6 +30,7 @@ type WatchStream = (mpsc::Sender<pb::WatchRequest>, Streaming<pb::WatchResponse>
 
 struct EtcdWatch {
     stream: WatchStream,
+    /// Becomes readable when another thread wakes the watch.
     waker_socket: UnixDatagram,
     /// Whether the member answers a progress request only after sending all earlier events: see
     /// [`supports_ordered_progress`].
@@ -126,8 +127,8 @@ async fn create_watch(
     result
 }
 
-/// Receives the next response. A cancelled watch becomes an error with etcd's message; a broken
-/// stream also switches to the next member.
+/// Receives the next response. A cancelled or compacted watch becomes an error with etcd's message.
+/// A broken stream is an error too, and switches to the next member.
 async fn receive_response_or_fail_over(
     connection: &EtcdConnection,
     responses: &mut Streaming<pb::WatchResponse>,

@@ -1,9 +1,9 @@
 //! The redb database within the embedded store's file, at an offset after the journal.
 //!
-//! It is normally opened read-only, and is opened for writing only to checkpoint the journal. A
-//! checkpoint takes two syncs for the commit, and a few more to open and close the database. redb's
-//! quick repair keeps the allocator's state in the file, so that recovery time does not grow with
-//! the data.
+//! The database is normally opened read-only. It is opened for writing only to checkpoint the
+//! journal (move its changes into redb), or to recover from a crash. A checkpoint takes two syncs
+//! for the commit, and a few more to open and close the database. redb's quick repair keeps the
+//! allocator's state in the file, so that recovery time does not grow with the data.
 
 use std::io;
 use std::sync::Arc;
@@ -62,8 +62,8 @@ pub(super) fn recover_after_crash<D: StorageFile>(disk: &Arc<D>) -> KvResult<()>
     result
 }
 
-/// Durably writes all changes in `tables` to redb as `generation`, and deletes compacted rows.
-/// Creates the database if there is none.
+/// Durably writes all changes in `tables` to redb as checkpoint number `generation`, and deletes a
+/// batch of compacted rows. Creates the database if there is none.
 pub(super) fn checkpoint_tables_into_redb<D: StorageFile>(
     disk: &Arc<D>,
     tables: &mut MvccTables,

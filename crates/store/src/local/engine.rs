@@ -1,8 +1,9 @@
 //! The embedded store's engine: opens, recovers, reads and writes a file that the caller has
 //! locked.
 //!
-//! A change is a journal entry, synced before it is acknowledged. When the journal is full, all of
-//! it is checkpointed into redb. No acknowledged change is ever lost:
+//! A change is a journal entry, synced before it is acknowledged (except by `write_unsynced`). When
+//! the journal is full, a checkpoint writes all of it into redb, and increments redb's generation
+//! number. No synced change is ever lost:
 //!
 //! *If a process dies*, the page cache has its writes in order, so an entry is either complete or
 //! has a wrong checksum. A checkpoint is a redb commit: redb recovers either to before it, where
@@ -30,8 +31,8 @@ const INITIAL_JOURNAL_READ_BYTES: usize = 32 << 10;
 /// The size of a journal read when catching up; about what one change adds.
 const CATCH_UP_READ_BYTES: usize = 256;
 
-/// The number of past revisions kept for reads and watches. netpipe itself needs no history, and
-/// without a limit old revisions would soon fill most of the file.
+/// The number of past revisions that each checkpoint keeps for reads and watches. netpipe itself
+/// needs no history, and without a limit old revisions would soon fill most of the file.
 const RETAINED_REVISIONS: Revision = 1000;
 
 /// An open embedded store. The caller must hold the file's lock during each call.
@@ -42,8 +43,10 @@ pub struct StorageEngine<D: StorageFile> {
     /// checkpoint.
     redb_header: Option<[u8; REDB_HEADER_BYTES]>,
     tables: MvccTables,
+    /// The number of the last checkpoint; 0 before the first.
     generation: u64,
     journal: JournalCursor,
+    /// Whether the file has a header, that is, its creation was completed.
     is_initialized: bool,
     /// Whether reloading failed after a checkpoint. The engine must then be reloaded before the
     /// next write.
@@ -147,6 +150,7 @@ impl<D: StorageFile> StorageEngine<D> {
         self.tables.export_rows(now)
     }
 
+    /// Initialises `disk` as a store that holds `rows`, all in redb and none in the journal.
     pub fn create_from_rows(
         disk: D,
         rows: impl Iterator<Item = KvResult<SnapshotRow>>,
@@ -159,6 +163,7 @@ impl<D: StorageFile> StorageEngine<D> {
 
         let mut rows = rows.peekable();
         let mut generation = 1;
+        // Write at least one checkpoint, so that the database exists even without rows.
         while rows.peek().is_some() || generation == 1 {
             let mut tables = MvccTables::new(None);
             let mut bytes = 0;
@@ -172,12 +177,13 @@ impl<D: StorageFile> StorageEngine<D> {
             generation += 1;
         }
 
+        // `true`: the file now has a redb database.
         file_header::write(&*disk, true)?;
         Ok(disk.sync()?)
     }
 
-    /// Runs `work`, and makes its changes durable. If `work` fails, its changes are rolled back. If
-    /// it changes nothing, nothing is synced.
+    /// Runs `work`, and makes its changes durable, together with the revocation of expired leases.
+    /// If `work` fails, all of that is rolled back. If nothing changes, nothing is synced.
     pub fn write<T>(
         &mut self,
         now: UnixMillis,

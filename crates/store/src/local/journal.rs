@@ -1,5 +1,5 @@
 //! The journal of changes that are not in redb yet, with one entry per transaction. It lives in
-//! preallocated space, so a commit is one write of a kilobyte or two and one sync.
+//! preallocated space, so a typical commit is one write of a kilobyte or two and one sync.
 //!
 //! ```text
 //! checksum (8), body length (4), salt (4), then for each changed row:
@@ -30,7 +30,7 @@ const REMOVED_ROW_MARKER: u32 = u32::MAX;
 /// The position up to which the journal has been read or written.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct JournalCursor {
-    /// The checksum of the last entry.
+    /// The checksum of the last entry; the seed of the chain while the journal is empty.
     last_checksum: u64,
     /// The offset of the last entry, from the journal's start.
     last_entry_offset: u64,
@@ -52,8 +52,8 @@ impl JournalCursor {
         self.tail == 0
     }
 
-    /// Returns whether the last entry that was read is still on disk. It is not if an older file
-    /// has been copied over the store.
+    /// Returns whether the last entry that was read is still on disk. It may not be, if an older
+    /// file has been copied over the store.
     pub(super) fn matches_disk(&self, disk: &impl StorageFile) -> io::Result<bool> {
         if self.is_empty() {
             return Ok(true);

@@ -170,7 +170,7 @@ fn try_flock(file: &File, mode: FlockMode) -> io::Result<bool> {
     }
 }
 
-/// Wraps a locked file. The caller fills in its inode.
+/// Wraps a locked file, with a placeholder for its inode, which `acquire` fills in.
 fn locked_file_to_guard(file: File) -> StoreFileLock {
     StoreFileLock {
         file: Arc::new(file),

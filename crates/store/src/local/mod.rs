@@ -1,4 +1,7 @@
 //! The embedded store: one file and no server, shared by any number of netpipe processes.
+//!
+//! The file holds a journal of recent changes, and a redb database into which a checkpoint moves
+//! them. `engine` has the logic; this file adds locking.
 
 mod checkpoint_db;
 pub mod disk;
@@ -58,6 +61,7 @@ pub fn ensure_state_dir(state_dir: &Path) -> netpipe_base::Result<()> {
 #[derive(Debug)]
 pub struct LocalKv {
     path: PathBuf,
+    /// Whether a missing file may be created.
     create: bool,
     lock_timeout: Duration,
     cached_engine: Mutex<Option<CachedEngine>>,
@@ -80,7 +84,7 @@ impl LocalKv {
     }
 
     /// Opens the store in `state_dir` without creating anything. While the file is missing, the
-    /// store reads as empty and writes fail.
+    /// store reads as empty and writes fail; once the file exists, writes work.
     pub fn open_read_only(state_dir: &Path) -> Self {
         Self::new(state_dir, false)
     }
@@ -109,6 +113,7 @@ impl LocalKv {
     /// Expired leases and their keys are omitted.
     pub fn export_rows(&self, lease_start: UnixMillis) -> KvResult<Vec<SnapshotRow>> {
         self.with_exclusive_engine(|engine| {
+            // An empty write revokes the expired leases.
             engine.write(unix_millis_now(), |_| Ok(()))?;
             engine.export_rows(lease_start)
         })
@@ -136,6 +141,7 @@ impl LocalKv {
         self.with_exclusive_engine(|engine| engine.write(unix_millis_now(), work))
     }
 
+    /// Runs `work` under the exclusive lock. Fails if there is no file and none may be created.
     fn with_exclusive_engine<T>(
         &self,
         work: impl FnOnce(&mut StorageEngine<FileOrMemory>) -> KvResult<T>,
@@ -202,7 +208,8 @@ impl LocalKv {
             }
         };
         let Some(engine) = engine else {
-            // The file needs crash recovery, which requires the exclusive lock.
+            // The file needs crash recovery, which requires the exclusive lock. If recovery fails,
+            // try it on a copy in memory.
             drop(lock);
             let recovered = self.lock_and_load_engine(None, FlockMode::Exclusive);
             return recovered.or_else(|error| self.recover_copy_in_memory().map_err(|_| error));

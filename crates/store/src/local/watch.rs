@@ -28,7 +28,7 @@ const DEBOUNCE_INTERVAL: Duration = Duration::from_millis(20);
 /// The maximum delay from the first write until the watch reads, even if writes continue.
 const MAX_DEBOUNCE_DELAY: Duration = Duration::from_millis(100);
 
-/// The maximum number of changes read while holding the lock once.
+/// The approximate maximum number of changes read while holding the lock once.
 const MAX_CHANGES_PER_READ: usize = 1000;
 
 struct LocalWatch {
@@ -79,7 +79,7 @@ impl WatchableKv for LocalKv {
 
 impl LocalWatch {
     /// Updates the inotify watches for the file and its nearest existing directory. Fails if the
-    /// file was replaced.
+    /// file was replaced or deleted.
     fn refresh_inotify_watches(&mut self) -> KvResult<()> {
         // Repeat until the nearest directory is stable, because a deeper directory may be created
         // meanwhile.
@@ -167,6 +167,7 @@ impl KvWatch for LocalWatch {
         let history = self
             .kv
             .with_reader(|reader| reader.read_events(&self.request))?;
+        // A store that is behind the watch's position has been replaced by an older one.
         if history.revision + 1 < self.request.start_revision {
             return Err(self.store_replaced_error());
         }

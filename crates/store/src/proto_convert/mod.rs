@@ -11,7 +11,7 @@ use super::proto::{etcdserverpb as pb, mvccpb};
 use super::{CompareOp, DeleteRequest, KeyValue, PutRequest, SortOrder, SortTarget};
 
 /// The maximum nesting depth of transactions. Each level uses one of the 128 allowed operations, so
-/// etcd's effective limit is not much higher.
+/// etcd's effective limit is at most twice this.
 pub const MAX_TXN_DEPTH: usize = 64;
 
 /// Implements `From` in both directions between structs whose fields have the same names.

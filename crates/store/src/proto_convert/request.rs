@@ -112,11 +112,11 @@ impl TryFrom<pb::TxnRequest> for Txn {
     }
 }
 
-fn txn_from_proto(source: pb::TxnRequest, depth: usize) -> Result<Txn, KvError> {
-    let depth = depth.checked_sub(1).ok_or(KvError::TooManyOps)?;
+fn txn_from_proto(source: pb::TxnRequest, remaining_depth: usize) -> Result<Txn, KvError> {
+    let remaining_depth = remaining_depth.checked_sub(1).ok_or(KvError::TooManyOps)?;
     let convert_ops = |list: Vec<pb::RequestOp>| -> Result<Vec<Op>, KvError> {
         list.into_iter()
-            .map(|op| op_from_proto(op, depth))
+            .map(|op| op_from_proto(op, remaining_depth))
             .collect()
     };
     let compares = source.compare.into_iter().map(Compare::try_from);
@@ -127,13 +127,13 @@ fn txn_from_proto(source: pb::TxnRequest, depth: usize) -> Result<Txn, KvError> 
     })
 }
 
-fn op_from_proto(source: pb::RequestOp, depth: usize) -> Result<Op, KvError> {
+fn op_from_proto(source: pb::RequestOp, remaining_depth: usize) -> Result<Op, KvError> {
     // etcd rejects an empty operation with "key not found" (`checkRequestOp`).
     Ok(match source.request.ok_or(KvError::KeyNotFound)? {
         Request::RequestRange(range) => Op::Range(range.try_into()?),
         Request::RequestPut(put) => Op::Put(put.into()),
         Request::RequestDeleteRange(delete) => Op::DeleteRange(delete.into()),
-        Request::RequestTxn(nested) => Op::Txn(txn_from_proto(nested, depth)?),
+        Request::RequestTxn(nested) => Op::Txn(txn_from_proto(nested, remaining_depth)?),
     })
 }
 

@@ -1,4 +1,5 @@
-//! Writes frozen changes to redb, deletes compacted rows, and accesses the metadata table.
+//! Writes frozen changes (those set aside for a checkpoint) to redb, deletes compacted rows, and
+//! accesses the metadata table.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -33,8 +34,9 @@ impl ChangesToCheckpoint {
     }
 }
 
-/// Deletes up to `limit` changes from before the last compaction. Returns the change in the rows'
-/// total size in bytes, which is negative or zero, and whether more such changes remain.
+/// Deletes up to `limit` changes from before the compacted revision, each with the `history` row of
+/// the version that it replaced. Returns the change in the rows' total size in bytes, which is
+/// negative or zero, and whether more such changes remain.
 pub fn purge_compacted_rows(txn: &WriteTransaction, limit: usize) -> KvResult<(i64, bool)> {
     let compacted = match txn
         .open_table(redb_table_definition(META_TABLE))?

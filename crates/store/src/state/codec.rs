@@ -84,9 +84,9 @@ pub(super) fn encode_history_key(key: &[u8], revision: Revision) -> Vec<u8> {
 
 /// Decodes a `history` table key, as written by [`encode_history_key`], into the key and its mod
 /// revision.
-pub(super) fn decode_history_key(row: &[u8]) -> KvResult<(Vec<u8>, Revision)> {
-    let mut key = Vec::with_capacity(row.len());
-    let mut rest = row;
+pub(super) fn decode_history_key(history_key: &[u8]) -> KvResult<(Vec<u8>, Revision)> {
+    let mut key = Vec::with_capacity(history_key.len());
+    let mut rest = history_key;
     loop {
         match rest {
             [0, 0xff, tail @ ..] => {

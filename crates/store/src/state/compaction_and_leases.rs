@@ -25,8 +25,8 @@ pub fn mark_old_revisions_compacted(tables: &mut MvccTables, retained: Revision)
 }
 
 impl MvccWriter<'_> {
-    /// Deletes the versions superseded at or before `revision`; returns the current revision. The
-    /// events of `revision` itself stay available.
+    /// Compacts at `revision`: deletes the changes before it, with the versions that they
+    /// superseded. Returns the current revision. The events of `revision` itself stay available.
     pub fn compact(&mut self, revision: Revision) -> KvResult<Revision> {
         let current = self.mark_compacted(revision)?;
         let end = encode_change_log_key(revision, 0);
@@ -61,7 +61,7 @@ impl MvccWriter<'_> {
     }
 
     /// Grants a lease with the id `id`. The caller must choose the id, because a replicated store
-    /// has to fix it before replicating the request.
+    /// has to pick it before replicating the request.
     ///
     /// # Errors
     /// Fails like [`crate::Kv::lease_grant`], and with [`KvError::LeaseNotFound`] if `id` is 0.

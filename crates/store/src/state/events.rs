@@ -128,14 +128,16 @@ impl MvccReader<'_> {
         Ok(response)
     }
 
+    /// Converts the change at `revision` to an event, with the previous version if `prev_kv` is
+    /// set.
     pub(super) fn change_to_event(
         &self,
         change: &ChangeLogRow<'_>,
         revision: Revision,
         prev_kv: bool,
     ) -> KvResult<KvEvent> {
-        // Omit the previous version at the compacted revision itself, where it may already have
-        // been deleted.
+        // Omit the previous version at the compacted revision itself: that version counts as
+        // compacted.
         let has_previous =
             !change.previous_version.is_empty() && revision > self.compacted_revision();
         let prev_kv = if prev_kv && has_previous {
@@ -189,6 +191,7 @@ impl MvccReader<'_> {
 
 /// A row of the `changes` table: one put or deletion.
 pub(super) struct ChangeLogRow<'a> {
+    /// `CHANGE_KIND_PUT` or `CHANGE_KIND_DELETE`.
     pub(super) kind: u8,
     pub(super) key: &'a [u8],
     /// The version that this change replaced, encoded as in the `current` table; empty if there was

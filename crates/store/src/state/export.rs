@@ -1,4 +1,6 @@
 //! Exports the uncompacted history in revision order, as etcd stores it.
+//!
+//! A version is a key's value as written at one revision.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -84,9 +86,9 @@ impl MvccReader<'_> {
         Ok(())
     }
 
-    /// Visits the key versions that were written before the last compaction and survived it. The
-    /// `changes` table no longer lists them, so they are sorted here, in batches of `max_bytes`.
-    /// Their original order within a revision is lost.
+    /// Visits the key versions that were written before the compacted revision and survived the
+    /// compaction. The `changes` table may no longer list them, so they are sorted here, in batches
+    /// of `max_bytes`. Their original order within a revision is lost.
     fn visit_pre_compaction_versions(
         &self,
         max_bytes: usize,
@@ -138,7 +140,7 @@ impl MvccReader<'_> {
             consider(mod_revision, key.value().to_vec());
         }
 
-        // An older version has survived if it was superseded only after the compaction.
+        // An older version has survived if it was superseded only after the compacted revision.
         for entry in self.tables().history.range(all_rows)? {
             let (key, row) = entry?;
             let (key, mod_revision) = decode_history_key(key.value())?;

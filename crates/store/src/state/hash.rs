@@ -48,7 +48,8 @@ impl HashAccumulator {
         }
     }
 
-    /// Adds a row to the hash, unless it can differ between members.
+    /// Adds a row of `table` to the hash. Skips what is newer than the hashed revision, or can
+    /// differ between members.
     fn add_row(&mut self, table: &str, key: &[u8], row: &[u8]) -> KvResult<()> {
         match table {
             CURRENT_TABLE => {
@@ -65,7 +66,8 @@ impl HashAccumulator {
         Ok(())
     }
 
-    /// Adds the version that a change replaced, and the change itself if it is a deletion.
+    /// Adds the version that a change replaced, and the change itself if it is a deletion. Skips
+    /// changes up to the compacted revision, whose rows some members may have deleted.
     fn add_change(&mut self, change_key: &[u8], row: &[u8]) -> KvResult<()> {
         let (revision, _) = split_leading_i64(change_key)?;
         let change = ChangeLogRow::decode(row)?;
@@ -103,8 +105,8 @@ impl HashAccumulator {
 
 impl MvccReader<'_> {
     /// Hashes all uncompacted versions and deletions up to `revision` (0 for the current revision).
-    /// All members get an equal hash, even if some have not deleted their compacted rows yet. Reads
-    /// the whole store.
+    /// Members with the same compacted revision get an equal hash, even if some have not deleted
+    /// their compacted rows yet. Reads the whole store.
     ///
     /// # Errors
     /// [`crate::KvError::Compacted`], [`crate::KvError::FutureRevision`], or a storage

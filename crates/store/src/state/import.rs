@@ -75,7 +75,7 @@ impl<'t> HistoryImporter<'t> {
         };
         self.move_key_to_lease(key, old_version.lease, kv.lease)?;
 
-        // Changes from before the compaction leave no history.
+        // Changes from before the compacted revision leave no history.
         if revision < self.compacted {
             return Ok(());
         }
@@ -129,6 +129,7 @@ impl<'t> HistoryImporter<'t> {
         Ok(())
     }
 
+    /// Adds a lease whose deadline counts from the time 0, as in a replicated store.
     pub fn add_lease(&mut self, id: LeaseId, ttl: i64) -> KvResult<()> {
         let lease = LeaseRow::starting_at(ttl, 0);
         let deadline_key = encode_lease_deadline_key(lease.deadline, id);
@@ -147,8 +148,9 @@ impl<'t> HistoryImporter<'t> {
         Ok(())
     }
 
-    /// Finishes the import at `revision`, or at the last change's revision if that is later.
-    /// Returns that revision, and the approximate size of the rows in bytes.
+    /// Finishes the import at `revision`, or at the last change's revision or the compacted
+    /// revision if that is later. Returns that revision, and the approximate size of the rows in
+    /// bytes.
     pub fn finish(mut self, revision: Revision) -> KvResult<(Revision, u64)> {
         let (last_revision, _) = self.last_change;
         let meta = StoreRevisions {

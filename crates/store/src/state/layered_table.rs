@@ -1,6 +1,6 @@
-//! One table: redb's rows, overlaid with the changes that are not checkpointed yet. During a
-//! checkpoint there are two layers of changes: the frozen layer being written, and a top layer for
-//! new changes.
+//! One table: redb's rows, overlaid with the changes that are not checkpointed (written to redb)
+//! yet. During a checkpoint there are two layers of changes: the frozen layer being written, and a
+//! top layer for new changes.
 
 use std::cell::OnceCell;
 use std::cmp::Ordering;
@@ -80,6 +80,7 @@ impl LayeredTable {
         }
     }
 
+    /// Returns redb's table, or `None` if there is no database or the table has not been created.
     fn base_table(&self) -> KvResult<Option<&ReadOnlyBaseTable>> {
         if self.base.get().is_none() {
             let opened = self
@@ -160,7 +161,8 @@ impl LayeredTable {
         self.set_in_top_layer(key.to_vec(), row.map(<[u8]>::to_vec));
     }
 
-    /// Iterates over the changes since the last [`LayeredTable::commit_in_memory`].
+    /// Iterates over the changes since the last [`LayeredTable::commit_in_memory`]; there are none
+    /// if the table is not revertible.
     pub(super) fn uncommitted_changes(&self) -> impl Iterator<Item = (&[u8], Option<&[u8]>)> {
         self.undo_log.iter().flatten().map(|(key, _)| {
             let row = self.top_layer.get(key).and_then(Option::as_deref);

@@ -50,7 +50,8 @@ pub(super) fn list_expired(
     now: UnixMillis,
 ) -> KvResult<Vec<(UnixMillis, LeaseId)>> {
     if now == 0 {
-        // `now` is 0 in a replicated store, where only the Raft leader decides which leases expire.
+        // The time 0 means that no lease expires. A replicated store passes it, because there only
+        // the Raft leader decides which leases expire.
         return Ok(Vec::new());
     }
 

@@ -1,10 +1,10 @@
 //! The MVCC state machine: etcd's data model without locks, files or a clock.
 //!
-//! [`MvccTables`] are redb's rows, overlaid with the changes that are not checkpointed yet.
-//! [`MvccReader`] reads them, and [`MvccWriter`] changes them. The caller supplies the current
-//! time, so that the embedded and the replicated store respond identically. An operation's cost
-//! depends on the rows that it touches, never on the size of the store; see `tables` for the
-//! layout.
+//! [`MvccTables`] are redb's rows, overlaid with the changes that are not checkpointed (written to
+//! redb) yet. [`MvccReader`] reads them, and [`MvccWriter`] changes them. The caller supplies the
+//! current time, so that the embedded and the replicated store respond identically. An operation's
+//! cost depends mainly on the rows that it touches, not on the size of the store; see `tables` for
+//! the layout.
 
 mod checkpoint;
 mod codec;

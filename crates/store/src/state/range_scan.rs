@@ -64,8 +64,8 @@ impl<'a> RangeScan<'a> {
         }
     }
 
-    /// Reads rows until `budget`, counted in bytes copied, is used up. Returns whether the range is
-    /// complete.
+    /// Reads rows until `budget` is used up. Each row costs its copied bytes plus
+    /// `ROW_LOOKUP_COST_BYTES`. Returns whether the range is complete.
     ///
     /// # Errors
     /// [`KvError::Compacted`] if the revision being read was compacted since the last chunk, or a
@@ -146,8 +146,8 @@ impl<'a> RangeScan<'a> {
         Ok(true)
     }
 
-    /// Reads at a revision before the current one. A key's latest version is in the `current`
-    /// table, and its older versions are in `history`.
+    /// Reads at a revision before the current one, and returns whether the range is complete. A
+    /// key's latest version is in the `current` table, and `history` points to its older versions.
     fn scan_past_revision(&mut self, tables: &MvccTables, budget: &mut usize) -> KvResult<bool> {
         let Some((_, end)) = self.span.bounds() else {
             return Ok(true);
@@ -242,8 +242,8 @@ impl<'a> RangeScan<'a> {
         if ended_at <= self.read_revision {
             return Ok(None);
         }
-        let (key, created_at) = decode_history_key(history_key)?;
-        Ok((created_at <= self.read_revision).then_some(key))
+        let (key, written_at) = decode_history_key(history_key)?;
+        Ok((written_at <= self.read_revision).then_some(key))
     }
 
     fn add_row_to_response(&mut self, key: &[u8], row: &[u8], budget: &mut usize) -> KvResult<()> {

@@ -17,6 +17,7 @@ use super::{UnixMillis, lease};
 pub struct MvccReader<'t> {
     tables: &'t MvccTables,
     meta: StoreRevisions,
+    /// The time against which lease deadlines are checked; 0 means that no lease has expired.
     now: UnixMillis,
 }
 
@@ -195,6 +196,8 @@ impl<'a> RangeResponseBuilder<'a> {
         mod_passes && create_passes
     }
 
+    /// Sorts the rows, applies the limit, and builds the response. `revision` is the store's
+    /// revision.
     pub(super) fn finish(mut self, revision: Revision) -> RangeResponse {
         let target = self.request.sort_target;
         let order = self.request.sort_order;

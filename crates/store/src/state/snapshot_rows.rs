@@ -1,4 +1,7 @@
 //! Exports all rows of the store as a snapshot, and imports them again.
+//!
+//! A row is one entry of one of the tables in `tables`. Where a key and a `row` appear together,
+//! `row` is the entry's value.
 
 use std::ops::Bound;
 
@@ -21,23 +24,30 @@ use super::tables::{
 /// configured to accept.
 const MAX_KEY_OR_ROW_BYTES: usize = 32 << 20;
 
+/// One entry of a table, as it appears in a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SnapshotRow {
+    /// The table's index in `TABLE_NAMES`.
     pub table: u8,
     pub key: Vec<u8>,
+    /// The value stored under `key`.
     pub row: Vec<u8>,
 }
 
 /// The progress of a snapshot export: the current table, and the last key exported from it.
 #[derive(Debug, Clone, Default)]
 pub struct SnapshotCursor {
+    /// The index in `TABLE_NAMES` of the table being exported.
     table: usize,
+    /// The last key exported from that table; `None` to start at its first key.
     after: Option<Vec<u8>>,
+    /// The number of rows exported so far.
     pub rows: u64,
 }
 
 /// Appends the next rows to `out` until it holds `min_bytes`, and returns whether more rows may
-/// follow. Two members with the same state produce the same rows.
+/// follow. Two members produce the same rows if they have the same state and have purged the same
+/// compacted rows.
 pub fn encode_next_rows(
     txn: &ReadTransaction,
     cursor: &mut SnapshotCursor,
@@ -58,15 +68,15 @@ pub fn encode_next_rows(
         let after = cursor.after.take();
         let from = after.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
         for entry in table.range::<&[u8]>((from, Bound::Unbounded))? {
-            let (key, row) = entry?;
+            let (key, value) = entry?;
             let key = key.value();
-            let row = row.value();
+            let value = value.value();
             if *name == META_TABLE && key != REVISIONS_ROW_KEY {
                 // Skip the other `meta` rows, which are specific to this database.
                 continue;
             }
 
-            encode_row(out, cursor.table, key, row)?;
+            encode_row(out, cursor.table, key, value)?;
             cursor.rows += 1;
             if out.len() >= min_bytes {
                 cursor.after = Some(key.to_vec());
@@ -78,15 +88,16 @@ pub fn encode_next_rows(
     Ok(false)
 }
 
-fn encode_row(out: &mut Vec<u8>, table: usize, key: &[u8], row: &[u8]) -> KvResult<()> {
+/// Appends a row as: table index (1), key length (4), value length (4), key, value.
+fn encode_row(out: &mut Vec<u8>, table_index: usize, key: &[u8], value: &[u8]) -> KvResult<()> {
     let len = |bytes: &[u8]| {
         u32::try_from(bytes.len()).map_err(|_| damaged_store_error("a row is too long"))
     };
-    out.push(u8::try_from(table).unwrap_or(u8::MAX));
+    out.push(u8::try_from(table_index).unwrap_or(u8::MAX));
     out.extend_from_slice(&len(key)?.to_be_bytes());
-    out.extend_from_slice(&len(row)?.to_be_bytes());
+    out.extend_from_slice(&len(value)?.to_be_bytes());
     out.extend_from_slice(key);
-    out.extend_from_slice(row);
+    out.extend_from_slice(value);
     Ok(())
 }
 
@@ -117,30 +128,35 @@ impl SnapshotRow {
     }
 }
 
-/// Writes rows into an empty database. Returns roughly how many bytes they take.
+/// Writes rows into a new database, in one call or several. Returns roughly how many bytes they
+/// take.
 pub fn import_rows_into_empty_db(
     txn: &WriteTransaction,
     rows: impl Iterator<Item = KvResult<SnapshotRow>>,
 ) -> KvResult<u64> {
     let mut total_bytes = 0_u64;
     let mut rows = rows.peekable();
-    // Insert each run of rows that belong to one table.
+    // Insert each run of consecutive rows that belong to one table, so that the table is opened
+    // once for the run.
     while let Some(first) = rows.peek() {
-        let Ok(SnapshotRow { table, .. }) = first else {
+        let Ok(SnapshotRow {
+            table: table_index, ..
+        }) = first
+        else {
             // The next row is an error, so return it.
             rows.next().transpose()?;
             continue;
         };
 
-        let table = *table;
-        let name = TABLE_NAMES.get(usize::from(table)).copied();
+        let table_index = *table_index;
+        let name = TABLE_NAMES.get(usize::from(table_index)).copied();
         let name = name.ok_or_else(|| {
             KvError::from_storage_error(crate::damaged_store_error("a table is unknown"))
         })?;
 
         let mut open_table = txn.open_table(redb_table_definition(name))?;
         let is_same_table =
-            |next: &KvResult<SnapshotRow>| next.as_ref().is_ok_and(|row| row.table == table);
+            |next: &KvResult<SnapshotRow>| next.as_ref().is_ok_and(|row| row.table == table_index);
         let table_rows = std::iter::from_fn(|| rows.next_if(is_same_table));
         total_bytes =
             total_bytes.saturating_add_signed(insert_table_rows(&mut open_table, table_rows)?);
@@ -173,6 +189,7 @@ fn insert_table_rows(
     Ok(bytes)
 }
 
+/// Iterates over the rows of all tables, in the order of [`encode_next_rows`].
 pub fn iter_rows_of_all_tables(
     txn: &ReadTransaction,
 ) -> impl Iterator<Item = KvResult<SnapshotRow>> {
@@ -183,6 +200,7 @@ pub fn iter_rows_of_all_tables(
     let mut has_more = true;
 
     std::iter::from_fn(move || {
+        // Refill the buffer of encoded rows once it is used up.
         while offset >= bytes.len() {
             if !has_more {
                 return None;
@@ -198,6 +216,7 @@ pub fn iter_rows_of_all_tables(
             }
         }
 
+        // Decode the next row from the buffer.
         let mut rest = bytes.get(offset..).unwrap_or_default();
         let row = SnapshotRow::decode_next(&mut rest);
         offset = bytes.len() - rest.len();
@@ -212,6 +231,7 @@ pub fn iter_uncompacted_rows(
 ) -> KvResult<impl Iterator<Item = KvResult<SnapshotRow>>> {
     let (_, compacted) = super::read_store_revisions(txn)?;
     let end = encode_change_log_key(compacted, 0);
+    // A `history` row's value is the key of the change that superseded the version.
     let is_compacted = move |row: &SnapshotRow| match TABLE_NAMES.get(usize::from(row.table)) {
         Some(&CHANGES_TABLE) => row.key.as_slice() < end.as_slice(),
         Some(&HISTORY_TABLE) => row.row.as_slice() < end.as_slice(),
@@ -225,24 +245,26 @@ impl MvccTables {
     /// different clock. Every lease restarts its TTL at `now`.
     pub fn export_rows(&self, now: UnixMillis) -> KvResult<Vec<SnapshotRow>> {
         let mut exported = Vec::new();
-        for (table, rows) in (0_u8..).zip(self.all_tables()) {
-            let name = TABLE_NAMES[usize::from(table)];
+        for (table_index, layered_table) in (0_u8..).zip(self.all_tables()) {
+            let name = TABLE_NAMES[usize::from(table_index)];
             let mut export = |key: &[u8], row: &[u8]| {
                 exported.push(SnapshotRow {
-                    table,
+                    table: table_index,
                     key: key.to_vec(),
                     row: row.to_vec(),
                 });
             };
 
-            for entry in rows.range((Bound::Unbounded, Bound::Unbounded))? {
+            for entry in layered_table.range((Bound::Unbounded, Bound::Unbounded))? {
                 let (key, row) = entry?;
                 let (key, row) = (key.value(), row.value());
                 match (name, key.split_first()) {
                     // The other `meta` rows are specific to this database.
                     (META_TABLE, _) if key != REVISIONS_ROW_KEY => {}
-                    // Drop the old deadline rows; each lease's own row gives a new one.
+                    // Keys that start with `d` order the leases by deadline. Drop these rows; the
+                    // next arm writes new ones.
                     (LEASES_TABLE, Some((b'd', _))) => {}
+                    // A key that starts with `l` is a lease's own row, with its TTL and deadline.
                     (LEASES_TABLE, Some((b'l', id))) => {
                         let (ttl, _) = split_leading_i64(row)?;
                         let (id, _) = split_leading_i64(id)?;

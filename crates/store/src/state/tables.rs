@@ -12,11 +12,11 @@
 //! |           | `generation`              | the number of checkpoints written to redb        |
 //! | `system`  | caller's key              | a cluster member's users, roles and alarms       |
 //!
-//! When a version is superseded, it moves from `current` to `changes`, and `history` points to it.
-//! Large values are thus appended at the end of a table; if they were stored among their key's
-//! versions, each checkpoint would rewrite nearly all pages of a long history. A compaction visits
-//! only the changes that it discards, and a put of a new key writes only `current`, `changes` and
-//! `meta`.
+//! A version is a key's value as written at one revision. When a version is superseded, it moves
+//! from `current` to `changes`, and `history` points to it. Large values are thus appended at the
+//! end of a table; if they were stored among their key's versions, each checkpoint would rewrite
+//! nearly all pages of a long history. A compaction visits only the changes that it discards, and a
+//! put of a new key without a lease writes only `current`, `changes` and `meta`.
 
 use std::sync::Arc;
 
@@ -169,8 +169,8 @@ impl MvccTables {
     }
 
     /// Returns the `changes` row that superseded a version, given the version's row in `history`.
-    pub(super) fn find_superseding_change(&self, version: &[u8]) -> KvResult<RowBytes<'_>> {
-        let row = self.changes.get(version)?;
+    pub(super) fn find_superseding_change(&self, history_row: &[u8]) -> KvResult<RowBytes<'_>> {
+        let row = self.changes.get(history_row)?;
         row.ok_or_else(|| damaged_store_error("a version of a key is missing"))
     }
 
@@ -188,8 +188,8 @@ impl MvccTables {
         }
     }
 
-    /// Writes all in-memory changes to the database, together with the checkpoint's generation
-    /// number.
+    /// Writes all unfrozen in-memory changes to the database, together with the checkpoint's
+    /// generation number.
     pub fn write_checkpoint(&mut self, txn: &WriteTransaction, generation: u64) -> KvResult<()> {
         let row = generation.to_be_bytes().to_vec();
         self.meta.insert(GENERATION_KEY, row);
@@ -225,7 +225,8 @@ impl MvccTables {
             .map(|rows| rows.rebase_on_checkpoint(image))
     }
 
-    /// Returns the database's generation: how many checkpoints have been written to it.
+    /// Returns the database's generation: how many checkpoints [`MvccTables::write_checkpoint`] has
+    /// written to it.
     pub fn checkpoint_generation(&self) -> KvResult<u64> {
         let Some(row) = self.meta.get(GENERATION_KEY)? else {
             return Ok(0);

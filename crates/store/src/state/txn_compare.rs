@@ -63,7 +63,8 @@ fn evaluate_compare(
 
     let kvs = read::read_range(tables, meta, &request, &HashSet::new())?.kvs;
     if kvs.is_empty() {
-        // A missing key has 0 in all its numbers, but fails every compare of its value.
+        // For a missing key, the version, revisions and lease count as 0, and every compare of the
+        // value fails.
         return Ok(!compares_value && key_satisfies_compare(compare, &KeyValue::default()));
     }
     Ok(kvs.iter().all(|kv| key_satisfies_compare(compare, kv)))

@@ -21,7 +21,8 @@ pub fn check_txn_size_limits(txn: &Txn) -> KvResult<()> {
     check_op_count_and_empty_keys(txn, MAX_TXN_OPS)
 }
 
-/// Checks that a transaction's requests are valid, and that no key is changed twice.
+/// Checks that a transaction's requests are valid, and that no key is changed twice, by etcd's
+/// rules.
 ///
 /// # Errors
 /// [`KvError::EmptyKey`], [`KvError::ValueProvided`], [`KvError::LeaseProvided`] or
@@ -85,10 +86,10 @@ fn check_put_key_and_ignore_flags(put: &PutRequest) -> KvResult<()> {
 /// The keys that a list of operations puts, and the key spans that it deletes.
 type PutsAndDeletes<'a> = (HashSet<&'a [u8]>, Vec<KeySpan<'a>>);
 
-/// Rejects a list of operations that could change one key twice. Two deletes of a key are allowed,
-/// because the second finds nothing; so are changes in opposite branches of one nested transaction.
-/// The checks run in the order of etcd's `checkIntervals`, because the order decides what is
-/// rejected.
+/// Rejects a list of operations that could change one key twice, and returns its puts and deletes.
+/// Two deletes of a key are allowed, because the second finds nothing; so are changes in opposite
+/// branches of one nested transaction. As in etcd's `checkIntervals`, whose order the checks
+/// follow, a nested put may also precede a delete in a later nested transaction.
 fn reject_keys_written_twice(ops: &[Op]) -> KvResult<PutsAndDeletes<'_>> {
     let mut puts = HashSet::new();
     let mut deletes: Vec<KeySpan<'_>> = ops

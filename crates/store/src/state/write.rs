@@ -29,18 +29,18 @@ pub struct MvccWriter<'t> {
     /// The meta row as it is stored, or `None` if it was never written.
     stored_meta: Option<StoreRevisions>,
     pub(super) now: UnixMillis,
-    /// The number of changes made so far in the current revision.
+    /// The number of changes made so far in the revision being written, which is
+    /// `meta.revision + 1`.
     changes: u32,
-    /// Whether rows were changed that do not raise the revision, such as leases or compacted
-    /// history.
+    /// Whether a lease was granted, renewed or revoked, which need not change `meta`.
     pub(super) touched: bool,
     /// The events so far, or `None` if events are not being collected.
     events: Option<Vec<KvEvent>>,
 }
 
 impl<'t> MvccWriter<'t> {
-    /// Begins a write: reads the store's revisions, and revokes each lease that expired before
-    /// `now` in a separate revision, as etcd's leader does.
+    /// Begins a write: reads the store's revisions, and revokes each lease that has expired by
+    /// `now` in a separate revision, as etcd's leader does. With a `now` of 0, no lease expires.
     pub fn begin_and_expire_leases(tables: &'t mut MvccTables, now: UnixMillis) -> KvResult<Self> {
         let meta = StoreRevisions::load(&tables.meta)?;
         let stored_meta = Some(meta).filter(|meta| *meta != StoreRevisions::EMPTY);
@@ -60,7 +60,8 @@ impl<'t> MvccWriter<'t> {
         Ok(writer)
     }
 
-    /// Writes the meta row, and returns whether there are any changes to commit.
+    /// Writes the meta row if the revisions have changed, and returns whether there are any changes
+    /// to commit.
     pub fn finish(self) -> bool {
         if self.meta == self.stored_meta.unwrap_or(StoreRevisions::EMPTY) {
             return self.touched;
@@ -77,7 +78,7 @@ impl<'t> MvccWriter<'t> {
         self.events = Some(Vec::new());
     }
 
-    /// Returns the events since [`MvccWriter::start_collecting_events`].
+    /// Returns the events since [`MvccWriter::start_collecting_events`], and stops collecting.
     pub fn take_events(&mut self) -> Vec<KvEvent> {
         self.events.take().unwrap_or_default()
     }
@@ -90,8 +91,8 @@ impl<'t> MvccWriter<'t> {
     ///
     /// # Errors
     ///
-    /// Fails in the same cases as [`crate::Kv::txn`]. Nothing was changed unless the error is a
-    /// storage failure.
+    /// Fails in the same cases as [`crate::Kv::txn`], except that the limits on size and operation
+    /// count are not checked. Nothing was changed unless the error is a storage failure.
     pub fn txn(&mut self, txn: &Txn) -> KvResult<TxnResponse> {
         txn_validation::check_txn_is_well_formed(txn)?;
         let branches = choose_branches(self.tables, self.meta, txn)?;
@@ -166,14 +167,15 @@ impl<'t> MvccWriter<'t> {
 
     fn put(&mut self, put: &PutRequest) -> KvResult<PutResponse> {
         let revision = self.meta.revision + 1;
+        // Look up the key's old version, and derive the new metadata from it.
         let old_row_guard = self.tables.current.get(&put.key)?;
         let old_row = old_row_guard.as_ref().map(RowBytes::value);
-        let old = match old_row {
+        let old_metadata = match old_row {
             Some(old_row) => Some(decode_mvcc_version(&[], old_row, false)?),
             None => None,
         };
-        let metadata = metadata_after_put(put, old.as_ref(), revision);
-        let old = old.unwrap_or_default();
+        let metadata = metadata_after_put(put, old_metadata.as_ref(), revision);
+        let old_metadata = old_metadata.unwrap_or_default();
 
         // Encode the new version.
         let value = match old_row {
@@ -204,8 +206,8 @@ impl<'t> MvccWriter<'t> {
         drop(old_row_guard);
         self.tables.current.insert(&put.key, new_row);
         self.tables
-            .move_key_to_lease(&put.key, old.lease, metadata.lease);
-        self.append_to_change_log(&put.key, old.mod_revision, change);
+            .move_key_to_lease(&put.key, old_metadata.lease, metadata.lease);
+        self.append_to_change_log(&put.key, old_metadata.mod_revision, change);
         Ok(PutResponse {
             revision,
             prev_kv: if put.prev_kv { prev_kv } else { None },
@@ -225,6 +227,7 @@ impl<'t> MvccWriter<'t> {
         })
     }
 
+    /// Deletes a key. `kv` must be its current version, including the value.
     pub(super) fn delete(&mut self, kv: &KeyValue) {
         let revision = self.meta.revision + 1;
         self.tables.current.remove(&kv.key);
@@ -245,12 +248,12 @@ impl<'t> MvccWriter<'t> {
         }
     }
 
-    /// Appends a change of the current revision to the change log, and indexes the version that it
-    /// replaces. `replaced` is that version's mod revision, or 0 if there is none.
-    fn append_to_change_log(&mut self, key: &[u8], replaced: Revision, change: Vec<u8>) {
+    /// Appends a change of the revision being written to the change log, and indexes the version
+    /// that it replaces. `replaced_revision` is that version's mod revision, or 0 if there is none.
+    fn append_to_change_log(&mut self, key: &[u8], replaced_revision: Revision, change: Vec<u8>) {
         let log_key = encode_change_log_key(self.meta.revision + 1, self.changes);
-        if replaced > 0 {
-            let history_key = encode_history_key(key, replaced);
+        if replaced_revision > 0 {
+            let history_key = encode_history_key(key, replaced_revision);
             self.tables.history.insert(&history_key, log_key.to_vec());
         }
         self.tables.changes.insert(&log_key, change);

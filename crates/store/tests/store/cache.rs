@@ -40,6 +40,7 @@ fn a_cache_makes_no_store_and_finds_the_one_that_comes() {
         .unwrap()
         .put(b"a/1", b"1")
         .unwrap();
+    // The event means: the key `a/1` had no value before, and now has the value `1`.
     observed.expect_events(&["a/1 - 1"]);
 }
 

@@ -1,4 +1,4 @@
-//! Simulates power cuts and killed processes at every write and sync of the local store. Every
+//! Simulates power cuts and killed processes at the writes and syncs of the embedded store. Every
 //! acknowledged commit must survive, and no commit may survive partially.
 
 use netpipe_store::local::engine::StorageEngine;
@@ -94,8 +94,8 @@ fn commit_until_failure(disk: &FaultDisk, from: u64, to: u64) -> u64 {
     to
 }
 
-/// Returns disk images that a power cut could leave. In each image a different subset of the
-/// unsynced writes has survived.
+/// Returns disk images that a power cut could leave, with various subsets of the unsynced writes
+/// surviving.
 fn disks_after_power_cut(disk: &FaultDisk, seed: u64) -> Vec<Vec<u8>> {
     let mut next_random = seeded_rng(seed);
     let mut keep_one_in =
@@ -184,6 +184,7 @@ fn disk_before_checkpoint() -> (FaultDisk, u64) {
         let syncs = disk.sync_count();
         number += 1;
         commit_until_failure(&disk, number - 1, number);
+        // A commit that takes more than one sync has made a checkpoint.
         if number > 1 && disk.sync_count() > syncs + 1 {
             return (disk_before_commit, number - 1);
         }

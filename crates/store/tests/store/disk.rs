@@ -21,7 +21,7 @@ struct DiskState {
     unsynced: BTreeMap<usize, ()>,
     /// The number of writes, truncations and syncs after which the disk fails. `None` means never.
     op_limit: Option<usize>,
-    /// The number of writes, truncations and syncs so far.
+    /// The number of writes, truncations and syncs since creation or the last `fail_after_ops`.
     op_count: usize,
     /// The number of syncs so far.
     syncs: usize,
@@ -40,7 +40,8 @@ impl FaultDisk {
         Self(Arc::new(Mutex::new(state)))
     }
 
-    /// Returns an independent copy of the disk, including its unsynced writes.
+    /// Returns an independent copy of the disk's data, including its unsynced writes, without its
+    /// limits and counters.
     pub fn deep_copy(&self) -> Self {
         let state = self.0.lock().unwrap();
         let state = DiskState {

@@ -48,7 +48,7 @@ fn the_last_revisions_can_be_read() {
         response.map(|response| response.kvs.len())
     };
 
-    // Each put has an even revision; the last is 4001.
+    // Puts have even revisions and deletes odd ones, up to the last delete at 4001.
     assert_eq!(key_count_at(3500).unwrap(), 1);
     assert_eq!(key_count_at(3501).unwrap(), 0);
     assert!(matches!(key_count_at(100), Err(KvError::Compacted)));

@@ -12,6 +12,7 @@ use netpipe_store::{Compare, Kv, LocalKv, Op, Txn};
 const JOB_ENV_VAR: &str = "NETPIPE_TEST_KV_JOB";
 
 /// Starts a child process that runs the named job (see the test `job`) on the store in `dir`.
+/// `argument` is the number of increments, the key's number, or the first count.
 fn spawn_job(job: &str, dir: &Path, argument: usize) -> Child {
     Command::new(std::env::current_exe().unwrap())
         .args(["--exact", "processes::job", "--nocapture"])

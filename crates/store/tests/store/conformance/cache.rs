@@ -9,6 +9,7 @@ use netpipe_store::{KeyRange, Kv, KvCache, KvCacheEvent, Op, RangeRequest, Store
 /// A cache of the prefixes `a/` and `c/`, with the events that its subscriber receives.
 pub struct ObservedCache {
     pub cache: KvCache,
+    /// The events as text. A key's change is `KEY BEFORE AFTER`, with `-` for a missing value.
     events: Receiver<String>,
 }
 
