@@ -16,6 +16,7 @@ type IfindexAndIp = (u32, IpAddr);
 pub struct QueuedAddressProbe {
     pub ip: IpAddr,
     pub link: Link,
+    /// The source MAC of the probe.
     pub mac: Mac,
 }
 
@@ -46,8 +47,8 @@ impl ProbeResultsAndQueue {
             .collect()
     }
 
-    /// Returns the MAC that answered for an address on a link, if any. Queues a probe if none has
-    /// been sent yet.
+    /// Returns the MAC that answered for an address on a link, if any. If no probe has been sent
+    /// yet, queues one from `mac` and returns `None`.
     pub fn owner_mac_or_queue_probe(&self, ip: IpAddr, link: &Link, mac: Mac) -> Option<Mac> {
         let result = self.answers.borrow().get(&(link.index, ip)).copied();
         if result.is_none() {

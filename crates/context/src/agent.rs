@@ -34,9 +34,11 @@ pub struct AgentStatus {
     pub store: String,
     /// The sockets of the container engines that the agent watches.
     pub engines: Vec<PathBuf>,
+    /// The sockets in `engines` to which the agent has connected since it started.
     pub connected: Vec<PathBuf>,
     /// How many events of each kind the agent has sent.
     pub events: BTreeMap<String, u64>,
+    /// Whether the agent provides DNS.
     pub dns: bool,
     /// The PID of the DNS server. `None` if it is not running.
     pub dns_pid: Option<u32>,
@@ -211,7 +213,8 @@ pub fn try_acquire_agent_locks(state_dir: &Path) -> Result<Option<[PidFileLock; 
         let Some(lock) = lock::try_acquire_pid_lock(state_dir, AGENT_LOCK, name)? else {
             return Ok(None);
         };
-        // Release the locks in reverse order, so that this agent never looks like an older version.
+        // Store the locks in reverse order, in which they are then released, so that this agent
+        // never looks like an older version.
         locks.insert(0, lock);
     }
     Ok(locks.try_into().ok())
@@ -355,7 +358,8 @@ pub fn call_dns_server_with_retries<T: DeserializeOwned>(
     }
 }
 
-/// Makes a running DNS server reload a container's access lists, and waits until it has.
+/// Makes a running DNS server reload a container's access lists, and waits for its reply. A failure
+/// or timeout is ignored.
 pub fn make_dns_server_reload_container(state_dir: &Path, cookie: u64) {
     call_dns_server(state_dir, &DnsControlRequest::Follow(cookie));
 }
@@ -395,7 +399,8 @@ pub fn query_status_with_timeout(state_dir: &Path, timeout: Duration) -> Result<
     serde_json::from_str(&line.or_fail_with(error_message)?).or_fail_with(error_message)
 }
 
-/// Calls `on_event` for each event of the agent, until the agent exits or the callback fails.
+/// Calls `on_event` for each event of the agent. Always ends with an error: when the agent exits,
+/// or when the callback fails.
 pub fn follow_events(state_dir: &Path, on_event: &dyn Fn(&AgentEvent) -> Result<()>) -> Result<()> {
     // The first line is the agent's status, not an event.
     for line in connect_and_read_lines(state_dir, None)?.skip(1) {

@@ -37,8 +37,8 @@ impl OriginalAttachArgv {
     }
 }
 
-/// Quotes an argument for the shell. Commas and similar characters stay unquoted, as users type
-/// them.
+/// Quotes a non-empty argument for the shell. Commas and similar characters stay unquoted, as users
+/// type them.
 pub fn shell_quote(argument: &str) -> Cow<'_, str> {
     let is_safe = |c: char| c.is_ascii_alphanumeric() || "+-./:@_=,%".contains(c);
     if argument.chars().all(is_safe) {

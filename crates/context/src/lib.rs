@@ -57,21 +57,25 @@ pub type WarningPrinter<'a> = &'a dyn Fn(&str);
 /// exist.
 type ContainerLookupCache = HashMap<(String, String), Option<Container>>;
 
-/// One request's view of this host. [`ResolvedHostOptions::build_context`] creates it, and it does
-/// not change afterwards. A clone shares the open records, locks and warnings.
+/// One request's view of this host, created by [`ResolvedHostOptions::build_context`]. A clone
+/// shares the open records, locks and warnings.
 #[derive(Clone)]
 pub struct Context {
     pub state_dir: PathBuf,
+    /// The name under which the store records this host.
     pub host: String,
     /// The cookie of netpipe's own network namespace, which is treated as the host's namespace.
     pub host_cookie: u64,
+    /// The configured address of the container engine. `None` to detect it.
     pub engine: Option<String>,
+    /// The configured Open vSwitch database. `None` for the default.
     pub ovs_db: Option<OvsdbRemote>,
     /// This host's fabric membership. `None` if the host is in no fabric.
     pub membership: Option<Arc<FabricMembership>>,
     /// The settings from which this context was built. Another thread can build its own context
     /// from them.
     pub settings: Arc<ResolvedHostOptions>,
+    /// Who made the request, such as a topology or a container engine.
     pub origin: RequestOrigin,
     pub records: Rc<RecordStore>,
     /// The signals that cancel and roll back the operation.
@@ -79,7 +83,9 @@ pub struct Context {
     warnings: Rc<RefCell<Vec<String>>>,
     target_locks: Rc<HeldTargetLocks>,
     services: Rc<targets::compose_services::ContainerNamesByService>,
+    /// The time of the first call to `find_netns_path`.
     first_scan: Rc<OnceCell<Instant>>,
+    /// The results and the queue of this command's duplicate address probes.
     pub probes: Rc<ProbeResultsAndQueue>,
     pub engine_answers: Rc<RefCell<ContainerLookupCache>>,
 }
@@ -183,8 +189,9 @@ impl Context {
         outcome
     }
 
-    /// Runs work that a container engine would not request again. If the work fails because the
-    /// store has only just become unreachable, repeats it when the store is back.
+    /// Runs work that a container engine would not request again. In the `RESTORE` access mode, if
+    /// the work fails because the store has only just become unreachable, repeats it up to twice
+    /// when the store is back.
     pub fn retry_after_store_outage<T>(
         &self,
         mut work: impl FnMut(&Self) -> Result<T>,

@@ -1,5 +1,8 @@
 //! The file locks with which netpipe processes serialise their work on targets, bridges, tunnels
 //! and routes.
+//!
+//! A target is a container or namespace that netpipe attaches. Names are hashed to a fixed number
+//! of lock files, called buckets, whose numbers define the lock order.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,9 +21,9 @@ use netpipe_sys::signal::Interrupt;
 pub type HostLinksByName = BTreeMap<IfName, Option<Link>>;
 
 impl Context {
-    /// Locks a target. The lock is reentrant within this process. Locks must be taken in the order
-    /// of their lock files. A request out of order fails if the lock is busy, instead of waiting,
-    /// so that two processes cannot deadlock.
+    /// Locks a target. The lock is reentrant for this context and its clones. Locks must be taken
+    /// in the order of their buckets. A request out of order fails if the lock is busy, instead of
+    /// waiting, so that two processes cannot deadlock.
     pub fn lock_target(&self, target: &Target) -> Result<TargetLock> {
         let name = target.to_string();
         let bucket = lock::hash_name_to_lock_bucket(&name);
@@ -59,15 +62,15 @@ impl Context {
         self.lock_targets(std::iter::once(&record.owner.target).chain(peer_target))
     }
 
-    /// Returns whether this process holds the target's lock. Several targets may share one lock
-    /// file.
+    /// Returns whether this context or a clone holds the target's lock. Several targets may share
+    /// one lock file.
     pub fn holds_target_lock(&self, target: &Target) -> bool {
         self.target_locks
             .get(lock::hash_name_to_lock_bucket(&target.to_string()))
             .is_some()
     }
 
-    /// Locks a target unless another process holds its lock.
+    /// Locks a target without waiting. Returns `None` if another process or context holds its lock.
     pub fn try_lock_target(&self, target: &Target) -> Result<Option<TargetLock>> {
         let name = target.to_string();
         let bucket = lock::hash_name_to_lock_bucket(&name);
@@ -227,8 +230,8 @@ fn strip_vlan_suffix(name: &str) -> &str {
     }
 }
 
-/// The target locks that this process holds, by lock file. An operation on a veth pair holds the
-/// locks of both targets, taken in the global order.
+/// The target locks that a context and its clones hold, by bucket. An operation on a veth pair
+/// holds the locks of both targets, taken in the global order.
 #[derive(Debug, Default)]
 pub struct HeldTargetLocks(RefCell<BTreeMap<u8, Weak<FileLock>>>);
 
@@ -248,8 +251,7 @@ impl HeldTargetLocks {
         TargetLock(lock)
     }
 
-    /// Returns whether this process already holds a lock that comes later in the lock order than
-    /// `bucket`.
+    /// Returns whether a lock is already held that does not come before `bucket` in the lock order.
     pub fn would_break_lock_order(&self, bucket: u8) -> bool {
         self.0
             .borrow()

@@ -153,7 +153,9 @@ impl HostGlobalOptions {
             .filter(|dir| *dir != Path::new(DEFAULT_STATE_DIR))
     }
 
-    /// Returns these options, with unset options taken from `defaults`.
+    /// Returns these options, with unset options taken from `defaults`. The default engine is
+    /// ignored if the environment names one, and the default store options if `self` names another
+    /// store.
     pub fn with_defaults_from(&self, defaults: &Self) -> Self {
         let engine = if engine_socket::is_set_in_environment() {
             None
@@ -170,6 +172,7 @@ impl HostGlobalOptions {
     }
 
     /// Makes all paths absolute, so that the options work for a process in another directory.
+    /// Unsets a state directory that equals the default.
     pub fn with_absolute_paths(mut self) -> Result<Self> {
         let remote = &mut self.remote;
         let paths = [
@@ -245,8 +248,8 @@ fn first_some_cloned<T: Clone>(first: &Option<T>, second: &Option<T>) -> Option<
 }
 
 impl SharedStoreOptions {
-    /// Fills unset options from `defaults`, but only if both name the same store: its certificates,
-    /// user and prefix must never be sent to another store.
+    /// Fills unset options from `defaults`, unless `self` names another store: the default store's
+    /// certificates, user and prefix must never be sent to another store.
     fn with_defaults_from(&self, defaults: &Self) -> Self {
         if !self.kv.is_empty() && !self.is_same_store(defaults) {
             return self.clone();

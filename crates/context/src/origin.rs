@@ -31,8 +31,8 @@ pub enum RequestOrigin {
 pub struct NetworkDriverCall {
     /// The container's name.
     pub target: Target,
-    /// The container's network namespace; `None` if the engine moves and configures the link
-    /// itself.
+    /// The container's network namespace. `None` if it is not known yet, because the engine will
+    /// move the new link there itself.
     pub sandbox: Option<Target>,
     pub network: EngineNetworkMembership,
     /// Whether the engine has bound the published ports itself, to reserve them.
@@ -90,7 +90,7 @@ impl RequestOrigin {
             .is_some_and(|call| call.sandbox.is_none())
     }
 
-    /// Fails if an engine manages the attachment's link, unless the request is that engine's driver
+    /// Fails if an engine manages the attachment's link, unless the request is a network driver
     /// call.
     pub fn reject_engine_managed_link(&self, record: &AttachmentRecord) -> Result<()> {
         let Some(network) = &record.engine_network else {

@@ -23,13 +23,16 @@ pub struct ResolvedHostOptions {
     pub state_dir: PathBuf,
     pub engine: Option<String>,
     pub ovs_db: Option<OvsdbRemote>,
+    /// The configured name of this host. `None` to derive it when a context is built.
     pub host_name: Option<String>,
-    /// The shared store; `None` for the store in the state directory.
+    /// The configured shared store. `None` for the store in the state directory, which a local
+    /// `kv serve` server may have taken over.
     pub remote: Option<SharedStoreConfig>,
     /// The host's fabric membership; `None` if it is in no fabric.
     pub membership: Option<Arc<FabricMembership>>,
     /// Whether `--kv embedded` was set explicitly.
     pub is_embedded: bool,
+    /// The in-memory copy of the host's records, once `start_cache` has started it.
     pub cache: Option<RecordCache>,
 }
 
@@ -82,6 +85,7 @@ impl HostGlobalOptions {
             return Ok(settings);
         };
 
+        // In a fabric (a cluster of hosts), the fabric determines the store and the host's name.
         let mut fabric_store =
             membership.shared_store_config(&settings.state_dir, FabricFileName::Certificate)?;
         if membership.etcd.is_none() {

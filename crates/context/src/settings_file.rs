@@ -41,9 +41,11 @@ pub type KvServeSettings = BTreeMap<&'static str, String>;
 #[derive(Debug, Clone, Default)]
 pub struct SettingsFile {
     pub path: PathBuf,
-    /// The contents of the settings file, or `None` if the file does not exist.
+    /// The contents of the settings file. `None` if no file applies, for example because it does
+    /// not exist.
     pub text: Option<String>,
     pub options: HostGlobalOptions,
+    /// The `[member]` table, if the file has one.
     pub member: Option<KvServeSettings>,
     /// Where each global option was set, as `FILE:LINE` or `FILE`, keyed by option name.
     pub option_sources: BTreeMap<String, String>,
@@ -89,6 +91,7 @@ impl SettingsFile {
         }
     }
 
+    /// Takes the options from the hook's arguments in the CDI spec, skipping invalid ones.
     fn from_cdi_spec(path: PathBuf, cdi_spec_path: &Path) -> Self {
         let mut file = Self {
             path,

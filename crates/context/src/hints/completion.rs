@@ -127,7 +127,7 @@ pub fn list_tenants(ctx: &Context) -> Vec<String> {
     )
 }
 
-/// Lists the names of the interfaces that netpipe has created in containers.
+/// Lists the interface names that this host's attachments have in their targets.
 pub fn list_attached_ifnames(ctx: &Context) -> Vec<String> {
     let attachments = ctx.registry().and_then(|registry| registry.attachments());
     let records = attachments

@@ -51,27 +51,28 @@ pub fn add_missing_target_hint(ctx: &Context, request: &AttachRequest, error: Er
         return spelling::add_similar_netns_hint(ctx, &request.target, error);
     }
 
+    // Suggest swapping the arguments if the target looks like a link, and the link does not.
     let Target::Container(name) = &request.target else {
         return error;
     };
     let LinkSpec {
         kind: None,
-        name: guest,
+        name: link_argument,
     } = &request.link
     else {
         return error;
     };
-    let (Ok(link), Ok(mut netlink)) = (name.parse(), ctx.open_host_netlink()) else {
+    let (Ok(target_as_link), Ok(mut netlink)) = (name.parse(), ctx.open_host_netlink()) else {
         return error;
     };
     let looks_swapped = is_unknown
-        && is_host_link_or_new_bridge_name(&mut netlink, &link)
-        && !is_host_link_or_new_bridge_name(&mut netlink, guest);
+        && is_host_link_or_new_bridge_name(&mut netlink, &target_as_link)
+        && !is_host_link_or_new_bridge_name(&mut netlink, link_argument);
     if !looks_swapped {
         return error;
     }
 
-    let line = format_attach_command(ctx, request, guest.as_str(), name);
+    let line = format_attach_command(ctx, request, link_argument.as_str(), name);
     error.replace_hints(format!("the target comes before the link: {line}"))
 }
 

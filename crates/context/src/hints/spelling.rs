@@ -11,7 +11,8 @@ fn strip_digits(name: &str) -> String {
     name.chars().filter(|c| !c.is_ascii_digit()).collect()
 }
 
-/// Returns an existing target whose name is similar to that of the missing `target`.
+/// Returns an existing target whose name is similar to that of the missing `target`. For a missing
+/// container, a namespace of the same name comes first.
 pub fn find_similar_target(ctx: &Context, target: &Target) -> Option<String> {
     let (prefix, typed) = match target {
         Target::Container(name) => ("", name.as_str()),

@@ -1,5 +1,5 @@
 //! A store wrapper for dry runs: reads pass through, and writes report success without changing
-//! anything.
+//! anything. A transaction with conditions counts as a write.
 
 use netpipe_store::{
     Kv, KvResult, LeaseGrant, LeaseId, LeaseTtl, Op, RangeRequest, RangeResponse, Revision, Txn,

@@ -1,4 +1,5 @@
-//! Opens the embedded store, and determines the host's name in it.
+//! Opens the embedded store, the database in the state directory, and determines the host's name in
+//! it.
 
 use std::fs;
 use std::path::Path;
@@ -28,7 +29,8 @@ impl RecordStore {
         self.recover_and_wrap_store(Box::new(kv), StoreOpenMode::ReadWrite)
     }
 
-    /// Returns whether a store exists, without creating one.
+    /// Returns whether a shared store is configured or the embedded store exists, without creating
+    /// one.
     pub fn store_exists(&self) -> bool {
         self.is_shared() || self.config.state_dir.join(STORE_FILE_NAME).exists()
     }

@@ -95,7 +95,8 @@ enum ResponseWatchEvent {
 
 impl RecordStore {
     /// Sends a query to `hosts`, and returns the responses that arrive in time, by host. Any
-    /// response written from now on counts, so one response serves all concurrent queries.
+    /// response written from now on counts, so one response serves all concurrent queries. Without
+    /// a shared store, returns no responses.
     pub fn publish_query_and_wait(
         &self,
         subject: HostQueryKind,
@@ -148,6 +149,7 @@ impl RecordStore {
             KvCacheEvent::Lost | KvCacheEvent::Resumed => {}
         });
 
+        // Send the query once the watch is ready, and collect responses until the deadline.
         let query = encode(&HostQuery {
             version: RECORD_VERSION,
             subject,

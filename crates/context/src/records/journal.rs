@@ -64,7 +64,9 @@ impl JournalStoreIdentity {
     }
 }
 
+/// The journal's first two lines.
 pub struct JournalRevisionAndStoreId {
+    /// The store revision of the host's last change, or `CHANGES_LOST_POSITION`.
     pub position: Revision,
     pub header: JournalStoreIdentity,
     /// The size of the changes after the last rewrite, in bytes.
@@ -228,6 +230,8 @@ impl CommittedWritesJournal {
         self.rewrite(header, position, entries.collect())
     }
 
+    /// Replaces the file with `entries`, dropping all but the latest deletions. Empties the file if
+    /// the write fails.
     fn rewrite(
         &self,
         header: &JournalStoreIdentity,
@@ -261,7 +265,9 @@ impl CommittedWritesJournal {
         let _ = self.0.set_len(0);
     }
 
-    /// Appends the changes of a transaction that has brought the store to `position`.
+    /// Appends the puts and deletions of a transaction that was committed at `revision`, and
+    /// advances the journal to `position`. Does nothing if the journal is empty, or belongs to
+    /// another boot or store.
     pub fn append(
         &self,
         header: &JournalStoreIdentity,

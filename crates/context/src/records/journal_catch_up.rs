@@ -1,8 +1,9 @@
 //! Keeps the local copy up to date with the journal while a request works on the copy.
 //!
-//! A refresh needs the store, so the copy lacks the changes made just before an outage, and those
-//! that other requests make once the store is back. Without these changes, a repair would restore a
-//! link that was detached.
+//! The local copy is the host's saved part of a shared store, and the journal lists the host's own
+//! writes. A refresh of the copy needs the store, so the copy lacks the changes made just before an
+//! outage, and those that other requests make once the store is back. Without these changes, a
+//! repair would restore a link that was detached.
 
 use std::sync::Mutex;
 
@@ -90,24 +91,26 @@ impl OfflineStoreWithJournal {
     }
 }
 
-/// Plans giving a key in the copy the value that it has in the store. As in a replay, the store's
-/// value wins over an offline change.
+/// Plans giving a key in the copy the value that it has in the store. An offline change to the key
+/// is merged with that value where possible. Otherwise the store's deletion wins, and any other
+/// conflict is left to the replay of offline changes.
 fn plan_merging_store_value_into_copy(
     copy: &dyn Kv,
     key: Vec<u8>,
     stored: Option<Vec<u8>>,
 ) -> KvResult<Vec<Op>> {
-    let now = copy.get(&key)?.map(|pair| pair.value);
+    let copy_value = copy.get(&key)?.map(|pair| pair.value);
     let (pre_outage_key, new_pre_outage_value) =
         build_pre_outage_value_entry(&key, stored.as_deref());
 
     let Some(pre_outage) = copy.get(&pre_outage_key)? else {
         // The key has no offline change, so simply take the store's value.
-        if now == stored {
+        if copy_value == stored {
             return Ok(Vec::new());
         }
         return Ok(vec![put_or_delete_op(&key, stored.as_deref())]);
     };
+    // The store still has the value from before the outage, so the offline change stands.
     if pre_outage.value == new_pre_outage_value {
         return Ok(Vec::new());
     }
@@ -117,7 +120,11 @@ fn plan_merging_store_value_into_copy(
 
     // The key has changed both offline and in the store.
     let before = pre_outage.value.strip_prefix(b"=").map(<[u8]>::to_vec);
-    let change = OfflineChange { key, before, now };
+    let change = OfflineChange {
+        key,
+        before,
+        now: copy_value,
+    };
     let is_undone = change.before == change.now;
     let merged = match three_way_merge(&change, &stored) {
         Some(merged) => merged,

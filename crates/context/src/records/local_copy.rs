@@ -2,7 +2,8 @@
 //! at boot before the network or the store's members are up.
 //!
 //! The copy is an embedded store in the state directory. During an outage, [`super::offline`] works
-//! on the copy and saves the previous value of each record that it changes.
+//! on the copy and saves the previous value of each record that it changes. A refresh leaves a copy
+//! with such offline changes as it is, until they have been replayed to the shared store.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -37,6 +38,7 @@ pub(super) struct MirroredStoreCursor {
     members: Vec<String>,
     prefix: String,
     pub host: String,
+    /// The store's revision at the last refresh.
     pub revision: Revision,
     /// The last revision whose deletions the copy has. `None` if the copy has all deletions up to
     /// `revision`.
@@ -81,6 +83,7 @@ pub(super) fn write_in_batches(kv: &LocalKv, ops: &[Op]) -> Result<()> {
 pub(super) struct LocalStoreCopy {
     pub state_dir: PathBuf,
     directory: PathBuf,
+    /// The cursor to write with the next refresh, apart from its revisions.
     pub source: MirroredStoreCursor,
     /// The time of the last restore after which the host republished its records. `None` without a
     /// journal.
@@ -156,7 +159,8 @@ impl LocalStoreCopy {
         Ok(Vec::new())
     }
 
-    /// Updates the copy from the shared store, incrementally if possible.
+    /// Updates the copy from the shared store, incrementally if possible. `touched` has the keys
+    /// that this process has changed.
     pub(super) fn refresh(&self, shared: &dyn Kv, touched: &BTreeSet<Vec<u8>>) -> Result<()> {
         let mut touched = touched.clone();
         for _ in 0..2 {
@@ -170,7 +174,8 @@ impl LocalStoreCopy {
     }
 
     /// Applies the store's changes since the last refresh. Returns the keys that still differ, or
-    /// `None` if a full refresh is needed.
+    /// `None` if a full refresh is needed. Returns no keys if the copy has offline changes, and so
+    /// is not refreshed.
     pub(super) fn refresh_incrementally(
         &self,
         shared: &dyn Kv,
@@ -187,6 +192,7 @@ impl LocalStoreCopy {
             return Ok(None);
         }
 
+        // Under the lock, check that the copy has not changed in a way that invalidates the delta.
         let lock = lock_local_copy(&self.state_dir)?;
         let cursor = read_mirrored_store_cursor(&kv).unwrap_or_default();
         let Some(cursor) =
@@ -237,7 +243,7 @@ impl LocalStoreCopy {
             .ok())
     }
 
-    /// Reads all of the host's records again.
+    /// Reads all of the host's records again, and makes the copy match them.
     pub(super) fn refresh_fully(&self, shared: &dyn Kv, touched: &BTreeSet<Vec<u8>>) -> Result<()> {
         let kv = LocalKv::open(&self.directory)?;
         let cursor_before = read_mirrored_store_cursor(&kv).unwrap_or_default();
@@ -270,6 +276,7 @@ impl LocalStoreCopy {
                 || records.contains_key(key)
         });
 
+        // Write nothing over offline changes, or over a newer refresh by another process.
         let cursor_now = read_mirrored_store_cursor(&kv)?;
         let is_overtaken = cursor_now != cursor_before
             && cursor_now.is_some_and(|cursor_now| {
@@ -302,6 +309,7 @@ impl LocalStoreCopy {
         write_in_batches(kv, &Vec::from_iter(ops))
     }
 
+    /// Writes `ops` to the copy, followed by a cursor with the given revisions.
     fn write_changes(
         &self,
         kv: &LocalKv,
@@ -421,7 +429,8 @@ impl LocalCopySnapshot {
         (restored_at, self.revision)
     }
 
-    /// Returns whether the copy has changes that the store has lost.
+    /// Returns whether the copy has changes that the store has lost, or comes from another restore
+    /// of the store.
     pub(super) fn is_ahead_of_store(&self, store: &StoredHostRegistration) -> bool {
         let (restored_at, _) = self.restore_time_and_revision();
         self.position > store.position

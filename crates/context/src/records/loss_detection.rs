@@ -40,8 +40,10 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// For this many seconds after a loss, the store may still lack the records of other hosts.
 pub const LOSS_RECOVERY_PERIOD_SECS: u64 = 24 * 60 * 60;
 
+/// The maximum number of the store's member URLs in the journal's header.
 const MAX_HEADER_MEMBER_URLS: usize = 9;
 
+/// The largest gap of revisions that `advance_store_revision` closes with dummy writes.
 const MAX_SKIPPED_REVISIONS: Revision = 200;
 
 /// The warning that a read-only command prints if the store has lost changes of this host.
@@ -70,6 +72,7 @@ impl LossWarningsAndFlags {
 
 pub(super) struct LossDetector {
     journal: CommittedWritesJournal,
+    /// The identity of the current boot and store, which a valid journal must have.
     header: JournalStoreIdentity,
     host: String,
     copy: Option<LocalStoreCopy>,
@@ -130,6 +133,8 @@ impl LossDetector {
                 .is_some_and(|head_after| head_after.position != CHANGES_LOST_POSITION)
     }
 
+    /// Republishes this host's changes if the store has lost any, and starts the journal if there
+    /// is none.
     pub fn detect_and_recover(&self, kv: &dyn Kv) -> Result<()> {
         let head_before = self.read_journal_head();
         if self.store_matches_journal(head_before.as_ref(), &self.read_store_position(kv)?) {
@@ -156,6 +161,8 @@ impl LossDetector {
             return claim_host();
         }
 
+        // Find out what was lost, and collect this host's records from the journal and the local
+        // copy.
         let local_copy = self.copy.as_ref().and_then(LocalStoreCopy::read_all);
         let copy_is_ahead = local_copy
             .as_ref()
@@ -166,6 +173,7 @@ impl LossDetector {
         let (mut header, last_position, mut pairs) =
             self.collect_local_records(head, local_copy)?;
 
+        // Mark the loss in the journal, so that another command resumes if this one is killed.
         if is_lost {
             host_republish::insert_host_link_ips_into_map(&mut pairs)?;
             header.lost_when = unix_now_secs();
@@ -294,7 +302,8 @@ impl LossDetector {
         Ok(())
     }
 
-    /// Runs a transaction, and appends its changes to the journal.
+    /// Runs a transaction by calling `run`, and appends its changes to the journal if it succeeds.
+    /// First checks the store for losses, unless it was checked recently.
     pub fn run_journaled_txn(
         &self,
         kv: &dyn Kv,
@@ -393,7 +402,8 @@ impl RecordStore {
 
     /// Checks that this host may use a newly opened store, and republishes any of its changes that
     /// the store has lost. Returns the detector for further changes, or `None` if the request is
-    /// read-only or `/run` is not writable.
+    /// read-only or a dry run, or if the journal cannot be opened. `writes` is false for a
+    /// read-only request, which only warns of a loss.
     pub(super) fn claim_host_and_recover_losses(
         &self,
         kv: &dyn Kv,
@@ -418,6 +428,7 @@ impl RecordStore {
             return Ok(detector);
         };
 
+        // In a shared store, this machine must also hold the claim on its host name.
         let claimant = HostNameClaimant {
             host: &self.config.host,
             machine: boot::hashed_machine_id(),
@@ -488,8 +499,9 @@ impl RecordStore {
         Ok(self.findings.is_behind.load(Ordering::SeqCst))
     }
 
-    /// Returns whether the store can be assumed to have the other hosts' records. A store that
-    /// recently lost this host's changes may still lack theirs.
+    /// Returns whether the store can be assumed to have the other hosts' records. False for the
+    /// embedded store, and for a shared store that recently lost this host's changes and may still
+    /// lack theirs.
     pub fn has_other_hosts_records(&self) -> bool {
         let is_recent = |head: JournalRevisionAndStoreId| {
             unix_now_secs().saturating_sub(head.header.lost_when) < LOSS_RECOVERY_PERIOD_SECS
@@ -529,8 +541,8 @@ impl RecordStore {
         self.journal_head().map_or(0, |head| head.header.restored)
     }
 
-    /// Returns whether a fabric's store was restored recently, and may still lack another host's
-    /// addresses.
+    /// Returns whether a fabric's store was restored recently, and another host has no running
+    /// agent, so that the store may still lack that host's addresses.
     pub fn is_awaiting_hosts_after_restore(&self) -> Result<bool> {
         if self.config.fabric.is_none() {
             return Ok(false);

@@ -1,4 +1,5 @@
-//! Lets a running process follow the fabric's store when it moves to other managers.
+//! Lets a running process follow the fabric's store when it moves to other managers, the hosts that
+//! run the store's servers.
 
 use std::path::PathBuf;
 

@@ -3,6 +3,10 @@
 //! shared store is unreachable.
 //!
 //! A [`Registry`] may be stale. Code that must not act on stale records uses [`FreshReadRegistry`].
+//!
+//! The embedded store is a database in the state directory. A shared store replaces it for several
+//! hosts. The local copy is a host's saved part of a shared store, and the cache is a long-running
+//! process's in-memory copy.
 
 mod dry_run_store;
 mod embedded;
@@ -286,7 +290,7 @@ impl RecordStore {
     }
 
     /// Returns the store's ID, which the owner marks of its links contain. A read-only command does
-    /// not create a missing ID, and uses a random one instead.
+    /// not create a missing ID: it uses the journal's ID, or else a random one.
     pub fn store_id(&self) -> Result<StoreId> {
         if let Some(cached) = self.store_id.get() {
             return Ok(*cached);
