@@ -1,5 +1,8 @@
 //! A manager's administrative operations on the fabric's store: the hosts' users and roles, and the
 //! Raft members.
+//!
+//! A fabric is a cluster of hosts. Its managers are the hosts that may change its membership, and
+//! that run its store unless that is an external etcd.
 
 use std::path::Path;
 use std::time::Duration;
@@ -188,7 +191,8 @@ impl FabricAdminClient {
         Ok(())
     }
 
-    /// Enables authentication in a new store.
+    /// Enables authentication in a new store. Creates the root user, and the role with which every
+    /// host reads all records and writes the shared ones.
     pub(super) fn enable_auth(&self) -> Result<()> {
         let shared = [
             keys::all_addresses_prefix(),
@@ -204,7 +208,8 @@ impl FabricAdminClient {
         call_store_rpc!(self, auth.auth_enable(pb::AuthEnableRequest {})).map(drop)
     }
 
-    /// Lets the host with public key digest `key` write its own records.
+    /// Lets the host with public key digest `key` write its own records. Does nothing in an
+    /// external etcd, and fails if the host has been removed meanwhile.
     pub(super) fn grant_host_access(&self, host: &str, key: HexBytes32) -> Result<()> {
         if !self.runs_own_store {
             return Ok(());

@@ -1,4 +1,5 @@
-//! Adds a host and its records to the fabric, and rolls both back after a failure.
+//! Adds a host and its records to the fabric (a cluster of hosts), and rolls both back after a
+//! failure. This runs on a manager.
 
 use std::sync::Mutex;
 
@@ -36,6 +37,7 @@ const RESTORE_BLOCK_COUNT: u64 = 300;
 /// A host that is requesting to join the fabric.
 pub struct JoiningHost<'a> {
     pub name: &'a str,
+    /// The digest of the host's public key.
     pub key: HexBytes32,
     /// The store key of the host's join token, or `None` for the fabric's first host.
     pub token: Option<Vec<u8>>,
@@ -43,7 +45,9 @@ pub struct JoiningHost<'a> {
 
 /// What admitting a host changed, so that it can be rolled back.
 pub struct AdmissionUndoLog {
+    /// The host's number in the fabric.
     pub number: u16,
+    /// Whether this admission registered the host. False if it had joined before.
     is_new: bool,
     imported: ImportUndoLog,
 }
@@ -112,6 +116,7 @@ fn find_rejoining_host_number(
     }
 }
 
+/// Fails if another host has the same address, unless one of the two is behind NAT.
 pub(super) fn reject_duplicate_address(
     hosts: &FabricHosts,
     name: &str,
@@ -215,6 +220,8 @@ impl FabricAdminClient {
             &stored,
             STORE_LABEL_IN_ERRORS,
         )?;
+        // Access lists, exits and services need a recent release on every host, including the new
+        // one.
         if !request.vtep.supports_access_lists()
             && let Some(network) = find_network_with_acl_or_exit(&stored)
         {
@@ -228,6 +235,7 @@ impl FabricAdminClient {
         }
         self.require_service_support(joining_host, &request.vtep, &host_records)?;
 
+        // Register the host, grant it access, and import its records.
         let mut undo_log = self.register_host(joining_host, &request.vtep)?;
         let result = self
             .grant_host_access(joining_host.name, joining_host.key)
@@ -286,7 +294,8 @@ impl FabricAdminClient {
         }
     }
 
-    /// Assigns the host a number and counts the use of its token, in one transaction.
+    /// Assigns a new host a number and counts the use of its token, in one transaction. A host that
+    /// has joined before keeps its number, and only its endpoint record is updated.
     fn register_host(
         &self,
         joining_host: &JoiningHost<'_>,
@@ -348,6 +357,7 @@ impl FabricAdminClient {
         Err(too_many_conflicts_error())
     }
 
+    /// Makes `txn` count one use of the token stored under `key`. Fails if the token is not usable.
     fn add_token_use_to_txn(&self, key: &[u8], txn: &mut Txn) -> Result<()> {
         let now = netpipe_base::unix_now_secs;
         let Some(pair) = self.kv.get(key)? else {

@@ -191,7 +191,8 @@ impl<'d> LockedCaFiles<'d> {
         })
     }
 
-    /// Replaces all CA and certificate files. After a crash, the next
+    /// Replaces the CA files, and the host's certificates as far as possible: a host with the CA's
+    /// key reissues its own, and any other host gets `certificate`. After a crash, the next
     /// [`LockedCaFiles::lock_and_recover`] finishes the job.
     pub fn install(&self, ca: &FabricCa, certificate: Option<String>) -> Result<()> {
         // Validate the certificate and the key before anything is written.

@@ -1,6 +1,6 @@
-//! Rotates the fabric's CA. A command only marks the rotation as due. The acting manager creates
-//! the new CA between two changes of the voters, and the other hosts fetch it (see
-//! `membership_check`).
+//! Rotates the fabric's CA. A command only marks the rotation as due. The acting manager, the one
+//! that currently maintains the fabric, creates the new CA between two changes of the store's
+//! voting members. The other hosts fetch it (see `membership_check`).
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -160,6 +160,7 @@ impl FabricAdminClient {
         }
         drop(files);
 
+        // Without a rotation, only record any new managers as holders of the key.
         if managers.is_subset(&record.holders) {
             return Ok(false);
         }
@@ -168,7 +169,8 @@ impl FabricAdminClient {
         Ok(true)
     }
 
-    /// Requests a CA rotation, and waits until the running hosts have the new CA.
+    /// Requests a CA rotation, and waits up to `ROLLOUT_TIMEOUT` until the running hosts have the
+    /// new CA. Fails if this host does not have it by then.
     pub fn rotate_ca(&self, ctx: &Context) -> Result<CaRotationOutcome> {
         require_rotation_support(&self.read_hosts()?)
             .map_err(|error| error.with_hint("nothing has changed"))?;
