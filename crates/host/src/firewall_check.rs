@@ -1,5 +1,8 @@
-//! Reports what the host's firewall must allow for bridges, tunnels, routes and NAT. netpipe does
-//! not open the firewall by itself: that is the administrator's decision.
+//! Reports what the host's firewall must allow for bridges, tunnels, routes and NAT. This module
+//! changes no rules. Elsewhere, netpipe overrides only a DROP policy of the iptables FORWARD chain;
+//! opening the firewall further is the administrator's decision.
+//!
+//! A flow is a simulated packet, and a blocker is a rule or policy that would stop it.
 
 use std::io::BufReader;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -66,8 +69,8 @@ pub fn warn_of_blocking_rules(
 }
 
 /// Warns that other hosts cannot reach networks with NAT, if this host has a route to another
-/// host's containers. A NAT network accepts connections only at published ports, and netpipe does
-/// not open it further without the user's request.
+/// host's containers. Skips CNI networks. A NAT network accepts connections only at published
+/// ports, and netpipe does not open it further without the user's request.
 pub fn warn_nat_networks_unreachable_by_route(ctx: &Context) {
     // This is only a warning, so a failure must not fail the command.
     let _ = try_warn_nat_networks_unreachable_by_route(ctx);
@@ -155,6 +158,7 @@ impl<'a> FirewallBlockerCollector<'a> {
         Ok(link)
     }
 
+    /// Returns the link's addresses, except link-scope ones. Empty if `link` is `None`.
     fn link_addresses(&mut self, link: Option<&Link>) -> Result<Vec<IpNetwork>> {
         let Some(link) = link else {
             return Ok(Vec::new());
@@ -202,6 +206,7 @@ impl<'a> FirewallBlockerCollector<'a> {
         }
     }
 
+    /// Adds the rules that would block a flow to `blockers`.
     pub fn check_flow(&mut self, flow: &SimulatedFlow) -> Result<()> {
         let blockers = self.find_blocking_rules(flow)?;
         self.add_findings(blockers);
@@ -235,6 +240,7 @@ impl<'a> FirewallBlockerCollector<'a> {
             }
         }
 
+        // Check DNS queries to the bridge's addresses, which matter only if the agent serves DNS.
         for server in bridge_addresses.iter().map(IpNetwork::ip) {
             let blockers = self.find_blocking_rules(&build_dns_flow(name, server, server))?;
             if !blockers.is_empty() && agent_serves_dns(self.ctx) {
@@ -250,7 +256,8 @@ impl<'a> FirewallBlockerCollector<'a> {
     }
 
     /// Checks the ports that the host's inbound list (`in`) allows, if `record` attaches the host
-    /// itself to a network.
+    /// itself to a network. Checks only the first port of each range, and at most
+    /// `MAX_CHECKED_PORTS` ranges.
     pub fn check_host_inbound_ports(&mut self, record: &AttachmentRecord) -> Result<()> {
         let Some(inbound_list) = &record.inbound else {
             return Ok(());
@@ -361,6 +368,7 @@ impl<'a> FirewallBlockerCollector<'a> {
                 (peer, peer.to_string())
             };
 
+            // Simulate a packet from the peer, and one in the opposite direction.
             let local = encap.local.or(source).unwrap_or(remote);
             let describe = |direction: &str| {
                 format!("the traffic of tunnel `{name}` {direction} {peer_description}")
@@ -401,11 +409,11 @@ impl<'a> FirewallBlockerCollector<'a> {
     }
 
     /// Checks the fabric's ports to and from one peer, and returns whether the overlay transport
-    /// itself is blocked.
+    /// itself is blocked. Checks nothing if this host is behind NAT or in no fabric.
     ///
-    /// The managers' port is checked too, because any host that is not behind NAT may become a
-    /// manager. If `has_fixed_address`, the suggested rules allow only the peer's address, because
-    /// VXLAN and GRE do not authenticate senders.
+    /// Unless the fabric uses an external etcd, the managers' port is checked too, because any host
+    /// that is not behind NAT may become a manager. If `has_fixed_address`, the suggested rules
+    /// allow only the peer's address, because VXLAN and GRE do not authenticate senders.
     pub fn check_fabric_peer(&mut self, peer: IpAddr, has_fixed_address: bool) -> Result<bool> {
         let Some(membership) = &self.ctx.membership else {
             return Ok(false);
@@ -481,6 +489,7 @@ impl<'a> FirewallBlockerCollector<'a> {
     /// Checks traffic in both directions between this host's containers and a subnet behind `link`.
     pub fn check_routed_subnet(&mut self, link: &str, subnet: IpNetwork) -> Result<()> {
         let mut local_endpoints = self.list_bridge_endpoints(subnet)?;
+        // Without a bridge that has an address, simulate a container behind an unnamed link.
         if local_endpoints.is_empty() {
             local_endpoints.push((String::new(), sample_external_address(subnet.is_ipv6())));
         }
@@ -512,8 +521,9 @@ impl<'a> FirewallBlockerCollector<'a> {
     }
 }
 
-/// Returns whether the agent serves DNS. An agent that systemd has not started yet, perhaps because
-/// it waits for this command, counts as serving.
+/// Returns whether the agent serves DNS. An agent whose socket gives no valid reply within 200 ms
+/// counts as serving: systemd may not have started it yet, perhaps because it waits for this
+/// command.
 fn agent_serves_dns(ctx: &Context) -> bool {
     let Ok(stream) = UnixStream::connect(agent::socket_path(&ctx.state_dir)) else {
         return false;

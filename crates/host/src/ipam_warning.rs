@@ -1,4 +1,5 @@
-//! Warns when a host behind a tunnel may allocate the same IP address as this host.
+//! Warns when a host behind a tunnel may allocate the same IP address as this host. A segment is a
+//! layer 2 network: a bridge or other link, or one of its VLANs.
 
 use netpipe_context::Context;
 use netpipe_registry::segment::Segment;

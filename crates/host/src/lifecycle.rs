@@ -27,11 +27,13 @@ pub trait RecordedPortRouteOrTunnel: KeyedRecord + Clone {
     /// before success is reported.
     const REUSES_RECORD_AFTER_REBOOT: bool = false;
 
+    /// Returns the record's life cycle fields, such as its state and boot ID.
     fn lifecycle(&self) -> RecordLifecycle;
     fn with_lifecycle(&self, lifecycle: RecordLifecycle) -> Self;
 
     fn display_name(&self) -> String;
 
+    /// Takes the locks that keep other commands from changing the object.
     fn lock(&self, ctx: &Context) -> Result<Vec<FileLock>>;
 
     /// Takes any additional lock that removing the object needs.
@@ -46,7 +48,8 @@ pub trait RecordedPortRouteOrTunnel: KeyedRecord + Clone {
     fn plan_deletion(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<Vec<Step>>;
 
     /// Completes the installation after the steps of [`install_port_route_or_tunnel`] have run. If
-    /// this method fails, the steps are rolled back.
+    /// this method fails, the steps are rolled back. `is_new` is false if a previous record is
+    /// being replaced.
     fn finish_install(
         &self,
         _ctx: &Context,
@@ -87,6 +90,7 @@ pub trait RecordedPortRouteOrTunnel: KeyedRecord + Clone {
 /// The result of recovering a record after a crash or reboot.
 #[derive(Debug)]
 pub enum CrashRecoveryOutcome<T> {
+    /// The record is active and needed no recovery.
     Unchanged(T),
     /// The kernel had the whole object, so the record is now active.
     Completed(T),
@@ -105,6 +109,7 @@ pub enum CrashRecoveryOutcome<T> {
 }
 
 impl<T> CrashRecoveryOutcome<T> {
+    /// Returns the record if it is active and still describes the object.
     pub fn into_remaining_record(self) -> Option<T> {
         match self {
             Self::Unchanged(record) | Self::Completed(record) | Self::Kept(record) => Some(record),
@@ -158,6 +163,8 @@ pub fn reject_record_of_other_netns(
     require_same_host_netns(ctx, &lifecycle.boot_id, lifecycle.host_cookie)
 }
 
+/// Fails if `boot_id` is the current boot, and `host_cookie` identifies another network namespace
+/// than the one that netpipe runs in.
 pub(crate) fn require_same_host_netns(
     ctx: &Context,
     boot_id: &str,
@@ -196,6 +203,8 @@ fn restore_previous_record<T: RecordedPortRouteOrTunnel>(
     }
 }
 
+/// If `record` is being restored after a reboot, returns the record to fall back to if that fails:
+/// an active one from no current boot.
 fn build_pre_reboot_record<T: RecordedPortRouteOrTunnel>(record: &T) -> Option<T> {
     let previous = record.lifecycle().state_before_restore();
     previous.map(|lifecycle| record.with_lifecycle(lifecycle))
@@ -235,6 +244,7 @@ pub(crate) fn install_with_firewall_guards<T: RecordedPortRouteOrTunnel>(
     } else {
         Vec::new()
     };
+    // Check that the addresses are free, and reserve them by storing the pending record.
     host_link::free_stale_claims_and_check_link_ips(
         ctx,
         &new_addresses,
@@ -242,6 +252,8 @@ pub(crate) fn install_with_firewall_guards<T: RecordedPortRouteOrTunnel>(
     )?;
     ctx.registry()?.upsert_record(previous, record)?;
 
+    // Check the addresses again now that they are recorded, create the object, and activate the
+    // record.
     let mut executor = Executor::new(netlink, None, &ctx.interrupt);
     let mut install = || -> Result<T> {
         fault_injection::inject_if_due("the reservation")?;
@@ -335,8 +347,8 @@ fn is_complete_in_kernel(
     match record.plan_creation(ctx, netlink) {
         Ok(steps) => Ok(steps.is_empty()),
         Err(error) => match error.kind() {
-            // Something blocks the creation, such as another link with the same name, so the
-            // object cannot exist.
+            // Something blocks the creation, such as another link with the same name, so the object
+            // is not complete.
             ErrorKind::Conflict | ErrorKind::NotFound | ErrorKind::Usage => Ok(false),
             _ => Err(error),
         },
@@ -365,13 +377,16 @@ pub fn remove_port_route_or_tunnel<T: RecordedPortRouteOrTunnel>(
     delete_from_kernel_and_store(ctx, netlink, &leaving)
 }
 
+/// Deletes the object and its record. A record that was being restored after a reboot is reverted
+/// instead of deleted.
 fn delete_from_kernel_and_store<T: RecordedPortRouteOrTunnel>(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     record: &T,
 ) -> Result<()> {
-    // If a reboot removed the object, whatever now has its name belongs to someone else and must
-    // not be deleted.
+    // If a reboot removed a port or route, whatever now has its name belongs to someone else and
+    // must not be deleted. A tunnel is recognised by its owner mark, so its deletion is always
+    // planned.
     let steps = if T::REUSES_RECORD_AFTER_REBOOT || is_from_this_boot(ctx, record)? {
         record.plan_deletion(ctx, netlink)?
     } else {

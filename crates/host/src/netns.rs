@@ -28,7 +28,7 @@ pub fn add(ctx: &Context, name: &str) -> Result<()> {
         .map_err(|error| error.with_prefix(&format!("cannot add network namespace `{name}`")))
 }
 
-/// Removes a named network namespace, as `ip netns del` does.
+/// Removes a named network namespace, as `ip netns del` does. Fails if it still has attachments.
 pub fn delete(ctx: &Context, name: &str) -> Result<()> {
     let error_prefix = format!("cannot remove network namespace `{name}`");
     lock_and_delete(ctx, name).map_err(|error| error.with_prefix(&error_prefix))

@@ -1,4 +1,7 @@
 //! Finds the recorded owners that conflict with a request for IP addresses.
+//!
+//! An address space is the name, such as a network's, under which the store records owners. A host
+//! link is a bridge, port or tunnel of a host.
 
 use std::net::IpAddr;
 
@@ -51,6 +54,7 @@ pub(super) fn reject_or_reclaim_used_ips(
 
     for conflict in conflicts {
         match query.requester {
+            // The existing record is the engine's own reservation for this container.
             AddressRequesterKind::Container(annotation)
                 if conflict.existing.note.as_deref() == Some(annotation) => {}
             AddressRequesterKind::Reservation if conflict.existing.host_link.is_some() => {}
@@ -73,8 +77,8 @@ pub(super) fn reject_or_reclaim_used_ips(
 }
 
 /// Finds attachments on a link that use a requested address outside the link's address spaces: this
-/// host's attachments with `--no-register`, and other hosts' attachments in a network that names no
-/// bridge.
+/// host's attachments with `--no-register`, and attachments whose address is recorded in another
+/// network, such as one that names no bridge.
 fn find_unregistered_ip_users_on_link(
     ctx: &Context,
     query: &AddressConflictQuery<'_>,
@@ -162,7 +166,8 @@ pub fn is_owner_gone(ctx: &Context, owner: &AttachmentId) -> Result<bool> {
     target_state::may_reclaim_addresses_and_ports(ctx, &record, &state)
 }
 
-/// Returns whether `owner` is an attachment of this host that is using its addresses right now.
+/// Returns whether `owner` is an attachment of this host and boot whose target is running, or
+/// cannot be queried.
 fn is_owner_running(ctx: &Context, owner: &AttachmentId) -> Result<bool> {
     let Some(record) = ctx.registry()?.attachment(owner)? else {
         return Ok(false);
@@ -193,6 +198,8 @@ fn detect_conflict_or_reclaim(
             None => Ok(false),
         };
     }
+    // A manual reservation may be meant for this link. Another host link conflicts only if it is on
+    // another host and a tunnel connects the two links.
     if address_record.is_manual_reservation() {
         return Ok(false);
     }
@@ -201,6 +208,8 @@ fn detect_conflict_or_reclaim(
             && ctx.registry()?.are_connected_by_tunnel(link, other_link)?);
     }
 
+    // An engine's or service's reservation conflicts, and so does an attachment that is reserved or
+    // still exists.
     let Some(owner) = &address_record.owner else {
         return Ok(true);
     };
@@ -246,8 +255,8 @@ fn host_link_ip_held_by_other_error(conflict: AddressConflict) -> Error {
     error.with_hint(host_removal::host_del_hint(host))
 }
 
-/// Fails if a container has the gateway's address, unless the container was attached as the router,
-/// with `--reserved`.
+/// Fails if an existing container or a Compose service has the gateway's address, unless the
+/// container was attached as the router, with `--reserved`.
 fn reject_gateway_in_use(ctx: &Context, conflict: &AddressConflict) -> Result<()> {
     let AddressConflict {
         ip,

@@ -1,5 +1,5 @@
-//! Finds IP addresses that a host link shares with another owner on the same segment. For conflicts
-//! between two containers, see `registry::address_conflict`.
+//! Finds IP addresses that a host link (a bridge, port or tunnel) shares with another owner on the
+//! same layer 2 segment. For conflicts between two containers, see `registry::address_conflict`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -81,8 +81,9 @@ fn list_conflicting_pairs(
     Ok(pairs)
 }
 
-/// Collects the owners of this host's recorded addresses. A host link's unrecorded address is
-/// included if an attachment on the same segment has that address too.
+/// Collects the address owners among `records` and this host's links. A host link's unrecorded
+/// address is included if an attachment on the same segment has that address too, and did not pass
+/// `--no-probe`.
 fn collect_local_ip_owners_by_segment(
     ctx: &Context,
     records: &[&AttachmentRecord],
@@ -106,8 +107,8 @@ fn collect_local_ip_owners_by_segment(
     }
 
     let mut owners_by_segment = OwnersBySegment::new();
-    // Track which addresses were probed: `--no-probe` may take one of the host's addresses on
-    // purpose, and `--no-register` may take any address.
+    // Add the attachments' addresses, and track which were probed. `--no-probe` may take one of the
+    // host's addresses on purpose, and `--no-register` may take any address.
     let mut probed_addresses = BTreeSet::new();
     for record in records.iter().filter(|record| !record.is_unfinished()) {
         if record.network.is_none() {
@@ -160,8 +161,8 @@ fn collect_local_ip_owners_by_segment(
     Ok(owners_by_segment)
 }
 
-/// Returns whether two address records belong to two different, existing users of the address.
-/// `local` must be this host's record.
+/// Returns whether two address records belong to two different, existing users of the address, at
+/// least one of which is a host link. `local` must be this host's record.
 fn are_conflicting_owners(
     ctx: &Context,
     ip: IpAddr,

@@ -68,9 +68,10 @@ pub fn free_stale_claims_and_check_link_ips(
     reclaim_and_check_addresses(ctx, link, stage, &ips, &[])
 }
 
-/// Returns the links on which to probe for a machine that has one of the addresses. A bridge is
-/// also probed if another host has recorded such an address, because only a probe shows whether the
-/// two hosts' links are connected.
+/// Returns the links on which to probe for a machine that has one of the addresses: the future
+/// ports, and a bridge that may lead to unrecorded machines. A bridge is also probed if another
+/// host has recorded such an address, because only a probe shows whether the two hosts' links are
+/// connected. Empty if this host already has all the addresses.
 fn find_links_to_probe_for_duplicates(
     ctx: &Context,
     netlink: &mut NetlinkSocket,

@@ -1,5 +1,5 @@
-//! Detects IP and MAC addresses that are in use without a record: by the host, its routers, or
-//! other machines on the segment.
+//! Detects IP and MAC addresses that are in use on a layer 2 segment: by the host, its routers or
+//! other machines, and for a MAC also by another attachment.
 
 use std::net::IpAddr;
 
@@ -67,8 +67,8 @@ pub(super) fn reject_host_or_gateway_ip(
         return Ok(());
     };
 
-    // If `auto` allocation has cached the host's addresses and gateways, skip the route lookup for
-    // addresses that are not in the cache.
+    // If `auto` allocation has cached the host's addresses and gateways, an address outside that
+    // list is neither, and needs no route lookup.
     let cached_ips = ctx.probes.host_ips.get();
     for ip in query.ips {
         if cached_ips.is_some_and(|host_ips| !host_ips.contains(ip)) {
@@ -95,6 +95,7 @@ pub(super) fn reject_host_or_gateway_ip(
             return Err(error.with_hint("specify another address"));
         }
 
+        // For an attachment, name the host link that has recorded the address, if there is one.
         let error = error.with_hint("specify another address, or `auto`");
         let conflicts = conflicts::find_owners_and_prune_stale(ctx, query)?;
         let recorded_link = conflicts
@@ -120,8 +121,8 @@ fn is_default_gateway(
     Ok(default_routes.any(|route| route.link == segment_link.index && route.gateway == Some(ip)))
 }
 
-/// Fails if a new attachment has an explicit MAC that is already in use on its segment. MACs that
-/// netpipe derives from the owner's name are unique, and are not checked.
+/// Fails if a new attachment has an explicit MAC that is already in use on its segment, unless the
+/// request has `--no-probe`. MACs that netpipe derives from the owner's name are not checked.
 pub fn reject_duplicate_macs(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -155,6 +156,7 @@ pub fn reject_duplicate_macs(
             )
         };
 
+        // Compare with the other new attachments and the stored ones, and then with the kernel.
         let planned = new_attachments
             .iter()
             .map(|(_, other)| *other)
@@ -194,8 +196,8 @@ fn is_same_segment(a: &AttachmentRecord, b: &AttachmentRecord) -> bool {
 /// for minutes after it has moved away.
 const MAX_FDB_ENTRY_AGE_SECS: u32 = 5;
 
-/// Returns a conflict error if a new attachment's MAC belongs to the parent link itself, or was
-/// learned on a bridge port that is not an attachment's.
+/// Returns a conflict error if a new bridge or macvlan attachment's MAC belongs to the parent link
+/// itself, or was recently seen on a bridge port that is not an attachment's.
 fn find_mac_conflict_on_link(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -224,6 +226,8 @@ fn find_mac_conflict_on_link(
     }
 }
 
+/// Returns a conflict error if the bridge's forwarding database has a static or recent entry for
+/// the attachment's MAC, on a port that is not an attachment's.
 fn find_mac_conflict_in_fdb(
     ctx: &Context,
     netlink: &mut NetlinkSocket,

@@ -14,6 +14,7 @@ use netpipe_exec::dry_run;
 
 const DONE_MARKER_FILE: &str = "owners";
 
+/// Returns the text that identifies this host and its store in the marker.
 fn format_store_identity(ctx: &Context) -> String {
     match ctx.records.shared_store_config() {
         Some(store_config) => format!(
@@ -43,7 +44,8 @@ pub(super) fn backfill_host_addresses_once(ctx: &Context) -> Result<()> {
 }
 
 /// Adds the address entries that this host's records lack, and on the first run those of all hosts.
-/// Every repair calls this, since an earlier release may have written records in the meantime.
+/// Does nothing in a read-only command or dry run. A repair calls this again, since an earlier
+/// release may have written records in the meantime.
 pub fn backfill_host_addresses(ctx: &Context) -> Result<()> {
     let may_write = !ctx.records.purpose().is_read_only() && !dry_run::is_enabled();
     let Some(registry) = ctx.records.up_to_date_registry()? else {

@@ -1,6 +1,9 @@
-//! Checks whether an IP address is free. Every address assignment goes through
-//! [`reclaim_check_and_queue_probes`], which checks the networks' gateways, the registry, the
-//! host's kernel and the LAN.
+//! Checks whether an IP address is free. The entry point is [`reclaim_check_and_queue_probes`],
+//! which checks the networks' gateways, the registry, the host's kernel and the LAN.
+//!
+//! A segment is a layer 2 network, in which an address has one owner. An address space is the name,
+//! such as a network's, under which the store records owners. A host link is a bridge, port or
+//! tunnel of the host. A probe is an ARP or neighbour discovery request.
 //!
 //! The check reserves nothing: writing the new owner's record does. A container's record is written
 //! on the condition that the address is still free. A host link is recorded first and then checked
@@ -30,7 +33,7 @@ use netpipe_sys::netlink::NetlinkSocket;
 #[derive(Debug, Clone, Copy)]
 pub enum AddressRequesterKind<'a> {
     /// An attachment. Holds the addresses that the attachment may use even if they are reserved or
-    /// a gateway.
+    /// a gateway (`--reserved`).
     Attachment(&'a [IpAddr]),
     /// A container whose engine requests only the address. Holds the annotation of the engine's
     /// reservation.
@@ -63,6 +66,7 @@ pub struct AddressConflictQuery<'a> {
     pub ips: &'a [IpAddr],
     /// The address spaces in which an existing owner would be recorded.
     pub address_spaces: &'a [NetworkName],
+    /// The defined networks, whose gateways and subnets are checked.
     pub networks: &'a NamedNetworkSpecs,
     /// The host's link on the segment. If `None`, the host's own addresses and routers are not
     /// checked.
@@ -117,9 +121,9 @@ pub fn list_segment_address_spaces(
     Ok(spaces)
 }
 
-/// Fails if one of the addresses is in use, after freeing stale claims on them. Probes are slow, so
-/// they are only queued: the caller sends them while it holds no lock, and then calls this function
-/// again.
+/// Fails if one of the addresses is in use, after freeing stale claims on them. An attachment's
+/// addresses are not looked up in the registry here. Probes are slow, so they are only queued: the
+/// caller sends them while it holds no lock, and then calls this function again.
 ///
 /// # Errors
 /// Returns a conflict that names the address's owner.
@@ -187,6 +191,8 @@ pub fn check_attachment_ips_for_dry_run(
         &spaces,
     );
 
+    // A recorded address is still available if this attachment or a vanished one owns it, or if it
+    // is a manual reservation that the request names with `--reserved`.
     for conflict in conflicts::find_owners_and_prune_stale(ctx, &query)? {
         let address_record = &conflict.existing;
         let is_free = match &address_record.owner {
@@ -205,6 +211,8 @@ pub fn check_attachment_ips_for_dry_run(
     Ok(())
 }
 
+/// Fails if an attachment or container requests the gateway of one of the segment's networks,
+/// unless the attachment passes `--reserved`.
 fn reject_gateway_addresses(query: &AddressConflictQuery<'_>) -> Result<()> {
     let allowed_ips: &[IpAddr] = match query.requester {
         AddressRequesterKind::Attachment(reserved) => reserved,

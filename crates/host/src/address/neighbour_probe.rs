@@ -22,11 +22,10 @@ use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::{process, route};
 
-/// The number of probe rounds, 1.2 s in all, if neither a host nor the router answers.
+/// The number of probe rounds, 1.2 s in all, if the link has a default router and nothing answers.
 const MAX_PROBE_ROUNDS: u32 = 4;
 
-/// The maximum number of probed addresses that may be in use. Above it, automatic allocation gives
-/// up.
+/// The maximum number of probed addresses that may be in use. Above it, the command gives up.
 const MAX_IN_USE_ADDRESSES: usize = 512;
 
 /// Sends the queued probes, in one batch per link. Returns whether any were queued.
@@ -127,7 +126,8 @@ fn probe_with_retries(
     Ok(replies)
 }
 
-/// Probes a link, and returns whether a machine without a record answers for the address.
+/// Probes a link, and returns whether any machine answers for the address. Returns false without
+/// probing if the link is not running, or cannot lead to machines without a record.
 pub fn is_address_in_use(ctx: &Context, ip: IpAddr, link: &IfName) -> Result<bool> {
     let mut netlink = ctx.open_host_netlink()?;
     let Some(probe_link) = links::find(&mut netlink, link)? else {
@@ -187,7 +187,7 @@ fn find_default_gateway(netlink: &mut NetlinkSocket, link_index: u32) -> Option<
 }
 
 /// Fails if a neighbour has answered for one of the addresses, and queues probes for the addresses
-/// not yet probed.
+/// not yet probed. For an attachment, an address with a recorded owner does not fail here.
 pub(super) fn reject_used_or_queue_probes(
     ctx: &Context,
     query: &AddressConflictQuery<'_>,
@@ -306,7 +306,8 @@ pub fn find_probe_link<'l>(
     Ok(mac_if_running(link).map(|mac| (link, mac)))
 }
 
-/// Returns whether frames that the host sends on the bridge reach a port in `vlan`.
+/// Returns whether frames that the host sends on the bridge reach a port with the VLAN mode `vlan`.
+/// Always false for a trunk.
 pub fn is_host_in_vlan(vlan: Option<&PortVlanMode>, bridge: &Link) -> bool {
     match vlan {
         None => true,
@@ -315,7 +316,8 @@ pub fn is_host_in_vlan(vlan: Option<&PortVlanMode>, bridge: &Link) -> bool {
     }
 }
 
-/// Returns whether a bridge has ports that lead to machines of which this store has no record. The
+/// Returns whether a bridge has a port that may lead to machines of which this store has no record:
+/// a port that this store did not create, or a tunnel if the store lacks other hosts' records. The
 /// result is cached per command.
 pub fn has_ports_to_unrecorded_hosts(
     ctx: &Context,

@@ -164,6 +164,7 @@ pub(crate) fn plan_replacement(
         .iter()
         .filter(|ip| current.contains(ip) && !desired.contains(ip));
 
+    // Change the prefix of an IPv6 address in place, and remove every other old address last.
     let mut steps = Vec::new();
     let mut removed_last = Vec::new();
     for &before in to_remove {

@@ -1,5 +1,6 @@
-//! Reads and writes the records of permanent bridges. A record names the topology that owns the
-//! bridge, and has the options from which a repair recreates it.
+//! Reads and writes the records of bridges. The record of a permanent bridge names the topology
+//! that owns the bridge, and has the options from which a repair recreates it. An automatic bridge,
+//! which exists only while it is used, has a record only for the VLANs of its ports.
 
 use ipnetwork::IpNetwork;
 
@@ -45,6 +46,8 @@ pub fn unrecord_then_remove_addresses(
     write_record_then_apply(ctx, before.as_ref(), &record, remove)
 }
 
+/// Returns a copy of `before`, or an empty record. If `is_new`, the current topology, if any,
+/// becomes the bridge's owner.
 pub(super) fn clone_or_build_bridge_record(
     ctx: &Context,
     name: &IfName,

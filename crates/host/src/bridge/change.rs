@@ -1,4 +1,7 @@
 //! Gives an existing bridge exactly the requested options, in place and all or nothing.
+//!
+//! While a change is unfinished, the `replaces` field of the recorded options lists the old
+//! settings that have yet to be removed.
 
 use std::net::IpAddr;
 
@@ -25,7 +28,9 @@ use netpipe_sys::lock::FileLock;
 /// A validated change that gives an existing bridge exactly the requested options.
 #[derive(Debug)]
 pub struct PlannedBridgeChange {
+    /// The stored record, or `None` if the bridge has none.
     before: Option<BridgeRecord>,
+    /// The options to record, including the old settings to remove.
     after: RecordedBridgeConfig,
     steps: Vec<Step>,
     /// One sentence for each difference between the bridge and the request.
@@ -74,6 +79,8 @@ pub fn create_or_reconfigure_bridge_then(
     ctx.registry()?
         .upsert_record(change.before.as_ref(), &record)?;
 
+    // Run every step except the address removals, which come last because they cannot be fully
+    // undone.
     let (first_steps, removals) = addresses::partition_trailing_removal_steps(&change.steps);
     let outcome = change.run_first_steps(ctx, desired, &new_addresses, &mut executor, first_steps);
 
@@ -105,6 +112,7 @@ pub fn create_or_reconfigure_bridge_then(
     })
 }
 
+/// Creates the bridge, or adds the settings that it lacks, as `bridge add` does.
 fn create_or_complete_bridge(
     ctx: &Context,
     desired: &DesiredBridgeConfig,
@@ -122,8 +130,8 @@ fn create_or_complete_bridge(
     super::add(ctx, desired)
 }
 
-/// Plans [`create_or_reconfigure_bridge`]. Returns `None` if the bridge is missing, or already has
-/// exactly the requested options.
+/// Plans [`create_or_reconfigure_bridge`]. Returns `None` if the bridge is missing, lacks netpipe's
+/// owner mark, or already has exactly the requested options.
 pub fn reclaim_ips_and_plan_change(
     ctx: &Context,
     desired: &DesiredBridgeConfig,
@@ -136,6 +144,7 @@ pub fn reclaim_ips_and_plan_change(
         };
         require_same_host_netns(ctx, &current.boot_id, current.host_cookie)?;
 
+        // Compare the request with the current settings.
         let requested = bridge_record::desired_to_recorded_config(ctx, desired)?;
         let replaced = find_settings_lost_by_change(ctx, name, &current, &requested)?;
         let reasons = describe_differences_from_request(&current, &requested, &replaced);
@@ -150,6 +159,7 @@ pub fn reclaim_ips_and_plan_change(
             ..requested
         };
 
+        // Plan the steps, and check that the new settings and addresses are allowed.
         let steps = change_steps::plan_bridge_reconfiguration(ctx, name, &after)?;
         validate_new_settings(ctx, name, &current, &after)?;
         addresses::reclaim_and_check_addresses(
@@ -227,9 +237,9 @@ fn difference<'a, T: PartialEq>(items: &'a [T], excluded: &'a [T]) -> impl Itera
     items.iter().filter(move |item| !excluded.contains(item))
 }
 
-/// Returns the recorded settings of an existing bridge. Sets `stp` in them if the bridge runs STP
-/// although the request omits it. Returns `None` if the bridge is missing or lacks netpipe's owner
-/// mark.
+/// Returns the recorded settings of an existing bridge, or the defaults if it has none. Sets `stp`
+/// in them if the bridge runs STP although the request omits it. Returns `None` if the bridge is
+/// missing or lacks netpipe's owner mark.
 fn read_recorded_settings_and_stp(
     ctx: &Context,
     desired: &DesiredBridgeConfig,
@@ -283,6 +293,7 @@ fn find_settings_lost_by_change(
     replaced.vlan_filtering =
         requested.vlans.is_none() && (replaced.vlan_filtering || current.vlans.is_some());
 
+    // Remove the ports that the request omits, except NICs that `bridge port add` added.
     let nic_records = port::list_nic_port_records_of_bridge(ctx, name)?;
     replaced.ports.extend_from_slice(&current.ports);
     replaced.ports.retain(|port| {
@@ -308,7 +319,8 @@ fn find_settings_lost_by_change(
         exclude_gateway_addresses(ctx, name, current, &mut replaced.addresses)?;
     }
 
-    // A bridge without a requested MTU takes its MTU from its ports.
+    // Save the attachments' old MTU if the MTU may change. A bridge without a requested MTU takes
+    // its MTU from its ports.
     let adds_port = difference(&requested.ports, &current.ports)
         .next()
         .is_some();
@@ -340,6 +352,8 @@ fn exclude_gateway_addresses(
     Ok(())
 }
 
+/// Returns one sentence for each difference between the bridge and the request. `replaced` has the
+/// settings that the change removes.
 fn describe_differences_from_request(
     current: &RecordedBridgeConfig,
     requested: &RecordedBridgeConfig,
@@ -406,6 +420,7 @@ fn describe_differences_from_request(
     reasons
 }
 
+/// Fails if a new port does not exist, or if the bridge cannot have the new STP setting or MTU.
 fn validate_new_settings(
     ctx: &Context,
     name: &IfName,
@@ -455,6 +470,7 @@ fn dry_run_attachment_mtu_changes(
         return Ok(Vec::new());
     };
 
+    // Give `bridge_mtus` the MTU and the ports that the bridge will have after the change.
     if port::bridge_has_nic_addresses(ctx, name)? {
         ctx.warn_once(format!(
             "`{name}` has the MTU of the NIC whose addresses it has taken"
@@ -577,7 +593,8 @@ impl PlannedBridgeChange {
     }
 
     /// Restores what rolling back the steps does not: Open vSwitch ports, the VLANs of ports, and
-    /// the attachments' MTU.
+    /// the attachments' MTU. `failed_mtu` is the default MTU of attachments under the failed
+    /// change.
     fn roll_back_ports(&self, ctx: &Context, name: &IfName, failed_mtu: Option<u32>) -> Result<()> {
         let Some(replaced) = &self.after.replaces else {
             return Ok(());

@@ -1,5 +1,7 @@
-//! Plans and finishes the steps that make an existing bridge match its changed record. Each step is
-//! planned by comparing with the kernel, so a repair can plan the change again.
+//! Plans and finishes the steps that make an existing bridge match its changed record. The steps
+//! are planned from the record and the kernel's state, so a repair can plan the change again.
+//!
+//! The record's `replaces` field lists the old settings that the change has yet to remove.
 
 use ipnetwork::IpNetwork;
 
@@ -42,6 +44,7 @@ pub(super) fn plan_bridge_reconfiguration(
     };
     let replaced = config.replaces.clone().unwrap_or_default();
 
+    // Collect the options that only add to the bridge.
     let mut add_options = DesiredBridgeConfig {
         addresses: config.addresses.clone(),
         vlans: config.vlans,
@@ -55,7 +58,8 @@ pub(super) fn plan_bridge_reconfiguration(
         }
     }
 
-    // A bridge that has taken over a NIC's addresses keeps its current MAC.
+    // Choose the new MAC: the requested one, or the default if a recorded MAC is being removed. A
+    // bridge that has taken over a NIC's addresses keeps its current MAC.
     let mut new_mac = config
         .mac
         .or_else(|| replaced.mac.then(|| default_mac(ctx, name)));
@@ -100,6 +104,7 @@ pub(super) fn plan_bridge_reconfiguration(
         }));
     }
 
+    // Remove the old addresses, after all other steps.
     steps = addresses::plan_replacement(
         name,
         &current_addresses,
@@ -121,7 +126,9 @@ pub(super) fn plan_bridge_reconfiguration(
 struct DesiredBridge<'a> {
     /// The options that `bridge add` without `--exact` can apply.
     add_options: &'a DesiredBridgeConfig,
+    /// The options that the bridge will have.
     config: &'a RecordedBridgeConfig,
+    /// The old settings to remove.
     replaced: &'a BridgeSettingsPendingRemoval,
     /// The new MAC and the current MAC. `None` if the MAC does not change.
     new_and_old_mac: Option<(Mac, Mac)>,
@@ -176,6 +183,7 @@ fn plan_linux_bridge_change(ctx: &Context, target: &DesiredBridge<'_>) -> Result
         ));
     }
 
+    // Change the VLAN protocol, and turn filtering off if it is no longer requested or used.
     let protocol = config.vlans.unwrap_or_default();
     if (config.vlans.is_some() || replaced.vlan_filtering) && protocol != bridge.link.vlan_protocol
     {
@@ -190,6 +198,7 @@ fn plan_linux_bridge_change(ctx: &Context, target: &DesiredBridge<'_>) -> Result
         steps.extend(vlan_filtering::plan_disable_if_unused(ctx, name)?);
     }
 
+    // Finally, add the missing addresses, ports and VLAN filtering.
     steps.extend(plan_linux_bridge_add(
         ctx,
         Some(&bridge),
@@ -208,6 +217,7 @@ fn plan_ovs_bridge_change(ctx: &Context, target: &DesiredBridge<'_>) -> Result<V
         return Ok(Vec::new());
     };
 
+    // Remove the old ports, and then change STP, the MAC and the MTU.
     let mut steps = Vec::new();
     for nic in &replaced.ports {
         if ovs_state
@@ -306,6 +316,7 @@ pub(super) fn resume_interrupted_change(
     Ok(Some(config))
 }
 
+/// Adjusts the MTUs of the bridge and its attachments, if the change may have moved their limit.
 pub(super) fn update_attachment_mtus(
     ctx: &Context,
     name: &IfName,

@@ -57,8 +57,8 @@ pub fn configure_host_as_gateway(
     })
 }
 
-/// Enables forwarding for the address families of `addresses`, then runs `action`. Disables
-/// forwarding again if `action` fails.
+/// Enables forwarding for the address families of `addresses`, then runs `action`. Restores the
+/// previous setting if `action` fails.
 pub fn enable_forwarding_then(
     ctx: &Context,
     addresses: &[IpNetwork],
@@ -113,6 +113,7 @@ fn add_bridge_addresses(ctx: &Context, name: &IfName, missing: Vec<IpNetwork>) -
     // first.
     let mut current = links::list_addresses(&mut netlink)?;
     current.retain(|address| address.link == bridge.index);
+    // Pass `true` for "is up", so that a foreign bridge is not set up.
     let steps = super::plan_addresses_and_link_up(&desired, &current, true);
     run_steps_or_roll_back(ctx, &mut netlink, &steps)
 }

@@ -1,4 +1,5 @@
-//! Looks up the host's Linux bridges and their ownership.
+//! Looks up the host's Linux bridges and their ownership. netpipe recognises its own bridges and
+//! ports by an owner mark in the link's alias.
 
 use netpipe_base::{Error, Result, ResultExt as _};
 use netpipe_context::Context;
@@ -14,6 +15,7 @@ use netpipe_sys::sysctl;
 pub struct LinuxBridge {
     pub link: Link,
     pub ports: Vec<Link>,
+    /// The bridge's addresses, except link-scope ones.
     pub addresses: Vec<InterfaceAddress>,
 }
 
@@ -29,8 +31,8 @@ pub fn default_mac(ctx: &Context, name: &IfName) -> Mac {
     netpipe_plan::link_kind::bridge::derive_bridge_mac(&ctx.host, name)
 }
 
-/// Returns whether a crash of `bridge::add` left this bridge unfinished. Repeating the command
-/// finishes the bridge.
+/// Returns whether a bridge looks as a crash of `bridge::add` leaves it: with the default MAC but
+/// no owner mark. Repeating the command finishes the bridge.
 pub fn is_half_created(ctx: &Context, bridge: &Link, name: &IfName) -> bool {
     bridge.alias.is_none() && bridge.mac == Some(default_mac(ctx, name))
 }
@@ -68,6 +70,7 @@ pub fn global_addresses_of_link(
         .collect()
 }
 
+/// Looks up a Linux bridge with its ports. Fails if the name belongs to another kind of link.
 pub fn find(ctx: &Context, name: &IfName) -> Result<Option<LinuxBridge>> {
     let Some(bridge) = find_without_ports(ctx, name)? else {
         return Ok(None);

@@ -1,5 +1,7 @@
 //! Detects an active forwarding loop through a Linux or Open vSwitch bridge, by sending broadcasts
 //! and checking whether they come back.
+//!
+//! In this file, an uplink is a bridge port that does not lead into a container.
 
 use super::ovs_port_owner::OvsPortOwner;
 use netpipe_base::{Error, Result};
@@ -62,7 +64,9 @@ pub struct PortWithVlansAndIsolation {
     pub link: Option<Link>,
     /// The port's VLANs. `None` if the port passes all frames unchanged.
     pub vlans: Option<PortVlans>,
+    /// Whether the port does not forward to other isolated ports (`protected` in Open vSwitch).
     pub is_isolated: bool,
+    /// Whether the port appears to lead into a container, and so cannot be part of a loop.
     pub is_container: bool,
 }
 
@@ -99,7 +103,7 @@ impl PortWithVlansAndIsolation {
     }
 
     /// Returns whether the port forwards frames or is about to. A port that has just come up is in
-    /// the disabled state until the kernel notices its carrier.
+    /// the disabled state until the kernel notices its carrier. An Open vSwitch port always counts.
     fn may_forward(&self) -> bool {
         let is_forwarding = |link: &Link| {
             link.up
@@ -182,7 +186,7 @@ impl LiveBridge {
         self.ports.iter().filter(|port| !port.is_container)
     }
 
-    /// Returns the uplinks that currently forward the frames of `vlan`.
+    /// Returns the uplinks that carry `vlan`, and that forward frames or are about to.
     pub fn uplinks_forwarding_vlan(
         &self,
         vlan: Option<VlanId>,
@@ -207,7 +211,7 @@ impl LiveBridge {
     }
 
     /// Lists the pairs of uplink and VLAN to probe: those for which another uplink forwards frames
-    /// to that uplink.
+    /// to that uplink. Lists at most `MAX_PROBED_VLANS` for each uplink.
     fn ports_and_vlans_to_probe(&self) -> Vec<(&PortWithVlansAndIsolation, Option<VlanId>)> {
         let vlan_sets = self.ports.iter().flat_map(|port| &port.vlans);
         let vlan_sets = vlan_sets.flat_map(|vlans| [&vlans.untagged, &vlans.tagged]);

@@ -1,5 +1,9 @@
 //! Linux and Open vSwitch bridges, with their ports and VLANs. This file adds and removes the
 //! bridges themselves.
+//!
+//! An automatic bridge is created for its first attachment or tunnel, and removed with the last. A
+//! permanent bridge stays until it is deleted. The owner mark, such as a link alias, shows that
+//! netpipe created a bridge, and which of the two kinds it is.
 
 pub mod addresses;
 pub mod bridge_record;
@@ -46,11 +50,13 @@ pub struct DesiredBridgeConfig {
     pub name: IfName,
     pub addresses: Vec<IpNetwork>,
     pub mtu: Option<u32>,
-    /// The bridge's MAC. If `None`, a MAC is derived from the name, so that it never changes.
+    /// The bridge's MAC. If `None`, a new bridge gets a MAC derived from its name and the host, so
+    /// that the MAC does not follow the ports.
     pub mac: Option<Mac>,
     pub stp: bool,
     /// The VLAN protocol for VLAN filtering. `None` if filtering is not requested.
     pub vlans: Option<VlanProtocol>,
+    /// The host's existing links that become ports of the bridge.
     pub ports: Vec<IfName>,
     /// Whether this is an Open vSwitch bridge.
     pub ovs: bool,
@@ -305,12 +311,14 @@ pub(crate) fn already_enslaved_error(ctx: &Context, port: &IfName) -> Error {
     ))
 }
 
+/// Plans creating a Linux bridge, or adding the requested settings that `existing` lacks.
 pub(crate) fn plan_linux_bridge_add(
     ctx: &Context,
     existing: Option<&LinuxBridge>,
     desired: &DesiredBridgeConfig,
 ) -> Result<Vec<Step>> {
     let mut netlink = ctx.open_host_netlink()?;
+    // Create the bridge, give it its addresses and set it up.
     let mut steps = plan_creation_and_settings(ctx, existing, desired)?;
     let current_addresses = existing.map_or(&[][..], |bridge| &bridge.addresses);
     let is_up = existing.is_some_and(|bridge| bridge.link.up);
@@ -473,7 +481,8 @@ fn check_matches_request(
     reject_differing_options(&differences)
 }
 
-/// Removes a Linux or Open vSwitch bridge that netpipe created, and returns whether it existed.
+/// Removes a Linux or Open vSwitch bridge that netpipe created, and returns whether the bridge or
+/// its recorded options existed.
 pub fn delete(ctx: &Context, name: &IfName, ovs: bool) -> Result<bool> {
     with_error_context(&format!("cannot remove bridge `{name}`"), || {
         let _lock = ctx.lock_bridge(name)?;
@@ -500,6 +509,7 @@ pub fn delete(ctx: &Context, name: &IfName, ovs: bool) -> Result<bool> {
     })
 }
 
+/// Deletes a Linux bridge with its firewall rules and records. The caller holds the bridge's lock.
 fn delete_linux_bridge(ctx: &Context, name: &IfName) -> Result<bool> {
     port::require_no_moved_addresses(ctx, name)?;
     let mut steps = Vec::new();
@@ -541,7 +551,7 @@ fn delete_linux_bridge(ctx: &Context, name: &IfName) -> Result<bool> {
 /// Deletes the record of a bridge whose name now belongs to a bridge that is not netpipe's.
 ///
 /// # Errors
-/// Returns a conflict if the bridge has no record.
+/// Returns a conflict if no options were recorded for the bridge.
 fn delete_record_of_replaced_bridge(ctx: &Context, name: &IfName) -> Result<bool> {
     let is_recorded =
         bridge_record::find(ctx, name)?.is_some_and(|record| record.records_bridge_itself());

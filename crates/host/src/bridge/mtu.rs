@@ -1,8 +1,8 @@
 //! Adjusts the MTU of a bridge and its attachments to the limit set by the bridge's record, NICs
 //! and tunnels.
 //!
-//! Callers must hold no bridge or tunnel lock, because the attachments' targets must be locked
-//! first.
+//! To change an attachment's MTU, the caller must hold no bridge or tunnel lock, because the
+//! attachment's target (its container or namespace) must be locked first.
 
 use ipnetwork::IpNetwork;
 
@@ -32,6 +32,7 @@ pub(crate) struct BridgeAndPortMtus {
     /// The MTU that the user has set on the bridge. `None` if the MTU follows the ports.
     pub configured_mtu: Option<u32>,
     pub ports: Vec<Link>,
+    /// The bridge's tunnels, except those that are being removed.
     pub tunnels: Vec<TunnelRecord>,
 }
 
@@ -58,7 +59,8 @@ pub(crate) fn update_bridge_and_port_mtus(
 }
 
 /// Sets `accept_ra` to 0 again on a netpipe bridge whose previous MTU, `old_limit`, was too small
-/// for IPv6. A link that regains IPv6 gets the default sysctls.
+/// for IPv6, because a link that regains IPv6 gets the default sysctls. Skips a bridge that has
+/// taken over a NIC's addresses.
 pub fn disable_accept_ra_again(ctx: &Context, bridge: &IfName, old_limit: u32) -> Result<()> {
     if old_limit >= IPV6_MIN_MTU {
         return Ok(());
@@ -141,7 +143,8 @@ pub(super) fn plan_bridge_mtu(bridge: &IfName, mtu: u32, before: u32) -> Vec<Ste
 }
 
 /// Clears the original bridge MTU in the records of the bridge's tunnels, so that removing a tunnel
-/// does not restore a value that a change has made obsolete. The caller holds the bridge's lock.
+/// does not restore a value that a change has made obsolete. Skips a tunnel that is being changed.
+/// The caller holds the bridge's lock.
 pub(crate) fn clear_bridge_mtu_in_tunnel_records(ctx: &Context, bridge: &IfName) -> Result<()> {
     let registry = ctx.registry()?;
     for tunnel in registry.tunnels()? {
@@ -184,7 +187,8 @@ impl BridgeAndPortMtus {
         self.link.is_bridge() && is_created_by_netpipe(&self.link)
     }
 
-    /// Returns the MTU of an attachment for which no MTU was requested.
+    /// Returns the MTU of an attachment for which no MTU was requested: the bridge's configured
+    /// MTU, or else its smallest NIC's, limited by its tunnels' MTUs.
     pub fn default_attachment_mtu(&self) -> u32 {
         let nics = self
             .ports
@@ -203,7 +207,8 @@ impl BridgeAndPortMtus {
         tunnel_mtus.chain(bridge_limit).min().unwrap_or(DEFAULT_MTU)
     }
 
-    /// Lists the attachments whose MTU has to change, each with its new MTU.
+    /// Lists the attachments whose MTU has to change, each with its new MTU. `old_limit` is the
+    /// default MTU of attachments before the change.
     pub fn list_attachments_to_resize(
         &self,
         ctx: &Context,
@@ -330,8 +335,8 @@ fn find_configured_mtu(
         return Ok(None);
     }
 
-    // On a foreign bridge, an MTU other than the smallest port MTU must have been set by the
-    // administrator.
+    // On a foreign bridge, assume that the administrator has set an MTU that differs from the
+    // smallest port MTU.
     let min_port_mtu = ports.iter().map(|port| port.mtu).min();
     Ok((min_port_mtu != Some(link.mtu)).then_some(link.mtu))
 }
@@ -382,6 +387,7 @@ fn attachment_mtu_after_bridge_change(
     }
 }
 
+/// Fails if `mtu` is too small for the attachment's IPv6 addresses or sysctls.
 pub(super) fn check_attachment_accepts_mtu(record: &AttachmentRecord, mtu: u32) -> Result<()> {
     if mtu >= IPV6_MIN_MTU {
         return Ok(());
@@ -436,7 +442,7 @@ pub(crate) fn set_attachment_mtu(
         ..record.clone()
     };
 
-    // A stopped target gets the MTU from its record when it starts.
+    // A target that is not running here gets the MTU from its record when the link is recreated.
     let TargetState::Here(resolved_target) = &locked.target_state else {
         return registry.update_attachment(record, &resized);
     };

@@ -1,4 +1,8 @@
-//! Creates and removes permanent Open vSwitch bridges.
+//! Creates, looks up and removes Open vSwitch bridges.
+//!
+//! An automatic bridge exists only while attachments or tunnels use it, and a permanent bridge
+//! until it is deleted. The owner mark in a bridge's or port's `external_ids` shows that netpipe
+//! created it.
 
 use std::collections::{HashMap, HashSet};
 
@@ -28,6 +32,7 @@ use netpipe_sys::sysctl;
 #[derive(Debug)]
 pub struct OvsBridgeState {
     pub bridge: OvsBridgeRow,
+    /// The bridge's internal interface, or `None` if the kernel does not have it.
     pub link: Option<Link>,
     pub addresses: Vec<InterfaceAddress>,
     /// For each port except the bridge's local port: its owner, and whether its kernel link is
@@ -98,6 +103,7 @@ pub(crate) fn plan_add(
         link.is_some_and(|link| link.up),
     ));
 
+    // Add the requested ports that the bridge lacks.
     let mut netlink = ctx.open_host_netlink()?;
     for port in &desired.ports {
         if is_new_port(ctx, &mut netlink, &mut client, name, port)? {
@@ -146,6 +152,7 @@ fn is_new_port(
     }
 }
 
+/// Fails if the existing bridge is not netpipe's, or contradicts a requested setting.
 fn check_matches_request(existing: &OvsBridgeState, desired: &DesiredBridgeConfig) -> Result<()> {
     let name = &desired.name;
     if !is_netpipe_bridge(&existing.bridge) {
@@ -185,8 +192,8 @@ fn check_matches_request(existing: &OvsBridgeState, desired: &DesiredBridgeConfi
     reject_differing_options(&differences)
 }
 
-/// Removes an Open vSwitch bridge. The caller holds the bridge's lock and has checked that no
-/// attachment uses the bridge.
+/// Removes an Open vSwitch bridge, and returns whether it or its recorded options existed. The
+/// caller holds the bridge's lock and has checked that no attachment uses the bridge.
 pub fn delete(ctx: &Context, name: &IfName) -> Result<bool> {
     let Some(ovs_state) = find(ctx, name)? else {
         return bridge_record::delete(ctx, name);
@@ -240,6 +247,7 @@ fn reject_port_that_blocks_removal(port: &ovsdb::OvsPortRow, owner: &OvsPortOwne
     .with_hint(hint))
 }
 
+/// Looks up an Open vSwitch bridge. Fails if there is none, but a kernel link has the name.
 pub fn find(ctx: &Context, name: &IfName) -> Result<Option<OvsBridgeState>> {
     let ovs_state = list(ctx)?
         .into_iter()

@@ -1,4 +1,5 @@
-//! Identifies which tool owns an Open vSwitch port: netpipe, ovs-docker or pipework.
+//! Identifies which tool owns an Open vSwitch port: netpipe, ovs-docker or pipework. netpipe labels
+//! its ports with an owner mark in their `external_ids`.
 
 use std::fmt;
 
@@ -15,7 +16,7 @@ pub const TUNNEL_OWNER_MARK: &str = "netpipe:tunnel";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum OvsPortOwner {
-    /// A netpipe attachment, with its store ID and `host/target/ifname`.
+    /// A netpipe attachment, with the store ID (if the mark has one) and `host/target/ifname`.
     Attachment(Option<StoreId>, String),
     /// A port that netpipe added for something other than an attachment, such as a NIC or a tunnel.
     Netpipe,
@@ -35,6 +36,8 @@ pub enum OvsPortOwner {
 
 impl OvsPortOwner {
     pub fn from_port(port: &OvsPortRow) -> Self {
+        // An attachment's mark is `netpipe:[STORE/]host/target/ifname`. Other netpipe marks have no
+        // slash.
         if let Some(mark) = port.owner_mark()
             && let Some(unprefixed) = mark.strip_prefix(OWNER_MARK_PREFIX)
         {

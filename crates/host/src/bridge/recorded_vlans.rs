@@ -1,5 +1,8 @@
 //! Stores and restores the port VLANs in a Linux bridge's record. The VLANs of an absent port stay
 //! recorded until the port returns. Callers that change anything hold the bridge's lock.
+//!
+//! A port's VLAN edits are what `vlan add` and `vlan del` have changed, compared with the bridge's
+//! default VLAN.
 
 use super::loop_detection::{self, LoopCheck};
 use super::{bridge_record, linux_bridge, vlan_filtering};
@@ -38,8 +41,8 @@ pub(crate) fn bridge_record_with_port_vlan_edits(
     Ok((before, after))
 }
 
-/// Plans giving the bridge's ports their recorded VLANs. `outdated` names a port and the earlier
-/// edits to revert on it.
+/// Plans giving the bridge and its ports their recorded VLANs, and turning on the VLAN filtering of
+/// a netpipe bridge if they need it. `outdated` names a port and the earlier edits to revert on it.
 pub(crate) fn plan_port_vlans(
     ctx: &Context,
     record: &BridgeRecord,
@@ -125,8 +128,8 @@ fn find_applicable_edits<'r>(
     Ok(Some(&recorded.edits))
 }
 
-/// Gives newly added bridge ports their recorded VLANs. With `LoopCheck::Probe`, then fails if the
-/// bridge has a forwarding loop.
+/// Gives the bridge's ports their recorded VLANs, which a newly added port lacks. With
+/// `LoopCheck::Probe`, then fails if the bridge has a forwarding loop.
 pub(crate) fn apply_port_vlans_and_probe_for_loop(
     ctx: &Context,
     executor: &mut Executor<'_>,

@@ -1,4 +1,5 @@
-//! Compares bridges with their recorded options, and repairs them.
+//! Compares bridges with their recorded options, and repairs them. Drift is any difference between
+//! the record and the kernel.
 
 use std::net::IpAddr;
 
@@ -46,6 +47,7 @@ pub fn find_drift(ctx: &Context, record: &BridgeRecord) -> Result<Vec<String>> {
     describe_drift(ctx, record)
 }
 
+/// Returns one line for each difference between the record and the bridge, without taking a lock.
 fn describe_drift(ctx: &Context, record: &BridgeRecord) -> Result<Vec<String>> {
     if change_steps::is_change_in_progress(record) {
         return Ok(vec!["a command that changed it did not finish".into()]);
@@ -57,7 +59,8 @@ fn describe_drift(ctx: &Context, record: &BridgeRecord) -> Result<Vec<String>> {
     Ok(problems)
 }
 
-/// Returns the shell commands that [`repair_bridge`] would run.
+/// Returns the shell commands that [`repair_bridge`] would run. For an unfinished change, returns
+/// only the commands that finish the bridge itself.
 pub fn dry_run(ctx: &Context, record: &BridgeRecord) -> Result<Vec<String>> {
     if let Some(config) = &record.config
         && config.replaces.is_some()
@@ -72,7 +75,7 @@ pub fn dry_run(ctx: &Context, record: &BridgeRecord) -> Result<Vec<String>> {
     Ok(steps_to_shell_commands(&steps, ""))
 }
 
-/// Recreates a recorded bridge, or its missing parts.
+/// Finishes a killed change of a recorded bridge, and recreates the bridge or its missing parts.
 pub fn repair_bridge(ctx: &Context, name: &IfName) -> Result<()> {
     let _link_changes_lock = ctx.lock_link_changes()?;
     let resumed_change = change_steps::resume_interrupted_change(ctx, name)?;
@@ -116,7 +119,7 @@ pub(super) fn restore_bridge_from_record(ctx: &Context, name: &IfName) -> Result
 }
 
 /// Recreates a recorded bridge if it is missing, before the caller uses it. Returns whether the
-/// bridge was recreated and fully restored.
+/// bridge was recreated and fully restored; a failure to restore it is only a warning.
 pub fn recreate_if_missing(ctx: &Context, name: &IfName) -> Result<bool> {
     if links::find(&mut ctx.open_host_netlink()?, name)?.is_some() {
         return Ok(false);
@@ -192,6 +195,7 @@ impl BridgeRepairPlan {
     }
 }
 
+/// Plans restoring the bridge's recorded options, but not its ports' VLANs.
 fn plan_repair(ctx: &Context, record: &BridgeRecord) -> Result<BridgeRepairPlan> {
     let name = &record.name;
     let Some(config) = &record.config else {
@@ -199,6 +203,7 @@ fn plan_repair(ctx: &Context, record: &BridgeRecord) -> Result<BridgeRepairPlan>
     };
     require_same_host_netns(ctx, &config.boot_id, config.host_cookie)?;
 
+    // Build the request that would create the bridge, without the ports that cannot be added.
     let (ports, mut unrepairable) = find_restorable_ports(ctx, name, config)?;
     let desired = DesiredBridgeConfig {
         name: name.clone(),

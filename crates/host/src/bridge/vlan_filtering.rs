@@ -1,4 +1,4 @@
-//! Turns a bridge's VLAN filtering on and off.
+//! Turns a bridge's VLAN filtering on and off. A foreign bridge is one that netpipe did not create.
 
 use super::{bridge_record, linux_bridge};
 use netpipe_base::{Error, Result, ResultExt as _};
@@ -12,7 +12,8 @@ use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
 
 /// Plans turning VLAN filtering on. Ports that are untagged in the default VLAN, as the kernel sets
-/// them up, keep working. Fails if any other port that is not netpipe's would be cut off.
+/// them up, keep working. Fails if any other of `ports` is not netpipe's, because it would be cut
+/// off. `link` is `None` for a bridge that has yet to be created.
 pub fn plan_enable(
     netlink: &mut NetlinkSocket,
     name: &IfName,
@@ -135,8 +136,8 @@ pub fn check_can_enable(
     Ok(())
 }
 
-/// Returns whether a foreign bridge has VLAN filtering on only because of netpipe's attachments:
-/// the requested one or an existing one.
+/// Returns whether a foreign bridge needs VLAN filtering only because of netpipe's attachments: the
+/// request will turn it on, or an existing attachment did. False for a request without VLANs.
 pub fn is_enabled_only_for_attachments(
     ctx: &Context,
     request: &AttachRequest,
@@ -191,6 +192,8 @@ pub fn plan_disable_after_detach(
         return Ok(Vec::new());
     }
 
+    // Keep filtering on if another attachment has VLANs on the bridge, or if an unreadable record
+    // may.
     let attachments = ctx.registry()?.attachments()?;
     let is_detached = |other: &AttachmentRecord| {
         detached

@@ -1,12 +1,14 @@
 //! Enables IP forwarding for direct routes, and disables it when they are removed.
 //!
-//! The global forwarding sysctl is left to the container engines. Docker sets the policy of FORWARD
-//! to DROP only if it finds that sysctl off (`setupIPv4Forwarding` in moby's bridge driver), and
-//! every engine needs the sysctl for as long as it runs.
+//! The global forwarding sysctl is left to the container engines, except for IPv6 before Linux
+//! 6.17, which has no other switch. Docker sets the policy of FORWARD to DROP only if it finds that
+//! sysctl off (`setupIPv4Forwarding` in moby's bridge driver), and every engine needs the sysctl
+//! for as long as it runs.
 //!
 //! So netpipe sets the sysctls of single interfaces, which also keeps the host from routing for its
-//! other networks. netpipe does not change the default for new interfaces, and changes the sysctl
-//! of a foreign interface only if it has saved the old value.
+//! other networks. netpipe does not change the default for new interfaces. It changes a foreign
+//! interface (one that it did not create) only if that is a route's uplink (outgoing interface), or
+//! if it has saved the old value.
 
 use std::collections::BTreeSet;
 
@@ -79,7 +81,7 @@ impl ForwardingPlanner<'_> {
     }
 
     /// Returns the names of the interfaces whose sysctls matter, plus `default` for new interfaces.
-    /// Skips the many attachment ports, which do not route.
+    /// Skips netpipe's own bridge ports, which may be many and do not route.
     fn sysctl_link_names(&self) -> impl Iterator<Item = &str> {
         let is_port = |link: &Link| link.master.is_some() && has_owner_mark(link);
         self.links
@@ -126,9 +128,9 @@ impl ForwardingPlanner<'_> {
             || self.bridges.iter().any(|name| name.as_str() == link.name)
     }
 
-    /// Returns whether containers can have their gateway on this netpipe link. A bridge that
-    /// `attach` created has no address at first, and the host's macvlan or ipvlan link only leads
-    /// to the host.
+    /// Returns whether containers can have their gateway on this netpipe link: it is no port, and
+    /// is a permanent bridge or has an address. A bridge that `attach` created has no address at
+    /// first, and the host's macvlan or ipvlan link only leads to the host.
     fn can_be_gateway_link(&self, link: &Link) -> bool {
         let is_permanent_bridge =
             is_linux_or_ovs_bridge(link) && !link.alias.as_deref().is_some_and(is_auto_bridge_mark);
@@ -299,6 +301,8 @@ impl ForwardingPlanner<'_> {
         steps
     }
 
+    /// Returns whether the link forwarded before the first direct route. A link without a saved
+    /// value is judged by the saved default.
     fn was_enabled_on_link(&self, saved: &[Sysctl], name: &str) -> bool {
         let before = self
             .saved_link_sysctl(saved, name)
@@ -328,6 +332,7 @@ impl ForwardingPlanner<'_> {
         others: &[RouteUplinkAndSavedSysctls<'_>],
     ) -> Vec<Step> {
         let saved = route.saved;
+        // If netpipe turned on the global sysctl, restore it once no route or engine needs it.
         if self.saved_global_value(saved) == Some("0") {
             return if others.is_empty() && !self.is_needed_by_engine() {
                 self.plan_restore_sysctls(saved)
@@ -335,10 +340,12 @@ impl ForwardingPlanner<'_> {
                 Vec::new()
             };
         }
+        // Leave forwarding on if someone else has since enabled it globally.
         if !self.are_saved_values_current(saved) && self.is_enabled_globally() {
             return Vec::new();
         }
 
+        // Turn off the links that no other route needs, and that did not forward before.
         let mut names = self.links_that_must_forward(route);
         if others.is_empty() {
             // Include every netpipe link: a link may have lost its address or become a port since its
@@ -361,8 +368,9 @@ impl ForwardingPlanner<'_> {
             .collect()
     }
 
-    /// Returns whether a foreign bridge, such as `docker0` or `podman0`, has a gateway address. The
-    /// bridge's container engine then relies on the global forwarding sysctl staying on.
+    /// Returns whether a foreign Linux bridge, such as `docker0` or `podman0`, has an address of
+    /// this family. It is then assumed to be the gateway of a container engine that relies on the
+    /// global forwarding sysctl.
     fn is_needed_by_engine(&self) -> bool {
         self.addresses
             .iter()

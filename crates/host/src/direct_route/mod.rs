@@ -1,5 +1,8 @@
 //! Direct routes to the containers of other hosts on the LAN. Each host has its own subnet, and a
 //! route to the subnet of every other host.
+//!
+//! A route's uplink is its outgoing interface. A route is pinned if the user named that interface,
+//! and adopted if the kernel already had the route, which netpipe then never deletes.
 
 pub mod forwarding;
 mod preconditions;
@@ -31,10 +34,14 @@ use netpipe_sys::netlink::NetlinkSocket;
 
 #[derive(Debug, Clone)]
 pub struct DirectRouteRequest {
+    /// The subnet of the other host's containers.
     pub subnet: IpNetwork,
+    /// The other host's address on the LAN.
     pub via: IpAddr,
     pub metric: Option<u32>,
+    /// The outgoing interface. If `None`, the route uses the interface whose subnet contains `via`.
     pub dev: Option<IfName>,
+    /// Whether to add the firewall rules that accept the routed traffic.
     pub firewall: bool,
 }
 
@@ -65,6 +72,7 @@ fn lock_and_add(ctx: &Context, request: &DirectRouteRequest) -> Result<(bool, Di
     let _lock = ctx.lock_routes()?;
     let mut netlink = ctx.open_host_netlink()?;
 
+    // If the route is already recorded, add only its missing parts.
     let mut existing = find_record(ctx, request.subnet)?;
     if let Some(record) = &existing {
         let recovery = lifecycle::finish_or_undo_interrupted_record(ctx, &mut netlink, record)?;
@@ -77,6 +85,7 @@ fn lock_and_add(ctx: &Context, request: &DirectRouteRequest) -> Result<(bool, Di
         return Ok((!steps.is_empty(), existing));
     }
 
+    // A record that is still stored here is from an earlier boot.
     let previous = find_record(ctx, request.subnet)?;
     let active_record = record_and_install_route(ctx, &mut netlink, request, previous.as_ref())?;
     Ok((true, active_record))
@@ -211,6 +220,7 @@ fn plan_disable_forwarding(
     record: &DirectRouteRecord,
     snapshot: &HostRoutingSnapshot,
 ) -> Result<Vec<Step>> {
+    // Collect the uplinks and saved sysctls of the remaining routes of this address family.
     let is_remaining_route = |other: &DirectRouteRecord| {
         let same_family = other.subnet.is_ipv4() == record.subnet.is_ipv4();
         // A route from an earlier boot needs no forwarding yet; its repair reads the sysctls again.
@@ -241,6 +251,7 @@ fn plan_disable_forwarding(
     current_uplink_steps.retain(|step| !steps.contains(step));
     steps.extend(current_uplink_steps);
 
+    // Leave on the sysctls that NAT needs.
     let nat_state = NatUndoState::read(ctx)?.unwrap_or_default();
     let nat_needs_global_ipv6 = record.subnet.is_ipv6() && !nat_state.ipv6.is_empty();
     if nat_needs_global_ipv6 {

@@ -30,6 +30,7 @@ pub struct HostRoutingSnapshot {
     addresses: Vec<InterfaceAddress>,
     /// Each route with the index of its outgoing link.
     routes: Vec<(u32, RawRoute)>,
+    /// The names of the bridges that have recorded options.
     bridges: Vec<IfName>,
 }
 
@@ -89,8 +90,8 @@ impl HostRoutingSnapshot {
             .collect()
     }
 
-    /// Finds the interface whose subnet contains the next hop `via`. If `dev` is given, only that
-    /// interface is considered.
+    /// Finds the running interface whose subnet contains the next hop `via`. If `dev` is given,
+    /// only that interface is considered.
     pub fn find_next_hop_dev(&self, via: IpAddr, dev: Option<&IfName>) -> Result<IfName> {
         self.validate_next_hop(via, dev)?;
 
@@ -132,6 +133,8 @@ impl HostRoutingSnapshot {
         .with_hint("a direct route needs both hosts on one LAN; across routers use a tunnel"))
     }
 
+    /// Fails if `via` is this host's own address or an ambiguous link-local one, or if `dev` is
+    /// missing or down.
     fn validate_next_hop(&self, via: IpAddr, dev: Option<&IfName>) -> Result<()> {
         if self.addresses.iter().any(|address| address.ip.ip() == via) {
             return Err(
@@ -158,8 +161,8 @@ impl HostRoutingSnapshot {
         require_link_up(link)
     }
 
-    /// Fails if the recorded route overlaps a different route. Returns whether an identical route
-    /// already exists.
+    /// Fails if the recorded route overlaps a different unicast route of the main table, other than
+    /// a default route. Returns whether an identical route already exists.
     pub fn reject_overlapping_route(&self, record: &DirectRouteRecord) -> Result<bool> {
         let recorded_route = record.to_raw_route();
         let subnet = record.subnet;
@@ -221,6 +224,7 @@ fn reject_network_or_broadcast(subnet: IpNetwork, via: IpAddr) -> Result<()> {
     }
 }
 
+/// Validates the request against the host's links and routes, and builds a pending record.
 pub fn build_route_record(
     ctx: &Context,
     request: &DirectRouteRequest,

@@ -29,8 +29,8 @@ fn must_block_docker_dns(record: &AttachmentRecord, network: Option<&NetworkSpec
         || network.is_some_and(NetworkSpec::uses_exit)
 }
 
-/// Returns the network of an attachment in a tenant. Returns `None` for other attachments, which
-/// have neither access lists nor an exit.
+/// Returns the network of an attachment that has a port on a tenant's router. Returns `None` for
+/// other attachments, which are never blocked.
 fn find_tenant_network(ctx: &Context, record: &AttachmentRecord) -> Result<Option<NetworkSpec>> {
     match (record.tenant_port_name(), &record.network) {
         (Some(_), Some(name)) => ctx.registry()?.network(name),
@@ -134,8 +134,8 @@ fn preallow_resolved_ips_of_acl_domains(
 }
 
 /// Applies a recorded change of an attachment's outbound list: prepares the DNS server, calls
-/// `update_router`, and then updates the container's DNS. Returns once the DNS server has loaded
-/// the change.
+/// `update_router`, and then updates the container's DNS. If the container is running, also makes
+/// the DNS server load the change.
 pub fn apply_attachment_acl_and_dns_block(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -176,6 +176,7 @@ pub fn apply_network_acl_and_dns_block(
 
     update_router()?;
 
+    // Update only the attachments that have no outbound list of their own.
     let mut records = ctx.registry()?.attachments()?.records;
     records.retain(|record| {
         record.network.as_ref() == Some(name)
@@ -221,8 +222,8 @@ fn sync_docker_dns_block_and_resolv_conf(
 }
 
 /// Hides or restores the other nameservers in a resolv.conf that lists netpipe, as the target's
-/// outbound lists require. musl queries all servers at once, and netpipe would not learn the
-/// addresses in another server's answer.
+/// outbound lists and exits require. musl queries all servers at once, and netpipe would not learn
+/// the addresses in another server's answer.
 pub fn hide_or_show_resolv_conf_servers(ctx: &Context, record: &AttachmentRecord) {
     let file = match (&record.described_in, &record.container) {
         (Some(engine_dir), Some(id)) => starting::find_resolv_conf(engine_dir, id),

@@ -30,6 +30,7 @@ impl FallbackDnsBlockSymlinkDir {
         create_private_dir(&self.0).or_file_error("create", &self.0)
     }
 
+    /// Returns whether this host is marked as using netpipe's DNS server.
     pub fn is_active(&self) -> bool {
         self.0.exists()
     }
@@ -53,7 +54,8 @@ impl FallbackDnsBlockSymlinkDir {
         fs::rename(temp_path, self.state_file_path(cookie, "net")).is_ok()
     }
 
-    /// Runs `work` in a tracked namespace, and returns whether that namespace still exists.
+    /// Runs `work` in a tracked namespace, and returns whether that namespace could still be
+    /// entered. An error of `work` is only logged.
     pub fn run_in_netns(&self, cookie: u64, work: fn() -> Result<()>) -> bool {
         let Ok(tracked_netns) = Netns::open(&self.state_file_path(cookie, "net")) else {
             return false;
@@ -110,7 +112,8 @@ impl FallbackDnsBlockSymlinkDir {
         }
     }
 
-    /// Unblocks Docker's DNS server in a namespace. Returns whether the container is still running.
+    /// Unblocks Docker's DNS server in a namespace. Returns whether the tracked namespace still
+    /// exists.
     pub fn unblock_docker_dns(&self, cookie: u64) -> bool {
         let is_running = self.run_in_netns(cookie, docker::unblock_embedded_dns);
         let _ = fs::remove_file(self.state_file_path(cookie, "net"));
@@ -121,8 +124,8 @@ impl FallbackDnsBlockSymlinkDir {
         self.state_file_path(cookie, "conf").is_symlink()
     }
 
-    /// Hides the other nameservers in the container's resolv.conf at `file`. With `None`, restores
-    /// them in the tracked file.
+    /// Hides the other nameservers in the container's resolv.conf at `file`, if that lists
+    /// netpipe's server and not only Docker's. With `None`, restores them in the tracked file.
     pub fn set_other_nameservers_hidden(&self, cookie: u64, file: Option<&Path>) {
         let symlink_path = self.state_file_path(cookie, "conf");
         if let Some(file) = file {

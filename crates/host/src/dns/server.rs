@@ -16,7 +16,8 @@ use netpipe_spec::{IfName, NetworkSpec, default_route_prefix, labels};
 use netpipe_sys::link::Link;
 use netpipe_sys::netns::Netns;
 
-/// The name that a probe queries. Only netpipe's server answers it authoritatively.
+/// The name that a probe queries. A server that answers it authoritatively is taken to be
+/// netpipe's.
 pub const PROBE_QUERY_NAME: &str = "netpipe";
 
 /// The ID of every probe query: "np" in ASCII.
@@ -33,7 +34,8 @@ pub fn is_disabled_by_label(labels: &BTreeMap<String, String>) -> bool {
         .is_some_and(|text| labels::parse_bool_label(text) == Some(false))
 }
 
-/// Returns whether a bridge belongs to a container engine, which may run its own DNS server there.
+/// Returns whether a bridge's name shows that it belongs to a container engine or libvirt, which
+/// may run its own DNS server there.
 pub fn is_engine_bridge(name: &str) -> bool {
     let engine_prefixes = ["cni-", "docker", "podman", "virbr"];
     // Docker names a network's bridge after the network's id.
@@ -44,9 +46,9 @@ pub fn is_engine_bridge(name: &str) -> bool {
         || name.strip_prefix("br-").is_some_and(is_id)
 }
 
-/// Lists the addresses at which netpipe's DNS server listens, each with its bridge. The server
-/// listens on netpipe's bridges, and on other bridges that have attachments or a network, except a
-/// container engine's.
+/// Lists the bridge addresses at which netpipe's DNS server listens, each with its bridge; tenants'
+/// routers are not included. The server listens on netpipe's bridges, and on other bridges that
+/// have attachments or a network, except a container engine's.
 pub fn list_listen_addresses(ctx: &Context) -> Result<Vec<(IfName, IpNetwork)>> {
     let registry = ctx.registry()?;
     let networks = registry.networks()?;
@@ -119,8 +121,8 @@ pub fn find_managed_network(ctx: &Context, record: &AttachmentRecord) -> Option<
     network.ok()?.filter(NetworkSpec::is_managed)
 }
 
-/// Returns whether the attachment's outbound list or exit works only if netpipe is the container's
-/// DNS server.
+/// Returns whether the attachment's outbound list, or its tenant's exit (a fixed way out for its
+/// traffic), works only if netpipe is the container's DNS server.
 pub fn needs_netpipe_dns(ctx: &Context, record: &AttachmentRecord) -> bool {
     if record.tenant_port_name().is_none() {
         return false;
@@ -235,6 +237,7 @@ fn probe_from_container(
         }
     }
 
+    // The container stays cut off, so report any firewall rule that explains it.
     let addresses = record.static_and_leased_addresses();
     if let Some(client) = addresses
         .iter()
@@ -291,7 +294,7 @@ pub fn is_netpipe_dns_at(server: IpAddr) -> bool {
     probe_whether_server_is_netpipe(server) == Some(true)
 }
 
-/// Returns whether the DNS server at an address is netpipe's, or `None` if nothing answers.
+/// Returns whether the DNS server at an address is netpipe's, or `None` if no valid answer arrives.
 fn probe_whether_server_is_netpipe(server: IpAddr) -> Option<bool> {
     let send_query = || {
         let socket = UdpSocket::bind((default_route_prefix(server).ip(), 0))?;

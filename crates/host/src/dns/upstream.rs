@@ -30,6 +30,7 @@ pub struct UpstreamDnsConfig {
     pub timeout: Duration,
     /// How many times a query is sent to a server; at least 1.
     pub attempts: u32,
+    /// Whether queries must use TCP (the `use-vc` option).
     pub only_tcp: bool,
 }
 
@@ -88,7 +89,8 @@ impl UpstreamDnsConfig {
     }
 
     /// Parses resolv.conf. Like glibc, skips indented lines, nameserver lines without a valid
-    /// address, and unknown options.
+    /// address, and unknown options, and falls back to 127.0.0.1 if no server remains. `index_of`
+    /// returns the index of the interface that an IPv6 zone names.
     pub fn parse(text: &str, index_of: impl Fn(&str) -> Option<u32>) -> Self {
         let mut config = Self {
             servers: Vec::new(),
@@ -143,6 +145,7 @@ impl UpstreamDnsConfig {
     }
 }
 
+/// Parses a nameserver's address, with an optional IPv6 `%zone`. An unknown zone is ignored.
 fn parse_nameserver(word: &str, index_of: impl Fn(&str) -> Option<u32>) -> Option<SocketAddr> {
     if let Some(address) = inet_aton(word) {
         return Some((address, DNS_PORT).into());

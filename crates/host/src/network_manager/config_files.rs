@@ -11,7 +11,7 @@ pub use netpipe_context::command_line::shell_quote;
 /// The maximum number of bytes to read from a configuration file.
 const MAX_FILE_BYTES: u64 = 256 * 1024;
 
-/// Returns a file's text, or an empty string if the file cannot be read.
+/// Returns a file's text, up to `MAX_FILE_BYTES`, or an empty string if the file cannot be read.
 pub fn read_or_empty(path: &Path) -> String {
     if !path.is_file() {
         return String::new();
@@ -40,7 +40,8 @@ pub fn is_systemd_service_running(service: &str) -> bool {
 }
 
 /// Returns whether this thread is in PID 1's network namespace, where the network managers run. In
-/// any other namespace, their interface indices and names refer to different links.
+/// any other namespace, their interface indices and names refer to different links. Assumes so if
+/// PID 1 cannot be inspected.
 pub fn is_in_init_netns() -> bool {
     let netns_inode = |task| fs::metadata(format!("/proc/{task}/ns/net")).map(|file| file.ino());
     let Ok(init_inode) = netns_inode("1") else {

@@ -35,8 +35,9 @@ pub struct IfupdownLinkFiles {
 struct ParsedLinkConfig {
     /// Whether the link is brought up automatically (`auto` or `allow-hotplug`).
     is_started: bool,
+    /// Whether a stanza of the link has a method other than `manual`.
     gives_addresses: bool,
-    /// Whether the link has more than addressing: another option, a template or an alias.
+    /// Whether the link has more than addressing: another option or method, a template or an alias.
     has_other_settings: bool,
     /// The path patterns of the files that this file includes.
     sources: Vec<String>,
@@ -194,6 +195,8 @@ impl IfupdownLinkFiles {
         ]
     }
 
+    /// Returns the commands that give the NIC a `manual` stanza, and rename its old stanzas so that
+    /// they are unused.
     pub(super) fn format_unmanage_commands(&self, nic: &IfName) -> Vec<String> {
         let unused = format!("iface {nic} inet manual\\niface {nic}-unused ");
         vec![

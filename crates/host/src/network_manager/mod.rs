@@ -81,9 +81,11 @@ pub struct ProposedManagerBridgeConfig<'a> {
     pub bridge: &'a IfName,
     pub nic: &'a IfName,
     pub mac: Mac,
+    /// Whether the NIC gets its IPv4 address or routes from DHCP.
     pub is_leased: bool,
 }
 
+/// Returns how the network managers treat a link. If they differ, the most involved one counts.
 pub fn detect_link_manager(link: &Link) -> LinkManagementState {
     if !config_files::is_in_init_netns() {
         return LinkManagementState::Unmanaged;
@@ -119,6 +121,7 @@ fn is_ethernet(link: &Link) -> bool {
 }
 
 impl LinkManagementState {
+    /// Returns the manager that configures the link's addresses, if any.
     pub fn manager(&self) -> Option<&LinkManagerConfig> {
         match self {
             Self::WithAddresses(manager) => Some(manager),
@@ -137,13 +140,14 @@ impl LinkManagerConfig {
         }
     }
 
-    /// Returns whether the manager is still configuring the link. networkd never finishes if an
-    /// address is removed meanwhile, and systemd-networkd-wait-online then delays the boot by two
-    /// minutes.
+    /// Returns whether the manager is systemd-networkd and is still configuring the link. networkd
+    /// never finishes if an address is removed meanwhile, and systemd-networkd-wait-online then
+    /// delays the boot by two minutes.
     pub fn is_still_configuring(&self) -> bool {
         matches!(self, Self::Networkd(network) if network.is_busy)
     }
 
+    /// Returns the link's ID in netplan, if netplan generated the manager's configuration.
     fn netplan_id(&self) -> Option<&str> {
         match self {
             Self::Networkd(network) => netplan::id_from_generated_file(&network.path),

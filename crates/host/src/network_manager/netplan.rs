@@ -52,6 +52,8 @@ fn format_clear_addressing_command(netplan_id: &str) -> String {
     ])
 }
 
+/// Returns the commands that define the bridge in a new netplan file, and move the NIC's addressing
+/// keys there.
 pub fn format_bridge_setup_commands(
     netplan_id: &str,
     bridge_config: &ProposedManagerBridgeConfig<'_>,

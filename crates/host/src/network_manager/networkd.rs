@@ -27,6 +27,7 @@ fn path_prefix_sorting_before(user_file: &Path) -> Option<String> {
 #[derive(Debug, Clone)]
 pub struct NetworkdConfig {
     pub(super) path: PathBuf,
+    /// Whether networkd is still configuring the link.
     pub(super) is_busy: bool,
     settings: IniFile,
 }
@@ -75,6 +76,8 @@ fn has_address_config(settings: &IniFile) -> bool {
 }
 
 impl NetworkdConfig {
+    /// Returns the commands that define the bridge with the NIC's settings, and make the NIC its
+    /// port. Empty if no new file can take precedence over the user's.
     pub(super) fn format_bridge_commands(
         &self,
         bridge_config: &ProposedManagerBridgeConfig<'_>,
@@ -86,6 +89,8 @@ impl NetworkdConfig {
             return Vec::new();
         };
 
+        // The bridge gets every section of the NIC's file except `[Match]`. The port keeps only its
+        // MTU.
         let name = format!("Name={bridge}");
         let mac = format!("MACAddress={mac}");
         let copied_settings = self
@@ -134,7 +139,7 @@ impl NetworkdConfig {
 }
 
 /// Returns the commands that make networkd ignore the links whose names match `patterns`, even
-/// though `user_file` matches them.
+/// though `user_file` matches them. Empty if no new file can take precedence over `user_file`.
 pub fn format_unmanage_commands<'a>(
     user_file: &Path,
     patterns: impl IntoIterator<Item = &'a str>,
@@ -160,7 +165,7 @@ pub fn format_unmanage_commands<'a>(
 }
 
 /// Returns advice if a catch-all `.network` file would make networkd manage netpipe's links without
-/// naming them. Each link is given as its name, with `?` for any digit, and its kind. The links
+/// naming them. Each link is given as its name, with `?` for any character, and its kind. The links
 /// need not exist.
 pub fn advice_for_catch_all_network_file(links: &[(&str, &str)]) -> Option<NetworkManagerAdvice> {
     if links.is_empty()
@@ -255,8 +260,8 @@ fn match_key_accepts(settings: &IniFile, match_key: &str, value: &str) -> bool {
     plain_lists.is_empty() || plain_lists.iter().any(contains_value)
 }
 
-/// Returns whether a file's `[Match]` section matches a virtual link. A section with keys other
-/// than `Name`, `Kind`, `Driver` and `Type` counts as not matching.
+/// Returns whether a file's `[Match]` section matches a virtual link. A section that is empty, or
+/// has keys other than `Name`, `Kind`, `Driver` and `Type`, counts as not matching.
 fn match_section_applies(settings: &IniFile, name: &str, kind: &str) -> bool {
     // networkd's `Type` is the kernel's `DEVTYPE`, or else the link's hardware type.
     let device_type = match kind {

@@ -8,8 +8,8 @@ use super::{LinkManagementState, LinkManagerConfig, ProposedManagerBridgeConfig}
 use netpipe_spec::IfName;
 use netpipe_sys::link::Link;
 
-/// The NetworkManager profile that is active on a link. `path` is empty if the profile is not
-/// stored as a keyfile.
+/// The NetworkManager profile that configures a link. `path` is empty if the profile is not stored
+/// as a keyfile.
 #[derive(Debug, Clone, Default)]
 pub struct NmProfile {
     pub(super) path: PathBuf,
@@ -127,6 +127,8 @@ impl NmProfile {
         arguments
     }
 
+    /// Returns the commands that create a bridge profile with this profile's IP settings, and a
+    /// port profile for the NIC.
     pub(super) fn format_bridge_commands(
         &self,
         bridge_config: &ProposedManagerBridgeConfig<'_>,

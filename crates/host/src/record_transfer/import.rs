@@ -9,17 +9,21 @@ use netpipe_registry::{MAX_CAS_ATTEMPTS, keys, prefix_unchanged_since_guard};
 use netpipe_store::state::MAX_TXN_OPS;
 use netpipe_store::{Compare, KeyValue, Kv, Op, RangeRequest, Revision, Txn, prefix_range_end};
 
+/// Maps each key to its last modification revision and its value.
 type VersionedKeyValues = BTreeMap<Vec<u8>, (Revision, Vec<u8>)>;
 
 /// The keys that an import has changed, with their previous values.
 #[derive(Default)]
 pub struct ImportUndoLog {
+    /// Each changed key, in the order of the changes, with its previous value. `None` for a new
+    /// key.
     before: Vec<(Vec<u8>, Option<Vec<u8>>)>,
     /// For each overwritten record that other hosts also write, the revision of the import's write.
     shared_write_revisions: BTreeMap<Vec<u8>, Revision>,
 }
 
 impl ImportUndoLog {
+    /// Returns whether the import has created at least one key, and has changed no existing key.
     pub fn has_only_new_keys(&self) -> bool {
         !self.before.is_empty() && self.before.iter().all(|(_, value)| value.is_none())
     }
@@ -47,7 +51,8 @@ impl ImportUndoLog {
         self.before.push((key.to_vec(), before));
     }
 
-    /// Restores the logged values, the newest first.
+    /// Restores the logged values, the newest first. Skips a network or shared record that another
+    /// host has used or changed since.
     pub fn undo(&self, kv: &dyn Kv) -> Result<()> {
         for (key, value) in self.before.iter().rev() {
             let op = match value {
@@ -103,8 +108,9 @@ fn read_destination_with_revisions(
     Ok((networks.revision, stored))
 }
 
-/// Writes the host's records in batches, networks first. A batch succeeds only if the records that
-/// the merge read have not changed; otherwise the merge is repeated.
+/// Merges the host's records into the store and writes them in batches, networks first. If a
+/// batch's keys or any network have changed since they were read, the merge is repeated.
+/// `destination` describes the store in error messages.
 pub fn import_records(
     kv: &dyn Kv,
     host: &str,

@@ -1,4 +1,8 @@
-//! Plans merging a host's records into the records of another store. Does no I/O.
+//! Plans merging a host's records into the records of another store, the destination. Does no I/O.
+//!
+//! Each tenant has a number (`router` in its networks' records), from which the name of its
+//! router's link is derived. A tenant's exit is a fixed address or interface for its outbound
+//! traffic.
 
 use std::collections::BTreeMap;
 
@@ -46,8 +50,9 @@ pub fn find_network_with_acl_or_exit(pairs: &KeyValueMap) -> Option<NetworkName>
 /// merged; other tenants may be renumbered.
 ///
 /// # Errors
-/// Returns a conflict that lists each network, service, port and address on which the two stores
-/// differ. The message names the other store as `destination`, such as "the fabric".
+/// Returns a conflict that lists the networks, services, ports and addresses on which the two
+/// stores differ. The message names the other store as `destination`, such as "the fabric". Returns
+/// a usage error for a key that is not this host's.
 pub fn plan_merge(
     host: &str,
     host_records: &KeyValueMap,
@@ -61,12 +66,13 @@ pub fn plan_merge(
         None => UsedOrRetiredTenantNumbers::default(),
     };
 
+    // Merge the networks first, because that decides the tenants' new numbers.
     let mut renumbered_tenants = BTreeMap::new();
     for (name, record) in decode_networks(host_records) {
-        let before = record.router;
+        let local_number = record.router;
         match merge_network_into_list(&mut networks, &name, record, &tenant_numbers, destination) {
-            Ok(after) => {
-                if let (Some(old_number), Some(new_number)) = (before, after) {
+            Ok(merged_number) => {
+                if let (Some(old_number), Some(new_number)) = (local_number, merged_number) {
                     renumbered_tenants.insert(old_number, new_number);
                 }
             }
@@ -197,7 +203,7 @@ fn merge_users_and_owners(existing: &mut NetworkRecord, mut record: NetworkRecor
 }
 
 /// Adds a network to `networks`, or merges it with the network of the same name. Returns the number
-/// of its tenant.
+/// of its tenant, if it has one.
 fn merge_network_into_list(
     networks: &mut NamedNetworkRecords,
     name: &NetworkName,
@@ -242,7 +248,8 @@ fn merge_network_into_list(
     Ok(tenant_number)
 }
 
-/// Describes the conflict if `key` is an address that has a different owner in the destination.
+/// Describes the conflict if `key` is an address whose record differs in the destination. A record
+/// that `host` owns there without a rival is no conflict, and may be overwritten.
 fn describe_address_conflict(
     host: &str,
     key: &[u8],

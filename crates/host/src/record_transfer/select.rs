@@ -18,6 +18,7 @@ pub fn retain_records_of_leaving_host(
     all_networks: bool,
     keys_before_join: &BTreeSet<Vec<u8>>,
 ) -> Result<()> {
+    // Find the networks in which this host has a service or an address.
     let service_networks = services::retain_services_of_leaving_host(pairs, all_networks)?;
     let mut used_networks = BTreeSet::from_iter(service_networks);
     for (key, value) in &*pairs {

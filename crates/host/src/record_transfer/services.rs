@@ -1,5 +1,7 @@
 //! Merges the services that a host brings into another store, and selects the services that it
 //! takes along when it leaves. Does no I/O.
+//!
+//! A service is a virtual address in a tenant, and its backends are the attachments that serve it.
 
 use std::collections::BTreeSet;
 
@@ -21,9 +23,9 @@ pub fn find_first_service_name<'k>(
         .find_map(|key| Some(keys::parse_tenant_and_service_name(key)?.1))
 }
 
-/// Returns the value to import for a service or port key that the destination store also has.
-/// Services with the same tenant and name are merged if they have the same addresses, and the two
-/// port lists are joined. Each difference is added to `conflicts`.
+/// Returns the value to import for a service or port key that the destination store also has. A
+/// service keeps the destination's record, and the two port lists are joined. A service that
+/// differs, or a port that two services publish, is added to `conflicts`.
 pub(super) fn merge_service_or_ports_record(
     key: &[u8],
     local_value: &[u8],

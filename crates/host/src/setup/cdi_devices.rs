@@ -124,8 +124,8 @@ pub fn lock_spec_file(ctx: &Context) -> Result<FileLock> {
 }
 
 /// Points the symbolic link in the state directory at the CDI file and refreshes the backup, or
-/// removes both if the file no longer exists. A CDI file written for another system's root does not
-/// replace this host's.
+/// removes both if the linked file no longer exists. A CDI file written for another system's root
+/// does not replace this host's.
 pub(super) fn update_spec_symlink_and_copy(ctx: &Context, paths: &SetupPaths) -> Result<()> {
     let symlink_path = spec_symlink_path(&ctx.state_dir);
     let spec_path = paths.cdi_spec_file();
@@ -208,12 +208,15 @@ pub fn list_out_of_sync_podman_network_files(ctx: &Context) -> Result<Vec<PathBu
     Ok(changes.into_iter().map(|(path, _)| path).collect())
 }
 
+/// Updates the CDI devices and Podman's networks to match the current networks, if this host is set
+/// up.
 pub fn sync_cdi_and_podman_networks(ctx: &Context) -> Result<()> {
     if spec_path_under_saved_setup_root(ctx).is_none() {
         return Ok(());
     }
 
     let _lock = lock_spec_file(ctx)?;
+    // Check again under the lock: `setup --undo` may have run in the meantime.
     let Some(path) = spec_path_under_saved_setup_root(ctx) else {
         return Ok(());
     };

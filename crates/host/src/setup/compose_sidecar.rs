@@ -1,5 +1,5 @@
 //! Writes the sidecar service definition that Compose projects extend, and its hook script, with
-//! this host's paths.
+//! this host's paths. The sidecar is a helper container in which a project's hooks run netpipe.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
@@ -25,8 +25,10 @@ const SETTINGS_DIRECTORY: &str = "/etc/netpipe";
 /// The host paths that the sidecar mounts for its hooks.
 struct SidecarPaths {
     program: PathBuf,
+    /// The directory with netpipe's settings and the hook script.
     settings: PathBuf,
     state_dir: PathBuf,
+    /// The container engine's socket.
     engine: PathBuf,
 }
 

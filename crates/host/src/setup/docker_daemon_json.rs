@@ -41,8 +41,8 @@ impl DockerRuntimeEntry {
         &self.path
     }
 
-    /// Returns the text of daemon.json with this runtime added. If the runtime is already there,
-    /// the text is returned unchanged.
+    /// Returns the text of daemon.json with this runtime added or updated. If the file already has
+    /// exactly this entry, the text is returned unchanged.
     pub(super) fn render_daemon_json(&self, text: Option<String>) -> Result<String> {
         let text = text.unwrap_or_default();
         let mut settings = parse(&text)?;

@@ -39,7 +39,8 @@ pub(super) fn plan_removal_if_unused(ctx: &Context, paths: &SetupPaths) -> Optio
     is_unused.then_some(removal)
 }
 
-/// Plans writing the stub, if Docker has networks that need netpipe.
+/// Plans writing the stub, if Docker has networks that need netpipe, and warns about them. Does
+/// nothing if the file exists, or for another system's root.
 pub(super) fn plan_write_if_docker_networks_remain(
     ctx: &Context,
     paths: &SetupPaths,

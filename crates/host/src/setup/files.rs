@@ -17,6 +17,7 @@ pub(super) fn read_if_exists(path: &Path) -> Result<Option<String>> {
 
 /// Replaces a file atomically and durably, following a symbolic link. An existing file keeps its
 /// permissions, but only its owner may write it, because these files name programs that root runs.
+/// A new file is executable if it starts with `#!`.
 pub(super) fn write_atomically(path: &Path, text: impl AsRef<[u8]>) -> Result<()> {
     create_parent_dirs(path).or_file_error("write", path)?;
     let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());

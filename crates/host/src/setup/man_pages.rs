@@ -85,7 +85,7 @@ impl ManPagesAndCompletions {
     }
 
     /// Writes these pages and scripts, and removes netpipe's other ones. Returns one step for all
-    /// pages together, and one for each script that exists or is to be written.
+    /// pages together, and one for each script that netpipe has or wants.
     pub fn install(&self, paths: &SetupPaths, dry_run: bool) -> Result<Vec<SetupFileStep>> {
         let mut steps = Vec::new();
         let directory = paths.root.join(MAN_PAGES_DIR);
@@ -113,10 +113,12 @@ impl ManPagesAndCompletions {
     }
 }
 
-/// Writes `text` to a file, or removes the file if `text` is `None`. Keeps what may not be
-/// netpipe's: a non-empty file that lacks `mark`, a symbolic link, or an unreadable file. Nothing
-/// is synced: there are many files, and the next `setup` rewrites any that a power failure has
-/// emptied.
+/// Writes `text` to a file, or removes the file if `text` is `None`. Returns `None` if there is
+/// nothing to remove.
+///
+/// Keeps what may not be netpipe's: a non-empty file that lacks `mark`, a symbolic link, or an
+/// unreadable file. Nothing is synced: there are many files, and the next `setup` rewrites any that
+/// a power failure has emptied.
 fn write_or_remove_file(
     path: &Path,
     text: Option<&String>,

@@ -60,6 +60,8 @@ impl SetupFileStep {
         Self { path, change, text }
     }
 
+    /// Plans giving a file `text`. A file that has the text is still rewritten if others can write
+    /// it.
     fn plan_write(path: PathBuf, text: String) -> Result<Self> {
         let is_up_to_date = read_if_exists(&path)?.is_some_and(|current_text| current_text == text)
             && is_writable_only_by_owner(&path);

@@ -13,8 +13,8 @@ pub struct InsecureFileWarning {
     pub fix: String,
 }
 
-/// Returns whether users other than root have a permission on a file. `other_bit` is that
-/// permission's mode bit for "others".
+/// Returns whether a file's mode gives a permission to others, or to a group other than root's. The
+/// file's owner is not examined. `other_bit` is that permission's mode bit for "others".
 fn non_root_has_permission(path: &Path, other_bit: u32) -> bool {
     let Ok(metadata) = fs::metadata(path) else {
         return false;
@@ -58,7 +58,7 @@ pub fn find_readable_keys_and_writable_paths(
         });
 
     // Check the directories of the program and of these files, and also the program and the
-    // settings file themselves.
+    // settings file themselves. The unit name `any` only leads to the directory of units.
     let files = [
         paths.cdi_spec_file(),
         paths.oci_hook_file(),

@@ -1,4 +1,7 @@
 //! Plans the changes of `setup` and `setup --undo`, and applies them all or nothing.
+//!
+//! The embedded store is the host's local database of records. A member is a `kv serve` server,
+//! which can take that store over and share it with other hosts.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -33,10 +36,11 @@ pub struct SetupPlan {
     /// Whether the host runs a server of the built-in store (`kv serve`). Always true for an undo,
     /// so that the server's unit is stopped too.
     pub has_member: bool,
-    /// Whether the store has networks, for which Podman may need files.
+    /// Whether the store is reachable and has networks, for which Podman may need files.
     pub has_networks: bool,
     /// The systemd units that must be restarted because their settings change.
     units_to_restart: Vec<&'static str>,
+    /// The transfer of the host's records, if the host changes stores.
     store_move: Option<StoreMove>,
 }
 
@@ -51,12 +55,13 @@ struct StateBeforeSetup {
     spec_link: Option<PathBuf>,
     /// Whether a `kv serve` server had already taken over the embedded store.
     had_member: bool,
+    /// Whether the host was already using netpipe's DNS server.
     had_dns: bool,
 }
 
 impl SetupPlan {
     /// Plans setting up a host. `cli_options` and `member` replace the corresponding entries of its
-    /// settings file.
+    /// settings file. `adds_runtime` requests netpipe's runtime in Docker's daemon.json.
     pub fn new(
         cli_options: &HostGlobalOptions,
         member: Option<&KvServeSettings>,
@@ -149,6 +154,7 @@ impl SetupPlan {
             ctx.warn(format!("{}: {}", warning.problem, warning.fix));
         }
 
+        // Restart the units whose settings change.
         let mut units_to_restart = Vec::new();
         if options.name_value_pairs() != file.options.name_value_pairs() {
             units_to_restart.extend([BOOT_UNIT, AGENT_UNIT]);
@@ -190,6 +196,7 @@ impl SetupPlan {
         };
         let ctx = settings.build_context(StoreAccessMode::Claim, interrupt)?;
 
+        // Plan removing the files.
         let path = paths.root.join(settings_file::SETTINGS_FILE);
         let is_blank =
             |text: Option<String>| text.is_none_or(|text| settings::has_only_header(&text));
@@ -281,7 +288,7 @@ impl SetupPlan {
     }
 
     /// Runs all steps. With `use_systemd`, also starts or stops the units, and returns their names.
-    /// A failure rolls everything back.
+    /// After a failure, restores the files and units as far as possible.
     pub fn run(&self, use_systemd: bool) -> Result<Vec<&'static str>> {
         let state_dir = &self.ctx.state_dir;
         let is_host = self.paths.is_host;
@@ -298,6 +305,8 @@ impl SetupPlan {
             None => self.run_steps(use_systemd, had_dns)?,
         };
 
+        // Stop the DNS server after an undo that leaves no agent, or start it again if it was in
+        // use and has stopped.
         if self.is_undo && agent::running_pid(state_dir).is_none() {
             self.stop_dns_server(false);
         } else if use_systemd
@@ -310,8 +319,9 @@ impl SetupPlan {
         Ok(units)
     }
 
-    /// Stops netpipe's DNS server. Call this before systemd is reloaded without the unit's file:
-    /// after that, systemd would never close the server's sockets.
+    /// Stops netpipe's DNS server, and with `stops_unit` its systemd unit too. Call this before
+    /// systemd is reloaded without the unit's file: after that, systemd would never close the
+    /// server's sockets.
     fn stop_dns_server(&self, stops_unit: bool) {
         if self.paths.is_host {
             fallback::stop_dns_and_unblock_fallbacks(&self.ctx.state_dir);
@@ -396,6 +406,7 @@ impl SetupPlan {
             }
         }
 
+        // Remove the directories that the changes have left empty.
         if self
             .changing_steps()
             .any(|step| step.path.ends_with("plugins/netpipe.json"))
@@ -475,8 +486,8 @@ impl SetupPlan {
         }
     }
 
-    /// Queries the current state of the units that this host runs. Warns about masked units and
-    /// leaves them out.
+    /// Queries the current state of the units that this host runs, except the DNS server's. Warns
+    /// about masked units and leaves them out.
     fn query_units(&self) -> Result<Vec<UnitStatus>> {
         let mut units = UNIT_TEMPLATES
             .into_iter()

@@ -44,6 +44,7 @@ const RESERVED_NETWORK_NAMES: &str =
 pub struct PodmanNetworkDirs {
     networks: PathBuf,
     plugins: Vec<PathBuf>,
+    /// Whether Podman's program exists under the root.
     is_installed: bool,
     /// Whether the directories are under this host's own root, `/`. Under another root, the plugin
     /// needs the state directory to find the settings.
@@ -122,6 +123,8 @@ impl PodmanNetworkDirs {
             .collect()
     }
 
+    /// Finds the directories under `root`: the defaults, unless Podman's containers.conf files
+    /// override them.
     pub fn detect_under_root(root: &Path) -> Self {
         let under_root = |path: &str| root.join(path.trim_start_matches('/'));
         let mut podman = Self {
@@ -189,8 +192,8 @@ impl PodmanNetworkDirs {
         networks
     }
 
-    /// Returns the path and contents of the file that each managed network needs, even if another
-    /// network's file is at that path.
+    /// Returns the path and contents of the file that each mirrored network needs, even if another
+    /// network's file is at that path. Empty if Podman is not installed.
     pub fn desired_network_files(&self, ctx: &Context) -> Result<BTreeMap<PathBuf, Value>> {
         if !self.is_installed {
             return Ok(BTreeMap::new());

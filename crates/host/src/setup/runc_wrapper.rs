@@ -79,6 +79,8 @@ fn parse_bundle_dir(arguments: &[OsString]) -> Option<PathBuf> {
     Some(PathBuf::from("."))
 }
 
+/// Appends netpipe's hook to the bundle's `config` file. `unlabelled_id` is the container's ID if
+/// the container has none of netpipe's labels.
 fn add_hook_to_bundle(
     config: &Path,
     options: &[String],

@@ -1,4 +1,6 @@
-//! Renders the settings file. Comments and unchanged lines stay as the administrator wrote them.
+//! Renders the settings file. Comments and unchanged lines stay as the administrator wrote them,
+//! except in a `[member]` table that changes. That table has the options of the host's `kv serve`
+//! server.
 
 use serde_json::Value;
 use toml_edit::{DocumentMut, Item, TableLike};
@@ -26,6 +28,7 @@ pub(super) fn render_settings_file(
         .as_ref()
         .filter(|member| file.member.as_ref() != Some(member));
 
+    // Find the settings that change. If there are none, keep the text exactly as it is.
     let old_pairs = match file.text {
         Some(_) => file.options.name_value_pairs(),
         None => HostGlobalOptions::default().name_value_pairs(),

@@ -1,5 +1,5 @@
-//! Saves every file and unit state that a setup may change, so that a successful setup can be
-//! undone exactly.
+//! Saves the files and unit states that a setup may change, so that a successful setup can be
+//! undone. Podman's network files are not saved.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -68,6 +68,8 @@ impl SetupRollbackSnapshot {
         }
 
         let mut outcome = restore_programs();
+        // Installing an empty set removes netpipe's manual pages and completions. The saved ones
+        // are restored below.
         let _ = ManPagesAndCompletions::default().install(&self.paths, false);
 
         let mut changed_paths = Vec::new();
@@ -92,6 +94,7 @@ impl SetupRollbackSnapshot {
             return outcome;
         }
 
+        // Restart the units that are outdated or stopped, or whose files were restored.
         let current_units = self
             .units
             .iter()

@@ -3,6 +3,9 @@
 //! The records are written before the settings, so a crash leaves the host on a store that has all
 //! its records. The former store keeps its copies, because its other hosts must not allocate
 //! addresses that are still in use.
+//!
+//! A store is either embedded in one host, or shared. For a shared store, the host also keeps a
+//! local copy to read during an outage, and a journal of its own writes.
 
 use std::collections::BTreeSet;
 
@@ -25,14 +28,17 @@ use netpipe_sys::boot;
 const NEW_STORE_LABEL: &str = "the new store";
 
 pub(super) struct StoreMove {
+    /// A context for the store that the host is leaving.
     former: Context,
+    /// The records to write to the new store.
     records: KeyValueMap,
     /// The stale records that the host left in the new store when it moved out of that store
-    /// earlier.
+    /// earlier, followed by the key that marks that departure.
     stale_records: Vec<KeyValue>,
 }
 
-/// Returns a context for the store in the saved settings, if that differs from the store of `ctx`.
+/// Returns a context for the store in the saved settings, if that store exists and differs from the
+/// store of `ctx`. Returns `None` in a fabric, or if the state directory changes.
 pub(super) fn open_former_store(
     ctx: &Context,
     options: &HostGlobalOptions,
@@ -119,7 +125,8 @@ fn read_last_write(ctx: &Context) -> Result<Option<KeyValue>> {
 
 impl StoreMove {
     /// Plans the move and checks that the new store can take the records, without changing
-    /// anything. Returns `None` if there is nothing to move.
+    /// anything. Returns `None` if there is nothing to move, or, with a warning, if the former
+    /// store cannot be read.
     pub fn plan(
         ctx: &Context,
         former: Context,
@@ -177,6 +184,8 @@ impl StoreMove {
         Ok(Some(store_move))
     }
 
+    /// Fails if the records have another host name, another machine has the name in the new store,
+    /// or the records conflict with that store's.
     fn check_no_conflicts(&self, ctx: &Context, kv: &dyn Kv) -> Result<()> {
         let mut names = host::list_host_names(self.former.records.kv()?)?;
         names.retain(|name| *name == self.former.host || !self.former.records.is_shared());
@@ -338,6 +347,8 @@ impl StoreMove {
         Ok(())
     }
 
+    /// Imports the records written during the move, marks the host as moved in the former store,
+    /// and discards the journal.
     fn leave_former_store(&self, ctx: &Context, kv: &dyn Kv) -> Result<()> {
         // A `kv serve` server that has just started may have taken the embedded store over.
         let is_taken_over =
@@ -418,6 +429,7 @@ fn open_store_bypassing_journal(ctx: &Context) -> Result<Box<dyn Kv>> {
     }
 }
 
+/// Reads the records that the host takes along from its former store.
 fn read_records_to_move(former: &Context) -> Result<KeyValueMap> {
     let kv = former.records.kv()?;
     let mut records = host_republish::read_records_to_republish(kv, &former.host, None)?;

@@ -25,8 +25,8 @@ pub struct UnitStatus {
     pub unit_file_state: String,
     /// Whether the unit's file has changed since systemd read it.
     pub needs_reload: bool,
-    /// Whether the unit's program has been replaced, or its socket file deleted, since the unit
-    /// started.
+    /// Whether the unit's program has been replaced, or the agent's socket file deleted, since the
+    /// unit started.
     pub is_outdated: bool,
 }
 
@@ -103,8 +103,8 @@ fn filter_unit_names(
         .collect()
 }
 
-/// Enables and starts units. `units` has their earlier states, in start order. A unit for which
-/// `needs_restart` returns true is restarted.
+/// Enables and starts units. `units` has their earlier states, in start order. An outdated unit is
+/// restarted, and so is any unit but the agent's socket for which `needs_restart` returns true.
 pub(super) fn enable_and_start_units(
     units: &[UnitStatus],
     needs_restart: impl Fn(&str) -> bool,

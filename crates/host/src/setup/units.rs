@@ -9,12 +9,14 @@ use super::files::read_if_exists;
 use super::{SetupFileChangeKind, SetupFileStep, SetupPaths};
 use netpipe_base::Result;
 
+/// The unit of the built-in store's server (`kv serve`).
 pub const MEMBER_UNIT: &str = "netpipe-member.service";
 pub const BOOT_UNIT: &str = "netpipe-boot.service";
 pub const AGENT_SOCKET_UNIT: &str = "netpipe-agent.socket";
 pub const AGENT_UNIT: &str = "netpipe-agent.service";
 /// The unit of the DNS server. The agent starts it, unless the agent has `--no-dns`.
 pub const DNS_UNIT: &str = "netpipe-dns.service";
+/// The unit that drains the host at shutdown, before its containers stop.
 pub const DRAIN_UNIT: &str = "netpipe-drain.service";
 
 /// The name and text of each unit, in start order.
@@ -37,7 +39,7 @@ const QUADLET_DROP_IN: &str = "# Written by `netpipe setup`.\n[Unit]\nAfter=netp
 const PODMAN_SCOPES_DROP_IN: &str =
     "# Written by `netpipe setup`.\n[Unit]\nBefore=netpipe-drain.service\n";
 
-/// The drop-in that makes the agent log text. Only a host's first setup writes it: on an upgraded
+/// The drop-in that makes the agent log text. Only a host's first setup creates it: on an upgraded
 /// host, a log collector may be reading JSON from the journal.
 const TEXT_LOG_DROP_IN: &str =
     "# Written by `netpipe setup`.\n[Service]\nEnvironment=NETPIPE_LOG_FORMAT=text\n";

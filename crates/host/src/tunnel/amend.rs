@@ -1,4 +1,5 @@
-//! Changes the peers and the VLANs of an existing tunnel.
+//! Changes the peers and the VLANs of an existing tunnel. A peer is a remote host of the tunnel,
+//! and a mesh is a tunnel with one link for each peer.
 
 use super::{
     TunnelAddOutcome, key_conflict, lock_bridge_if_any, mtu, ovs_tunnel, port_mtu, reconcile,
@@ -37,15 +38,19 @@ pub fn with_requested_peers_and_vlans(record: &TunnelRecord, spec: &TunnelSpec) 
 
 /// A validated change to the peers or VLANs of a tunnel.
 pub struct PeerAndVlanChange {
+    /// The record as it is stored now.
     before: TunnelRecord,
     /// The old state against which removals are planned: the recorded peers and VLANs, plus any
     /// unrecorded ones that the command removes.
     pub outdated: TunnelRecord,
+    /// The record that the change stores.
     after: TunnelRecord,
     warnings: Vec<String>,
 }
 
 impl PeerAndVlanChange {
+    /// Validates the change from `before` to `after`, and lowers the new MTU if it no longer fits
+    /// the path to the peers.
     pub fn new(ctx: &Context, before: &TunnelRecord, mut after: TunnelRecord) -> Result<Self> {
         let netlink = &mut ctx.open_host_netlink()?;
         let mut warnings = validate::check_peers_and_vlans(ctx, netlink, Some(before), &after)?;
@@ -61,6 +66,7 @@ impl PeerAndVlanChange {
         })
     }
 
+    /// Plans the change. The steps that remove peers come first.
     pub fn plan_steps(&self, ctx: &Context) -> Result<Vec<Step>> {
         let other_steps = reconcile::plan_converge_to_record(
             ctx,
@@ -71,6 +77,7 @@ impl PeerAndVlanChange {
         Ok([self.plan_peer_removals(ctx), other_steps].concat())
     }
 
+    /// Plans deleting each removed peer's link in a mesh, or else its VXLAN flood entry.
     fn plan_peer_removals(&self, ctx: &Context) -> Vec<Step> {
         let Self {
             outdated, after, ..
@@ -119,6 +126,7 @@ impl PeerAndVlanChange {
         let steps = self.plan_steps(ctx)?;
         let (removals, other_steps) = steps.split_at(self.plan_peer_removals(ctx).len());
 
+        // Remove peers, store the new record, and then run the remaining steps.
         let mut netlink = ctx.open_host_netlink()?;
         let mut executor = Executor::new(&mut netlink, None, &ctx.interrupt);
         let mut is_record_updated = false;
@@ -220,7 +228,7 @@ pub fn lock_and_change_peers_or_vlans(
 }
 
 /// If `port` is a recorded tunnel that was added to `bridge` as an ordinary port, lowers the
-/// tunnel's MTU to make room for a VLAN tag.
+/// tunnel's MTU if the tags of `vlans` need the room.
 pub(crate) fn apply_lower_link_mtu_for_vlan_tag(
     ctx: &Context,
     bridge: &IfName,

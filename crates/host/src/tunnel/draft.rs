@@ -1,4 +1,7 @@
-//! Builds a tunnel record from a request and the host's state.
+//! Builds a tunnel record from a request and the host's state, and compares a repeated request with
+//! the stored record.
+//!
+//! The underlay is the network that carries the tunnel's encapsulated packets.
 
 use std::net::IpAddr;
 
@@ -30,6 +33,8 @@ pub struct TunnelDraft {
     pub warnings: Vec<String>,
 }
 
+/// Fails if a link has the requested name, or if the kernel reserves the name for a fallback
+/// device.
 fn reject_name_in_use(ctx: &Context, netlink: &mut NetlinkSocket, spec: &TunnelSpec) -> Result<()> {
     let existing_link = links::find(netlink, &spec.name)?;
 
@@ -60,7 +65,8 @@ fn reject_name_in_use(ctx: &Context, netlink: &mut NetlinkSocket, spec: &TunnelS
     Err(underlay::foreign_link_error(&existing_link))
 }
 
-/// Builds the record and steps for a new tunnel, and frees stale claims on its IP addresses.
+/// Builds the record and steps for a new tunnel, and releases its IP addresses from stale records.
+/// `ovs` says whether the tunnel's bridge is an Open vSwitch bridge.
 ///
 /// # Errors
 /// Fails like [`underlay::resolve_for_tunnel_spec`], or with a conflict if the name, key or VNI is
@@ -77,6 +83,7 @@ pub fn reclaim_ips_and_plan_tunnel(
         reject_name_in_use(ctx, netlink, spec)?;
     }
 
+    // Look up the bridge, and the interface through which the tunnel will send.
     let linux_bridge_name = if ovs { None } else { spec.bridge.as_ref() };
     let bridge = find_requested_bridge(netlink, linux_bridge_name)?;
     let underlay_interface = underlay::resolve_for_tunnel_spec(netlink, spec)?;
@@ -227,8 +234,8 @@ fn routed_traffic_firewall_warnings(spec: &TunnelSpec) -> Vec<String> {
         .collect()
 }
 
-/// Fails if the request contradicts the tunnel's record. Omitted options keep their recorded
-/// values.
+/// Fails if the request contradicts the tunnel's record. An omitted local address, device, MTU or
+/// VLAN list is no contradiction; other omitted options are compared by their defaults.
 pub fn check_matches_request(record: &TunnelRecord, spec: &TunnelSpec) -> Result<()> {
     let requested_record = record_with_requested_options(record, spec);
     let differences = describe_differing_tunnel_options(record, &requested_record);
@@ -279,6 +286,7 @@ fn record_with_requested_options(record: &TunnelRecord, spec: &TunnelSpec) -> Tu
         ..record.clone()
     };
 
+    // Naming any of a mesh's peers as the remote is no contradiction.
     let is_recorded_remote =
         |host| Some(host) == record.encap.remote || record.is_mesh() && record.has_remote(host);
     if spec.remotes().any(is_recorded_remote) {
@@ -295,7 +303,7 @@ fn record_with_requested_options(record: &TunnelRecord, spec: &TunnelSpec) -> Tu
 }
 
 /// Returns one sentence for each setting that differs between the records. Additional peers are not
-/// compared.
+/// compared, and VLAN lists are compared only as trunks.
 pub(super) fn describe_differing_tunnel_options(
     record: &TunnelRecord,
     requested_record: &TunnelRecord,

@@ -1,4 +1,7 @@
 //! Implements `tunnel add --exact`, which gives a tunnel exactly the requested options.
+//!
+//! A mesh is a tunnel with one link for each peer (remote host). The link of the first peer has the
+//! tunnel's name, so a change of the first peer can require renaming links.
 
 use std::net::IpAddr;
 
@@ -18,6 +21,7 @@ use netpipe_spec::{TunnelSpec, VlanEdits};
 /// A validated change that gives an existing tunnel exactly the requested options.
 #[derive(Debug)]
 pub struct CheckedTunnelUpdate {
+    /// The record that the tunnel will have.
     after: TunnelRecord,
     warnings: Vec<String>,
     /// One sentence for each difference between the tunnel and the request.
@@ -40,6 +44,7 @@ pub fn create_or_reconfigure_tunnel(
         repair::recreate_if_missing(ctx, bridge)?;
     }
 
+    // Change the tunnel if its options differ from the request.
     let mut warnings = Vec::new();
     let mut may_lower_bridge_mtu = false;
     let build_new_record = |before: &TunnelRecord| {
@@ -56,6 +61,7 @@ pub fn create_or_reconfigure_tunnel(
     let changed_record = with_error_context(&error_prefix, || {
         transition::change_tunnel(ctx, &spec.name, write_guards, build_new_record)
     })?;
+    // The options already match, or the tunnel does not exist: a plain `add` handles both cases.
     let Some(record) = changed_record else {
         return super::add(ctx, request, write_guards);
     };
@@ -91,6 +97,7 @@ pub fn build_new_record_if_options_differ(
         spec.vlans = before.vlans.clone();
     }
 
+    // Build the record that a new tunnel would get, to compare it with the existing record.
     let netlink = &mut ctx.open_host_netlink()?;
     let draft_result = draft::reclaim_ips_and_plan_tunnel(
         &super::context_with_tunnel_ovs_db(ctx, before),
@@ -112,6 +119,7 @@ pub fn build_new_record_if_options_differ(
         return Ok(None);
     }
 
+    // Reject a new MTU that is too small for the bridge's IPv6 addresses.
     if let Some(name) = &after.bridge
         && !after.ovs
         && transition::list_bridges_with_mtu_change(before, &after).contains(name)
@@ -135,14 +143,15 @@ pub fn build_new_record_if_options_differ(
     }))
 }
 
-/// Returns whether the request neither adds peers or VLANs nor omits a recorded option.
+/// Returns whether the request adds no peers or VLANs, and omits none of the recorded peers, VLANs,
+/// local address and device.
 fn adds_and_omits_nothing(record: &TunnelRecord, spec: &TunnelSpec) -> bool {
     amend::with_requested_peers_and_vlans(record, spec) == *record
         && list_omitted_options_that_stay(record, spec).is_empty()
 }
 
-/// Returns the requested record, merged with the existing tunnel's owners. Also keeps netpipe's
-/// earlier choices (local address, MAC, peer order, MTU) where they still apply.
+/// Returns the requested record with the existing tunnel's state, topology and users. Also keeps
+/// netpipe's earlier choices (local address, MAC, peer order, MTU) where they still apply.
 fn merge_old_record_into_requested(before: &TunnelRecord, requested: TunnelRecord) -> TunnelRecord {
     let mut after = TunnelRecord {
         state: before.state,
@@ -208,8 +217,8 @@ fn reorder_peers_to_avoid_renames(before: &TunnelRecord, after: &mut TunnelRecor
         .collect();
 }
 
-/// Chooses the first peer of a mesh so that no link has to be renamed. Returns `None` if there is
-/// no such peer.
+/// Chooses the first peer of a mesh so that no link has to be renamed: the old first peer if it
+/// stays, or else a new peer. Returns `None` if there is neither.
 fn choose_first_peer_avoiding_renames(before: &[IpAddr], after: &[IpAddr]) -> Option<IpAddr> {
     let kept_first_peer = before.first().filter(|host| after.contains(host));
     let new_peer = after.iter().find(|host| !before.contains(host));
@@ -261,11 +270,13 @@ impl CheckedTunnelUpdate {
             ctx.warn_once(warning.clone());
         }
 
+        // The steps run on the host, so no command prefix (`""`) is needed to enter a namespace.
         let mut commands = steps_to_shell_commands(
             &link_changes::plan_links_from_old_to_new_record(ctx, before, after)?,
             "",
         );
 
+        // Add the MTU changes of the bridges and their ports, as if the tunnel had already changed.
         for bridge in transition::list_bridges_with_mtu_change(before, after) {
             let Some(mut bridge_mtus) = BridgeAndPortMtus::read(ctx, bridge)? else {
                 continue;
@@ -307,7 +318,8 @@ pub fn warn_of_kept_options(ctx: &Context, record: &TunnelRecord, spec: &TunnelS
     Ok(())
 }
 
-/// Describes the recorded options that the request omits and that a plain `tunnel add` keeps.
+/// Describes the recorded peers, VLANs, local address and device that the request omits, and that a
+/// plain `tunnel add` keeps.
 fn list_omitted_options_that_stay(record: &TunnelRecord, spec: &TunnelSpec) -> Vec<String> {
     let omitted_peers = record.remotes().filter(|host| {
         spec.group != Some(*host) && spec.remotes().all(|requested| requested != *host)

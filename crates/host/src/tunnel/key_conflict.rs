@@ -1,4 +1,7 @@
-//! Finds the owner of a tunnel's key or VNI. The kernel rejects a duplicate with only "exists".
+//! Finds the tunnel that already uses a GRE key or a VNI, because the kernel's error for a
+//! duplicate says only "exists".
+//!
+//! An owner mark is the link alias by which netpipe recognises its own links.
 
 use std::os::fd::AsFd;
 use std::path::PathBuf;
@@ -33,6 +36,7 @@ pub fn reject_key_in_use(
     }
     let is_link_of_tunnel = |link: &str| versions.iter().any(|record| record.has_link(link));
 
+    // Look for a conflicting link in the kernel.
     let link_conflicts = |other: &&KernelTunnel| {
         !is_link_of_tunnel(&other.link.name) && other.encap.conflicts_with(encap)
     };
@@ -46,6 +50,7 @@ pub fn reject_key_in_use(
         .with_hint(hint));
     }
 
+    // Look for a conflicting record whose link is missing.
     let record_conflicts = |record: &&TunnelRecord| {
         record.name != tunnel_record.name
             && !record.ovs
@@ -101,6 +106,7 @@ pub fn is_tunnel_mark_of_this_host(ctx: &Context, alias: Option<&str>) -> Result
     Ok(mark_suffix.and_then(parse_name_from_mark).is_some())
 }
 
+/// Returns whether a tunnel link has this host's owner mark but belongs to no record.
 pub fn is_own_unrecorded_tunnel(ctx: &Context, kernel_tunnel: &KernelTunnel) -> Result<bool> {
     if !is_tunnel_mark_of_this_host(ctx, kernel_tunnel.link.alias.as_deref())? {
         return Ok(false);
@@ -113,9 +119,9 @@ pub fn is_own_unrecorded_tunnel(ctx: &Context, kernel_tunnel: &KernelTunnel) -> 
         .any(|record| record.has_link(&kernel_tunnel.link.name)))
 }
 
-/// Adds a hint to the kernel's "exists" error. The hint names the conflicting tunnel, if one is
-/// found in another namespace: a moved tunnel still occupies its key or VNI in the namespace where
-/// it was created.
+/// Adds a hint to a conflict error that has none, assuming that it is the kernel's "exists" error.
+/// The hint names the conflicting tunnel, if one is found in another namespace: a moved tunnel
+/// still occupies its key or VNI in the namespace where it was created.
 pub fn add_key_used_in_other_netns_hint(
     ctx: &Context,
     record: &TunnelRecord,

@@ -1,5 +1,8 @@
 //! Plans changing a tunnel's links from an old record to a new one. The kernel may be in any state
 //! between the two records.
+//!
+//! A mesh is a tunnel with one link or Open vSwitch port for each peer (remote host). The first
+//! link has the tunnel's name. A peer is promoted when it becomes the first peer.
 
 use std::net::IpAddr;
 
@@ -26,7 +29,7 @@ impl TunnelLinkState {
     }
 }
 
-/// The deletions that precede a change to or from Open vSwitch ports.
+/// The deletions that precede a change of a tunnel that uses Open vSwitch before or afterwards.
 #[derive(Default)]
 struct PlannedDeletions {
     steps: Vec<Step>,
@@ -93,6 +96,7 @@ pub(super) fn plan_links_from_old_to_new_record(
     before: &TunnelRecord,
     after: &TunnelRecord,
 ) -> Result<Vec<Step>> {
+    // If Open vSwitch is involved, first delete the ports or links that cannot stay.
     let PlannedDeletions {
         mut steps,
         recreates_links,
@@ -105,6 +109,7 @@ pub(super) fn plan_links_from_old_to_new_record(
         PlannedDeletions::default()
     };
 
+    // Create or update the new ports or links.
     if after.ovs {
         let existing_policy = ExistingTunnelPolicy::ignore_if(recreates_links);
         steps.extend(ovs_tunnel::plan_create_or_update_ports(
@@ -122,6 +127,7 @@ pub(super) fn plan_links_from_old_to_new_record(
         steps.extend(plan_kernel_tunnel_link_changes(before, after, link_states));
     }
 
+    // Point the first Open vSwitch port at a promoted peer before that peer's old port is deleted.
     if has_promoted_peer
         && let Some(remote) = after.encap.remote
         && before.chosen_local.is_some() == after.chosen_local.is_some()
@@ -215,8 +221,8 @@ fn read_old_and_new_link_states(
     Ok(link_states)
 }
 
-/// Returns whether an existing link differs from `after` only in settings that the kernel can
-/// change in place.
+/// Returns whether a link exists, and differs from `after` only in settings that can be changed in
+/// place.
 fn is_link_reusable(
     before: &TunnelRecord,
     after: &TunnelRecord,
@@ -239,6 +245,7 @@ fn is_link_reusable(
     let has_usable_device = kernel_tunnel.dev == kernel_state.dev
         || (before.dev == after.dev && !after.encap.kind.is_gre());
 
+    // The link's `vlans` are set only if it is a port of the desired bridge.
     let is_in_desired_bridge = kernel_state.vlans.is_some()
         || (after.bridge.is_none() && kernel_tunnel.link.master.is_none());
     has_same_encap && has_usable_device && (before.bridge == after.bridge || is_in_desired_bridge)
@@ -288,8 +295,9 @@ fn plan_gre_link_taking_over_peer(
     ])
 }
 
-/// Plans the changes to a kernel tunnel's links. A link keeps its peer, even if the link must be
-/// renamed, so that the peer loses no packets.
+/// Plans the changes to a kernel tunnel's links. A reusable link keeps its peer, even if the link
+/// must be renamed, so that the peer loses no packets. `existing_links` starts with one entry for
+/// each link of `after`.
 fn plan_kernel_tunnel_link_changes(
     before: &TunnelRecord,
     after: &TunnelRecord,
@@ -297,26 +305,28 @@ fn plan_kernel_tunnel_link_changes(
 ) -> Vec<Step> {
     let desired_links = after.per_link_records();
     // The state that each desired link will have after the steps planned so far.
-    let mut states = Vec::from_iter(existing_links.iter().take(desired_links.len()).map(|link| {
-        TunnelKernelState {
-            tunnel: None,
-            ..link.kernel_state.clone()
-        }
-    }));
+    let mut planned_states =
+        Vec::from_iter(existing_links.iter().take(desired_links.len()).map(|link| {
+            TunnelKernelState {
+                tunnel: None,
+                ..link.kernel_state.clone()
+            }
+        }));
 
     existing_links.retain(|link| link.kernel_state.tunnel.is_some());
     let has_first_remote = existing_links
         .iter()
         .any(|link| link.remote() == after.encap.remote);
 
-    // Rename or redirect the links that can stay, after deleting the others.
+    // Delete the links that cannot stay. Afterwards, rename the others or change their remote
+    // address.
     let find_desired_index = |link: &TunnelLinkState| {
         desired_links
             .iter()
             .position(|desired| desired.encap.remote == link.remote())
     };
     let mut steps = Vec::new();
-    let mut edits = Vec::new();
+    let mut in_place_steps = Vec::new();
     for mut link in existing_links {
         if !is_link_reusable(before, after, &link.kernel_state) {
             steps.push(plan::delete_link_step(&link.record));
@@ -326,29 +336,29 @@ fn plan_kernel_tunnel_link_changes(
         let is_spare_first_link =
             link.record.name == after.name && find_desired_index(&link).is_none();
         if is_spare_first_link && !has_first_remote {
-            edits.extend(plan_remote_address_change(&mut link.kernel_state, after));
+            in_place_steps.extend(plan_remote_address_change(&mut link.kernel_state, after));
         }
 
         match find_desired_index(&link) {
             Some(index) => {
-                edits.extend(plan_mesh_link_rename(&mut link, &desired_links[index]));
-                states[index] = link.kernel_state;
+                in_place_steps.extend(plan_mesh_link_rename(&mut link, &desired_links[index]));
+                planned_states[index] = link.kernel_state;
             }
             None => steps.push(plan::delete_link_step(&link.record)),
         }
     }
-    steps.extend(edits);
+    steps.extend(in_place_steps);
 
     // A killed change may have left only the temporary duplicate of the former first peer's VXLAN
     // flood entry. The duplicate looks like a regular entry, so treat the peer as missing and add
     // it again.
-    if has_first_remote && let Some(first_link_state) = states.first_mut() {
+    if has_first_remote && let Some(first_link_state) = planned_states.first_mut() {
         first_link_state
             .peers
             .retain(|host| Some(*host) != before.encap.remote || !after.peers.contains(host));
     }
 
-    steps.extend(plan_link_configuration(before, after, &states));
+    steps.extend(plan_link_configuration(before, after, &planned_states));
     steps
 }
 
@@ -438,7 +448,7 @@ fn plan_remote_address_change(
 }
 
 /// Plans giving a mesh link the name, alias and MAC of `desired`, and updates the alias and MAC in
-/// `link` to match.
+/// `link` to match. Returns `None` if the link is missing or already has that name.
 fn plan_mesh_link_rename(link: &mut TunnelLinkState, desired: &TunnelRecord) -> Option<Step> {
     let kernel_link = &mut link.kernel_state.tunnel.as_mut()?.link;
     if link.record.name == desired.name {
@@ -474,6 +484,7 @@ mod tests {
     use netpipe_sys::link::Link;
     use netpipe_sys::tunnel::KernelTunnel;
 
+    /// Builds a tunnel record whose peers are `192.0.2.N` for each `N` in `hosts`.
     fn build_record(kind: &str, hosts: &[u8]) -> TunnelRecord {
         let hosts = Vec::from_iter(hosts.iter().map(|last| format!("192.0.2.{last}")));
         let record = serde_json::json!({

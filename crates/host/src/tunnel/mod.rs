@@ -1,5 +1,8 @@
 //! Creates, removes and lists tunnels between hosts. Each tunnel has a record in the store, so that
 //! a repair can recreate the tunnel after a reboot.
+//!
+//! A peer is a remote host of a tunnel. A mesh is a tunnel that needs one link or Open vSwitch port
+//! for each of its peers; a kernel VXLAN tunnel reaches all its peers with one link.
 
 pub mod amend;
 mod draft;
@@ -67,10 +70,11 @@ pub struct TunnelAddOutcome {
 pub struct TunnelListEntry {
     /// `None` for a tunnel that netpipe has no record of.
     pub record: Option<TunnelRecord>,
-    /// The tunnel's kernel link. `None` for Open vSwitch, or if one of the recorded links is
-    /// missing.
+    /// The tunnel's kernel link, or the first link of a mesh. `None` for Open vSwitch, or if one of
+    /// the recorded links is missing.
     pub kernel_tunnel: Option<KernelTunnel>,
-    /// The port of an Open vSwitch tunnel, which has no kernel link. `None` for a kernel tunnel.
+    /// The port of an Open vSwitch tunnel. `None` for a kernel tunnel, or if one of the recorded
+    /// ports is missing.
     pub ovs_port: Option<OvsTunnelPort>,
 }
 
@@ -187,6 +191,7 @@ fn lock_and_add(
     let _bridge_lock = lock_bridge_if_any(ctx, spec.bridge.as_ref())?;
     let mut netlink = ctx.open_host_netlink()?;
 
+    // If the tunnel exists, add only the peers and VLANs that it lacks.
     if let Some(record) = existing_record {
         draft::check_matches_request(&record, spec)?;
         let after = amend::with_requested_peers_and_vlans(&record, spec);
@@ -194,6 +199,7 @@ fn lock_and_add(
         return amendment.apply(ctx, write_guards);
     }
 
+    // Otherwise, plan and create a new tunnel. `None` means that it has no previous record.
     let tunnel_draft = draft::reclaim_ips_and_plan_tunnel(
         ctx,
         &mut netlink,
@@ -213,6 +219,7 @@ fn lock_and_add(
         key_conflict::add_key_used_in_other_netns_hint(ctx, &tunnel_draft.record, error)
     })?;
 
+    // Forget any VLANs that were recorded for an earlier bridge port of this name.
     if let Some(bridge_name) = &record.bridge {
         bridge::recorded_vlans::delete_recorded_vlans_of_port(ctx, bridge_name, &record.name)?;
     }
@@ -279,7 +286,8 @@ pub fn find(ctx: &Context, name: &IfName) -> Result<Option<TunnelRecord>> {
     }
 }
 
-/// Fails if a request without VLANs names an existing trunk tunnel that drops untagged frames.
+/// Fails if a request without VLANs names an existing trunk tunnel that has no native (untagged)
+/// VLAN.
 pub fn reject_tagged_only_trunk(ctx: &Context, spec: &TunnelSpec) -> Result<()> {
     let trunk = ctx
         .registry()?
@@ -295,8 +303,8 @@ pub fn reject_tagged_only_trunk(ctx: &Context, spec: &TunnelSpec) -> Result<()> 
     }
 }
 
-/// Fails if `name` is a per-peer link of a mesh tunnel. Only commands on the whole tunnel may
-/// change such links.
+/// Fails if `name` is the link of a mesh tunnel's second or later peer. Only commands on the whole
+/// tunnel may change such links.
 pub(crate) fn reject_mesh_peer_link(ctx: &Context, name: &IfName) -> Result<()> {
     let tunnels = ctx.registry()?.tunnels()?;
     let mesh_record = tunnels
@@ -405,12 +413,15 @@ fn mark_for_removal(ctx: &Context, name: &IfName) -> Result<Option<TunnelRecord>
     Ok(Some(marked_record))
 }
 
+/// Returns the shell commands that would remove the tunnel's links. Empty if there is no such
+/// tunnel.
 pub fn dry_run_delete(ctx: &Context, name: &IfName) -> Result<Vec<String>> {
     let Some(record) = find(ctx, name)? else {
         reject_foreign_tunnel(ctx, name)?;
         return Ok(Vec::new());
     };
     let steps = reconcile::plan_teardown_of_old_and_new_links(ctx, &record)?;
+    // The steps run on the host, so no command prefix (`""`) is needed to enter a namespace.
     Ok(steps_to_shell_commands(&steps, ""))
 }
 
@@ -567,7 +578,8 @@ fn build_minimal_record(
     })
 }
 
-/// Returns a copy of the context that uses the Open vSwitch database recorded for the tunnel.
+/// Returns a copy of the context that uses the tunnel's recorded Open vSwitch database, if it has
+/// one.
 fn context_with_tunnel_ovs_db(ctx: &Context, record: &TunnelRecord) -> Context {
     let mut tunnel_ctx = ctx.clone();
     tunnel_ctx.ovs_db = record.ovs_db.clone().or(tunnel_ctx.ovs_db);

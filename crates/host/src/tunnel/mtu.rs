@@ -1,4 +1,7 @@
 //! Chooses a tunnel's MTU, so that full-sized frames reach every peer.
+//!
+//! The underlay interface, or path, is the host's link through which the encapsulated packets
+//! leave.
 
 use ipnetwork::IpNetwork;
 
@@ -21,6 +24,7 @@ const ETH_MIN_MTU: u32 = 68;
 const ETH_MAX_MTU: u32 = 65535;
 
 /// Returns the underlay interface with the lowest MTU among those that lead to the tunnel's peers.
+/// Skips unreachable peers, and returns `None` if none is reachable.
 pub(super) fn find_lowest_mtu_path(
     netlink: &mut NetlinkSocket,
     record: &TunnelRecord,
@@ -68,6 +72,7 @@ pub(super) fn choose_for_new_tunnel(
     let mtu = requested_mtu.map_or(max_mtu, |mtu| mtu.0);
     record.mtu = mtu;
 
+    // An ip6gretap link cannot fragment, so lower a requested MTU that is too large.
     let mut warnings = Vec::new();
     if mtu > max_mtu && is_unfragmentable_ip6gretap(record) {
         record.mtu = max_mtu;
@@ -78,6 +83,7 @@ pub(super) fn choose_for_new_tunnel(
     }
     require_minimum_mtu(record, &underlay_interface)?;
 
+    // Other tunnels keep such an MTU, and fragment their packets.
     if record.mtu > max_mtu {
         if record.encap.kind == TunnelKind::Vxlan && record.dev.is_some() {
             // Reject the MTU, because `vxlan_config_apply` in drivers/net/vxlan/vxlan_core.c would
@@ -100,9 +106,9 @@ pub(super) fn choose_for_new_tunnel(
     Ok(warnings)
 }
 
-/// Lowers the record's MTU if a new VLAN tag needs the room, and returns a warning if one applies.
-/// If the path's MTU was already too small, a tunnel that can fragment packets keeps its MTU
-/// instead, because the other hosts do not lower their MTU either.
+/// Lowers an Ethernet tunnel's MTU if it no longer fits the path, as after adding a VLAN tag, and
+/// returns a warning if one applies. If the path's MTU was already too small, a tunnel that can
+/// fragment packets keeps its MTU instead, because the other hosts do not lower their MTU either.
 pub(super) fn fit_record_to_path_mtu(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -165,8 +171,9 @@ fn require_minimum_mtu(
     .with_hint(format!("the tunnel needs at least {min_mtu}")))
 }
 
-/// Returns a warning if the bridge, or a port that netpipe does not manage, has a larger MTU than
-/// the tunnel. netpipe adjusts its own ports, so they are not reported.
+/// Returns a warning if a port of the tunnel's bridge, or a Linux bridge that netpipe did not
+/// create, has a larger MTU than the tunnel. The ports of netpipe's attachments and tunnels are not
+/// reported.
 fn larger_port_mtu_warning(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -182,6 +189,7 @@ fn larger_port_mtu_warning(
         return Ok(None);
     };
 
+    // Report the ports first, and the bridge only if no port is too large.
     let ports = list_bridge_ports(ctx, record, bridge, &host_links, underlay_interface)?;
     let attachment_ends = port_mtu::list_attachment_host_ends(ctx, name)?;
     let is_attachment_end = |port: &str| attachment_ends.iter().any(|end| end.as_str() == port);

@@ -1,4 +1,7 @@
-//! Tunnels that are ports of an Open vSwitch bridge.
+//! Plans and lists the tunnels that are ports of an Open vSwitch bridge.
+//!
+//! A mesh is a tunnel with one port for each peer (remote host). An owner mark is the text by which
+//! netpipe recognises the ports and bridges that it created.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -41,9 +44,11 @@ const MANAGED_INTERFACE_OPTIONS: [&str; 6] =
 pub struct OvsTunnelPort {
     pub name: String,
     pub bridge: String,
+    /// The port's access VLAN. `None` for a trunk, or a port without VLAN settings.
     pub vlan: Option<VlanId>,
     pub encap: TunnelEncapParams,
-    /// The tunnel's MTU. `None` if the host has no route to the remote endpoint.
+    /// The tunnel's MTU. `None` if the remote endpoint is not an address that the host can route
+    /// to.
     pub mtu: Option<u32>,
     /// Whether the port has netpipe's tunnel owner mark.
     pub owned: bool,
@@ -51,6 +56,8 @@ pub struct OvsTunnelPort {
     pub error: Option<String>,
 }
 
+/// Lists the tunnel ports in the Open vSwitch database that have the name of one of the record's
+/// links.
 pub(super) fn list_ports_of_tunnel(
     ctx: &Context,
     record: &TunnelRecord,
@@ -77,6 +84,7 @@ pub(super) fn plan_create_or_update_ports(
     let mut steps = plan_missing_bridge(ctx, &bridge)?;
     steps.extend(plan_finishing_auto_bridge(ctx, &bridge)?);
 
+    // Look up the existing port of each link.
     let respects_existing = existing_policy == ExistingTunnelPolicy::Respect;
     let tunnel_links = record.per_link_records();
     let mut client = ctx.connect_ovsdb()?;
@@ -97,9 +105,11 @@ pub(super) fn plan_create_or_update_ports(
         .flatten()
         .find_map(|(_, port_row)| port_row.access_or_trunk_vlan());
 
+    // Add each missing port, and update each existing port that differs.
     for (link, existing_port) in tunnel_links.iter().zip(existing_ports) {
         let db = bridge.db.clone();
         let mut port = build_port_config(link, name);
+        // Protected ports do not forward to each other, which prevents loops in a mesh.
         port.protected = record.is_mesh();
 
         let Some((existing_bridge, port_row)) = existing_port else {
@@ -116,6 +126,7 @@ pub(super) fn plan_create_or_update_ports(
         }
 
         port.vlan = desired_port_vlan(old_record, record, port_row.access_or_trunk_vlan());
+        // Keep a protection that was not set because of the mesh.
         if port_row.protected && !old_record.is_mesh() {
             port.protected = true;
         }
@@ -173,8 +184,9 @@ fn with_current_settings(port: &OvsPortConfig, port_row: &OvsPortRow) -> OvsPort
     }
 }
 
-/// Returns the VLAN mode that the port should have: the recorded VLANs, plus any VLANs in
-/// `current_mode` that were configured outside this record.
+/// Returns the VLAN mode that the port should have. A trunk has the recorded VLANs, plus any VLANs
+/// in `current_mode` that were configured outside the record. If neither record has VLANs, returns
+/// `current_mode`.
 fn desired_port_vlan(
     old_record: &TunnelRecord,
     record: &TunnelRecord,
@@ -385,6 +397,7 @@ pub(super) fn plan_teardown(ctx: &Context, record: &TunnelRecord) -> Result<Vec<
     Ok(steps)
 }
 
+/// Fails if `name` is an Open vSwitch port without netpipe's tunnel owner mark.
 pub(super) fn reject_foreign_port(ctx: &Context, name: &IfName) -> Result<()> {
     if ctx.has_ovs()
         && let Some((_, port)) =
@@ -451,6 +464,8 @@ pub fn adopt_if_unrecorded(ctx: &Context, name: &IfName) -> Result<()> {
     Ok(())
 }
 
+/// Lists the tunnel ports of all Open vSwitch bridges, whoever created them. Empty if the host has
+/// no Open vSwitch.
 pub fn list(ctx: &Context) -> Result<Vec<OvsTunnelPort>> {
     if !ctx.has_ovs() {
         return Ok(Vec::new());

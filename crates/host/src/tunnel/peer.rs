@@ -13,6 +13,7 @@ use netpipe_lookup::underlay;
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{IfName, TunnelKind, check_tunnel_endpoint};
 
+/// One row of `tunnel peer list`: a recorded peer, or one that only the kernel has.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TunnelPeer {
     pub host: IpAddr,
@@ -22,7 +23,7 @@ pub struct TunnelPeer {
     pub is_live: bool,
 }
 
-/// Adds a peer, and returns whether it is new.
+/// Adds a peer, and returns whether anything changed, which includes restoring a missing link.
 ///
 /// # Errors
 /// Returns a usage error if the address cannot be a peer of this tunnel, and "not found" if the
@@ -85,6 +86,7 @@ pub fn delete(
         return Ok(true);
     }
 
+    // Otherwise, remove an additional peer, even if only the kernel has it.
     let mut existed = false;
     let plan_removal = |record: &TunnelRecord| {
         let is_live = read_live_peers(ctx, record)?.contains(&host);
@@ -113,6 +115,7 @@ pub fn delete(
     Ok(existed)
 }
 
+/// Lists the tunnel's recorded peers, followed by the live peers that are not recorded.
 pub fn list(ctx: &Context, name: &IfName) -> Result<Vec<TunnelPeer>> {
     let record = super::find(ctx, name)?.ok_or_else(|| amend::tunnel_not_found_error(name))?;
     let live_peers = read_live_peers(ctx, &record)?;
@@ -137,8 +140,9 @@ pub struct PeerRemovalCommandLine {
     pub command: String,
 }
 
-/// Returns the commands with which the other hosts remove `host` from their tunnels. `host` is
-/// identified by the local addresses of its own tunnels and by `fabric_address`.
+/// Returns the commands with which the other hosts remove `host` from their tunnels, or delete a
+/// tunnel that has no other peer. `host` is identified by the local addresses of its own tunnels
+/// and by `fabric_address`.
 pub fn format_peer_removals_for_other_hosts(
     ctx: &Context,
     host: &str,
@@ -152,8 +156,8 @@ pub fn format_peer_removals_for_other_hosts(
         .iter()
         .flat_map(|tunnel| [tunnel.encap.local, tunnel.chosen_local]);
     let mut addresses = Vec::from_iter(local_addresses.chain([fabric_address]).flatten());
-    // Skip addresses that another host's tunnel now uses as its local address, such as a
-    // replacement host.
+    // Skip an address from which another host's tunnel now sends, for example because that host has
+    // replaced `host`.
     addresses.retain(|ip| {
         other_tunnels
             .iter()

@@ -1,5 +1,8 @@
-//! Lowers the MTU of a bridge's attachments to the MTU of the bridge's tunnel, on both ends of each
-//! veth pair, because a tunnel silently drops larger packets.
+//! Lowers the MTU of a bridge's attachments to the MTU of the bridge's tunnel, because a tunnel
+//! silently drops larger packets, and raises it again when the tunnel is removed.
+//!
+//! An attachment is a link that connects a target, such as a container, to the bridge. Both ends of
+//! its veth pair are changed.
 
 use crate::bridge::mtu::{BridgeAndPortMtus, set_attachment_mtu};
 use netpipe_base::{ErrorKind, Result};

@@ -1,5 +1,8 @@
-//! Detects and repairs differences between tunnel records and the kernel, for `check --repair` and
-//! `gc`.
+//! Detects and repairs differences (drift) between tunnel records and the kernel, for
+//! `check --repair` and `gc`.
+//!
+//! An owner mark is the link alias by which netpipe recognises its own links. A mesh is a tunnel
+//! with one link for each peer (remote host).
 
 use std::net::IpAddr;
 
@@ -68,6 +71,7 @@ pub fn find_drift(ctx: &Context, record: &TunnelRecord) -> Result<Vec<String>> {
     describe_drift(ctx, record)
 }
 
+/// Returns one line for each difference between the record and the host, without taking a lock.
 fn describe_drift(ctx: &Context, record: &TunnelRecord) -> Result<Vec<String>> {
     if record.replaces.is_some() {
         return Ok(vec!["a command that changed it did not finish".into()]);
@@ -107,7 +111,8 @@ fn describe_drift(ctx: &Context, record: &TunnelRecord) -> Result<Vec<String>> {
     Ok(lines)
 }
 
-/// Describes the tunnel's links that are missing, have other endpoints, or report an error.
+/// Describes the kernel links that are missing or have other endpoints. For an Open vSwitch tunnel,
+/// describes the errors that its existing ports report.
 fn describe_broken_links(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -147,8 +152,8 @@ fn format_lost_local_address(local: IpAddr) -> String {
     format!("it sends from {local}, which is not an address of this host")
 }
 
-/// Lists the names of the tunnels that have netpipe's owner mark but no record, not even an
-/// unreadable record.
+/// Lists the names of the kernel tunnel links that have this host's owner mark but no record, not
+/// even an unreadable record.
 pub fn list_unrecorded(ctx: &Context) -> Result<Vec<String>> {
     let records = ctx.registry()?.tunnel_record_results()?.into_iter();
     let unreadable_names: Vec<_> = records
@@ -210,8 +215,9 @@ fn format_lookup_error(name: &IfName) -> String {
     format!("cannot look up the link `{name}`")
 }
 
-/// Stores a record for a tunnel that has netpipe's owner mark but no record. Uses the copy in the
-/// host's journal if there is one, and otherwise builds the record from the kernel's state.
+/// Stores a record for a tunnel that has this host's owner mark but no record. Uses the copy in the
+/// host's journal if there is one, and otherwise builds the record from the kernel's state. Does
+/// nothing for any other link, or for a mesh's per-peer link.
 pub fn adopt_unrecorded(ctx: &Context, name: &IfName) -> Result<()> {
     let _lock = ctx.lock_tunnel(name)?;
     let mut netlink = ctx.open_host_netlink()?;
@@ -238,8 +244,8 @@ pub fn adopt_unrecorded(ctx: &Context, name: &IfName) -> Result<()> {
     insert_record_from_kernel_state(ctx, &mut netlink, name, kernel_tunnel, &tunnels)
 }
 
-/// Stores a record that describes `kernel_tunnel` as it is. `tunnels` has all tunnel links of the
-/// host, including the per-peer links of a mesh.
+/// Stores a record that describes `kernel_tunnel` as it is, except for its routes. `tunnels` has
+/// all tunnel links of the host, including the per-peer links of a mesh.
 fn insert_record_from_kernel_state(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -258,6 +264,7 @@ fn insert_record_from_kernel_state(
         address.link == kernel_tunnel.link.index && !address.link_scope && !address.temporary
     });
 
+    // The peers are the other VXLAN flood destinations, or the remotes of a mesh's other links.
     let mut peers = fdb::list_flood_remotes(netlink, kernel_tunnel.link.index).unwrap_or_default();
     peers.retain(|peer| Some(*peer) != kernel_tunnel.encap.remote && !peer.is_multicast());
     let mesh_links = tunnels
@@ -265,6 +272,7 @@ fn insert_record_from_kernel_state(
         .filter(|other| is_mesh_peer_link(other, name.as_str()));
     peers.extend(mesh_links.filter_map(|other| other.encap.remote));
 
+    // Record the link's VLANs if it is a port of a bridge that filters VLANs.
     let mut vlans = VlanEdits::default();
     if let Some(bridge) = host_links
         .iter()
@@ -363,6 +371,7 @@ impl RecordedPortRouteOrTunnel for TunnelRecord {
             ctx.registry()?.update_record(self, &record)?;
         }
 
+        // Recreate the links, and then the subnet routes of their addresses.
         let steps = plan_converge_to_record(ctx, netlink, &record, &record)?;
         run_steps_or_roll_back(ctx, netlink, &steps)
             .map_err(|error| key_conflict::add_key_used_in_other_netns_hint(ctx, &record, error))?;
@@ -399,7 +408,8 @@ impl RecordedPortRouteOrTunnel for TunnelRecord {
     }
 }
 
-/// Reads the tunnel's record, after finishing or undoing a command that was interrupted.
+/// Reads the tunnel's record, after finishing or undoing an interrupted creation or removal.
+/// Returns `None` if no record remains.
 pub fn load_and_recover(ctx: &Context, name: &IfName) -> Result<Option<TunnelRecord>> {
     let Some(record) = ctx.registry()?.tunnel(name)? else {
         return Ok(None);
@@ -411,8 +421,9 @@ pub fn load_and_recover(ctx: &Context, name: &IfName) -> Result<Option<TunnelRec
     )
 }
 
-/// Returns a copy of the record with the current boot ID and the host's current address. Also saves
-/// the bridge's original MTU, which is restored when the tunnel is removed.
+/// Returns a copy of the record with the current boot ID, and with the host's new address if the
+/// tunnel's local address follows it. Also saves the bridge's original MTU, if that is larger than
+/// the tunnel's.
 pub(super) fn record_with_current_boot_and_local_ip(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -446,6 +457,8 @@ pub(super) fn record_with_current_boot_and_local_ip(
     Ok(after)
 }
 
+/// Plans removing the tunnel's links, including those of the old record during an unfinished
+/// change.
 pub fn plan_teardown_of_old_and_new_links(
     ctx: &Context,
     record: &TunnelRecord,
@@ -457,6 +470,8 @@ pub fn plan_teardown_of_old_and_new_links(
     Ok(steps)
 }
 
+/// Plans removing the tunnel's links or ports, and an automatically created bridge that is left
+/// unused.
 pub(super) fn plan_teardown(ctx: &Context, record: &TunnelRecord) -> Result<Vec<Step>> {
     if record.ovs {
         return ovs_tunnel::plan_teardown(ctx, record);

@@ -22,6 +22,7 @@ use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::IfName;
 use netpipe_sys::lock::FileLock;
 
+/// A change of a tunnel from the record `before` to the record `after`.
 #[derive(Clone, Copy)]
 struct TunnelTransition<'a> {
     ctx: &'a Context,
@@ -140,6 +141,7 @@ pub(super) fn list_bridges_with_mtu_change<'r>(
 }
 
 impl TunnelTransition<'_> {
+    /// Replaces `stored_record` with the pending record: `after`, with `before` embedded in it.
     fn write_record(self, stored_record: &TunnelRecord) -> Result<()> {
         let pending_record = TunnelRecord {
             replaces: Some(Box::new(self.before.clone())),
@@ -186,6 +188,7 @@ impl TunnelTransition<'_> {
         })
     }
 
+    /// Restores the old tunnel by running the change in reverse.
     fn undo(self) -> Result<()> {
         let lock = self.ctx.lock_tunnel(&self.after.name)?;
         let reverse = Self {
@@ -202,6 +205,7 @@ impl TunnelTransition<'_> {
         reverse.update_mtus_and_commit()
     }
 
+    /// Locks the tunnel's old and new bridge.
     fn lock_bridges(self) -> Result<Vec<FileLock>> {
         let names = self
             .before
@@ -215,7 +219,8 @@ impl TunnelTransition<'_> {
         Ok(locks)
     }
 
-    /// Returns whether the change connects something new, and could therefore create a loop.
+    /// Returns whether the change connects something new, and could therefore create a loop. Always
+    /// false for an undo.
     fn may_close_loop(self) -> bool {
         let Self { before, after, .. } = self;
         let adds_peer = after.remotes().any(|host| !before.has_remote(host));
@@ -225,6 +230,7 @@ impl TunnelTransition<'_> {
         self.mode != TransitionMode::Undo && (changes_segment || adds_peer)
     }
 
+    /// Turns the links of `before` into those of `after`. The caller holds the tunnel's lock.
     fn change_links(self) -> Result<()> {
         let Self {
             ctx, before, after, ..
@@ -283,6 +289,8 @@ impl TunnelTransition<'_> {
         )?)
     }
 
+    /// Updates the MTUs of the bridges and their ports, and then ends the change by removing the
+    /// old record from the stored one.
     fn update_mtus_and_commit(self) -> Result<()> {
         let Self {
             ctx, before, after, ..

@@ -1,4 +1,7 @@
 //! Validates a tunnel's peers and VLANs, for every command that can add them.
+//!
+//! A peer is a remote host of the tunnel, and a mesh is a tunnel with one bridge port for each
+//! peer.
 
 use std::net::IpAddr;
 
@@ -11,7 +14,8 @@ use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{BridgeOrPortFlag, IfName, check_tunnel_endpoint};
 use netpipe_sys::netlink::NetlinkSocket;
 
-/// The maximum number of peers of a kernel VXLAN tunnel. Every flooded frame is sent once per peer.
+/// The maximum number of peers of a kernel VXLAN tunnel, besides its remote. Every flooded frame is
+/// sent once per peer.
 const MAX_VXLAN_PEERS: usize = 1024;
 
 /// The maximum number of additional peers of a mesh tunnel, in which each peer has its own bridge
@@ -38,6 +42,7 @@ pub(super) fn check_peers_and_vlans(
         );
     }
 
+    // Check the address of each new peer, and the key or VNI of each new kernel link.
     let is_new = |host: &IpAddr| before.is_none_or(|old_record| !old_record.has_remote(*host));
     let mut warnings = Vec::new();
     for peer in record.peers.iter().filter(|peer| is_new(peer)) {
@@ -52,6 +57,7 @@ pub(super) fn check_peers_and_vlans(
         }
     }
 
+    // Check the bridge only if the peers or VLANs change.
     let is_unchanged = before.is_some_and(|old_record| {
         old_record.vlans == record.vlans && !record.peers.iter().any(is_new)
     });
@@ -69,8 +75,8 @@ pub(super) fn check_peers_and_vlans(
     Ok(warnings)
 }
 
-/// Returns a warning if the tunnel is a learning VXLAN trunk to several hosts. The kernel learns
-/// one host per MAC and VNI, regardless of the frame's VLAN tag (`vxlan_snoop` in
+/// Returns a warning if the tunnel is a learning kernel VXLAN trunk to several hosts. The kernel
+/// learns one host per MAC and VNI, regardless of the frame's VLAN tag (`vxlan_snoop` in
 /// drivers/net/vxlan/vxlan_core.c).
 pub(super) fn shared_mac_learning_warning(record: &TunnelRecord) -> Option<String> {
     let remote = record.encap.remote;
@@ -89,8 +95,8 @@ pub(super) fn shared_mac_learning_warning(record: &TunnelRecord) -> Option<Strin
     })
 }
 
-/// Fails if `peer` cannot be a peer of the tunnel. Returns a warning if the route to `peer` has
-/// another source address than the tunnel sends from.
+/// Fails if `peer` cannot be a peer of the tunnel. For a kernel tunnel whose local address netpipe
+/// chose, returns a warning if the route to `peer` has another source address.
 fn check_peer_address_and_route(
     netlink: &mut NetlinkSocket,
     record: &TunnelRecord,

@@ -1,4 +1,7 @@
 //! Changes and lists the VLANs of bridges and their ports.
+//!
+//! netpipe records a port's VLANs as "edits": the VLANs that were added, and whether the bridge's
+//! default VLAN was removed. A repair applies the recorded edits again.
 
 mod ovs_trunk;
 
@@ -32,6 +35,7 @@ pub struct VlanChangeRequest {
     /// Whether the single VLAN in `vlans` becomes the PVID, which untagged incoming frames are
     /// assigned to.
     pub pvid: bool,
+    /// Whether frames of these VLANs leave the port without a tag.
     pub untagged: bool,
 }
 
@@ -99,7 +103,7 @@ fn require_ovs_port_as_requested(
     )
 }
 
-/// Returns the VLAN edits of an Open vSwitch tunnel after the request.
+/// Returns the edits to record for an Open vSwitch tunnel: its old `edits`, updated by the request.
 fn compute_ovs_tunnel_edits(
     op: VlanOp,
     request: &VlanChangeRequest,
@@ -113,8 +117,8 @@ fn compute_ovs_tunnel_edits(
     Ok(after)
 }
 
-/// Returns the VLAN edits of a Linux bridge's port after the request. If the port no longer exists,
-/// its recorded VLANs can still be removed.
+/// Returns the VLAN settings to record for a Linux bridge's port: its old `edits`, updated by the
+/// request. Recorded VLANs can be removed even if the port no longer exists.
 fn compute_edits_of_present_or_missing_port(
     ctx: &Context,
     op: VlanOp,
@@ -201,6 +205,7 @@ fn apply_and_record_port_vlan_edits(
     } else {
         Some(ctx.lock_bridge(bridge)?)
     };
+    // Compute the new edits, and plan replacing the old ones on the port.
     let mut outdated = read_recorded_edits_of_port(ctx, bridge, port)?;
     let old_vlans = outdated.added.all_vlans();
     let edits = compute_edits(&mut outdated)?;
@@ -291,6 +296,8 @@ pub fn require_editable_port(
     Ok((linux_bridge, link))
 }
 
+/// Returns the edits to record for an existing port of a Linux bridge. Warns if a replaced PVID
+/// stays on the port as an untagged VLAN.
 fn compute_linux_port_edits(
     ctx: &Context,
     op: VlanOp,
@@ -402,8 +409,8 @@ fn compute_vlans_after_add(before: &PortVlans, request: &VlanChangeRequest) -> R
     Ok(after)
 }
 
-/// Returns a port's VLANs after a removal. On a foreign bridge, removing the PVID requires
-/// `--pvid`.
+/// Returns a port's VLANs after a removal. If neither the bridge nor the port is netpipe's,
+/// removing the PVID requires `--pvid`.
 fn compute_vlans_after_delete(
     before: &PortVlans,
     request: &VlanChangeRequest,
@@ -487,8 +494,8 @@ pub fn list(ctx: &Context, bridge: Option<&IfName>) -> Result<Vec<VlanListEntry>
     Ok(entries)
 }
 
-/// Lists the bridge ports that netpipe restores after a reboot, as pairs of bridge and port. A
-/// recorded bridge counts as a port of itself.
+/// Lists the bridge ports that netpipe restores after a reboot and whose VLANs `vlan add` may set,
+/// as pairs of bridge and port. A recorded bridge counts as a port of itself.
 fn list_restored_ports(ctx: &Context) -> Result<Vec<(IfName, IfName)>> {
     let registry = ctx.registry()?;
     let mut ports = Vec::new();

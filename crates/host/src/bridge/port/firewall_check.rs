@@ -25,8 +25,8 @@ const MAX_CHECKED_CLIENTS: usize = 8;
 const MAX_CHECKED_LISTENERS: usize = 128;
 
 /// Fails if the firewall would treat the host's traffic differently once the NIC's addresses are on
-/// the bridge. Never fails for a port that is being restored from `previous` with its addresses. An
-/// unreadable firewall is no error either; `doctor` reports it.
+/// the bridge. Skips a NIC that already was a port, or is being restored from `previous` with its
+/// addresses. An unreadable firewall is no error either; `doctor` reports it.
 pub(super) fn require_same_verdicts_on_bridge_and_nic(
     request: &NicPortAddRequest,
     record: &NicPortRecord,
@@ -67,7 +67,7 @@ pub(super) fn require_same_verdicts_on_bridge_and_nic(
     )))
 }
 
-/// Finds a rule that certainly blocks a packet on one of the two links but not on the other.
+/// Finds a rule that certainly blocks a sample packet on one of the two links but not on the other.
 /// Returns the rule and the name of the link that is not blocked.
 fn find_flow_blocked_on_one_link_only<'l>(
     nic: &'l str,

@@ -1,4 +1,5 @@
-//! Adds host NICs to bridges, and optionally moves their addresses to the bridge.
+//! Adds host NICs to bridges, optionally moving their addresses to the bridge, and removes them
+//! again.
 
 mod firewall_check;
 mod network_managers;
@@ -57,6 +58,7 @@ pub struct PortAddOutcome {
     pub confirmed_gateways: Vec<IpAddr>,
 }
 
+/// One port of a bridge, with its record if `bridge port add` added it.
 #[derive(Debug)]
 pub struct PortLinkWithOptionalRecord {
     pub link: Link,
@@ -64,6 +66,8 @@ pub struct PortLinkWithOptionalRecord {
 }
 
 impl PortLinkWithOptionalRecord {
+    /// Returns whether the port has netpipe's owner mark, as the links of attachments and tunnels
+    /// do.
     pub fn is_attachment(&self) -> bool {
         links::has_owner_mark(&self.link)
     }
@@ -85,6 +89,8 @@ pub fn resolve_bridge_and_nic_names(
     }
 }
 
+/// Makes a NIC a port of a bridge. Succeeds without a change if it is already recorded as
+/// requested.
 pub fn add(ctx: &Context, request: &NicPortAddRequest) -> Result<PortAddOutcome> {
     let NicPortAddRequest { bridge, nic, .. } = request;
     lock_and_add(ctx, request)
@@ -139,8 +145,9 @@ pub fn build_unmanage_advice_by_nic_name(
     network_managers::build_unmanage_nic_advice(&link?, bridge, nic)
 }
 
-/// Adds a NIC that has no record to the bridge, or restores a port from an earlier boot, and writes
-/// the port's record.
+/// Adds a NIC that has no record to the bridge, or restores a port from an earlier boot
+/// (`previous`), and writes the port's record. `is_repair` is false for a `bridge port add`
+/// command.
 fn enslave_nic_and_write_record(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -155,7 +162,8 @@ fn enslave_nic_and_write_record(
     }
 
     record.lifecycle.restoring = previous.is_some();
-    // A restored port keeps the topology that owned it.
+    // A restored port keeps the topology that owned it, unless a command outside a topology adds it
+    // again.
     if let Some(previous) = previous
         && (is_repair || record.topology.is_some())
     {
@@ -170,19 +178,20 @@ fn enslave_nic_and_write_record(
         return Ok(PortAddOutcome::default());
     }
 
+    // Before changing anything, check the firewall, and find out which gateways answer.
     firewall_check::require_same_verdicts_on_bridge_and_nic(request, &record, previous)?;
-    let confirm = probe_gateways_before_move(ctx, request, &record, &snapshot)?;
-    let confirmed = match &confirm {
+    let gateway_check = probe_gateways_before_move(ctx, request, &record, &snapshot)?;
+    let confirmed_gateways = match &gateway_check {
         Some((queries, _seconds)) => queries.iter().map(|query| query.neighbour).collect(),
         None => Vec::new(),
     };
 
-    let steps = plan_enslave_nic(&record, &snapshot, confirm);
+    let steps = plan_enslave_nic(&record, &snapshot, gateway_check);
     install_port_route_or_tunnel(ctx, netlink, previous, &record, &steps)?;
     Ok(PortAddOutcome {
         created: true,
         moved: record.moved,
-        confirmed_gateways: confirmed,
+        confirmed_gateways,
     })
 }
 
@@ -249,6 +258,8 @@ fn check_existing_port_matches_request(
     }
 }
 
+/// Plans adding the NIC to the bridge, and announcing any moved addresses. `confirm` has the
+/// gateways that must answer afterwards, and the timeout in seconds.
 fn plan_enslave_nic(
     record: &NicPortRecord,
     snapshot: &BridgeAndNicSnapshot,
@@ -342,6 +353,7 @@ pub fn dry_run_add(ctx: &Context, request: &NicPortAddRequest) -> Result<Vec<Str
     plan_to_shell_commands(&error_prefix, || {
         let snapshot =
             preconditions::read_bridge_and_nic(ctx, &mut ctx.open_host_netlink()?, bridge, nic)?;
+        // A port that is already recorded needs no commands.
         let previous = find_record(ctx, bridge, nic)?;
         if let Some(record) = &previous
             && lifecycle::is_record_active_in_this_boot(ctx, record)?
@@ -350,6 +362,7 @@ pub fn dry_run_add(ctx: &Context, request: &NicPortAddRequest) -> Result<Vec<Str
                 .map(|()| Vec::new());
         }
 
+        // Run the checks of `add`. The `false` means that this is no repair.
         let record = preconditions::build_port_record(ctx, request, &snapshot, false)?;
         firewall_check::require_same_verdicts_on_bridge_and_nic(
             request,
@@ -368,6 +381,7 @@ pub fn dry_run_add(ctx: &Context, request: &NicPortAddRequest) -> Result<Vec<Str
             ctx.warn(advice.to_string());
         }
 
+        // Assume that every gateway answers: a dry run sends no probes.
         let mut confirm = None;
         if let (Some(moved), Some(seconds)) = (&record.moved, request.confirm_seconds) {
             let queries = preconditions::build_gateway_probes(moved, &snapshot);
@@ -412,8 +426,8 @@ fn delete_unrecorded_port(
     let steps = match plan_unrecorded_port_removal(ctx, netlink, bridge, nic) {
         Ok(steps) => steps,
         Err(error) => {
-            // The link no longer exists or is in another bridge, so only delete the port from the
-            // bridge's record.
+            // Planning fails if the link no longer exists or is in another bridge, for example.
+            // Then only delete the port from the bridge's record.
             let was_listed = remove_from_bridge_record(ctx, bridge, nic)?;
             return if was_listed { Ok(true) } else { Err(error) };
         }
@@ -450,6 +464,8 @@ pub fn dry_run_delete(ctx: &Context, bridge: &IfName, nic: &IfName) -> Result<Ve
     })
 }
 
+/// Fails if moving the addresses back to the NIC would take the host off the LAN, or break a direct
+/// route that is pinned to the bridge.
 fn check_addresses_can_move_back(ctx: &Context, record: &NicPortRecord) -> Result<()> {
     if record.moved.is_none() || record.lifecycle.leaving {
         return Ok(());
@@ -466,7 +482,7 @@ fn check_addresses_can_move_back(ctx: &Context, record: &NicPortRecord) -> Resul
 }
 
 /// Plans moving the IP configuration back to the NIC, and announcing the addresses that the bridge
-/// keeps.
+/// keeps. With `leave_bridge`, the NIC is also taken out of the bridge.
 fn plan_nic_restore(
     record: &NicPortRecord,
     snapshot: &BridgeAndNicSnapshot,

@@ -35,6 +35,7 @@ pub(super) fn require_manager_done_with_nic(
         _ => return Ok(()),
     };
 
+    // Do not wait for a NIC that is already in the bridge and has no addresses left to move.
     if snapshot.is_nic_in_bridge() && has_no_addresses {
         Ok(())
     } else {
@@ -62,8 +63,8 @@ pub(super) fn has_lost_dhcp_lease(record: &NicPortRecord, snapshot: &BridgeAndNi
         )
 }
 
-/// Fails if removing the port would take the host off the LAN, because a network manager configured
-/// the bridge's addresses and they cannot move back to the NIC.
+/// Fails if removing the port would take the host off the LAN, because a network manager configures
+/// the bridge and the record has no addresses to move back to the NIC.
 pub(super) fn check_removal_keeps_host_online(
     record: &NicPortRecord,
     snapshot: &BridgeAndNicSnapshot,
@@ -101,6 +102,7 @@ pub(super) fn build_manager_reconfig_advice(
         return build_unmanage_nic_advice(snapshot.nic.as_ref()?, bridge, nic);
     };
 
+    // If no known manager configures the NIC, only an expiring DHCP lease needs advice.
     let management = detect_link_manager(snapshot.nic.as_ref());
     let mut addresses = moved.addresses.iter();
     let has_expiring_address =
@@ -118,6 +120,7 @@ pub(super) fn build_manager_reconfig_advice(
         });
     };
 
+    // Otherwise, suggest commands that make the manager configure the bridge instead.
     let is_leased = has_expiring_address || moved.routes.iter().any(|route| route.is_proto_dhcp());
     let bridge_config = ProposedManagerBridgeConfig {
         bridge,

@@ -21,6 +21,7 @@ use netpipe_sys::sysctl;
 /// The IPv6 sysctls that are copied from a NIC to its bridge when the NIC's addresses move there.
 const COPIED_IPV6_SYSCTLS: [&str; 4] = ["disable_ipv6", "accept_ra", "autoconf", "use_tempaddr"];
 
+/// Reads the two links with their addresses, the host's routes, and the bridge's IPv6 sysctls.
 pub fn read_bridge_and_nic(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -43,6 +44,7 @@ pub fn read_bridge_and_nic(
         let key = format!("net/ipv6/conf/{bridge}/{name}");
         sysctl::get(&key).map(|value| Sysctl::new(key, value))
     });
+    // A direct route that is neither pinned to a link nor adopted is moved by its own record.
     let following_routes = direct_route::list_readable_records(ctx)?
         .into_iter()
         .filter(|route| !route.pinned && !route.adopted)
@@ -113,8 +115,8 @@ fn port_of_other_master_error(ctx: &Context, nic: &Link, master_index: u32) -> R
     )
 }
 
-/// Fails if the NIC is recorded as a port of another bridge, because the repairs of the two records
-/// would keep taking the NIC from each other.
+/// Fails if an active record of this boot has the NIC as a port of another bridge, because the
+/// repairs of the two records would keep taking the NIC from each other.
 fn reject_port_of_other_bridge(ctx: &Context, request: &NicPortAddRequest) -> Result<()> {
     let records = ctx
         .registry()?
@@ -198,8 +200,8 @@ fn require_usable_nic<'a>(
     Ok(nic)
 }
 
-/// Fails if the NIC has addresses: they stop working on a bridge port, whose frames go to the
-/// bridge.
+/// Fails if the NIC has addresses and is not a port yet: addresses stop working on a bridge port,
+/// whose frames go to the bridge.
 fn reject_nic_with_addresses(
     snapshot: &BridgeAndNicSnapshot,
     nic: &Link,
@@ -266,6 +268,7 @@ fn collect_nic_ip_config_to_move(
     }
     copied.retain(|address| !is_on_bridge(address));
 
+    // Collect the routes, and the sysctls with their original values on the bridge.
     let (connected, routes) = nic_routes_to_move(snapshot);
     reject_multipath_routes(nic, &routes)?;
     reject_if_direct_route_pinned_to_link(ctx, &request.nic)?;
@@ -373,7 +376,8 @@ fn list_sysctls_to_copy(
     to_copy.collect()
 }
 
-/// Builds one neighbour query for each gateway of the NIC's routes, with a suitable source address.
+/// Builds one neighbour query for each gateway of the NIC's routes, with a source address in the
+/// gateway's subnet, or else in its family. Skips a gateway without either.
 pub fn build_gateway_probes(
     moved: &MovedNicConfig,
     snapshot: &BridgeAndNicSnapshot,

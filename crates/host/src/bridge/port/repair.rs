@@ -116,6 +116,7 @@ impl RecordedPortRouteOrTunnel for NicPortRecord {
     }
 
     fn repair(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<()> {
+        // After a reboot, add the port anew, with whatever IP configuration the NIC has now.
         if self.lifecycle.boot_id != ctx.boot_id()? {
             let request = NicPortAddRequest {
                 bridge: self.bridge.clone(),
