@@ -1,4 +1,5 @@
-//! Plans the addresses, routes and sysctls of a link inside the target.
+//! Plans the addresses, routes and sysctls of a link inside the target: the container or namespace
+//! that is being attached.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -18,6 +19,7 @@ pub struct DesiredIpConfig<'a> {
     pub mac: Mac,
     pub mtu: u32,
     pub addresses: &'a [IpNetwork],
+    /// The address families for which the link's sysctls are adjusted.
     pub families: IpFamilySet,
     /// The next hops of the default routes that the link should have.
     pub defaults: &'a [DefaultRouteNextHop],
@@ -27,6 +29,7 @@ pub struct DesiredIpConfig<'a> {
     pub keeps_other_defaults: bool,
     pub routes: &'a [RouteSpec],
     pub sysctls: &'a [Sysctl],
+    /// Whether to announce the addresses to the neighbours.
     pub announce: bool,
     /// Whether the link may accept router advertisements. If true, `accept_ra` keeps the
     /// namespace's default.
@@ -44,7 +47,9 @@ pub struct DefaultRouteMetrics {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DefaultRouteNextHop {
     Via(IpAddr),
+    /// An IPv4 default route without a gateway.
     OnLinkV4,
+    /// An IPv6 default route without a gateway.
     OnLinkV6,
 }
 
@@ -172,8 +177,9 @@ fn sysctl_key_for_link_or_default(key: &str, dev: &IfName, link_exists: bool) ->
         .replace(&format!("/neigh/{dev}/"), "/neigh/default/")
 }
 
-/// Plans configuring a link, in this order: sysctls, addresses, link up, routes, announcement.
-/// Default routes that the link replaces are deleted first; a later detach restores them.
+/// Plans configuring a link, in this order: sysctls, addresses, link up, routes of the main table,
+/// announcement. Default routes that the link replaces are deleted first; a later detach restores
+/// them.
 ///
 /// # Errors
 /// Returns a conflict if a replaced default route could not be restored later, and "not found" for
@@ -205,6 +211,7 @@ pub fn ip_config_steps(
     steps.extend(on_link.into_iter().map(add_route_step));
     for default in desired.defaults {
         let route = default.to_route(desired.metric)?;
+        // In a namespace that manages its own routes, never override its default route.
         if netns_state.is_self_managed && would_override_other_default(&route, desired, netns_state)
         {
             continue;
@@ -266,6 +273,7 @@ fn ipv6_and_rp_filter_sysctl_steps(
         netns_state.sysctls.get(&current_key)
     };
 
+    // Enable IPv6 on the link and on the loopback.
     if desired.families.v6 {
         for key in [
             format!("net/ipv6/conf/{dev}/disable_ipv6"),
@@ -303,8 +311,9 @@ fn ipv6_and_rp_filter_sysctl_steps(
 }
 
 /// Plans disabling `accept_ra` on the link. Otherwise the kernel would configure an address and a
-/// default route from any router advertisement on the bridge. Returns `None` if `accept_ra` is
-/// already off, if the link should accept advertisements, or if the user sets the sysctl.
+/// default route from any router advertisement on the bridge. Returns `None` if the link has no
+/// IPv6, if `accept_ra` is known to be off, if the link should accept advertisements, or if the
+/// user sets the sysctl.
 fn disable_accept_ra_step(
     desired: &DesiredIpConfig<'_>,
     netns_state: &NetnsSnapshot,
@@ -354,8 +363,8 @@ fn would_override_other_default(
     })
 }
 
-/// Returns the existing default routes that would take precedence over `route` or have the same
-/// metric.
+/// Returns the existing default routes that have the same metric as `route`, and unless
+/// `keeps_other_defaults` also those with a lower metric.
 fn default_routes_to_replace(
     route: &Route,
     desired: &DesiredIpConfig<'_>,

@@ -103,6 +103,7 @@ pub fn add_nic_to_bridge_steps(
     let nic = &record.nic;
     let mut steps = Vec::new();
 
+    // Prepare the bridge, before the NIC's frames reach it.
     let remaining_on_nic = match &record.moved {
         Some(moved) if snapshot.is_bridge_managed => {
             Some(addresses_and_routes_still_on_nic(moved, snapshot))
@@ -116,6 +117,7 @@ pub fn add_nic_to_bridge_steps(
         ));
     }
 
+    // Make the NIC a port, and then move its routes and remove its addresses.
     let nic_link = snapshot.nic.as_ref();
     if !nic_link.is_some_and(|nic| nic.up) {
         let name = nic.clone();
@@ -147,6 +149,7 @@ fn move_config_to_bridge_steps(
         .into_iter()
         .collect();
 
+    // Move the routes, and delete the NIC's connected (subnet) routes.
     let to = (bridge, snapshot.bridge.as_ref());
     let should_move = |route: &&RawRoute| {
         snapshot.has_route(nic_link, route)
@@ -164,6 +167,8 @@ fn move_config_to_bridge_steps(
         }
     }
 
+    // Wait for the gateways while the NIC still has its addresses, so that a failure is easy to
+    // undo.
     if let (Some((queries, seconds)), Some(mac)) = (confirm, record.nic_mac) {
         steps.push(Step::Lan(HostIpConfigStep::Confirm {
             dev: bridge.clone(),
@@ -187,9 +192,9 @@ fn move_config_to_bridge_steps(
     steps
 }
 
-/// Returns whether an address was leased and is now on neither the NIC nor the bridge. Only its
-/// DHCP client or router knows whether it still belongs to this host. Some clients set no lifetime,
-/// so a DHCP route with the address as its source also marks a lease.
+/// Returns whether an active record's address was leased and is now on neither the NIC nor the
+/// bridge. Only its DHCP client or router knows whether it still belongs to this host. Some clients
+/// set no lifetime, so a DHCP route with the address as its source also marks a lease.
 fn is_lease_gone_from_nic_and_bridge(
     record: &NicPortRecord,
     moved: &MovedNicConfig,
@@ -250,8 +255,9 @@ fn is_route_replaced(
     let has_index =
         |link: &Option<Link>, index| link.as_ref().is_some_and(|link| link.index == index);
     let replaces_route = |(link, other): &(u32, RawRoute)| {
-        // Only a route with the same metric replaces this route. A backup route has another metric,
-        // and a route from a router advertisement coexists with any other.
+        // A route with the same metric replaces this route, and so does a route of the bridge if
+        // either came from DHCP. A backup route has another metric, and a route from a router
+        // advertisement coexists with any other.
         let has_same_rank = other.metric == route.metric && !other.is_proto_ra();
         let is_next_lease =
             has_index(&snapshot.bridge, *link) && (route.is_proto_dhcp() || other.is_proto_dhcp());
@@ -302,6 +308,7 @@ fn copy_mac_ips_sysctls_to_bridge_steps(
         steps.push(Step::Lan(HostIpConfigStep::SetAdmin { name, up: true }));
     }
 
+    // Add each address that the bridge lacks, or extend its lifetime if the NIC's copy was renewed.
     for address in moved.addresses.iter().chain(&moved.copied) {
         if snapshot.find_address(bridge_link, address).is_none()
             && !is_lease_gone_from_nic_and_bridge(record, moved, snapshot, address)
@@ -335,7 +342,7 @@ fn set_sysctl_step(snapshot: &BridgeAndNicSnapshot, desired: &Sysctl) -> Option<
 }
 
 /// Appends the steps that move a route between two links. The new route is added before the old one
-/// is deleted.
+/// is deleted. A route with a lifetime is not added if it has expired on the old link.
 fn push_move_route_steps(
     steps: &mut Vec<Step>,
     snapshot: &BridgeAndNicSnapshot,
@@ -531,6 +538,8 @@ fn return_routes_and_reset_bridge_steps(
         }
     }
 
+    // Restore the bridge's MAC, unless someone has changed it since, and then its MTU, sysctls and
+    // state.
     if let (Some(mac), Some(before)) = (moved.bridge_mac, bridge_link.mac)
         && mac != before
         && bridge_link.mac == record.nic_mac
@@ -557,7 +566,7 @@ fn return_routes_and_reset_bridge_steps(
 }
 
 /// Returns the NIC's connected routes, and its other routes in the order in which to add them to
-/// the bridge.
+/// the bridge. Leaves out the routes that have their own record.
 pub fn nic_routes_to_move(snapshot: &BridgeAndNicSnapshot) -> (Vec<RawRoute>, Vec<RawRoute>) {
     let addresses = snapshot.nic_addresses_to_move();
     let has_address_in = |subnet| {

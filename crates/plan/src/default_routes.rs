@@ -1,5 +1,8 @@
 //! Decides which default routes the attachments of one target have, and which of them displace each
 //! other.
+//!
+//! An attachment displaces a default route by deleting it in favour of its own. It saves the
+//! displaced route in its record, and restores it when detached.
 
 use crate::addressing::{DefaultRouteMetrics, DefaultRouteNextHop};
 use netpipe_lookup::NetnsSnapshot;
@@ -47,9 +50,9 @@ pub fn conflicts_with_saved_route(route: &Route, saved: &Route, record: &Attachm
     route.destination == saved.destination && (route.metric == saved.metric || displaces)
 }
 
-/// Finds a default route that the container engine has since added with precedence over this
-/// attachment's. Ignores the routes of the target's other attachments, which the user has ordered
-/// on purpose.
+/// Finds a default route with precedence over this container attachment's, which is assumed to be
+/// the engine's. Ignores the routes of the target's other attachments, and finds nothing if the
+/// user requested a metric: the user has ordered those routes on purpose.
 pub fn find_overriding_engine_route<'a>(
     record: &AttachmentRecord,
     others: &[AttachmentRecord],
@@ -83,11 +86,12 @@ pub fn find_overriding_engine_route<'a>(
     })
 }
 
+/// Lists the next hops of the default routes that the record requests, apart from those of leases.
 pub fn list_in_attachment_record(record: &AttachmentRecord) -> Vec<DefaultRouteNextHop> {
     let gateways = record.gateways.iter().copied();
     let mut defaults: Vec<_> = gateways.map(DefaultRouteNextHop::Via).collect();
     // With a gateway, only that gateway's family gets a default route. Without any, each family
-    // with a static address gets an on-link default route.
+    // with a static address and no requested lease gets an on-link default route.
     if record.default_route && record.gateways.is_empty() {
         if record.addresses.iter().any(ipnetwork::IpNetwork::is_ipv4)
             && !record.leasing.requests_ipv4()

@@ -18,8 +18,8 @@ use netpipe_spec::{DhcpClientId, DhcpHostname, IfName, LinkKind, RouteSpec, Targ
 use netpipe_sys::firewall::IpFamily;
 use netpipe_sys::route::Route;
 
-/// Returns the identity of an attachment's DHCP client. It is derived from the attachment's ID
-/// alone, so that servers recognise the client after any restart.
+/// Returns the identity of an attachment's DHCP client. Its DUID, IAID and default client ID are
+/// derived from the attachment's ID alone, so that servers recognise the client after any restart.
 pub fn dhcp_client_identity(record: &AttachmentRecord) -> DhcpClientIdentity {
     let owner = &record.owner;
     let digest = |purpose: &str| Md5::digest(format!("{purpose} {owner}").as_bytes());
@@ -83,6 +83,8 @@ pub fn accepts_offered_default_routes(
     (accepts(IpFamily::V4), accepts(IpFamily::V6))
 }
 
+/// Plans requesting a lease of each of `kinds`. For IPv6, the link first starts to accept router
+/// advertisements.
 pub fn dhcp_or_slaac_request_steps(
     record: &AttachmentRecord,
     kinds: &[LeaseKind],
@@ -239,6 +241,8 @@ impl OldAndNewLeases<'_> {
             .then(|| Step::new_set_mtu(NetnsSide::Target, dev, desired_mtu, current_mtu))
     }
 
+    /// Plans removing the addresses of the old DHCP leases, and adding or extending those of the
+    /// new ones.
     fn address_steps(&self, now_secs: u64) -> Result<Vec<Step>> {
         let mut steps = Vec::new();
         let has_address =
@@ -316,8 +320,8 @@ impl OldAndNewLeases<'_> {
             .collect())
     }
 
-    /// Plans deleting the default routes through routers that only the old leases name. Routes of
-    /// any metric match, because earlier releases used another metric.
+    /// Plans deleting the IPv4 default routes through routers that only the old leases name. Routes
+    /// of any metric match, because earlier releases used another metric.
     fn delete_old_default_route_steps(&self) -> Vec<Step> {
         let dev = &self.record.owner.ifname;
         let own_link = self.netns_state.link(dev).map(|link| link.index);
@@ -482,7 +486,7 @@ fn remove_lease_from_link_steps(
     Ok(steps)
 }
 
-/// Plans releasing the leases of the given kinds. Each release precedes the deletion of its
+/// Plans releasing the DHCP leases of the given kinds. Each release precedes the deletion of its
 /// address, which may also delete the route to the server.
 pub fn release_and_delete_address_steps(
     record: &AttachmentRecord,

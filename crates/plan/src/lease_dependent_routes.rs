@@ -113,7 +113,8 @@ fn check_gateway_on_link(
     }
 }
 
-/// Returns an error for each of the user's gateways that the new leases do not reach.
+/// Returns an error for each of the user's IPv4 gateways that needs a lease, but that the new lease
+/// does not reach.
 pub fn unreachable_gateway_errors(
     record: &AttachmentRecord,
     new_leases: &[AddressLease],
@@ -130,7 +131,8 @@ pub fn unreachable_gateway_errors(
 }
 
 /// Returns the user's routes and default routes to add with the new leases. An address family that
-/// keeps a lease already has its routes.
+/// keeps a lease already has its routes. Leaves out the routes whose gateway the new leases do not
+/// reach.
 pub(super) fn user_routes_enabled_by_new_leases(
     record: &AttachmentRecord,
     old_leases: &[AddressLease],

@@ -168,12 +168,16 @@ fn find_link_name(index: u32, netns_state: &NetnsSnapshot) -> Option<IfName> {
     netns_state.link_name(index)?.parse().ok()
 }
 
+/// Returns whether the loopback can hold an IPv6 placeholder for `dev`: `dev` has a carrier, and
+/// IPv6 is not disabled on the loopback.
 pub(crate) fn can_hold_ipv6_on_loopback(dev: &IfName, netns_state: &NetnsSnapshot) -> bool {
     let disabled = netns_state.sysctls.get(LO_DISABLE_IPV6_SYSCTL);
     netns_state.link(dev).is_some_and(|link| link.carrier)
         && disabled.is_none_or(|value| value == "0")
 }
 
+/// Returns whether an address looks like a placeholder: a host address (/32 or /128) without a
+/// prefix route, and with a short lifetime.
 fn is_short_lived_copy_of_address(address: &InterfaceAddress) -> bool {
     let (valid, _) = address.lifetimes;
     address.ip == address.ip.ip().into()

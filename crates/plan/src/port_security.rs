@@ -74,6 +74,7 @@ pub struct SecuredPort {
 }
 
 impl SecuredPort {
+    /// Returns `None` if the attachment has no port security, or no port on the host.
     pub fn from_record(record: &AttachmentRecord) -> Option<Self> {
         if !record.has_port_security() {
             return None;
@@ -166,6 +167,7 @@ impl SecuredPort {
             );
         }
 
+        // The rules for the port's own addresses come first, because they match most frames.
         let mut common_rules = Vec::new();
         for ip in &self.addresses {
             match ip {
@@ -300,7 +302,7 @@ pub(crate) fn secure_and_bring_up_steps(record: &AttachmentRecord) -> impl Itera
 }
 
 /// Plans writing the port's nftables table. Returns `None` if the port has no port security, or if
-/// the table is the same as for `before`.
+/// its settings are the same as in `before`.
 pub fn write_nft_table_step(
     record: &AttachmentRecord,
     before: Option<&AttachmentRecord>,

@@ -1,5 +1,7 @@
 //! Traffic shaping: converts a `TrafficShape` into queueing disciplines (qdiscs) with sensible
 //! defaults, and into the equivalent `tc` commands.
+//!
+//! netpipe recognises its own qdiscs by their handles: `6e70:` for netem, and `6e71:` for tbf.
 
 use crate::Step;
 use crate::step::veth_step;
@@ -141,8 +143,8 @@ pub fn set_qdiscs_step(name: &IfName, desired: ShapingQdiscs, before: ShapingQdi
     }))
 }
 
-/// Plans shaping a new link. `enter_peer` is the command prefix that runs a program in the
-/// namespace at the other end of a veth pair.
+/// Plans shaping a new link, and with `enter_peer` also the other end of its veth pair.
+/// `enter_peer` is the command prefix that runs a program in that end's namespace.
 pub fn new_link_qdisc_steps(
     record: &AttachmentRecord,
     enter_peer: Option<&str>,

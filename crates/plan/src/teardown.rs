@@ -1,4 +1,6 @@
 //! Plans removing an attachment, from its record and the current state.
+//!
+//! An owner mark is the link alias by which netpipe recognises the links that it created.
 
 use ipnetwork::IpNetwork;
 
@@ -44,8 +46,8 @@ pub fn detach_link_steps(record: &AttachmentRecord) -> Result<Vec<Step>> {
     })
 }
 
-/// Plans restoring the routes and sysctls that the attachment replaced in the target, after its
-/// link is deleted.
+/// Plans deleting the attachment's policy routing rules, and restoring the routes and sysctls that
+/// it replaced in the target, after its link is deleted.
 ///
 /// Skips a route whose link is missing or down, or whose place another route has taken. Skips a
 /// sysctl that has been changed since, and the sysctls in `shared`, which other attachments rely
@@ -178,7 +180,8 @@ pub fn delete_host_shim_step(shim: &HostShim) -> Step {
     }
 }
 
-/// Plans deleting the host's routes to these container addresses.
+/// Plans deleting the host's routes to these container addresses. Only an attachment with a shim
+/// has such routes.
 pub fn delete_host_route_steps(
     record: &AttachmentRecord,
     addresses: &[IpNetwork],

@@ -1,5 +1,8 @@
 //! Plans creating the missing parts of a kernel tunnel from its record and the current state, and
 //! plans removing the tunnel.
+//!
+//! A mesh is a tunnel with one link for each peer (remote host). Its links are isolated bridge
+//! ports, which do not forward to each other and so cannot form a loop.
 
 use ipnetwork::IpNetwork;
 
@@ -44,9 +47,9 @@ struct DesiredBridgePort {
     vlans: PortVlans,
 }
 
-/// Plans making each link of a tunnel match `record`. Returns no steps if all links already match.
-/// A port loses only the VLANs and isolation that `old_record` gave it, even if its link is
-/// recreated.
+/// Plans making each link of a tunnel match `record`. `links` has the kernel state of each link, in
+/// order. Returns no steps if all links already match. A port loses only the VLANs and isolation
+/// that `old_record` gave it, even if its link is recreated.
 pub fn converge_all_links_steps(
     old_record: &TunnelRecord,
     record: &TunnelRecord,
@@ -105,6 +108,7 @@ fn converge_one_link_steps(
     };
     let name = &record.name;
 
+    // Create the bridge and the link, and give the link its owner mark and MTU.
     if existing.is_none() && kernel_state.tunnel.is_some() {
         steps.push(delete_link_step(record));
     }
@@ -181,8 +185,9 @@ fn add_link_step(record: &TunnelRecord) -> Step {
     }))
 }
 
-/// Plans making the tunnel's link a port of its bridge. The link is down meanwhile, so that no
-/// frame passes in the bridge's default VLAN or before the port is isolated.
+/// Plans making the tunnel's link a port of its bridge. A link that needs VLANs or isolation is
+/// down while it joins, so that no frame passes in the bridge's default VLAN or before the port is
+/// isolated.
 fn join_bridge_steps(
     record: &TunnelRecord,
     kernel_state: &TunnelKernelState,
@@ -212,6 +217,7 @@ fn join_bridge_steps(
         }));
     }
 
+    // Add the link to the bridge, and then set its isolation and VLANs.
     if !is_port {
         steps.push(Step::new_set_master(&record.name, Some(name), None));
     }
@@ -306,8 +312,8 @@ pub fn delete_link_step(record: &TunnelRecord) -> Step {
     })
 }
 
-/// Plans removing a tunnel, with its addresses, routes and peers. Also removes a bridge that was
-/// created for the tunnel, if nothing else uses it.
+/// Plans removing a tunnel, with its addresses, routes and peers, and restoring its bridge's MTU.
+/// Unless `bridge_is_used`, also removes an automatically created bridge that is left empty.
 pub fn delete_links_and_bridge_steps(record: &TunnelRecord, bridge_is_used: bool) -> Vec<Step> {
     let mut steps = Vec::from_iter(record.per_link_records().iter().map(delete_link_step));
     let Some(name) = &record.bridge else {

@@ -2,6 +2,10 @@
 //!
 //! The steps are correct for any state between the two records. The same plan therefore finishes an
 //! interrupted change, and undoes a change if the records are swapped.
+//!
+//! A placeholder is a temporary address or route that carries the traffic while the real one is
+//! rebuilt. A displaced route or sysctl is one that the attachment replaced, and restores when
+//! detached.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -22,8 +26,8 @@ use netpipe_spec::{IfName, Sysctl};
 use netpipe_sys::route::Route;
 
 /// Plans the host-side steps of an attachment change, which run before the steps in the target. If
-/// `before` is `None`, the state of the port security filter is unknown, so the filter is
-/// rewritten.
+/// `before` is `None`, the state of the port security filter is unknown, and the only step rewrites
+/// that filter.
 pub fn host_side_update_steps(
     before: Option<&AttachmentRecord>,
     after: &AttachmentRecord,
@@ -77,6 +81,7 @@ pub struct RouterPortUpdateSteps {
     pub after_lists: Vec<Step>,
 }
 
+/// Plans changing the addresses, routes and MTU that the router has for a container's `port`.
 pub fn router_port_update_steps(
     before: &AttachmentRecord,
     after: &AttachmentRecord,
@@ -192,6 +197,7 @@ pub struct AddressUpdateSteps {
     /// The steps that add placeholder addresses and routes. They run before any change to the
     /// link's routes.
     pub add_placeholders: Vec<Step>,
+    /// The steps that change the real addresses.
     pub changes: Vec<Step>,
     /// The steps that delete the placeholders. They run after the last new route is added.
     pub delete_placeholders: Vec<Step>,
@@ -213,13 +219,14 @@ pub fn address_update_steps(
         .filter(|ip| !after.addresses.contains(ip));
     // A link cannot have one IPv6 address with two prefix lengths, so such an address must be
     // deleted before it is added again.
-    let (resized, old): (Vec<IpNetwork>, Vec<IpNetwork>) =
+    let (resized, removed): (Vec<IpNetwork>, Vec<IpNetwork>) =
         dropped.partition(|ip| ip.is_ipv6() && missing.iter().any(|new| new.ip() == ip.ip()));
 
-    let demoted = find_addresses_to_reorder(before, after, missing, netns_state);
+    let readded = find_addresses_to_reorder(before, after, missing, netns_state);
 
     let routes_with_source = find_routes_losing_source(dev, &resized, netns_state);
 
+    // Plan placeholders for the addresses and routes that are missing for a moment.
     let mut placeholders = PlaceholderAddressesAndRoutes::default();
     for route in &routes_with_source {
         placeholders.include_route(&route.dev, route.route.clone());
@@ -227,7 +234,7 @@ pub fn address_update_steps(
     for address in &resized {
         plan_ipv6_prefix_change_placeholder(&mut placeholders, *address, before, after);
     }
-    for address in find_addresses_losing_primary(dev, &old, &demoted, netns_state) {
+    for address in find_addresses_losing_primary(dev, &removed, &readded, netns_state) {
         // An address that is also being added as a /32 needs no separate placeholder.
         if !missing.contains(&address.ip().into()) {
             placeholders.include_address(dev, address);
@@ -236,6 +243,8 @@ pub fn address_update_steps(
     let (add_placeholders, delete_placeholders) =
         placeholders.into_add_and_delete_steps(dev, netns_state);
 
+    // Change the addresses. The routes that would lose their source are deleted first, and added
+    // again last.
     let mut steps = Vec::from_iter(routes_with_source.iter().cloned().map(Step::DelRoute));
     steps.extend(resized.iter().map(delete_step));
     steps.extend(
@@ -243,8 +252,8 @@ pub fn address_update_steps(
             .iter()
             .map(|ip| Step::new_add_address(NetnsSide::Target, dev, *ip)),
     );
-    steps.extend(old.iter().map(delete_step));
-    for ip in &demoted {
+    steps.extend(removed.iter().map(delete_step));
+    for ip in &readded {
         steps.extend([
             delete_step(ip),
             Step::new_add_address(NetnsSide::Target, dev, *ip),
@@ -254,7 +263,7 @@ pub fn address_update_steps(
 
     // Turn `promote_secondaries` on for the duration of the steps, if they delete an IPv4 address.
     let key = promote_secondaries_sysctl_key(dev.as_str());
-    let deletes_ipv4 = old.iter().chain(&demoted).any(IpNetwork::is_ipv4);
+    let deletes_ipv4 = removed.iter().chain(&readded).any(IpNetwork::is_ipv4);
     let is_promotion_off = netns_state
         .sysctls
         .get(&key)
@@ -393,8 +402,8 @@ fn find_addresses_to_reorder(
     demoted
 }
 
-/// Returns the routes and sysctls that `before` displaced in the target and that `after` displaces
-/// too.
+/// Returns the routes and sysctls that `before` has saved, except those that only `before`
+/// displaces and that must therefore be restored now.
 pub fn routes_and_sysctls_still_displaced(
     before: &AttachmentRecord,
     after: &AttachmentRecord,

@@ -79,6 +79,8 @@ pub fn build_notrack_table(bridges: &[VlanFilteringBridge]) -> Option<NftTable> 
         rules.extend(host_macs.iter().map(|mac| vec![ToMac(*mac), Accept]));
         rules.push(vec![is_fragment, port_in(fragments_set), NoTrack]);
 
+        // Jump to the family's chain by the EtherType at byte 12. GRE ports over IPv6 jump ahead of
+        // the rule for the host's own MAC.
         for port in bridges.iter().flat_map(|bridge| &bridge.gre6_ports) {
             let from_port = NftExpr::Link(PacketSide::Source, port.clone());
             base_rules.insert(

@@ -1,5 +1,8 @@
 //! Plans attaching to a Linux bridge: the target gets one end of a veth pair, and the bridge gets
 //! the other.
+//!
+//! An owner mark is the alias by which netpipe recognises its own links. Until a new bridge has its
+//! mark, the link group in which it was created identifies it.
 
 use super::{DEFAULT_MTU, LinkPlanInput, add_veth_pair_step};
 use crate::step::vlan_step::VlanStep;
@@ -40,7 +43,8 @@ pub fn derive_bridge_mac(owner: &str, bridge: &IfName) -> Mac {
     Mac::from_seed(format!("bridge {bridge} {owner}").as_bytes())
 }
 
-/// Plans creating a bridge for an attachment. The bridge is deleted with its last attachment.
+/// Plans creating an automatic bridge, which is deleted with its last attachment or tunnel. `owner`
+/// seeds the bridge's MAC, and `accept_ra` is the value that a new link starts with.
 pub fn create_bridge_steps(
     name: &IfName,
     store: Option<StoreId>,
@@ -124,7 +128,7 @@ fn vlan_filtering_and_pvid(bridge: &ExistingOrMissingBridge) -> (bool, Option<Vl
 /// before the target's end, so that the bridge forwards the target's announcements.
 ///
 /// # Errors
-/// Fails only if the record names no host end, which a bridge attachment's record always does.
+/// Fails if the record names no host end, or if the existing bridge's name is not a valid `IfName`.
 pub fn attach_steps(
     input: &LinkPlanInput<'_>,
     bridge: &ExistingOrMissingBridge,
@@ -133,6 +137,7 @@ pub fn attach_steps(
     let owner = record.owner.to_string();
     let (host_ifname, _) = record.host_end()?;
 
+    // Create or finish the bridge, and prepare it for the port.
     let mut steps = Vec::new();
     let (name, master) = match bridge {
         ExistingOrMissingBridge::Missing(name) => {
@@ -165,6 +170,7 @@ pub fn attach_steps(
         steps.push(Step::AddRules(input.rules.to_vec()));
     }
 
+    // Create the veth pair, and set the requested flags on the port or the bridge.
     steps.push(add_veth_pair_step(record, Some(name.clone()), master)?);
     for flag in &record.bridge_flags {
         let bridge_has_flag =

@@ -19,7 +19,7 @@ use netpipe_sys::link::Link;
 /// shim and routes through which the host reaches the target.
 ///
 /// # Errors
-/// Fails only if the record names no NIC, which a macvlan or ipvlan record always does.
+/// Fails if the record names no NIC, or if the NIC's name is not a valid `IfName`.
 pub fn attach_steps(input: &LinkPlanInput<'_>, nic: &ParentNic) -> Result<Vec<Step>> {
     let record = input.record;
     let Some(nic_record) = &record.nic else {
@@ -83,7 +83,8 @@ fn plan_parent_vlan_link_setup(record: &AttachmentRecord, nic: &ParentNic) -> Re
     Ok(steps)
 }
 
-/// Plans creating the shim, the host's own macvlan or ipvlan link on the NIC, if it is missing.
+/// Plans creating the shim, the host's own macvlan or ipvlan link on the NIC, or setting an
+/// existing shim up.
 ///
 /// The shim has no address in the network; its packets use the NIC's addresses. It answers ARP for
 /// those addresses only to containers (`arp_filter`). Otherwise other machines would learn a MAC

@@ -1,5 +1,9 @@
 //! Plans creating a target's link, without its addresses. Most kinds of link have their own
 //! submodule.
+//!
+//! The target is the container or namespace that is being attached, and the attach point is the
+//! host's bridge, NIC or router that it joins. An owner mark is the alias by which netpipe
+//! recognises its own links.
 
 pub mod bridge;
 pub mod macvlan_ipvlan;
@@ -54,8 +58,8 @@ pub fn create_link_steps(input: &LinkPlanInput<'_>) -> Result<Vec<Step>> {
 }
 
 /// Returns the MTU for a new link: the requested MTU, or else the MTU of the bridge or NIC that it
-/// attaches to. This keeps a port from lowering its bridge's MTU, and a link from exceeding its
-/// parent NIC's.
+/// attaches to. That default keeps a port from lowering its bridge's MTU, and a link from exceeding
+/// its parent NIC's.
 pub fn choose_link_mtu(attach_point: &AttachPoint, requested: Option<u32>) -> u32 {
     requested.or(attach_point.mtu()).unwrap_or(DEFAULT_MTU)
 }

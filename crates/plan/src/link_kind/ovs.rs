@@ -1,5 +1,5 @@
 //! Plans attaching to an Open vSwitch bridge: the target gets one end of a veth pair, and the other
-//! end becomes a port of the bridge, which is recorded only in the Open vSwitch database.
+//! end becomes a port of the bridge in the Open vSwitch database.
 
 use super::bridge::{derive_bridge_mac, disable_accept_ra_step};
 use super::{DEFAULT_MTU, LinkPlanInput, add_veth_pair_step};
@@ -76,7 +76,8 @@ pub fn create_attachment_bridge_steps(
     create_bridge_steps(bridge, record.store, mac, Some(record.mtu), accept_ra)
 }
 
-/// Plans adding the attachment's host-side link to its Open vSwitch bridge.
+/// Plans adding the attachment's host-side link to its Open vSwitch bridge. Returns `None` for
+/// other kinds of attachment.
 pub fn add_port_step(record: &AttachmentRecord) -> Option<Step> {
     let (db, name) = record.ovs_db.clone().zip(record.host_ifname.clone())?;
     Some(Step::Ovs(OvsStep::AddPort {

@@ -1,5 +1,9 @@
 //! Chooses the subnet and numbers for a new managed network, and checks it for conflicts with other
 //! networks.
+//!
+//! A managed network is one whose gateway netpipe provides, for a tenant or with NAT. Each tenant
+//! has a number, and so has each of its layer 2 networks (the segment number); both are part of the
+//! VNI.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -145,7 +149,8 @@ pub fn choose_layer2_segment_number(
 }
 
 /// Fails if a network's subnets or VLAN conflict with one of `others`, or with the ranges of the
-/// links between routers and the host.
+/// links between routers and the host. Two unmanaged networks never conflict. Also fails if the
+/// tenant already has the maximum number of networks.
 pub fn reject_subnet_or_vlan_conflict<'n>(
     spec: &NetworkSpec,
     others: impl Iterator<Item = (&'n NetworkName, &'n NetworkSpec)>,

@@ -1,5 +1,8 @@
 //! Derives the link names, namespace names and addresses of routers from a tenant's name and
 //! number.
+//!
+//! Each tenant has a router, a network namespace on each host. Its uplink is its veth pair to the
+//! host. A fabric is a cluster of hosts, whose routers are connected by VXLAN.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -44,6 +47,7 @@ pub const VNI_HIGH_BYTE: u8 = 0xe0;
 /// The number of low bits of a VNI that hold the segment number. The tenant number comes next.
 const VNI_SEGMENT_BITS: u32 = 7;
 
+/// The key of a fabric's GRE tunnels: "npfa" in ASCII.
 pub const GRE_KEY: u32 = 0x6e70_6661;
 
 /// The MAC of every router port in a routed network. Containers know their gateway by this MAC, so
@@ -110,6 +114,7 @@ fn hashed_network_ifname(stem: &'static str, network: &NetworkName) -> IfName {
 /// ignoring those links also matches it.
 pub fn host_member_ifname(network: &NetworkName) -> IfName {
     let digest = u128::from_be_bytes(Md5::digest(network.as_str()).into());
+    // The digest's top 44 bits give 11 hexadecimal digits.
     IfName::with_hex_suffix(HOST_MEMBER_IFNAME_PREFIX, digest >> 84)
 }
 

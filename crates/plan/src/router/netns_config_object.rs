@@ -13,6 +13,7 @@ use netpipe_sys::route::static_route::StaticRoute;
 /// only on earlier ones.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum NetnsConfigObject {
+    /// A sysctl.
     Setting {
         /// The link that the sysctl belongs to. `None` for a sysctl of the whole namespace.
         link: Option<IfName>,
@@ -52,6 +53,7 @@ impl NetnsConfigObject {
     /// The MAC of the forwarding entries for frames that are flooded to all hosts.
     pub const FLOOD_MAC: Mac = Mac([0; 6]);
 
+    /// Returns the key under which this object replaces another, or `None` if such objects coexist.
     pub fn replacement_key(&self) -> Option<NetnsConfigObjectKey> {
         match self {
             Self::Fdb(link, mac, _) if *mac != Self::FLOOD_MAC => {

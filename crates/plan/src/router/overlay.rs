@@ -1,5 +1,9 @@
 //! The part of a router that leads to other hosts: a VXLAN link, a next hop for each host, and a
 //! route for each remote container.
+//!
+//! A fabric is a cluster of hosts, each with a number. Its overlay is VXLAN, which runs over the
+//! hosts' own network (the underlay) directly, or inside GRE or WireGuard. A VTEP record says where
+//! a host receives that traffic.
 
 use std::net::IpAddr;
 
@@ -31,6 +35,7 @@ pub struct LocalOverlayConfig {
     pub fabric_port: Option<u16>,
     /// This host's number in the fabric.
     pub number: u16,
+    /// This host's underlay address.
     pub local: IpAddr,
     pub behind_nat: bool,
     /// The MTU of the underlay paths between the hosts.
@@ -62,8 +67,8 @@ impl LocalOverlayConfig {
         self.mtu.min(peer_mtu).saturating_sub(overhead)
     }
 
-    /// Returns the MTU of a network's containers. If IPv6 needs more than the path allows, the
-    /// tunnel's packets are fragmented.
+    /// Returns the MTU of a network's containers. If IPv6 needs more than the path allows and the
+    /// tunnel's packets can be fragmented, returns the IPv6 minimum.
     pub fn network_mtu(&self, has_ipv6: bool) -> u32 {
         // The kernel does not fragment the packets of a tunnel over IPv6. Inside GRE or WireGuard,
         // VXLAN always runs over IPv4.
@@ -114,6 +119,8 @@ impl LocalOverlayConfig {
         }
     }
 
+    /// Returns a VXLAN link of the overlay. The routed link and the probe link, which are
+    /// recognised by `name`, do not learn MACs; a layer 2 link does.
     pub fn desired_vxlan(
         &self,
         name: IfName,

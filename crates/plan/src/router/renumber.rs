@@ -48,8 +48,9 @@ pub fn with_free_tenant_and_segment_numbers(
     Ok(record)
 }
 
-/// Updates the name of the tenant's uplink in a routed attachment's record or index entry.
-/// `numbers` maps each tenant's old number to its new one.
+/// Updates the name of the tenant's uplink, which contains the tenant's number, in a routed
+/// attachment's record or index entry. Returns any other entry unchanged. `numbers` maps each
+/// tenant's old number to its new one.
 pub fn store_entry_with_new_uplink_name(
     key: &[u8],
     value: &[u8],

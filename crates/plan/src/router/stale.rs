@@ -1,5 +1,8 @@
 //! Describes the tracked connections and set elements that a change of a router's nftables table
 //! makes stale. The step carries this data, so that the executor need not know any table.
+//!
+//! An address is vacated when its container stops using it. A service is a virtual address whose
+//! connections are forwarded to backends.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -61,6 +64,8 @@ impl StaleServiceFlows {
         destination: SocketAddr,
         reply_source: SocketAddr,
     ) -> bool {
+        // A reply from the destination itself means that the connection was not forwarded to a
+        // backend.
         if destination == reply_source {
             return self.first_served.contains(&destination.ip());
         }

@@ -1,9 +1,10 @@
 //! The IPv4 addresses to which tenants' routers translate their traffic (SNAT). The host sees each
 //! tenant under one of these addresses.
 //!
-//! Firewall and VPN rules meant for containers match the private ranges. So each router translates
-//! to a private address, which the host routes to the router's uplink. No link has that address, so
-//! it cannot clash with a tenant's own subnets.
+//! Firewall and VPN rules meant for containers match the private ranges. So, if a private range is
+//! free, each router translates to an address in it, which the host routes to the router's uplink
+//! (its veth pair to the host). No link has that address, so it cannot clash with a tenant's own
+//! subnets.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::str::FromStr;
@@ -116,7 +117,8 @@ pub fn private_to_link_local(ip: IpAddr) -> Option<IpAddr> {
     is_private.then(|| same_offset_in_range(ip, first).into())
 }
 
-/// Returns whether a route with this gateway leads to a tenant's router.
+/// Returns whether a route with this gateway leads to a tenant's router. Recognises only IPv4
+/// gateways.
 pub fn is_tenant_router_address(gateway: Option<IpAddr>) -> bool {
     gateway.is_some_and(|ip| names::uplink_supernet(IpFamily::V4).contains(ip))
 }

@@ -15,6 +15,7 @@ use netpipe_spec::{DhcpClientId, DhcpHostname, IfName, Mac};
 pub struct DhcpClientIdentity {
     pub dev: IfName,
     pub mac: Mac,
+    /// The client identifier for DHCPv4 servers (option 61).
     pub id: DhcpClientId,
     /// The client's identity for DHCPv6 servers: the UUID of its DUID (RFC 6355).
     pub duid: [u8; 16],
@@ -61,8 +62,11 @@ pub struct DhcpOrSlaacRequest {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AcceptRaConfig {
     pub dev: IfName,
+    /// Whether the link configures addresses by SLAAC.
     pub autoconf: bool,
+    /// Whether the link accepts a default route from an advertisement.
     pub default_route: bool,
+    /// The metric of that default route. `None` for the kernel's default.
     pub metric: Option<u32>,
 }
 

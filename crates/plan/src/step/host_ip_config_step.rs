@@ -13,8 +13,7 @@ use netpipe_sys::arp_probe::NeighbourQuery;
 use netpipe_sys::firewall::RouteAcceptRule;
 use netpipe_sys::raw_ip_config::{RawAddress, RawRoute};
 
-/// One change to the host's IP configuration. Each variant is one kernel message, unless its
-/// comment says otherwise.
+/// One change to the host's IP configuration. Most variants are one kernel message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum HostIpConfigStep {
     /// Adds an address to an interface, with the attributes that it had on another interface.
@@ -52,6 +51,7 @@ pub enum HostIpConfigStep {
         mac: Mac,
         before: Mac,
     },
+    /// Sets a link up or down.
     SetAdmin {
         name: IfName,
         up: bool,
@@ -90,7 +90,7 @@ pub enum HostIpConfigStep {
 }
 
 impl HostIpConfigStep {
-    /// Returns the step that undoes this one, or `None` if there is nothing to undo.
+    /// Returns the step that undoes this one, or `None` if the step needs no undo or has none.
     pub fn inverse(&self) -> Option<Self> {
         Some(match self.clone() {
             Self::AddAddress { dev, address } => Self::DelAddress { dev, address },

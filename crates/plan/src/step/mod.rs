@@ -1,4 +1,8 @@
 //! Defines `Step`: one change to the system, with its inverse and its equivalent shell command.
+//!
+//! The target is the container or namespace that a command works on, and a step's `side` says
+//! whether it runs there or on the host. `before` holds the old value, for an undo. An owner mark
+//! is the alias by which netpipe recognises its own links.
 
 pub mod dhcp_step;
 pub mod host_ip_config_step;
@@ -52,14 +56,14 @@ pub struct HostToTargetVeth {
     pub master: Option<u32>,
     /// Whether the host's end is up as soon as it is created.
     pub up: bool,
+    /// The MTU of the target's end, which `ifname` and `mac` also describe.
     pub mtu: u32,
     pub host_mtu: u32,
     pub ifname: IfName,
     pub mac: Mac,
 }
 
-/// One change to the system. Each variant is one kernel message or one file write, unless its
-/// comment says otherwise.
+/// One change to the system. Most steps are one kernel message or one file write.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
     AddBridge {
@@ -81,6 +85,7 @@ pub enum Step {
     },
     /// Creates a veth pair between the host and the target, with the host's end in its bridge.
     AddVeth(HostToTargetVeth),
+    /// Creates a dummy, macvlan or ipvlan link in the target.
     AddLink(NewTargetLink),
     /// Deletes a link if its MAC or owner mark matches. The name alone is no proof, because another
     /// attachment or program may be using it by now.
@@ -133,6 +138,7 @@ pub enum Step {
         flag: BridgeOrPortFlag,
         on: bool,
     },
+    /// Sets the MAC of a link in the target.
     SetMac {
         name: IfName,
         mac: Mac,
@@ -169,6 +175,7 @@ pub enum Step {
         dev: IfName,
         ip: IpAddr,
     },
+    /// Adds a route in the target.
     AddRoute(RouteWithIfName),
     DelRoute(RouteWithIfName),
     /// Adds firewall rules that accept a bridge's own traffic, in one transaction.
@@ -206,18 +213,23 @@ pub enum Step {
         mac: Mac,
         addresses: Vec<IpAddr>,
     },
+    /// Changes a router, or its counterpart on the host.
     Router(HostOrRouterNetns, Box<RouterStep>),
+    /// Changes the host's own addresses, routes or links.
     Lan(HostIpConfigStep),
     Ovs(OvsStep),
     Tunnel(TunnelStep),
     Vlan(VlanStep),
+    /// Changes a macvlan, ipvlan or VLAN link, or the host's way to reach such links.
     Nic(NicSubinterfaceStep),
     Veth(VethStep),
+    /// Moves a host NIC into the target, or back.
     Phys(Box<PhysicalNicStep>),
     Ipoib(IpoibStep),
     /// Changes the traffic shaping of a link in the target.
     Shape(Box<ShapingStep>),
     Dhcp(DhcpStep),
+    /// Changes policy routing.
     Policy(PolicyRoutingStep),
 }
 
@@ -292,8 +304,8 @@ impl Step {
         Self::DelAddress { side, dev, ip }
     }
 
-    /// Returns the step that undoes this one, or `None` if there is nothing to undo. A deleted link
-    /// or namespace cannot be recreated as it was, so plans put such steps last.
+    /// Returns the step that undoes this one, or `None` if the step needs no undo or has none. A
+    /// deleted link or namespace, for example, cannot be recreated as it was.
     pub fn inverse(&self) -> Option<Self> {
         let step = self.with_old_and_new_swapped();
         Some(match step {

@@ -1,5 +1,8 @@
 //! Steps for links on top of a host NIC: VLANs, macvlan and ipvlan links, and the shim, through
 //! which the host reaches containers on the NIC.
+//!
+//! An owner mark is the alias by which netpipe recognises its own links. Until the alias is set, an
+//! interface group derived from the mark identifies the link.
 
 use std::net::{IpAddr, Ipv6Addr};
 
@@ -39,8 +42,10 @@ impl MacvlanOrIpvlanMode {
 /// The host's route to one address of a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HostRouteToContainer {
+    /// The shim through which the route leads.
     pub dev: IfName,
     pub ip: IpAddr,
+    /// The route's preferred source address.
     pub source: Option<IpAddr>,
     /// The container's MAC for a static neighbour entry, where ARP cannot resolve it (ipvlan).
     pub mac: Option<Mac>,

@@ -58,7 +58,8 @@ pub enum OvsStep {
 }
 
 impl OvsStep {
-    /// Returns the step that undoes this one, or `None` if there is nothing to undo.
+    /// Returns the step that undoes this one, or `None` if the step has no undo. A deleted bridge
+    /// or port is not recreated.
     pub fn inverse(&self) -> Option<Self> {
         match self.clone() {
             Self::AddBridge { db, bridge } => Some(Self::DelBridge {

@@ -24,6 +24,7 @@ pub enum PhysicalNicStep {
     /// Then restores its name, MTU, MAC, sysctls, addresses, up state and routes, skipping what is
     /// already correct. Takes several messages.
     ReturnToHost(NicMovedIntoTarget),
+    /// Replaces netpipe's owner mark on the returned NIC with its original alias.
     Unmark(NicMovedIntoTarget),
 }
 

@@ -95,9 +95,9 @@ fn desired_source_ip_rules(
     rules
 }
 
-/// Returns the routes for the non-main tables: first the subnets of the attachment's own addresses,
-/// then the requested routes. Without the subnet routes, packets to neighbours would go to a
-/// gateway.
+/// Returns the routes for the non-main tables: first the subnets of the attachment's static
+/// addresses, then the requested routes. Without the subnet routes, packets to neighbours would go
+/// to a gateway.
 fn desired_non_main_table_routes(record: &AttachmentRecord) -> Vec<NonMainTableRoute> {
     let requested: Vec<_> = record
         .routes

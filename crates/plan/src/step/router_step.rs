@@ -1,4 +1,4 @@
-//! Steps that change a tenant's router or the host's NAT.
+//! Steps that change a tenant's router, which is a network namespace, or the host's NAT.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -32,8 +32,10 @@ pub enum RouterStep {
     /// stays down. An existing port with this name is deleted first, because its container's
     /// namespace may take a while to disappear.
     AddPort {
+        /// The name of the end in the router.
         port: IfName,
         port_mac: Mac,
+        /// The namespace of the other end, which `name` and `mac` describe.
         side: NetnsSide,
         name: IfName,
         mac: Mac,
@@ -74,6 +76,7 @@ pub enum RouterStep {
     /// Adds rules that let NAT's packets pass the policy of iptables' FORWARD chain.
     AddRules(Vec<ForwardAcceptRule>),
     DelRules(Vec<ForwardAcceptRule>),
+    /// Changes the host's policy routing for a tenant's exit, its fixed way out.
     Exit(TenantExitRoutingStep),
 }
 
@@ -84,8 +87,9 @@ impl HostOrRouterNetns {
 }
 
 impl RouterStep {
-    /// Returns the step that undoes this one. Only an attachment's steps have an inverse: a router
-    /// or the host's NAT is rolled back by applying the earlier records again.
+    /// Returns the step that undoes this one. Only adding a port or a route has an inverse, for the
+    /// rollback of an attachment. A router or the host's NAT is rolled back by applying the earlier
+    /// records again.
     pub fn inverse(&self) -> Option<Self> {
         match self {
             Self::AddPort { port, .. } => Some(Self::DelPort(port.clone())),

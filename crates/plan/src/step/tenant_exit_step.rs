@@ -1,4 +1,5 @@
-//! Steps that change the host's policy routing for tenants with an exit.
+//! Steps that change the host's policy routing for tenants with an exit: a fixed address or
+//! interface for the tenant's outbound traffic.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

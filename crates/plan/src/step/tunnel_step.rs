@@ -1,4 +1,7 @@
 //! Steps that change kernel tunnels, with their inverses and equivalent shell commands.
+//!
+//! A mesh is a tunnel with one link for each peer (remote host). An owner mark is the alias by
+//! which netpipe recognises its own links.
 
 use std::net::IpAddr;
 
@@ -11,9 +14,11 @@ use netpipe_spec::{IfName, Mac, TunnelEncapParams, TunnelKind};
 pub struct NewTunnelLink {
     pub name: IfName,
     pub encap: TunnelEncapParams,
+    /// The device through which the encapsulated packets must leave, if any.
     pub dev: Option<IfName>,
     pub mac: Option<Mac>,
     pub mtu: u32,
+    /// Whether a GRE tunnel fragments large packets (`nopmtudisc ignore-df`).
     pub fragments: bool,
     /// The interface group in which the link is created. It identifies the owner until the link is
     /// marked.
@@ -38,7 +43,8 @@ pub enum TunnelStep {
         name: IfName,
         alias: String,
     },
-    /// Deletes a host link if its alias is `mark`, or if it has no alias and is in `group`.
+    /// Deletes a host link if its alias is `mark`, or if it has no alias and is in `group`. Group 0
+    /// matches no link.
     Del {
         name: IfName,
         mark: Option<String>,
@@ -94,7 +100,8 @@ pub enum TunnelStep {
 }
 
 impl TunnelStep {
-    /// Returns the step that undoes this one, or `None` if there is nothing to undo.
+    /// Returns the step that undoes this one, or `None` for a deletion or peer takeover, which
+    /// cannot be undone.
     pub fn inverse(&self) -> Option<Self> {
         Some(match self.clone() {
             // Delete the link only if it is still in its creation group. A marked link has left

@@ -1,4 +1,5 @@
-//! Steps for a veth pair between two targets.
+//! Steps for a veth pair between two targets (containers or namespaces). The second target is
+//! called the peer.
 
 use crate::step::Step;
 use crate::step::shell_command::netns_path_from_nsenter;
