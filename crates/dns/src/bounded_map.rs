@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct BoundedMap<K, V> {
     /// Each value with the sequence number of its last write.
     entries: BTreeMap<K, (u64, V)>,

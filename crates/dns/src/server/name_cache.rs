@@ -273,6 +273,9 @@ impl CachedNamesAndAttachments {
 
         new_state.owners = read_lock(shared).owners.clone();
         new_state.owners.clear_attachment_index();
+        // The last owners are copied first, so that adding a record removes the last owner of an
+        // address that is in use again.
+        new_state.last_owners = read_lock(shared).last_owners.clone();
         new_state.names.excluded_hosts.drained.clear();
         new_state.has_networks = true;
 
@@ -585,4 +588,25 @@ fn write_lock(
     names: &RwLock<CachedNamesAndAttachments>,
 ) -> RwLockWriteGuard<'_, CachedNamesAndAttachments> {
     names.write().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn last_owners_are_kept_when_the_store_is_listed_again() {
+        let text = r#"{"version":1,"host":"h","target":"db","ifname":"eth1","state":"active","boot_id":"b",
+            "netns_cookie":1,"kind":"bridge","link":"br0","mac":"02:00:00:00:00:02","mtu":1500,"tenant":"acme"}"#;
+        let record: AttachmentRecord = serde_json::from_str(text).unwrap();
+        let key = (record.tenant.clone().unwrap(), IpAddr::from([10, 0, 0, 5]));
+        let shared = RwLock::new(CachedNamesAndAttachments::default());
+        write_lock(&shared)
+            .last_owners
+            .insert(key.clone(), record.clone(), MAX_REMEMBERED_STOPPED);
+
+        CachedNamesAndAttachments::replace_all_records(&shared, &CacheContents::default());
+
+        assert_eq!(read_lock(&shared).last_owners.get(&key), Some(&record));
+    }
 }
