@@ -111,13 +111,18 @@ pub fn find_crashed_or_unhealthy_containers(ctx: &Context) -> Result<Vec<Finding
 }
 
 fn stopped_containers_finding(mut stopped: Vec<String>) -> Finding {
-    stopped.truncate(MAX_LISTED_STOPPED_CONTAINERS);
+    let unlisted_count = stopped.len().saturating_sub(MAX_LISTED_STOPPED_CONTAINERS);
     stopped.sort_unstable();
+    stopped.truncate(MAX_LISTED_STOPPED_CONTAINERS);
 
-    let detail = format!(
+    let mut detail = format!(
         "stopped containers do not respond: {}",
         join_with_commas(&stopped)
     );
+    if unlisted_count > 0 {
+        detail += &format!(", and {unlisted_count} more");
+    }
+
     let names = stopped.join(" ");
     let fix = format!("if they are needed: docker start {names}");
     FindingCode::ContainerStopped
@@ -221,4 +226,22 @@ pub fn failed_health_check_hint(name: &str) -> String {
         "see why its health check fails: docker logs {name}; docker inspect -f '{{{{json \
          .State.Health}}}}' {name}"
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::stopped_containers_finding;
+
+    #[test]
+    fn the_first_stopped_containers_by_name_are_listed_and_the_rest_counted() {
+        let stopped = "j i h g f e d c b a".split(' ').map(String::from).collect();
+
+        let finding = stopped_containers_finding(stopped);
+
+        assert_eq!(finding.subject, "a b c d e f g h");
+        assert_eq!(
+            finding.detail,
+            "stopped containers do not respond: a, b, c, d, e, f, g, h, and 2 more"
+        );
+    }
 }
