@@ -1,7 +1,7 @@
 //! IP routing rules (ip-rule(8)), and their netlink encoding.
 
 use ipnetwork::IpNetwork;
-use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
+use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleFlags, RuleMessage};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 
 use crate::netlink::{KernelResult, NetlinkSocket};
@@ -23,7 +23,8 @@ pub struct RoutingRule {
     pub table: Option<u32>,
     /// The rule's protocol number, which identifies the program that added it.
     pub(super) protocol: Option<u8>,
-    /// Whether the kernel reported attributes for which this struct has no field.
+    /// Whether the kernel reported something for which this struct has no field: an attribute, a
+    /// TOS, or the flag that inverts the rule (`not`).
     pub(super) has_other_attributes: bool,
 }
 
@@ -36,6 +37,7 @@ impl RoutingRule {
         let header = message.header;
         let mut rule = Self {
             ipv6: header.family == AddressFamily::Inet6,
+            has_other_attributes: header.tos != 0 || header.flags.contains(RuleFlags::Invert),
             ..Self::default()
         };
 
@@ -114,5 +116,29 @@ impl RoutingRule {
             .filter_map(Self::decode)
             .filter_map(select)
             .collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{RouteNetlinkMessage, RoutingRule, RuleFlags};
+
+    #[test]
+    fn a_rule_with_not_or_tos_differs_from_the_plain_rule() {
+        let plain = RoutingRule {
+            from: Some("10.7.0.5/32".parse().unwrap()),
+            table: Some(100),
+            ..RoutingRule::default()
+        };
+        let decode_with = |flags: RuleFlags, tos: u8| {
+            let mut message = plain.encode();
+            message.header.flags = flags;
+            message.header.tos = tos;
+            RoutingRule::decode(RouteNetlinkMessage::NewRule(message)).unwrap()
+        };
+
+        assert_eq!(decode_with(RuleFlags::empty(), 0), plain);
+        assert_ne!(decode_with(RuleFlags::Invert, 0), plain);
+        assert_ne!(decode_with(RuleFlags::empty(), 0x10), plain);
     }
 }
