@@ -22,19 +22,27 @@ fn find_yaml_mapping_value<'n>(node: &'n YamlNode, key: &str) -> Option<&'n Yaml
         .map(|entry| &*entry.node)
 }
 
-/// Returns a service's `mac_address` from the last of the project's files that states it literally.
-/// `files` holds the files' contents. Compose does not pass this setting to Docker for a service
-/// with `network_mode`.
+/// Returns a service's `mac_address` from the last of the project's files that sets it, or `None`
+/// if that file does not state it literally. `files` holds the files' contents. Compose does not
+/// pass this setting to Docker for a service with `network_mode`.
 pub fn find_mac_address(files: &[String], service: &ComposeName) -> Option<Mac> {
-    files.iter().rev().find_map(|text| {
-        let root = yaml_tree::parse(text, &mut FileProblems::default())?;
-        let services = find_yaml_mapping_value(&root, "services")?;
-        let service = find_yaml_mapping_value(services, service.as_str())?;
-        match &find_yaml_mapping_value(service, "mac_address")?.value {
-            YamlValue::Text(text) => text.parse().ok(),
-            _ => None,
+    for text in files.iter().rev() {
+        let Some(root) = yaml_tree::parse(text, &mut FileProblems::default()) else {
+            // The parser rejects tags such as `!reset`, with which the file may remove the address.
+            if text.contains("mac_address") {
+                return None;
+            }
+            continue;
+        };
+
+        let setting = find_yaml_mapping_value(&root, "services")
+            .and_then(|services| find_yaml_mapping_value(services, service.as_str()))
+            .and_then(|settings| find_yaml_mapping_value(settings, "mac_address"));
+        if let Some(YamlValue::Text(address)) = setting.map(|node| &node.value) {
+            return address.parse().ok();
         }
-    })
+    }
+    None
 }
 
 fn count_post_start_hooks(service: &YamlNode) -> usize {
@@ -70,7 +78,7 @@ impl PostStartHookCountByService {
 
 #[cfg(test)]
 mod tests {
-    use super::PostStartHookCountByService;
+    use super::{PostStartHookCountByService, find_mac_address};
 
     fn hook_counts_as_text(files: &[&str]) -> Option<String> {
         let outline = PostStartHookCountByService::parse(&Vec::from_iter(
@@ -99,5 +107,23 @@ mod tests {
             None
         );
         assert_eq!(hook_counts_as_text(&[base, "services: ["]), None);
+    }
+
+    #[test]
+    fn an_overridden_mac_address_is_not_found() {
+        let base = "mac_address: 02:00:00:00:00:01";
+        let service = "web".parse().unwrap();
+
+        for (later, expected) in [
+            ("image: idle", Some("02:00:00:00:00:01")),
+            ("ports: !reset []", Some("02:00:00:00:00:01")),
+            ("mac_address: 02:00:00:00:00:02", Some("02:00:00:00:00:02")),
+            ("mac_address: ${MAC}", None),
+            ("mac_address: !reset null", None),
+        ] {
+            let files = [base, later].map(|line| format!("services:\n  web:\n    {line}\n"));
+            let found = find_mac_address(&files, &service).map(|mac| mac.to_string());
+            assert_eq!(found.as_deref(), expected, "{later}");
+        }
     }
 }
