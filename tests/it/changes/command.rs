@@ -31,6 +31,27 @@ fn the_attachment_is_the_only_one_or_the_only_one_on_the_link() {
 }
 
 #[test]
+fn a_veth_pair_is_selected_by_its_other_end() {
+    let host = Host::new();
+    let web = host.add_container("web");
+    let _peers = ["db", "cache"].map(|name| host.add_container(name));
+    for words in [
+        "br0 10.0.0.5/24 -i eth1",
+        "veth:netns:db 10.1.0.1/24 -i eth2",
+        "veth:netns:cache 10.2.0.1/24 -i eth3",
+    ] {
+        host.netpipe(format!("attach netns:web {words}")).status(0);
+    }
+
+    host.netpipe("attach netns:web veth:netns:db 10.1.0.7/24 --exact")
+        .status(0);
+    assert_eq!(
+        web.sh("ip -o -4 address show scope global | awk '{print $2, $4}' | sort"),
+        "eth1 10.0.0.5/24\neth2 10.1.0.7/24\neth3 10.2.0.1/24\n"
+    );
+}
+
+#[test]
 fn the_command_and_its_dry_run_name_what_is_removed() {
     if !needs("vxlan") {
         return;

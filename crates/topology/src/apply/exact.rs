@@ -10,6 +10,7 @@ use super::{
 use netpipe_attach::attach::{self, AttachOutcome, compare};
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
+use netpipe_lookup::target::canonicalize_netns_path;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::topology::{AttachmentItem, BridgeItem, FilePosition, NetworkItem, TunnelItem};
 use netpipe_spec::{
@@ -212,9 +213,14 @@ fn select_attachment_to_change<'r>(
 }
 
 fn is_on_requested_link(request: &AttachRequest, record: &AttachmentRecord) -> bool {
-    if request.peer.is_some() || record.peer.is_some() {
-        return request.format_link_arg() == record.link_label();
+    match (&request.peer, &record.peer) {
+        (Some(requested_peer), Some(recorded_peer)) => {
+            canonicalize_netns_path(&requested_peer.target) == recorded_peer.target
+        }
+        (None, None) => {
+            let is_in_network = request.network.is_none() || request.network == record.network;
+            request.link.name == record.link && is_in_network
+        }
+        _ => false,
     }
-    let is_in_network = request.network.is_none() || request.network == record.network;
-    request.link.name == record.link && is_in_network
 }
