@@ -37,11 +37,11 @@ impl OriginalAttachArgv {
     }
 }
 
-/// Quotes a non-empty argument for the shell. Commas and similar characters stay unquoted, as users
-/// type them.
+/// Quotes an argument for the shell. Commas and similar characters stay unquoted, as users type
+/// them.
 pub fn shell_quote(argument: &str) -> Cow<'_, str> {
     let is_safe = |c: char| c.is_ascii_alphanumeric() || "+-./:@_=,%".contains(c);
-    if argument.chars().all(is_safe) {
+    if !argument.is_empty() && argument.chars().all(is_safe) {
         argument.into()
     } else {
         shlex::try_quote(argument).unwrap_or_else(|_| "…".into())

@@ -144,7 +144,7 @@ pub fn format_write_file_command<T: AsRef<str>>(
 
 #[cfg(test)]
 mod tests {
-    use super::{IniFile, format_write_file_command};
+    use super::{IniFile, format_write_file_command, shell_join};
 
     #[test]
     fn the_last_value_counts_and_comments_do_not() {
@@ -154,6 +154,12 @@ mod tests {
         assert_eq!(settings.get("One", "A"), Some("3"));
         assert_eq!(settings.get("One", "C"), None);
         assert_eq!(settings.get("Two", "B"), Some("x  y"));
+    }
+
+    #[test]
+    fn an_empty_argument_keeps_its_place() {
+        let arguments = shell_join(["ipv4.dns-search", "", "ipv4.method", "auto"]);
+        assert_eq!(arguments, "ipv4.dns-search '' ipv4.method auto");
     }
 
     #[test]
