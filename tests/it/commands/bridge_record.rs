@@ -135,6 +135,25 @@ fn a_port_that_is_gone_does_not_hold_up_the_rest() {
 }
 
 #[test]
+fn a_tunnel_that_was_given_as_a_port_leaves_the_bridge() {
+    if !needs("vxlan") {
+        return;
+    }
+    let host = Host::new();
+    host.sh(
+        "ip link add up0 type veth peer name up1 && ip link set up0 up && \
+         ip address add 192.0.2.1/24 dev up0",
+    );
+    host.netpipe("tunnel add vxlan vx0 --vni 7 --remote 192.0.2.2")
+        .status(0);
+    host.netpipe("bridge add lan0 --port vx0").status(0);
+    assert!(host.sh("ip link show vx0").contains("master lan0"));
+
+    host.netpipe("bridge port del lan0 vx0").status(0);
+    assert!(!host.sh("ip link show vx0").contains("master lan0"));
+}
+
+#[test]
 fn one_that_is_gone_can_be_forgotten() {
     let host = Host::new();
     host.netpipe("bridge add lan0 --address 10.0.0.1/24")

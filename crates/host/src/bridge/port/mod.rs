@@ -398,7 +398,8 @@ pub fn dry_run_add(ctx: &Context, request: &NicPortAddRequest) -> Result<Vec<Str
 ///
 /// # Errors
 /// Returns "not found", a conflict if the link is netpipe's own or another device's port, or the
-/// error of a failed step. After a failed step, repeating the command continues the removal.
+/// error of a failed step. Only the last applies to a port that the bridge's options list. After a
+/// failed step, repeating the command continues the removal.
 pub fn delete(ctx: &Context, bridge: &IfName, nic: &IfName) -> Result<bool> {
     with_error_context(&format!("cannot remove `{nic}` from `{bridge}`"), || {
         let _lock = ctx.lock_bridge_port_and_routes(bridge, nic)?;
@@ -423,14 +424,17 @@ fn delete_unrecorded_port(
     bridge: &IfName,
     nic: &IfName,
 ) -> Result<bool> {
-    let steps = match plan_unrecorded_port_removal(ctx, netlink, bridge, nic) {
+    let snapshot = preconditions::read_bridge_and_nic(ctx, netlink, bridge, nic)?;
+    let listed_ports = list_ports_in_bridge_record(ctx, bridge)?;
+    let steps = match plan_unrecorded_port_removal(&snapshot, bridge, nic, &listed_ports) {
         Ok(steps) => steps,
-        Err(error) => {
+        Err(_) if listed_ports.contains(nic) => {
             // Planning fails if the link no longer exists or is in another bridge, for example.
             // Then only delete the port from the bridge's record.
-            let was_listed = remove_from_bridge_record(ctx, bridge, nic)?;
-            return if was_listed { Ok(true) } else { Err(error) };
+            remove_from_bridge_record(ctx, bridge, nic)?;
+            return Ok(true);
         }
+        Err(error) => return Err(error),
     };
 
     run_steps_or_roll_back(ctx, netlink, &steps)?;
@@ -438,25 +442,31 @@ fn delete_unrecorded_port(
     Ok(!steps.is_empty())
 }
 
-/// Deletes a port from its bridge's recorded options. Returns whether the record listed the port.
-fn remove_from_bridge_record(ctx: &Context, bridge: &IfName, nic: &IfName) -> Result<bool> {
+/// Returns the ports that `bridge add --port` has put in the bridge's recorded options.
+fn list_ports_in_bridge_record(ctx: &Context, bridge: &IfName) -> Result<Vec<IfName>> {
+    let config = bridge_record::find(ctx, bridge)?.and_then(|record| record.config);
+    Ok(config.map(|config| config.ports).unwrap_or_default())
+}
+
+/// Deletes a port and its VLANs from its bridge's record.
+fn remove_from_bridge_record(ctx: &Context, bridge: &IfName, nic: &IfName) -> Result<()> {
     super::recorded_vlans::delete_recorded_vlans_of_port(ctx, bridge, nic)?;
-    let mut was_listed = false;
     bridge_record::update_recorded_options(ctx, bridge, |config| {
-        was_listed = config.ports.contains(nic);
         config.ports.retain(|port| port != nic);
-    })?;
-    Ok(was_listed)
+    })
 }
 
 pub fn dry_run_delete(ctx: &Context, bridge: &IfName, nic: &IfName) -> Result<Vec<String>> {
     let error_prefix = format!("cannot remove `{nic}` from `{bridge}`");
     plan_to_shell_commands(&error_prefix, || {
         let mut netlink = ctx.open_host_netlink()?;
+        let snapshot = preconditions::read_bridge_and_nic(ctx, &mut netlink, bridge, nic)?;
         match find_record(ctx, bridge, nic)? {
-            None => plan_unrecorded_port_removal(ctx, &mut netlink, bridge, nic),
+            None => {
+                let listed_ports = list_ports_in_bridge_record(ctx, bridge)?;
+                plan_unrecorded_port_removal(&snapshot, bridge, nic, &listed_ports)
+            }
             Some(record) => {
-                let snapshot = preconditions::read_bridge_and_nic(ctx, &mut netlink, bridge, nic)?;
                 check_addresses_can_move_back(ctx, &record)?;
                 Ok(plan_nic_restore(&record, &snapshot, true))
             }
@@ -515,12 +525,11 @@ fn plan_nic_restore(
 }
 
 fn plan_unrecorded_port_removal(
-    ctx: &Context,
-    netlink: &mut NetlinkSocket,
+    snapshot: &BridgeAndNicSnapshot,
     bridge: &IfName,
     nic: &IfName,
+    listed_ports: &[IfName],
 ) -> Result<Vec<Step>> {
-    let snapshot = preconditions::read_bridge_and_nic(ctx, netlink, bridge, nic)?;
     let not_found_error = |kind: &str, name: &IfName| {
         Error::not_found(format!("no such {kind} on this host: {name}")).with_hint("see `ip link`")
     };
@@ -545,7 +554,8 @@ fn plan_unrecorded_port_removal(
         let message = format!("`{nic}` is a port of another device");
         return Err(Error::conflict(message).with_hint("see `ip link`"));
     }
-    if links::has_owner_mark(nic_link) {
+    // `bridge add --port` also accepts netpipe's own links, such as tunnels, so those may leave.
+    if links::has_owner_mark(nic_link) && !listed_ports.contains(nic) {
         return Err(Error::conflict(format!("`{nic}` is netpipe's own link"))
             .with_hint("see `netpipe list`, and detach it: netpipe detach"));
     }
