@@ -3,7 +3,10 @@
 use std::cell::RefCell;
 
 use super::{Collected, Failed, Plan};
-use crate::dhcp::server::{LoggingProcess, create_bridge_and_containers, start_dnsmasq};
+use crate::dhcp::server::{
+    DhcpLan, LoggingProcess, ScriptedDhcpServer, create_bridge_and_containers,
+    fixed_lease_responder, start_dnsmasq, valid_lease_options,
+};
 use crate::support::Host;
 
 thread_local! {
@@ -74,4 +77,30 @@ fn detach_of_a_lease() {
         stays: None,
     }
     .survives_every_fault();
+}
+
+#[test]
+fn a_repair_succeeds_although_the_previous_address_is_not_freed() {
+    let lease = |last_byte| fixed_lease_responder([10, 9, 0, last_byte], valid_lease_options(600));
+    for nth in 1..=40 {
+        let lan = DhcpLan::new();
+        let server = ScriptedDhcpServer::start(&lan.srv, lease(70));
+        lan.netpipe("attach netns:blue br0 dhcp").status(0);
+        lan.blue.sh("ip link del eth1");
+        server.set_responder(lease(80));
+
+        let call = lan.host.command("check --repair");
+        let run = call.inject_fault(&format!("fail:{nth}")).run();
+        if !run.err.contains("after the change of the lease") {
+            continue;
+        }
+
+        run.status(0).stderr_has("stays reserved");
+        assert_eq!(lan.leases()[0]["address"], "10.9.0.80/24");
+        lan.netpipe("gc").status(0);
+        lan.host.add_container("red");
+        lan.netpipe("attach netns:red br0 10.9.0.70/24").status(0);
+        return;
+    }
+    panic!("no fault was injected after the change of the lease");
 }

@@ -113,7 +113,7 @@ pub fn reserve_apply_and_commit(
     drop(bridge_locks);
     let results = transactions
         .into_iter()
-        .map(|transaction| transaction?.commit_and_announce(ctx));
+        .map(|result| result.map(|transaction| transaction.commit_and_announce(ctx)));
     Ok(ReservationOutcome::Reserved(PerTargetResults {
         targets: results.collect(),
     }))
@@ -240,6 +240,18 @@ struct LeasedRecord {
     record: AttachmentRecord,
     /// The reserved addresses that the record no longer needs. They are freed at the commit.
     unused_addresses: Vec<IpNetwork>,
+}
+
+impl LeasedRecord {
+    fn free_unused_addresses(&self, ctx: &Context) -> Result<()> {
+        if self.unused_addresses.is_empty() {
+            return Ok(());
+        }
+
+        fault_injection::inject_if_due("the change of the lease")?;
+        ctx.registry()?
+            .free_addresses(&self.record, &self.unused_addresses)
+    }
 }
 
 /// The steps that have run in one target and can still be rolled back.
@@ -404,16 +416,16 @@ impl<'a> OpenTransaction<'a> {
             .map(|reservation| reservation.pending)
     }
 
-    /// Frees unused addresses and runs the steps that follow the commit.
-    fn commit_and_announce(mut self, ctx: &Context) -> Result<Vec<AttachmentRecord>> {
+    /// Frees unused addresses and runs the steps that follow the commit. A failure is only a
+    /// warning, because the attachment is complete and can no longer be rolled back.
+    fn commit_and_announce(mut self, ctx: &Context) -> Vec<AttachmentRecord> {
         self.executor.commit();
-        for LeasedRecord {
-            record,
-            unused_addresses,
-        } in &self.leased
-        {
-            if !unused_addresses.is_empty() {
-                ctx.registry()?.free_addresses(record, unused_addresses)?;
+        for leased in &self.leased {
+            if let Err(error) = leased.free_unused_addresses(ctx) {
+                ctx.warn(format!(
+                    "attached, but the previous lease's address stays reserved until `netpipe gc` \
+                     frees it: {error}"
+                ));
             }
         }
 
@@ -430,11 +442,10 @@ impl<'a> OpenTransaction<'a> {
         {
             ctx.warn(format!("attached, but not announced: {error}"));
         }
-        Ok(self
-            .leased
+        self.leased
             .into_iter()
             .map(|leased| leased.record)
-            .collect())
+            .collect()
     }
 }
 
