@@ -111,9 +111,8 @@ impl Drift {
 impl fmt::Display for Drift {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::TargetGone(reason) | Self::TargetUnreadable(reason) => {
-                write!(f, "the target does not exist: {reason}")
-            }
+            Self::TargetGone(reason) => write!(f, "the target does not exist: {reason}"),
+            Self::TargetUnreadable(reason) => write!(f, "cannot inspect the target: {reason}"),
             Self::Stopped(None) => f.write_str("Docker has not reported the container's start"),
             Self::Stopped(Some(name)) => write!(f, "container `{name}` is not running"),
             Self::NewNamespace => f.write_str("the target has a new network namespace"),
