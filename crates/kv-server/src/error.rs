@@ -176,8 +176,9 @@ impl From<KvError> for EtcdError {
             return Self::internal(error);
         }
 
-        // The store's error messages match etcd's. The exception is a compare with an unknown
-        // operator or target, for which etcd has no message.
+        // Look the error up by its message, because the store uses etcd's messages. etcd has no
+        // message for a compare with an unknown operator or target, so that error becomes
+        // `InvalidArgument`.
         let text = error.to_string();
         Self::from_etcd_message(&text).unwrap_or_else(|| Self::new(Code::InvalidArgument, text))
     }

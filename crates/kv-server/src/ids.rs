@@ -11,7 +11,8 @@ pub(super) fn derive_initial_member_id<'a>(
     urls: impl IntoIterator<Item = &'a str>,
     token: &str,
 ) -> MemberId {
-    // The time is empty, so that every founding member derives the same id.
+    // Hash an empty string in place of a timestamp, so that all founding members derive the same id
+    // for this member.
     hash_urls_and_token(urls, token, "")
 }
 

@@ -126,12 +126,12 @@ pub enum AuthCommand {
     },
 }
 
-/// The result of an accepted command.
+/// The result of a successful `AuthCommand`: any token issued, and the database rows to write.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct IssuedTokenAndAuthRowUpdates {
     /// The token issued by [`AuthCommand::Authenticate`]; `None` for other commands.
     pub token: Option<String>,
-    /// The rows to write in the transaction that stores the applied index: a key with its value, or
-    /// with `None` to delete the row. Empty if the command changes nothing durable.
+    /// The database rows to write, as keys with their new values; `None` deletes the row. They are
+    /// written in the same transaction as the applied log index. Empty if nothing durable changes.
     pub rows: Vec<(Vec<u8>, Option<Vec<u8>>)>,
 }

@@ -125,9 +125,9 @@ impl JwtTokenProvider {
         Ok(format!("{signing_input}.{}", BASE64.encode(signature)))
     }
 
-    /// Returns a token's user. Returns `None` if the token is malformed, is not signed with this
-    /// key and method, is outside its validity period, or names no user or the server's internal
-    /// identity.
+    /// Verifies a JWT, and returns the user that it names. Returns `None` if the token is
+    /// malformed, has the wrong signature or algorithm, or is outside its validity period. Also
+    /// rejects an empty user name, and the server's internal identity.
     pub fn verify_token(&self, token: &str) -> Option<UserIdentity> {
         let (signing_input, signature) = token.rsplit_once('.')?;
         let (header, claims) = signing_input.split_once('.')?;

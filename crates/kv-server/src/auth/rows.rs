@@ -79,7 +79,8 @@ fn decode_role_permissions(value: &[u8]) -> Option<Vec<Permission>> {
 }
 
 impl AuthState {
-    /// Returns all rows, sorted by key, which [`AuthState::from_rows`] reads back.
+    /// Encodes the roles, settings and users as database rows, sorted by key.
+    /// [`AuthState::from_rows`] decodes them.
     pub fn to_rows(&self) -> Vec<(Vec<u8>, Vec<u8>)> {
         let roles = self.roles.keys().map(|name| encode_role_row(self, name));
         let settings = encode_enabled_and_revision_row(self);

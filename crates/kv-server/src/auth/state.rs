@@ -360,7 +360,8 @@ impl AuthState {
         self.permitted_ranges.insert(name.to_owned(), ranges);
     }
 
-    /// Merges the ranges of those permissions of the user's roles whose access satisfies `allows`.
+    /// Returns the union of the key ranges that the user's roles permit. A permission counts only
+    /// if `allows` returns true for its access type.
     fn merge_permitted_ranges(
         &self,
         user: &AuthUser,

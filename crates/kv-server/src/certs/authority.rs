@@ -133,8 +133,8 @@ impl ClusterCa {
             .signed_by(key, &self.issuer)
             .map_err(|cause| signing_error().with_cause(cause))?;
 
-        // `issuer` was rebuilt from netpipe's CA parameters. A CA created by another tool may have
-        // other name fields, so check that the new certificate verifies.
+        // Verify the new certificate against the CA. Its issuer name was built from netpipe's CA
+        // parameters, and may not match the name of a CA that another tool created.
         self.verify_issued_cert(certificate.der())
             .map_err(|cause| {
                 signing_error()

@@ -232,7 +232,7 @@ impl LeafCertSpec {
     ) -> Result<CertSummary> {
         let key = KeyPair::generate().map_err(|cause| self.creation_error(cause))?;
 
-        // Describe the certificate.
+        // Set the certificate's subject, validity period and key usages.
         let mut params = CertificateParams::default();
         params.distinguished_name = build_distinguished_name(&self.name);
         let until = authority::set_cert_validity_period(&mut params, days);
@@ -241,9 +241,9 @@ impl LeafCertSpec {
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
 
         if self.purpose != CertPurpose::Client {
-            // Member certificates need both usages: members connect to each other with the
-            // certificate that they listen with, and etcd's JSON gateway connects to its own server
-            // with the server certificate.
+            // Server and peer certificates need `ServerAuth` as well as `ClientAuth`. A member uses
+            // one certificate both to accept and to open peer connections. etcd's JSON gateway also
+            // presents the server certificate as a client.
             params
                 .extended_key_usages
                 .insert(0, ExtendedKeyUsagePurpose::ServerAuth);

@@ -71,8 +71,8 @@ impl RawFlagValueParser<'_> {
         }
     }
 
-    /// Returns the client configuration for the discovery store and the token, or `None` if neither
-    /// is set.
+    /// Parses the discovery flags into a client configuration for the discovery store, and the
+    /// discovery token. Returns `None` if the flags give neither URLs nor a token.
     fn parse_discovery_flags(&self) -> Result<Option<(KvClientConfig, String)>> {
         let (urls, token) = match self.value_or_default("discovery") {
             "" => (

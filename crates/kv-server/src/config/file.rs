@@ -79,7 +79,7 @@ impl ConfigFileParser {
         Ok(())
     }
 
-    /// Sets the flag that corresponds to the pending key.
+    /// Stores `value` under the flag that corresponds to the YAML key just parsed (`self.key`).
     fn set_flag_value(&mut self, value: &str) -> Result<()> {
         let key = self.key.take().unwrap_or_default();
         let section = self.sections.last().map_or("", String::as_str);

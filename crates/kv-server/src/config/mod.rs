@@ -140,8 +140,8 @@ pub struct MemberConfig {
     /// Whether to reject membership changes that would lose the quorum.
     pub strict_reconfig: bool,
     pub max_learners: usize,
-    /// Whether a client's certificate must name an existing user for as long as the client is
-    /// connected.
+    /// Whether to serve only clients whose certificate names an existing user. The user must exist
+    /// for as long as the client stays connected.
     pub known_users_only: bool,
     /// The maximum TCP segment size in bytes; 0 for no limit.
     pub max_segment: u32,

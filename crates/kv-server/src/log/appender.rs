@@ -84,8 +84,9 @@ impl Appender {
         }
     }
 
-    /// Returns the size of the spare segment that must be allocated before records of these lengths
-    /// fit, or `None` if they already fit.
+    /// Checks whether records with the lengths `lens` fit in the current segment and the
+    /// preallocated spare segments. Returns `None` if they fit, and otherwise the size of the next
+    /// segment to allocate.
     pub(super) fn needed_preallocation_size(
         &self,
         kind: LogRecordKind,
@@ -98,7 +99,8 @@ impl Appender {
             let record_bytes = len as u64;
             let needed_bytes = record_bytes + segment_tail_reserve_bytes(kind);
 
-            // Move on to a spare, as `queue_record` would.
+            // If the record does not fit, count it against a preallocated spare segment, as
+            // `queue_record` would.
             if free_bytes < needed_bytes {
                 let min_size = SEGMENT_OVERHEAD_BYTES + needed_bytes;
                 let Some(index) = spare_sizes.iter().position(|size| *size >= min_size) else {
@@ -195,7 +197,8 @@ impl Appender {
         self.spares.is_empty() && self.tail > self.current.size / 2
     }
 
-    /// Returns whether the queued writes start a new segment, which takes three syncs.
+    /// Returns whether any queued write starts a new segment file. Flushing such a write is slow,
+    /// because it takes three syncs.
     pub(super) fn has_queued_new_segment(&self) -> bool {
         self.queue.iter().any(|write| write.spare_name.is_some())
     }

@@ -182,7 +182,7 @@ impl EntryIndex {
             return (Vec::new(), Vec::new());
         }
 
-        // A slot is an index into `locations`.
+        // Convert a Raft log index to its position (slot) in `self.locations`.
         let slot = |index: u64| usize::try_from(index - self.first_index).unwrap_or(usize::MAX);
         if limit < u64::MAX {
             let fitting_count = self.count_within_limit(slot(start)..slot(end), limit);
@@ -203,7 +203,8 @@ impl EntryIndex {
         (locations, cached.cloned().collect())
     }
 
-    /// Returns how many of the first records at `slots` in `locations` fit in `limit` bytes.
+    /// Counts the records in `self.locations[slots]`, in order, until their total size would exceed
+    /// `limit` bytes.
     fn count_within_limit(&self, slots: Range<usize>, limit: u64) -> u64 {
         let mut bytes = 0;
         let mut count = 0;

@@ -118,8 +118,8 @@ impl RaftLogInner {
         state.queued_entries <= MAX_INLINE_SYNC_ENTRIES && sync_is_fast
     }
 
-    /// Flushes until the queue is empty. Only the caller that scheduled or started the flush may
-    /// call this.
+    /// Writes and syncs records until the queue is empty. Only one flush may run at a time, so the
+    /// caller must be the one that set `flush_scheduled` or `flushing`.
     fn flush_all_blocking(self: &Arc<Self>) {
         {
             let mut state = self.lock_state();
@@ -168,7 +168,8 @@ impl RaftLogInner {
         state.flushing
     }
 
-    /// Reads the last entry's id from disk, if a rollback left the index without it.
+    /// Rereads the last entry's log id from disk if the in-memory index lacks it. That can happen
+    /// after a failed write is rolled back.
     fn reload_last_log_id(&self) {
         let state = self.lock_state();
         let is_missing = state.entries.last_log_id().is_none() && state.entries.len() > 0;

@@ -101,9 +101,9 @@ pub struct RaftLogDiskUsageAndErrors {
     pub bytes: u64,
     /// Statistics of the syncs since the log was opened.
     pub syncs: FsyncStats,
-    /// The error of the last failed attempt to allocate a segment, usually a full disk; `None` once
-    /// a spare has been added. The last segment still accepts records, but callers should then make
-    /// only writes that free space.
+    /// Why the last allocation of a segment file failed, usually because the disk is full; `None`
+    /// again once a spare segment file is added. While this is set, the current segment still
+    /// accepts records, but callers should make only writes that free space.
     pub full: Option<String>,
     /// The write error after which the log rejects writes until it is reopened. Reads still work.
     pub failed: Option<String>,
@@ -126,8 +126,8 @@ pub struct FsyncStats {
 /// The log's persistent state other than its entries.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 struct LogMetadata {
-    /// A random number that changes the chained checksums of all following records, so that
-    /// leftover records from a lost write cannot pass as valid.
+    /// A random number that alters the checksums of all following records, since each checksum
+    /// depends on the previous one. Stale records from a lost write therefore cannot pass as valid.
     salt: u64,
     /// The member and cluster that the log belongs to; `None` until `persist_owner` is called.
     owner: Option<ClusterAndMemberId>,

@@ -25,9 +25,9 @@ pub(super) fn parse_preallocated_file_name(name: &str) -> Option<u64> {
 }
 
 impl RaftLogInner {
-    /// Allocates a spare segment of `size` bytes on a blocking thread, for a write that is waiting.
-    /// Until the member shuts down, retries while too many files are open or the disk is full: both
-    /// are temporary, whereas a failed log stops the member, including its reads.
+    /// Allocates a spare segment of `size` bytes on a blocking thread, for a waiting write. If the
+    /// disk is full or too many files are open, retries until the member shuts down. Both
+    /// conditions are temporary, and failing the log would stop the whole member, including reads.
     pub(super) async fn preallocate_with_retries(self: &Arc<Self>, size: u64) -> io::Result<()> {
         if self.settings.run_inline {
             return self.preallocate_segment(size);
@@ -114,8 +114,8 @@ impl RaftLogInner {
                 tracing::warn!(
                     "cannot remove `{name}`, which the Raft log no longer needs: {error}"
                 );
-                // Keep all later segments too until the log is reopened: deleting them would leave
-                // a gap in the log.
+                // This segment could not be removed, so stop deleting segments until the log is
+                // reopened. Deleting later segments would leave a gap in the log.
                 let mut state = self.lock_state();
                 state.deletion_failed = true;
                 state.retired.clear();
@@ -147,9 +147,9 @@ impl RaftLogInner {
             .map(|(_, segment)| segment)
     }
 
-    /// Keeps a purged segment's file as a spare if it has the standard size, no reader uses it, and
-    /// there is no spare yet; otherwise deletes the file. Each step is synced before the next, so
-    /// that the remaining segments are always a suffix of the log.
+    /// Deletes a purged segment's file, or keeps it as a spare for reuse. The file is kept only if
+    /// it has the standard size, no reader uses it, and there is no spare yet. The directory is
+    /// synced each time, so that a crash cannot leave a gap between the remaining segments.
     fn recycle_or_delete_segment(&self, segment: Arc<LogSegment>) -> io::Result<()> {
         let name = LogSegment::file_name(segment.number);
         let spare_name = self.reserve_spare_name(segment.size);
@@ -171,7 +171,8 @@ impl RaftLogInner {
         Ok(())
     }
 
-    /// Returns a new name for a spare, or `None` if a file of `size` bytes is not wanted as a spare.
+    /// Reserves a file name under which to keep a purged segment as a spare for reuse. Returns
+    /// `None` if a spare already exists, or `size` is not the standard segment size.
     fn reserve_spare_name(&self, size: u64) -> Option<String> {
         let mut state = self.lock_state();
         let is_reusable = state.appender.spares.is_empty() && size == state.appender.segment_size();

@@ -30,7 +30,7 @@ const KIND_AND_LEN_OFFSET: usize = 28;
 /// The offset at which the checksummed bytes start: right after the checksum.
 const CHECKSUMMED_OFFSET: usize = PREVIOUS_CHECKSUM_OFFSET;
 
-/// The number of low bits that hold the body's length in the field "kind and body length".
+/// A record's kind and its body length share one header field. The length takes this many low bits.
 const BODY_LEN_BITS: u32 = 28;
 const BODY_LEN_MASK: u32 = (1 << BODY_LEN_BITS) - 1;
 /// The maximum size of a record's body. The length field has 28 bits, and real entries are far

@@ -354,8 +354,9 @@ impl<'f> ReplayState<'f> {
         ))
     }
 
-    /// Fails if the oldest entries are missing, together with an earlier segment, although they
-    /// were never purged.
+    /// Fails if a segment file is missing from the start of the log. That is the case if the oldest
+    /// entries are absent without having been purged, and the oldest file is not the log's first
+    /// segment.
     fn check_first_segment_present(&self) -> netpipe_base::Result<()> {
         let expected = self.metadata.purged.map_or(0, |id| id.index + 1);
         let oldest = self

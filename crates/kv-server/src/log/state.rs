@@ -280,8 +280,9 @@ impl RaftLogState {
         }
     }
 
-    /// Marks the log as failed, and discards the unsynced entries and the unwritten metadata
-    /// changes, except a purge. Returns the waiters of the records that were still queued.
+    /// Marks the log as failed. Discards the unsynced entries and the unwritten metadata changes,
+    /// but keeps the id of the last purged entry. Returns the callbacks that were waiting for the
+    /// queued records.
     pub(super) fn mark_failed_and_roll_back(&mut self, error: &io::Error) -> FlushWaiters {
         self.failed = Some(clone_io_error(error));
         let pending = self.take_pending_flush();

@@ -84,7 +84,8 @@ impl RaftNode {
             };
 
             if is_leader && leader_term != term {
-                // Lease timers start only after all earlier entries are applied.
+                // Start the lease timers in a separate task, because they must wait until all
+                // entries of earlier terms are applied.
                 let node = self.clone();
                 tokio::spawn(async move { node.start_leases_once_confirmed(term).await });
                 leader_term = term;
@@ -148,7 +149,7 @@ impl RaftNode {
                     .start_lease_timers(self.inner.config.election_timeout);
                 return;
             }
-            // No majority has responded yet.
+            // A majority has not confirmed the leadership yet, so wait and try again.
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
@@ -203,8 +204,9 @@ impl RaftNode {
                 .peers
                 .recently_rejecting_peers(REMOVAL_CHECK_DELAY);
             let rejected_by_peers = !rejecting_peers.is_empty() && !self.is_leader();
-            // Also check after a long time without a leader: a removed leader first becomes a
-            // learner, and may never receive the entry that completes its removal.
+            // Check whether this member was removed if peers reject it, or if it has long had no
+            // leader. The second case covers a removed leader: it first becomes a learner, and may
+            // never receive the entry that completes its removal.
             if rejected_by_peers || last_seen_leader.elapsed() > REMOVAL_CHECK_DELAY {
                 self.stop_if_removed().await;
             }

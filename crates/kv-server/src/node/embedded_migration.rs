@@ -35,11 +35,13 @@ pub(super) fn migrate_store_to_first_member(
 
     let error_message = || cannot_take_over_message(state_dir);
     let migrated_dir = state_dir.join(MIGRATED_STORE_DIR);
-    // This file first holds the placeholder, and after the exchange the store.
+    // The placeholder is written to this path, and then swapped with the store's file. Afterwards,
+    // this path holds the store.
     let swap_path = migrated_dir.join("note");
     let moved_store_path = migrated_dir.join(STORE_FILE_NAME);
 
-    // Move the store aside. Each step is skipped if an interrupted earlier start has done it.
+    // Move the embedded store's file into `migrated_dir`. Skip any step that an earlier,
+    // interrupted run has already done.
     if !is_taken_over_by_member(state_dir) {
         let is_sole_founder =
             config.bootstrap == InitialClusterState::New && identity.initial_members.len() == 1;
@@ -68,9 +70,9 @@ fn cannot_take_over_message(state_dir: &Path) -> String {
     format!("cannot take over the store in {}", state_dir.display())
 }
 
-/// Replaces the host's store with a placeholder. If this member is the cluster's only founder,
-/// moves any existing store to `swap_path`. Otherwise deletes a store that has only leased keys,
-/// and fails for any other store.
+/// Replaces the host's embedded store file with a placeholder. If this member is the cluster's only
+/// founder, any existing store is moved to `swap_path`. For other members, an existing store is
+/// deleted if all its keys have leases, and is an error otherwise.
 fn replace_store_with_marker(
     state_dir: &Path,
     swap_path: &Path,

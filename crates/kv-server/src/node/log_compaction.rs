@@ -67,10 +67,12 @@ impl RaftNode {
         self.propose(command).await.map(drop)
     }
 
-    /// Checks whether the data has outgrown this member's quota, which happens if other members
-    /// have a larger quota (etcd: `applierV3Capped`). If so, compacts if auto-compaction is on, and
-    /// raises the `NoSpace` alarm if the data is still too large. Runs only if the data has grown
-    /// since `checked_revision`, so a disarmed alarm stays off until the next growth.
+    /// Raises the `NoSpace` alarm if the data exceeds this member's quota, which can happen if
+    /// other members have a larger quota (etcd: `applierV3Capped`). Tries compacting first, if
+    /// auto-compaction is on.
+    ///
+    /// Does nothing unless the data has grown since `checked_revision`. A disarmed alarm therefore
+    /// stays off until the data grows again.
     async fn compact_or_raise_quota_alarm(&self, checked_revision: &mut Revision) {
         let machine = &self.inner.state_machine;
         let revision = machine.last_growth_revision();
@@ -79,7 +81,7 @@ impl RaftNode {
         }
         *checked_revision = revision;
 
-        // 0: check the current size, without a pending write.
+        // Pass 0 additional bytes, to check only the database's current size against the quota.
         self.compact_if_over_quota(0).await;
         if machine.fits_quota(0) {
             return;
@@ -123,7 +125,8 @@ impl RaftNode {
             let is_urgent = log_status.bytes > LOG_HARD_LIMIT_BYTES || log_status.full.is_some();
             let is_log_large = is_urgent || log_status.bytes > LOG_SOFT_LIMIT_BYTES;
 
-            // Members that are catching up keep the entries they need, unless space is running out.
+            // Do not purge while a member receives a snapshot, because it will need the entries
+            // that follow. If space is running out, purge anyway.
             let catch_up = &self.inner.peers.catch_up;
             if catch_up.is_sending_snapshot() && !is_urgent {
                 continue;

@@ -13,7 +13,8 @@ use netpipe_base::{Error, Result, ResultExt as _, create_private_dir};
 
 const LOG_DIR_NAME: &str = "log";
 
-/// The file next to an external log that holds the path of the data directory that owns the log.
+/// The name of the file that records which data directory owns a Raft log stored elsewhere
+/// (`--wal-dir`). The file is next to the log directory, and holds the data directory's path.
 const LOG_OWNER_FILE: &str = "log.of";
 
 /// Returns the log directory of `data_dir`, which may not exist yet.

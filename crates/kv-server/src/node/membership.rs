@@ -105,8 +105,9 @@ impl RaftNode {
             .map_err(|error| raft_error_to_etcd_error(&error))
     }
 
-    /// Fails if too few members have started for a quorum of the enlarged cluster, or if a voter is
-    /// disconnected. A learner, and the second member of a cluster, need only the latter check.
+    /// Checks that adding a member does not endanger the quorum. All voters must be connected.
+    /// Enough voters must also have started to form a quorum of the enlarged cluster, unless the
+    /// new member is a learner or only the second voter.
     fn check_addition_keeps_quorum(&self, members: &MemberList, learner: bool) -> EtcdResult {
         let voters = non_learner_members(members);
         let started = count_started_members(&voters);

@@ -186,8 +186,9 @@ impl RaftNode {
             .term
     }
 
-    /// Returns the current leader. Returns `None` if no leader is known, or if for two election
-    /// timeouts the leader has been silent or, being this member, has had no quorum.
+    /// Returns the current leader, or `None` if no leader is known. A leader that has been silent
+    /// for two election timeouts counts as unknown. So does this member, if it leads but has had no
+    /// quorum for that long.
     pub fn leader(&self) -> Option<MemberId> {
         *self.inner.leader.borrow()
     }
@@ -237,8 +238,8 @@ impl RaftNode {
         let metrics = metrics.borrow_watched();
         let config = &metrics.membership_config;
 
-        // Until the log has a membership entry, openraft may list this member alone. Return no
-        // members then, so that peers do not mistake it for a bootstrapped cluster.
+        // Return no members until the log has a membership entry. Before that, openraft may list
+        // only this member, and peers would mistake that list for a bootstrapped cluster.
         if config.log_id().is_none() {
             return Vec::new();
         }

@@ -28,8 +28,8 @@ impl PeerRequestHandler for RaftNode {
             let metrics = self.inner.raft.server_metrics();
             let metrics = metrics.borrow_watched();
             let members = &metrics.membership_config;
-            // A member that has no member list yet accepts any peer, because it has yet to receive
-            // the list from the leader, perhaps in a snapshot.
+            // Treat every peer as known while this member's member list is empty. The list has yet
+            // to arrive from the leader, perhaps in a snapshot.
             members.get_node(&id).is_some()
                 || members.nodes().next().is_none()
                 || metrics.current_leader == Some(id)
@@ -99,8 +99,9 @@ impl RaftNode {
         is_sole_voter && self.inner.state_machine.is_primary_lessor()
     }
 
-    /// Handles a request that needs the leader. Responds `NotLeader` if this member turns out not
-    /// to be the leader, and to the requests that any member answers.
+    /// Handles a request that only the leader can answer. Responds `NotLeader` if this member is
+    /// not the leader. Requests that need no leader, such as `ListMembers`, are not handled here
+    /// and also get `NotLeader`.
     pub(super) async fn handle_as_leader(&self, request: PeerRequest) -> PeerResponse {
         let machine = &self.inner.state_machine;
         match request {

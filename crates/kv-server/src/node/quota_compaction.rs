@@ -11,8 +11,8 @@ use crate::{RaftCommand, StateMachineOperation};
 const EARLY_COMPACTION_TIMEOUT: Duration = Duration::from_secs(4);
 
 impl RaftNode {
-    /// Compacts history ahead of the configured retention if writing another `bytes` would exceed
-    /// the quota, and not before, because clients may rely on the retention. Does nothing if
+    /// Compacts the key history early if writing another `bytes` would exceed the quota. This is a
+    /// last resort, because clients may rely on the configured retention. Does nothing if
     /// auto-compaction is off or the disk is full.
     pub async fn compact_if_over_quota(&self, bytes: usize) {
         let machine = &self.inner.state_machine;
@@ -39,7 +39,7 @@ impl RaftNode {
         let machine = &self.inner.state_machine;
         let mut lowest_used = self.inner.lowest_used_bytes.lock().await;
 
-        // An earlier compaction may not have freed its space yet.
+        // First delete the rows of earlier compactions, which may still take up space.
         if machine.delete_compacted_rows().await.is_err() {
             return;
         }
@@ -61,8 +61,8 @@ impl RaftNode {
             };
 
             let oldest_kept_revision = revision - (revision - compacted) / divisor;
-            // A rejection inside the outcome, such as `Compacted`, is ignored: if another member
-            // compacted first, that frees the space too.
+            // Propose the compaction, and ignore a rejection by the state machine, such as
+            // `Compacted`. If another member compacted first, the space is freed anyway.
             let compact = StateMachineOperation::Compact(oldest_kept_revision);
             let result = self
                 .propose(RaftCommand::with_internal_identity(compact))

@@ -135,8 +135,8 @@ impl RaftNode {
             return Ok(());
         }
 
-        // A single founder wins the first election by itself, so only larger clusters need
-        // `trigger_first_election`.
+        // Only the founding member with the highest id runs `trigger_first_election`. A cluster of
+        // one does not need it, because its member wins the first election alone.
         let has_highest_id =
             members.len() > 1 && members.keys().next_back() == Some(&self.inner.id);
         match raft.initialize(members).await {
@@ -229,7 +229,8 @@ async fn resolve_new_identity(
 
     let cluster = ids::hash_member_ids_to_cluster_id(members.keys().copied());
 
-    // Answer the other founders while querying them, because they run the same check.
+    // While checking with the other founding members that this member has not bootstrapped before,
+    // answer their member list requests: they run the same check at the same time.
     let mut responders: FuturesUnordered<_> = listeners
         .iter()
         .map(|listener| peer::tell_joining_peers_no_members_yet(own_id, cluster, listener))
@@ -384,8 +385,8 @@ async fn fetch_identity_from_peers(
                     continue;
                 }
             };
-            // A member publishes its client URLs when it first starts, so having any means that
-            // this member has lost its data.
+            // Find this member in the list, and fail if it already has client URLs. A member
+            // publishes these on its first start, so it must have run before and lost its data.
             let own_entry = members
                 .iter()
                 .find(|(_, member)| member.peer_urls == own_urls);
@@ -483,9 +484,10 @@ fn build_raft_config(config: &MemberConfig) -> Result<openraft::Config> {
     let raft_config = openraft::Config {
         cluster_name: "netpipe".into(),
         heartbeat_interval: millis(config.heartbeat_interval),
-        // After contact with a leader, a member rejects votes for `election_timeout_max`, and
-        // campaigns one random timeout later: after 1.4 to 1.6 times `--election-timeout` in total.
-        // The minimum is also the timeout for a vote, which includes a disk sync.
+        // Scale the timeouts so that a follower starts an election 1.4 to 1.6 times
+        // `--election-timeout` after its last contact with the leader. It first rejects votes for
+        // `election_timeout_max`, and then waits a random time between the minimum and the maximum.
+        // The minimum also limits a vote request, which includes a disk sync.
         election_timeout_min: millis(config.election_timeout) * 3 / 5,
         election_timeout_max: millis(config.election_timeout) * 4 / 5,
         install_snapshot_timeout: 60_000,

@@ -100,8 +100,9 @@ impl RaftNode {
         false
     }
 
-    /// Responds to the stopping leader `leaving` once this member follows another leader and this
-    /// member's requests in flight have finished. Each of the two waits has a timeout.
+    /// Handles the notice that the former leader `leaving` is stopping. Waits until this member
+    /// follows a new leader, and then until its own requests in flight have finished. Each wait has
+    /// a timeout.
     pub(super) async fn drain_requests_to_old_leader(&self, leaving: MemberId) -> PeerResponse {
         let has_new_leader = self
             .wait_for_matching_leader(SHUTDOWN_HANDOVER_TIMEOUT, |id| id != leaving)
@@ -122,7 +123,7 @@ impl RaftNode {
             self.hand_over_leadership().await;
         }
 
-        // Writes that wait for disk space would block the shutdown.
+        // Make writes stop waiting for disk space, because they would block the shutdown.
         self.inner.log.stop_waiting_for_space();
         self.inner.state_machine.stop_waiting_for_space();
         let _ = self.inner.raft.shutdown().await;

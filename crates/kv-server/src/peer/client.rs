@@ -58,16 +58,16 @@ impl Drop for PeerConnection {
 struct PendingResponses {
     senders: Mutex<HashMap<u32, ResponseSender>>,
     closed: AtomicBool,
-    /// When the first request since the last received frame was sent; `None` if there has been no
-    /// such request.
+    /// The time since which the peer has been silent despite a request. Set when a request is sent,
+    /// unless already set, and reset to `None` by any received frame.
     unanswered_since: Mutex<Option<Instant>>,
 }
 
 #[derive(Debug)]
 enum ResponseSender {
-    /// For a request, which has one response.
+    /// Delivers the single response to a request.
     Once(oneshot::Sender<PeerFrame>),
-    /// For a stream, which has any number of responses.
+    /// Delivers each of the responses on a stream.
     Many(mpsc::UnboundedSender<PeerFrame>),
 }
 
@@ -410,7 +410,8 @@ impl PeerConnectionPool {
             .unwrap_or_else(|error| Err(PeerCallError::NotSent(error.to_string())))
     }
 
-    /// Returns the slot's connection, and opens a new one unless an attempt has just failed.
+    /// Returns the live connection to member `to` from `slot_mutex`, or else opens one. Fails at
+    /// once if the last attempt failed less than `RECONNECT_DELAY` ago.
     async fn connect_if_needed(
         &self,
         to: MemberId,

@@ -149,8 +149,9 @@ impl RequestForwarder {
         last_result.map_err(explain_if_not_sent)
     }
 
-    /// Sends a request to `member`, and marks the member as unreachable if a call that should be
-    /// quick is slow. `is_read` means that the request is safe to repeat.
+    /// Sends a request to `member`. If the response takes longer than `SLOW_MEMBER_TIMEOUT`, marks
+    /// the member as unreachable, unless the call is streaming or blocking. `is_read` means that
+    /// the request is safe to repeat.
     async fn send_to_member(
         &self,
         member: &UpstreamMember,
@@ -219,7 +220,8 @@ fn failure_status(result: &Result<RouterHttpResponse, Status>) -> Option<Status>
     (status.code() != Code::Ok).then_some(status)
 }
 
-/// Rewords a connection error, so that the client sees that the members are down and not the proxy.
+/// Rewords the error of a request that could not be sent to a member. Otherwise the client would
+/// think that the proxy itself is down. Other errors are returned unchanged.
 fn explain_if_not_sent(status: Status) -> Status {
     if !was_not_sent(&status) {
         return status;

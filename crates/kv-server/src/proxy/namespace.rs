@@ -35,8 +35,8 @@ pub fn is_namespaced_method(path: &str) -> bool {
         .any(|prefix| path.starts_with(prefix))
 }
 
-/// A call whose keys get the namespace's prefix before the call is passed to `inner`, a service
-/// that sees all keys.
+/// Handles one gRPC call within a key namespace: adds the namespace's prefix to the request's keys,
+/// and passes the call to `inner`, which has access to all keys.
 #[derive(Clone)]
 pub struct NamespacedCall<S> {
     pub namespace: KeyNamespace,

@@ -220,9 +220,9 @@ impl SharedUpstreamWatches {
         (upstream_watches.clone().count(), subscriber_counts.sum())
     }
 
-    /// Subscribes to an upstream watch that is exactly at the revision `start`, or is up to date
-    /// and has not passed `start`. Starts a new watch if there is none. `is_live` says whether
-    /// `start` is still in the future.
+    /// Subscribes to the events from revision `start` on. Shares an existing upstream watch if its
+    /// next revision is `start`, or if it has caught up and not yet passed `start`. Otherwise
+    /// starts a new watch. `is_live` says that `start` is still in the future.
     pub fn subscribe(
         self: &Arc<Self>,
         spec: &Arc<UpstreamWatchSpec>,
@@ -293,7 +293,8 @@ impl SharedUpstreamWatches {
             failures.count += 1;
             let since = failures.since.get_or_insert_with(Instant::now);
 
-            // Tell the subscribers once no member has responded for a while.
+            // If the watch has been failing for longer than `NO_LEADER_TIMEOUT`, send `Lost` to its
+            // subscribers.
             if since.elapsed() > NO_LEADER_TIMEOUT {
                 let is_wanted =
                     self.broadcast_and_coalesce(&spec, id, &UpstreamWatchUpdate::Lost, None);
@@ -358,8 +359,8 @@ impl SharedUpstreamWatches {
             && is_canceled_for_auth_token(&response)
             && failures.count < self.forwarder.members.count()
         {
-            // Another member may have issued the token, and this member may not have received it
-            // yet. So try the other members.
+            // This member rejected the auth token, but may just not have received it yet from the
+            // member that issued it. Try the other members.
             return WatchEndReason::Lost(Status::unavailable(response.cancel_reason));
         }
 
@@ -451,7 +452,8 @@ impl SharedUpstreamWatches {
             .subscribers
             .retain(|(_, sender)| sender.try_send(update.clone()).is_ok());
 
-        // Merge this watch into another, remove it, or put it back.
+        // The watch now either merges with another watch at the same revision, ends, or returns to
+        // the `watches` list.
         let is_over =
             matches!(update, UpstreamWatchUpdate::Refused(_)) || watch.subscribers.is_empty();
 

@@ -538,8 +538,8 @@ impl ClientWatcher {
         response.into_iter().map(Ok).collect()
     }
 
-    /// Returns the responses with the events of `upstream` that the client lacks, and advances the
-    /// watch past them.
+    /// Builds responses from those events in `upstream` that this client has not been sent yet.
+    /// Advances `next_revision` past these events.
     fn take_unsent_events(&mut self, upstream: &pb::WatchResponse) -> Vec<pb::WatchResponse> {
         let revision_of = |event: &netpipe_store::proto::mvccpb::Event| {
             event.kv.as_ref().map_or(0, |kv| kv.mod_revision)

@@ -8,7 +8,8 @@ use crate::{RaftMember, RaftNode};
 use netpipe_store::client_config::ClientTlsFiles;
 use netpipe_store::local_member;
 
-/// Rewrites the endpoints file next to `socket` whenever the membership changes.
+/// Saves the other members' client URLs in a file next to `socket` whenever the membership changes.
+/// netpipe on this host falls back to these URLs while this member is down.
 pub(super) async fn keep_endpoints_file_updated(node: RaftNode, socket: PathBuf) {
     let config = node.config();
     let tls = select_outgoing_tls_files(&config.client_tls, &config.peer_tls);
@@ -32,9 +33,9 @@ fn save_endpoints(node: &RaftNode, socket: &Path, tls: &ClientTlsFiles) {
     }
 }
 
-/// Chooses the certificate that netpipe on this host presents to other members; none without a
-/// client CA. The peer certificate is preferred, because it certainly allows client authentication,
-/// but works only if clients and peers share a CA.
+/// Chooses the certificate that netpipe on this host presents to other members. Uses the peer
+/// certificate if clients and peers share a CA, because that certificate is sure to allow client
+/// authentication. Returns no files if no client CA is configured.
 fn select_outgoing_tls_files(client: &MemberTlsConfig, peer: &MemberTlsConfig) -> ClientTlsFiles {
     let use_peer_cert = client.ca == peer.ca && peer.cert.is_some();
     let files = if use_peer_cert { peer } else { client };

@@ -94,7 +94,7 @@ pub async fn run_member(mut config: MemberConfig) -> Result<()> {
         () = shutdown => ShutdownCause::Signal,
     };
 
-    // Shut down, and report why.
+    // Stop the member, and turn the cause of the shutdown into the result.
     sd_notify::send_stopping();
     node.stop().await;
     match cause {

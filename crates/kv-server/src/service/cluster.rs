@@ -55,7 +55,8 @@ impl pb::cluster_server::Cluster for EtcdServices {
     ) -> GrpcResult<pb::MemberUpdateResponse> {
         self.require_admin(&request).await?;
         let pb::MemberUpdateRequest { id, peer_ur_ls } = request.into_inner();
-        // Report an unknown member before invalid URLs.
+        // Check that the member exists first, so that `MemberNotFound` takes precedence over an
+        // error about invalid URLs.
         let members = self.node.members();
         if !members.iter().any(|(member_id, _)| *member_id == id) {
             return Err(EtcdError::MemberNotFound.into());

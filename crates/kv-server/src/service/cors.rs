@@ -38,7 +38,8 @@ impl EtcdServices {
         let peer = request.extensions().get::<RemoteAddrAndTlsInfo>();
         let is_encrypted = peer.is_some_and(|peer| peer.encrypted);
 
-        // Without TLS, only the `Host` header protects against DNS rebinding.
+        // Without TLS, require the `Host` header to be on the whitelist. That is then the only
+        // protection against DNS rebinding.
         if !is_encrypted {
             let host = extract_host_name(request);
             if !is_in_allowlist(&config.host_whitelist, &host) {
@@ -47,8 +48,9 @@ impl EtcdServices {
             }
         }
 
-        // The JSON gateway ignores a certificate's common name, so reject a client that may rely on
-        // it.
+        // Reject a JSON gateway request if its client certificate has a common name and
+        // authentication is on. The client may expect that name to identify it, but the gateway
+        // ignores it.
         let has_common_name = peer.is_some_and(|peer| peer.common_name.is_some());
         let uses_cert_auth = is_encrypted
             && has_common_name

@@ -44,8 +44,8 @@ impl pb::election_server::Election for EtcdServices {
             _ => None,
         };
 
-        // Delete the key if this request is cancelled, and update its value if the key already
-        // existed.
+        // Create a guard that deletes the candidate's key if this request is cancelled. If the key
+        // already existed with another value, update the value.
         let create_revision = existing
             .as_ref()
             .map_or(revision, |existing| existing.create_revision);
@@ -55,8 +55,8 @@ impl pb::election_server::Election for EtcdServices {
                 .await?;
         }
 
-        // The candidate is elected once all older keys are deleted. Its key must then outlive this
-        // request.
+        // The candidate is elected once all older candidates' keys are deleted. Then disarm the
+        // guard, so that the candidate's key outlives this request.
         self.wait_for_older_keys_deleted(&credentials, &name, create_revision)
             .await?;
         key_guard.disarm();

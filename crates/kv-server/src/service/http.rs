@@ -147,7 +147,7 @@ async fn handle_health_request(
     }
 }
 
-/// Runs the checks of `/health`. The error is the reason for the response's body.
+/// Runs the checks of `/health`. On failure, returns the reason to put in the response's body.
 async fn check_alarms_and_readability(
     services: &EtcdServices,
     query: &HealthQueryParams<'_>,
@@ -224,7 +224,8 @@ async fn run_named_health_check(services: &EtcdServices, name: &str) -> Result<(
         }
         "non_learner" if services.is_learner() => Err("not supported for learner".into()),
         "non_learner" => Ok(()),
-        // The flag means serializable; the remaining name is `serializable_read`.
+        // The boolean selects a serializable read. The `_` arm handles the check
+        // `serializable_read`.
         "linearizable_read" => check_store_readable(services, false).await,
         _ => check_store_readable(services, true).await,
     }

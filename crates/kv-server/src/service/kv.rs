@@ -338,7 +338,8 @@ fn validate_txn_request(txn: &pb::TxnRequest, max_ops: usize) -> EtcdResult {
         .len()
         .max(txn.success.len())
         .max(txn.failure.len());
-    // Nested transactions may use only what this level leaves of the limit.
+    // Subtract this transaction's operations from the `max_ops` limit. Nested transactions may use
+    // only the remainder.
     let remaining_ops = max_ops.checked_sub(op_count).ok_or(EtcdError::TooManyOps)?;
 
     if txn.compare.iter().any(|compare| compare.key.is_empty()) {

@@ -104,7 +104,8 @@ impl pb::lease_server::Lease for EtcdServices {
         let machine = self.node.state_machine();
         let leases = machine.lease_ids();
 
-        // The user must be allowed to read the keys of all leases; `true` asks for a lease's keys.
+        // With authentication on, listing leases requires read access to every key attached to any
+        // lease.
         if self.auth().enabled() {
             let mut keys = Vec::new();
             for id in &leases {
@@ -215,7 +216,8 @@ impl EtcdServices {
         let auth = self.auth();
         if auth.enabled() {
             let identity = auth.identify_user(credentials).await?;
-            // `true` asks for the lease's keys, which the user must be allowed to write.
+            // Fetch the lease with its keys (`true`): renewing it requires write access to all of
+            // them.
             let lease = machine
                 .lease_time_to_live(id, true)
                 .map_err(EtcdError::from)?;

@@ -52,7 +52,8 @@ impl pb::lock_server::Lock for EtcdServices {
 
         self.wait_for_older_keys_deleted(&credentials, &name, create_revision)
             .await?;
-        // The lease may have expired during the wait, which deletes the key.
+        // Check that this request's key still exists. It is deleted if its lease expired during the
+        // wait.
         let own_key = self
             .read_range_as_user(&credentials, &RangeRequest::for_key(key_guard.key.clone()))
             .await?;

@@ -85,8 +85,8 @@ impl Deref for EtcdServices {
 }
 
 impl EtcdServices {
-    /// Creates the services of `node`. Call this once per node, because the state machine has only
-    /// one observer.
+    /// Creates the gRPC services of `node`. Call this only once per node: it registers the watch
+    /// dispatcher as the state machine's only observer, replacing any earlier observer.
     pub fn new(node: RaftNode) -> Self {
         let watch_dispatcher = Arc::new(WatchDispatcher::default());
         node.state_machine()

@@ -106,8 +106,9 @@ impl AppliedStoreData {
     }
 
     fn check_permissions(&self, command: &RaftCommand) -> KvResult<EtcdResult> {
-        // The lookup can only return an `EtcdError`, which would count as a rejection. So keep a
-        // storage error aside, and return it as a failure afterwards.
+        // The `lease_keys` callback can only return an `EtcdError`, which would count as rejecting
+        // the command. Save any storage error here instead, and return it as a failure after the
+        // check.
         let storage_error = Cell::new(None);
         let lease_keys = |id| match self
             .reader()
@@ -135,8 +136,8 @@ impl AppliedStoreData {
             .observer
             .clone()
             .filter(|observer| observer.needs_events());
-        // The time is 0, so no lease expires here: only the leader decides expiry, through
-        // `LeaseRevoke`.
+        // Pass 0 as the current time, so that no lease expires here. Only the leader expires
+        // leases, by proposing `LeaseRevoke`.
         let mut writer = MvccWriter::begin_and_expire_leases(&mut self.tables, 0)?;
         if observer.is_some() {
             writer.start_collecting_events();

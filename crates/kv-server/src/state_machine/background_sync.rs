@@ -12,7 +12,7 @@ use netpipe_store::local::disk::StorageFile;
 #[derive(Debug, PartialEq, Eq)]
 enum SyncRequest {
     Intermediate,
-    /// The last sync, after which the thread exits.
+    /// Requests one last sync, after which the background thread exits.
     Final,
 }
 
@@ -69,8 +69,8 @@ impl StorageFile for BackgroundSyncFile {
     }
 
     fn sync(&self) -> io::Result<()> {
-        // If the channel is full, the pending sync has not started yet, and will cover these bytes
-        // too.
+        // Ask the background thread to sync. A full channel is fine: the sync already queued has
+        // not started, and will cover these bytes too.
         let _ = self.sync_requests.try_send(SyncRequest::Intermediate);
         Ok(())
     }

@@ -29,7 +29,8 @@ struct CheckpointJob {
 }
 
 impl CheckpointJob {
-    /// Starts a checkpoint by freezing the pending changes; later changes go to a new layer.
+    /// Starts a checkpoint by freezing the in-memory changes that it will write. Later changes are
+    /// collected separately.
     fn freeze_pending_changes(state: &mut AppliedStoreData) -> Self {
         state.checkpointing = true;
         state.sweep_running = std::mem::take(&mut state.needs_sweep);

@@ -220,8 +220,8 @@ impl CheckpointDb {
         position: &AppliedLogIdAndMembership,
         load_batch: impl FnMut(&WriteTransaction) -> KvResult<(u64, bool)>,
     ) -> netpipe_base::Result<()> {
-        // Without `retry_flags`, pretend to be shutting down, so that a write does not wait for
-        // space.
+        // The default flags, used without `retry_flags`. They have `shutting_down` set, so that a
+        // write fails on a full disk instead of waiting for space.
         let no_retries = Arc::new(DiskFullRetryFlags {
             shutting_down: AtomicBool::new(true),
             ..DiskFullRetryFlags::default()

@@ -341,7 +341,8 @@ impl StorageBackend for ChecksummedFile {
             if data.len() == BLOCK_SIZE {
                 self.write_block(block, data)?;
             } else if block == 0 {
-                // redb's first block is not verified, so a part of it can be written in place.
+                // The checksum of redb's first block is not verified, so write these bytes directly
+                // instead of rewriting the whole block.
                 self.retry_while_disk_full(|| {
                     self.disk
                         .write(data_block_offset(0) + block_offset as u64, data)

@@ -125,8 +125,8 @@ impl StateMachine {
             let old_rows = &view.rows;
             let reader = scope.spawn(move || send_retained_rows_to_defragmenter(old_rows, &sender));
 
-            // After the last batch, append the reader's error, so that a failed read is not mistaken
-            // for a complete copy.
+            // If the reader thread fails, yield its error after the last row. Otherwise a failed
+            // read would look like a complete copy.
             let reader_panicked =
                 || Err(netpipe_store::KvError::from(io::Error::other("no reader")));
             let reader_error =

@@ -127,8 +127,8 @@ impl StateMachine {
         let disk_full_flags = Arc::default();
         let db = CheckpointDb::open_or_create(&path, &disk_full_flags)?;
 
-        // This process now holds the database's lock, so any partial files are leftovers of a
-        // crash.
+        // Delete leftover partial files. This process now holds the database's lock, so they can
+        // only be from a crash.
         import_export::delete_partial_files_after_crash(dir)
             .or_fail_with(|| format!("cannot use the directory {}", dir.display()))?;
 

@@ -203,8 +203,9 @@ fn import_next_batch(
 
 impl StateMachine {
     pub fn start_receiving_snapshot(&self) -> io::Result<IncomingSnapshot> {
-        // Accept well over the quota, because another member's snapshot may be larger than the data
-        // here.
+        // Limit the incoming snapshot to twice the quota, counting the quota as at least 8 GiB. The
+        // limit is generous, because another member's snapshot may be larger than this member's
+        // data.
         const MIN_SNAPSHOT_QUOTA_BYTES: u64 = 8 << 30;
         let quota = self.inner.quota.max(MIN_SNAPSHOT_QUOTA_BYTES);
         Ok(IncomingSnapshot {

@@ -86,7 +86,8 @@ impl AuthorityRewriter {
                 return Poll::Ready(Ok(()));
             }
 
-            // Normally, read into the caller's buffer, and hold back only an incomplete frame.
+            // If no bytes are held back, read directly into the caller's buffer. Move any
+            // incomplete frame at its end to `self.buffer`.
             if self.buffer.is_empty() {
                 let filled_before = buf.filled().len();
                 ready!(stream.as_mut().poll_read(cx, buf))?;

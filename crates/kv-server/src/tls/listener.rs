@@ -30,8 +30,9 @@ use crate::stats;
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How many more connections the Raft thread's runtime serves than each other runtime. With few
-/// clients, passing a request between threads costs more than serving it.
+/// The number of connections that the Raft thread's runtime takes before the other runtimes get
+/// any; it then stays this far ahead of them. With few clients, passing a request between threads
+/// costs more than serving it.
 const MAIN_RUNTIME_EXTRA_CONNECTIONS: usize = 8;
 
 /// The delay before accepting again after a failure, such as running out of file descriptors.

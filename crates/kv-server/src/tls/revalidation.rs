@@ -29,8 +29,8 @@ impl CertNameAndRevokingAuthRole {
             .and_then(|der| EndEntityCert::try_from(der).ok());
         let info = certificate.map(|certificate| certificate.subject_public_key_info());
 
-        // A host in a fabric (netpipe's network of hosts) is identified by the SHA-256 of its key's
-        // public point.
+        // Hash the P-256 public point of the certificate's key. netpipe identifies a host by this
+        // SHA-256, and uses it in the name of the role that revokes the key.
         let point = info
             .as_ref()
             .and_then(|info| info.last_chunk::<P256_POINT_BYTES>());

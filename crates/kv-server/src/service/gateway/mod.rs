@@ -123,7 +123,8 @@ async fn call_grpc_with_json_request<S: InProcessGrpcService>(
         return Ok(build_streaming_response(responses.await?.into_inner()).await);
     }
 
-    // Otherwise send one message; an empty body means a message with default values.
+    // The method takes a single request message. An empty body stands for a message with default
+    // values.
     let message = first_message
         .map_err(Status::invalid_argument)?
         .unwrap_or_else(|| DynamicMessage::new(method.input()));

@@ -167,7 +167,8 @@ fn write_disk_and_peer_rtt_histograms(text: &mut MetricsTextBuilder) {
     let name = "etcd_network_peer_round_trip_time_seconds";
     let mut has_header = false;
     stats::for_each_peer_rtt_histogram(|peer, histogram| {
-        // Write the header only if there is a peer.
+        // Write the metric's header before the first peer's histogram, so that it is omitted if
+        // there are no peers.
         if !has_header {
             has_header = true;
             text.write_header(

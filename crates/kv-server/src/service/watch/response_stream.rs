@@ -43,9 +43,10 @@ const MAX_EVENTS_SCANNED_PER_POLL: usize = 2048;
 /// An upper bound on the bytes that protobuf adds to each event: the tag (1) and the length (5).
 const EVENT_FIELD_OVERHEAD_BYTES: usize = 6;
 
-/// The outcome of one step of reading history for a stream's unsynced watchers.
+/// The outcome of one step of catching up: reading past events for a watcher that is behind the
+/// store's current revision.
 enum CatchUpStep {
-    /// There was no unsynced watcher.
+    /// No watcher is behind the store's current revision, so there was no history to read.
     AllSynced,
     /// The step has produced nothing to send.
     NoResponse,
@@ -235,7 +236,8 @@ impl WatchResponseStream {
         }
     }
 
-    /// Records that the watcher `id` has read `history`, and queues it again if more remains.
+    /// Advances the watcher `id` past the events in `history`. If it is still behind the current
+    /// revision, queues it for another read of history.
     fn advance_watcher_past(&self, id: i64, history: &HistoryBatch) {
         let mut state = self.stream.lock_state();
         let Some(watcher) = state.watchers.get_mut(&id) else {

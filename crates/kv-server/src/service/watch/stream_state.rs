@@ -329,7 +329,8 @@ impl SharedWatchStream {
         state.wake();
     }
 
-    /// Marks all watchers as unsynced, so that they read any missed events from the tables.
+    /// Marks all watchers as behind (unsynced), so that they read any missed events from the
+    /// store's history.
     pub fn mark_all_unsynced(&self) {
         let mut state = self.lock_state();
         let WatchStreamState {
@@ -373,7 +374,8 @@ impl RevisionEvents {
         &'a self,
         selection: &'a SelectedEventIndexes,
     ) -> impl Iterator<Item = &'a KvEvent> {
-        // One of the two slices is empty; chaining them gives both cases one iterator type.
+        // Fill only one of the two slices, and chain both, so that `All` and `Some` yield the same
+        // iterator type.
         let (all_events, selected) = match selection {
             SelectedEventIndexes::All => (&*self.events, &[][..]),
             SelectedEventIndexes::Some(selected_indexes) => (&[][..], selected_indexes.as_slice()),
