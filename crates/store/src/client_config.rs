@@ -109,8 +109,8 @@ impl KvClientConfig {
         Ok(Self::new(urls.collect::<Result<Vec<_>>>()?))
     }
 
-    /// Opens the store with `prefix` added to all keys. Changes also write `marker_key`, so that
-    /// the outcome of a change whose response was lost can be looked up.
+    /// Opens the store with `prefix` added to all keys. Write transactions also put `marker_key`.
+    /// If a response is lost, the client reads that key to find out whether the transaction ran.
     pub fn open_store(&self, prefix: &str, marker_key: Vec<u8>) -> Result<Box<dyn Kv>> {
         Ok(self.open_watchable(prefix, marker_key)?)
     }

@@ -105,8 +105,8 @@ impl From<KvError> for std::io::Error {
 
 pub const STORE_FULL_HINT: &str = "`netpipe status` prints the commands that free space";
 
-/// Returns the shell commands that free space in a full store. They are joined by `;`, because a
-/// repeated compaction fails and must not stop the rest.
+/// Returns the shell commands that free space in a full store. They are joined by `;`, so that the
+/// rest still run if the compaction fails because it was already done.
 pub fn format_free_space_commands(revision: i64) -> String {
     format!(
         "netpipe kv compact {revision} --physical --command-timeout 10m; netpipe kv defrag \

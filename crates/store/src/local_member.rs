@@ -15,8 +15,8 @@ pub fn host_store_socket_path(state_dir: &Path) -> PathBuf {
     state_dir.join("kv.sock")
 }
 
-/// Returns the socket path of a member with a custom data directory, which may not hold this host's
-/// records.
+/// Returns the Unix socket path of a cluster member that runs with a custom data directory. It
+/// differs from `host_store_socket_path`, because such a member may not hold this host's records.
 pub fn custom_data_dir_member_socket_path(state_dir: &Path) -> PathBuf {
     state_dir.join("member.sock")
 }

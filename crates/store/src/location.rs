@@ -11,8 +11,10 @@ use crate::watch::WatchableKv;
 use crate::{KvClientConfig, KvError, KvResult, LocalKv, MemberEndpointUrl, local_member};
 use netpipe_base::{Error, lock_ignoring_poison};
 
-/// The location of a store. In both variants, `marker_key` is the key that changes to a shared
-/// store also write: see [`KvClientConfig::open_store`].
+/// Where a store is: on this host, or in a shared cluster.
+///
+/// `marker_key` is an extra key that write transactions to a cluster also put, so that their
+/// outcome can be found after a lost response. See [`KvClientConfig::open_store`].
 #[derive(Debug, Clone)]
 pub enum StoreLocation {
     /// The embedded store in a state directory, or the local member that has imported it.

@@ -109,9 +109,11 @@ fn strip_srv_scheme(text: &str) -> Option<&str> {
         .filter(|rest| rest.parse::<u16>().is_err())
 }
 
-/// Parses the endpoint `text`, whose part after `srv:` is `service`: `DOMAIN` or `DOMAIN/NAME`.
+/// Parses an `srv:DOMAIN` or `srv:DOMAIN/NAME` endpoint. `text` is the whole endpoint, and
+/// `service` is the part after `srv:`.
 fn parse_srv_endpoint(text: &str, service: &str) -> ParseResult {
-    // A missing name is valid, so check a placeholder instead.
+    // `NAME` is optional. If it is absent, use the dummy name `x`, which passes the validation
+    // below.
     let (domain, name) = service.split_once('/').unwrap_or((service, "x"));
     if !is_valid_host(domain) || domain.starts_with('[') || !is_valid_host(name) {
         return Err("write srv:DOMAIN, such as srv:example.com");

@@ -8,8 +8,8 @@ use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 
 use netpipe_base::{Error, Result, ResultExt as _};
 
-/// A bbolt database's size is a multiple of this many bytes, so 32 extra bytes at the end of a
-/// snapshot are its checksum.
+/// A bbolt database's size is always a multiple of this many bytes. If a snapshot is 32 bytes
+/// longer than such a multiple, it ends with a checksum.
 const SECTOR_BYTES: u64 = 512;
 
 /// Verifies a snapshot as it is streamed. Holds back the last 32 bytes, which may be the checksum.

@@ -179,9 +179,8 @@ impl TreeLevel {
         element: PageElement,
         pages: &mut PageWriter<'_>,
     ) -> io::Result<()> {
-        // bbolt rejects a non-root branch page with a single child. So move the last branch element
-        // to the next page: if that page turns out to be the level's last, it still has two
-        // children.
+        // When a branch page is full, move its last element to the next page, so that the next page
+        // has at least two children. bbolt rejects a non-root branch page with a single child.
         let carried_over = usize::from(matches!(element.body, ElementPayload::Child(_)));
         let is_full = PAGE_HEADER_BYTES + self.size + element.encoded_len() > PAGE_BYTES;
         if is_full && self.elements.len() > 2 * carried_over {
@@ -267,7 +266,8 @@ fn encode_branch_or_leaf_page(
             }
         }
 
-        // The next key follows this key and value, and the next element follows this element.
+        // Key offsets are relative to their element. The next key starts after this key and value,
+        // but the next element is also one element further on.
         key_offset += element.key.len() + element.value().len();
         key_offset -= PAGE_ELEMENT_BYTES;
     }

@@ -22,8 +22,8 @@ impl CacheInner {
     pub(super) fn wait_until_current(&self, store: &dyn Kv) -> KvResult<()> {
         let cached_revision = lock_ignoring_poison(&self.progress).revision;
 
-        // Read a key within the cached ranges, because the store's user may lack permission for
-        // other keys.
+        // Get the store's current revision by reading one key. Choose a key in the cached ranges,
+        // because the authenticated user may not be allowed to read other keys.
         let key = self.ranges.first().map(|range| range.key.clone());
         let request = RangeRequest {
             count_only: true,
@@ -90,8 +90,8 @@ impl CacheInner {
     /// every key.
     fn advance_if_unchanged(&self) -> KvResult<bool> {
         let (cached_revision, counts): (_, Vec<_>) = {
-            // With this lock held, the subscribers have been notified of everything in the
-            // contents.
+            // Take the subscribers' lock, so that the revision and counts read below cover only
+            // changes that the subscribers have been sent.
             let _subscribers = lock_ignoring_poison(&self.subscribers);
             let contents = self.contents();
             let counts = self.ranges.iter().map(|range| contents.count_keys(range));

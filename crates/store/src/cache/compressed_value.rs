@@ -18,8 +18,9 @@ pub(super) struct DeltaCompressedValue {
 }
 
 impl DeltaCompressedValue {
-    /// Compresses `value` against the base of `neighbour` if that at least halves it. Otherwise
-    /// stores it uncompressed, as a new base.
+    /// Compresses `value` with LZ4, using the dictionary (`base`) of the `neighbour` value. If that
+    /// does not at least halve the size, stores `value` uncompressed, and it becomes a new
+    /// dictionary.
     pub(super) fn new(value: &[u8], neighbour: Option<&Self>) -> Self {
         if let Some(neighbour) = neighbour
             && value.len() >= MIN_BYTES_TO_COMPRESS

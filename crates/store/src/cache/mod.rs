@@ -156,9 +156,9 @@ impl KvCache {
         subscribers.push(Box::new(subscriber));
     }
 
-    /// Adds `listener` to an existing subscriber that passes events on to several listeners. First
-    /// `notify` replays the cache's current state to the listener, and then `register` takes
-    /// ownership of the listener. No change can happen in between.
+    /// Adds `listener` to an existing subscriber that forwards cache events to several listeners.
+    /// Calls `notify` to replay the cache's current state to the listener, and then hands the
+    /// listener to `register`. The cache cannot change in between.
     pub fn add_late_subscriber<S>(
         &self,
         mut listener: S,

@@ -105,8 +105,8 @@ impl CacheInner {
         }
     }
 
-    /// Replaces the contents with a fresh listing of all ranges, and sends `Listed` to the
-    /// subscribers.
+    /// Reloads all cached key ranges from the store, replaces the cache's contents with them, and
+    /// sends `KvCacheEvent::Listed` to the subscribers.
     fn reload_all_keys(&self, store: &dyn Kv) -> KvResult<()> {
         let min_read_revision = lock_ignoring_poison(&self.progress).min_read_revision;
         let mut new_contents = CacheContents::default();
@@ -120,8 +120,8 @@ impl CacheInner {
         *self.contents_mut() = new_contents;
         self.notify_subscribers(&mut subscribers, KvCacheEvent::Listed);
         self.update_progress(|progress| {
-            // Writes made before the list are either in it, or were lost with a replaced store, so
-            // stop waiting for them.
+            // Stop making reads wait for writes from before this reload. Those writes are either in
+            // the new contents, or were lost because the store was replaced.
             if progress.min_read_revision == min_read_revision {
                 progress.min_read_revision = 0;
             }

@@ -127,7 +127,8 @@ fn parse_quota_usage(metrics: &str) -> Option<QuotaUsage> {
         rest.split_once('\n')?.0.parse::<f64>().ok()
     };
     Some(QuotaUsage {
-        // etcd's quota limits its file size, while netpipe's limits only the live data.
+        // Prefer netpipe's metric, because its quota counts only live data. etcd lacks that metric,
+        // and its quota counts the whole database file.
         used: read_gauge("netpipe_member_quota_used_bytes")
             .or_else(|| read_gauge("etcd_mvcc_db_total_size_in_bytes"))?,
         quota: read_gauge("etcd_server_quota_backend_bytes").filter(|quota| *quota > 0.0)?,

@@ -76,8 +76,9 @@ impl KvClientConfig {
         }
     }
 
-    /// Starts an attempt at a further member every `stagger`, and returns the result of the first
-    /// attempt that ends. This way a frozen or unreachable member does not use up the timeout.
+    /// Connects to the members in parallel, starting one more attempt every `stagger`. Returns the
+    /// result of the first attempt to finish, so that a frozen or unreachable member does not use
+    /// up the timeout.
     async fn race_members(
         mut self,
         first_transport: FailoverTransport,
@@ -109,10 +110,10 @@ impl KvClientConfig {
         self.resolve_srv_endpoints()?.build_transport()
     }
 
-    /// Returns a copy that includes the members from `member_provider`, and has each `srv:`
-    /// endpoint replaced by the members in DNS. As in etcd, certificates must then be valid for the
-    /// domain (unless `server_name` is set), so that forged DNS responses cannot redirect the
-    /// client.
+    /// Returns a copy of the configuration with all endpoints resolved: adds the members from
+    /// `member_provider`, and replaces each `srv:` endpoint by its DNS targets. After an SRV
+    /// lookup, `server_name` defaults to the SRV domain, as in etcd, so that forged DNS responses
+    /// cannot redirect the client.
     pub(super) fn resolve_srv_endpoints(&self) -> Result<Self> {
         let mut config = self.clone();
         config.endpoints.clear();

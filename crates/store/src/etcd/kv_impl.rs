@@ -41,7 +41,8 @@ impl Kv for EtcdKv {
             match result {
                 Ok(response) => Ok(Some(header_to_revision(response.header.as_ref()))),
                 Err(status) => match self.status_to_kv_error(&status) {
-                    // An earlier attempt, whose response was lost, did the compaction.
+                    // Count this as success: an earlier attempt, whose response was lost, may have
+                    // done the compaction.
                     KvError::Compacted if maybe_executed => Ok(None),
                     error => Err(error),
                 },
@@ -55,8 +56,9 @@ impl Kv for EtcdKv {
     }
 
     fn lease_grant(&self, ttl: i64, id: LeaseId) -> KvResult<LeaseGrant> {
-        // Unless the caller chose an id, pick a random one here, so that after a lost response
-        // `LeaseExists` proves that the earlier attempt succeeded.
+        // If the caller gave no id, pick a random id instead of letting the server choose. If a
+        // response is lost, `LeaseExists` on the retry then proves that the first attempt
+        // succeeded.
         let random = RandomState::new().hash_one(()) >> 1;
         let lease_id = match id {
             0 => i64::try_from(random).unwrap_or(i64::MAX).max(1),
@@ -99,7 +101,8 @@ impl Kv for EtcdKv {
             match result {
                 Ok(response) => Ok(Some(header_to_revision(response.header.as_ref()))),
                 Err(status) => match self.status_to_kv_error(&status) {
-                    // An earlier attempt, whose response was lost, revoked the lease.
+                    // Count this as success: an earlier attempt, whose response was lost, may have
+                    // revoked the lease.
                     KvError::LeaseNotFound if maybe_executed => Ok(None),
                     error => Err(error),
                 },

@@ -20,17 +20,22 @@ use crate::{
 };
 use netpipe_base::Error;
 
-/// The maximum number of versions of the marker key that are searched.
+/// The maximum number of past versions of the marker key to search when finding out whether a
+/// transaction ran. Each write transaction also puts that key.
 const MAX_MARKER_VERSIONS_SEARCHED: usize = 256;
 
-/// The suffix of the marker's value for each branch of a transaction, paired with the response's
-/// `succeeded` flag for that branch.
+/// The suffix that each branch of a transaction appends to the marker value that it writes, so that
+/// the key's history shows which branch ran. Each suffix is paired with that branch's `succeeded`
+/// flag.
 const MARKER_BRANCH_SUFFIXES: [(&str, bool); 2] = [(" then", true), (" else", false)];
 
-/// The TTL of a fence key in seconds; longer than any request can stay in flight.
+/// The TTL in seconds of a fence key, which stops an unanswered transaction from running late. It
+/// is longer than any request can stay in flight.
 const FENCE_KEY_TTL_SECS: i64 = 3600;
 
-/// A transaction with its marker puts and its fence compare added.
+/// A transaction, extended so that its outcome can be found if the response is lost. Its writing
+/// branches also put a marker key. An extra compare on a fence key lets the sender stop it from
+/// running late.
 pub(super) struct TxnWithCommitMarker<'a> {
     pub(super) txn: Txn,
     /// The caller's original transaction, from which a lost response is rebuilt.
@@ -58,9 +63,10 @@ pub(super) fn is_write_op(op: &Op) -> bool {
 }
 
 impl<'a> TxnWithCommitMarker<'a> {
-    /// Prepares `original` for sending. If there is a marker `key`, adds a put of it to each branch
-    /// that writes and has room for one. Also adds the compare on the fence key, if there is room
-    /// and the failure branch does not write.
+    /// Extends `original` so that its outcome can be found if the response is lost; adds nothing if
+    /// `key` is `None`. Each branch that writes also puts the marker `key`, if `MAX_TXN_OPS`
+    /// allows. A compare that the fence key is missing is added too, if that limit allows and the
+    /// failure branch does not write.
     pub(super) fn new(original: &'a Txn, key: Option<&'a [u8]>, revision_before: Revision) -> Self {
         let mut txn = original.clone();
         let nonce = || RandomState::new().hash_one(());
@@ -224,7 +230,9 @@ impl EtcdKv {
                     OpResponse::Delete(self.rebuild_delete_response(delete, revision).await?)
                 }
                 Op::Range(range) => {
-                    // History has only the states before and after all of the transaction's writes.
+                    // Repeat the read at the revision before or after the transaction's writes. A
+                    // read between two writes cannot be rebuilt, because history does not keep that
+                    // state.
                     let read_revision = if range.revision > 0 {
                         range.revision
                     } else if index < first_write {

@@ -196,7 +196,9 @@ impl EtcdKv {
     /// Runs a transaction, with retries. A write is sent again only once it is certain that the
     /// earlier attempt has not run and never will.
     pub(super) async fn run_txn_at_most_once(&self, txn: Txn) -> KvResult<TxnResponse> {
-        // Only a writing transaction needs a marker, and a revision from which to search for it.
+        // Only a transaction that writes needs the marker key, from whose history its outcome is
+        // found after a lost response. That search also needs a revision from before the
+        // transaction.
         let is_read_only = !txn.success.iter().chain(&txn.failure).any(is_write_op);
         let marker_key = if is_read_only {
             None

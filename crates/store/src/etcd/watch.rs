@@ -186,8 +186,9 @@ impl KvWatch for EtcdWatch {
                 batch.events.extend(events);
 
                 if !response.fragment {
-                    // Prefer the last event's revision: for historical events, the header has the
-                    // store's current revision.
+                    // Use the last event's revision as the batch's, if there is an event. When past
+                    // events are replayed, the header has the store's current revision, which may
+                    // be later.
                     let last_revision = batch.events.last().map(|event| event.kv.mod_revision);
                     batch.revision =
                         last_revision.unwrap_or_else(|| header_to_revision(response.header.as_ref()));

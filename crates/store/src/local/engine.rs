@@ -237,9 +237,9 @@ impl<D: StorageFile> StorageEngine<D> {
     /// Writes the uncommitted changes to the journal, or checkpoints everything if they do not fit.
     fn persist_changes(&mut self, sync: bool) -> KvResult<()> {
         if self.generation == 1 && self.journal.is_empty() {
-            // The process that wrote the first checkpoint may have died before it synced the file
-            // header's flag that says a redb database exists. Later checkpoints do not need this
-            // step, because they end with redb's sync.
+            // Rewrite and sync the header's flag that says a redb database exists. The process that
+            // wrote the first checkpoint may have died before syncing that flag. Later checkpoints
+            // do not need this, because they end with redb's sync.
             file_header::write(&*self.disk, true)?;
             self.disk.sync()?;
         }
@@ -273,7 +273,8 @@ impl<D: StorageFile> StorageEngine<D> {
 
         match Self::load_or_repair(&self.disk) {
             Ok(engine) => *self = engine,
-            // The change is already durable, so report success and reload later.
+            // Reloading failed, but the checkpoint is already durable. Report success, and mark the
+            // engine as needing a reload.
             Err(_) => self.stale = true,
         }
         Ok(())

@@ -84,7 +84,8 @@ impl JournalCursor {
                 rest = rest.get(entry.len()..).unwrap_or_default();
             }
 
-            // The remaining bytes may be the start of a longer entry.
+            // The leftover bytes may be the start of an entry that was only partly read. If so,
+            // read again with enough room for it.
             let next_entry_len = parse_entry_body_len(rest)
                 .map_or(ENTRY_HEADER_BYTES, |body_len| ENTRY_HEADER_BYTES + body_len);
             if bytes.len() == journal_left || next_entry_len <= rest.len() {
@@ -142,8 +143,8 @@ impl JournalCursor {
             .write(offset, &entry)
             .and_then(|()| if sync { disk.sync() } else { Ok(()) });
         if let Err(error) = result {
-            // The caller will report that nothing was written, so invalidate the entry for later
-            // readers.
+            // The write or sync failed, and the caller will report that nothing was written. Zero
+            // the entry's header, so that later readers do not replay it.
             if disk.write(offset, &[0; ENTRY_HEADER_BYTES]).is_ok() {
                 let _ = disk.sync();
             }

@@ -223,8 +223,8 @@ impl LocalKv {
         Ok(Some((lock, loaded)))
     }
 
-    /// Locks the store's file, through the open file of `cached` if that needs no waiting. Returns
-    /// `None` if there is no file.
+    /// Locks the store's file. First tries the already open file in `cached` without waiting, and
+    /// otherwise opens the file again and waits for the lock. Returns `None` if there is no file.
     fn lock_file(
         &self,
         cached: Option<&CachedEngine>,

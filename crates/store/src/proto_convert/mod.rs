@@ -10,8 +10,8 @@ mod response;
 use super::proto::{etcdserverpb as pb, mvccpb};
 use super::{CompareOp, DeleteRequest, KeyValue, PutRequest, SortOrder, SortTarget};
 
-/// The maximum nesting depth of transactions. Each level uses one of the 128 allowed operations, so
-/// etcd's effective limit is at most twice this.
+/// The maximum nesting depth of transactions. etcd has an implicit limit of at most 128 levels,
+/// because each level uses up one of its 128 allowed operations.
 pub const MAX_TXN_DEPTH: usize = 64;
 
 /// Implements `From` in both directions between structs whose fields have the same names.

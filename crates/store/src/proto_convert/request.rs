@@ -57,7 +57,8 @@ impl TryFrom<pb::Compare> for Compare {
     fn try_from(source: pb::Compare) -> Result<Self, KvError> {
         let result = CompareResult::try_from(source.result);
         let target = Target::try_from(source.target);
-        // As in etcd's Go code, a union value that does not match the target reads as zero.
+        // Take the number to compare with from `target_union`. As in etcd, use 0 if its variant
+        // does not match `target`.
         let number = match (&target, &source.target_union) {
             (Ok(Target::Version), Some(TargetUnion::Version(number)))
             | (Ok(Target::Create), Some(TargetUnion::CreateRevision(number)))

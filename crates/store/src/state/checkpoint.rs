@@ -34,9 +34,9 @@ impl ChangesToCheckpoint {
     }
 }
 
-/// Deletes up to `limit` changes from before the compacted revision, each with the `history` row of
-/// the version that it replaced. Returns the change in the rows' total size in bytes, which is
-/// negative or zero, and whether more such changes remain.
+/// Deletes up to `limit` rows of the `changes` table that are older than the compacted revision,
+/// and their related `history` rows. Returns the difference in stored bytes (zero or negative), and
+/// whether more such rows remain.
 pub fn purge_compacted_rows(txn: &WriteTransaction, limit: usize) -> KvResult<(i64, bool)> {
     let compacted = match txn
         .open_table(redb_table_definition(META_TABLE))?

@@ -136,8 +136,8 @@ impl MvccReader<'_> {
         revision: Revision,
         prev_kv: bool,
     ) -> KvResult<KvEvent> {
-        // Omit the previous version at the compacted revision itself: that version counts as
-        // compacted.
+        // An event at exactly the compacted revision gets no `prev_kv`, because the version that it
+        // replaced counts as compacted.
         let has_previous =
             !change.previous_version.is_empty() && revision > self.compacted_revision();
         let prev_kv = if prev_kv && has_previous {
@@ -176,7 +176,8 @@ impl MvccReader<'_> {
             }
         }
 
-        // An older version is stored in the change that replaced it, to which `history` points.
+        // The version is not the key's current one. Its `history` row points to the change that
+        // replaced it, and that change's row stores the version.
         let history_key = encode_history_key(key, revision);
         let Some(superseded_by) = self.tables().history.get(&history_key)? else {
             return Ok(None);

@@ -24,12 +24,14 @@ const SORT_ENTRY_OVERHEAD_BYTES: usize = 64;
 /// Identifies a version of a key: its mod revision, and the key.
 type RevisionAndKey = (Revision, Vec<u8>);
 
-/// Collects the smallest versions that fit into a memory limit.
+/// Collects key versions, sorted by revision and then key. Keeps only the earliest versions that
+/// fit into a memory limit.
 struct SortedBatch {
     versions: BTreeSet<RevisionAndKey>,
     bytes: usize,
     max_bytes: usize,
-    /// The first version left for a later batch; all greater versions are left too.
+    /// The first key version that did not fit; it and all later versions are left for the next
+    /// batch. `None` if all have fitted.
     end: Option<RevisionAndKey>,
 }
 
@@ -43,7 +45,7 @@ impl SortedBatch {
         }
     }
 
-    /// Adds a version, and drops the greatest versions while the batch is too large.
+    /// Adds a key version. While the batch exceeds `max_bytes`, drops the versions that sort last.
     fn add(&mut self, version: RevisionAndKey) {
         if self.end.as_ref().is_some_and(|end| version >= *end) {
             return;

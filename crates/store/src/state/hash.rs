@@ -48,8 +48,8 @@ impl HashAccumulator {
         }
     }
 
-    /// Adds a row of `table` to the hash. Skips what is newer than the hashed revision, or can
-    /// differ between members.
+    /// Adds a row of `table` to the hash. Skips key versions newer than the hashed revision, and
+    /// rows that can differ between members.
     fn add_row(&mut self, table: &str, key: &[u8], row: &[u8]) -> KvResult<()> {
         match table {
             CURRENT_TABLE => {
@@ -66,8 +66,9 @@ impl HashAccumulator {
         Ok(())
     }
 
-    /// Adds the version that a change replaced, and the change itself if it is a deletion. Skips
-    /// changes up to the compacted revision, whose rows some members may have deleted.
+    /// Hashes a row of the `changes` table: the key version that the change replaced, and the
+    /// change itself if it is a deletion. Skips changes up to the compacted revision, because some
+    /// members may have deleted those rows.
     fn add_change(&mut self, change_key: &[u8], row: &[u8]) -> KvResult<()> {
         let (revision, _) = split_leading_i64(change_key)?;
         let change = ChangeLogRow::decode(row)?;

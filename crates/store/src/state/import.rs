@@ -106,8 +106,9 @@ impl<'t> HistoryImporter<'t> {
         Ok(())
     }
 
-    /// Writes a change to the `changes` table. If it replaced a version, from `replaced_revision`,
-    /// also writes that version's `history` row, which points to the change.
+    /// Writes a change to the `changes` table. If the change replaced a key version, also writes a
+    /// `history` row that points from that version to the change. `replaced_revision` is that
+    /// version's mod revision, or 0.
     fn log_change(
         &mut self,
         change_key: &[u8],
@@ -129,7 +130,8 @@ impl<'t> HistoryImporter<'t> {
         Ok(())
     }
 
-    /// Adds a lease whose deadline counts from the time 0, as in a replicated store.
+    /// Adds a lease with the TTL `ttl`. Its stored deadline is computed from the time 0, as in a
+    /// replicated store, where the Raft leader tracks the real deadline.
     pub fn add_lease(&mut self, id: LeaseId, ttl: i64) -> KvResult<()> {
         let lease = LeaseRow::starting_at(ttl, 0);
         let deadline_key = encode_lease_deadline_key(lease.deadline, id);

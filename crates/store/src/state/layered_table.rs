@@ -351,7 +351,8 @@ impl<'a> Iterator for MergedRowIter<'a> {
                 Ordering::Greater => {}
             }
 
-            // Return the change, or go on if it is a deletion.
+            // Return the row from the in-memory changes. If it was deleted there, continue with the
+            // next key.
             if let (key, Some(row)) = self.layers.next()? {
                 return Some(Ok((RowBytes::Layer(key), RowBytes::Layer(row))));
             }

@@ -99,7 +99,7 @@ pub(super) fn seconds_left(lease: LeaseRow, now: UnixMillis) -> Option<i64> {
 
 /// Lists the IDs of the unexpired leases, in ascending order.
 pub(super) fn list_unexpired(leases: &LayeredTable, now: UnixMillis) -> KvResult<Vec<LeaseId>> {
-    // The keys of the leases' own rows start with `l`.
+    // Scan only the rows that hold a lease's TTL and deadline. Their keys start with `l`.
     let bounds = (Bound::Included(&b"l"[..]), Bound::Excluded(&b"m"[..]));
 
     let mut ids = Vec::new();
@@ -117,7 +117,8 @@ pub(super) fn list_unexpired(leases: &LayeredTable, now: UnixMillis) -> KvResult
     Ok(ids)
 }
 
-/// Removes the letter that starts each key of the `leases` table and tells the kind of row.
+/// Strips the first byte from a key of the `leases` table. That byte is a letter that identifies
+/// the kind of row.
 fn strip_row_kind(key: &[u8]) -> &[u8] {
     key.get(1..).unwrap_or_default()
 }

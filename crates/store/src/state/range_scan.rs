@@ -186,8 +186,8 @@ impl<'a> RangeScan<'a> {
                     return Ok(false);
                 }
                 self.add_row_to_response(key, row, budget)?;
-                // Skip this key's history from now on: a write before the next chunk may move this
-                // very version there.
+                // Skip this key's `history` rows from now on. A write before the next chunk could
+                // move the version just added into `history`, and it would then be returned twice.
                 self.history_resume_key = key_after_all_versions(escaped_key);
             }
         }
@@ -205,15 +205,17 @@ impl<'a> RangeScan<'a> {
         budget: &mut usize,
     ) -> KvResult<bool> {
         let is_before_end = |history_key: &[u8]| until.is_none_or(|until| history_key < until);
-        // Take an error too, so that it is returned.
+        // Take the entries before `until`. Take an error entry too, so that the loop body returns
+        // the error.
         while let Some(entry) = versions.next_if(|entry| match entry {
             Ok((history_key, _)) => is_before_end(history_key.value()),
             Err(_) => true,
         }) {
             let (history_key, row) = entry?;
             if *budget == 0 {
-                // Never move the resume key backwards. That could otherwise happen here for an
-                // older version of the key that was added last.
+                // The budget is used up, so save where to resume. Only move the resume key
+                // forwards: it may already be past this row, if the row is an older version of the
+                // key last added to the response.
                 if history_key.value() > self.history_resume_key.as_slice() {
                     self.history_resume_key = history_key.value().to_vec();
                 }
@@ -269,8 +271,8 @@ fn history_key_range(span: KeySpan<'_>) -> (Vec<u8>, Option<Vec<u8>>) {
     }
 }
 
-/// Converts an escaped key, which sorts just before all of that key's versions in `history`, to the
-/// `history` key that sorts just after them.
+/// Returns the `history` table key that sorts just after all versions of a key. `escaped_key` is
+/// that key in escaped form, which sorts just before its versions.
 fn key_after_all_versions(mut escaped_key: Vec<u8>) -> Vec<u8> {
     if let Some(last) = escaped_key.last_mut() {
         *last += 1;

@@ -86,10 +86,13 @@ fn check_put_key_and_ignore_flags(put: &PutRequest) -> KvResult<()> {
 /// The keys that a list of operations puts, and the key spans that it deletes.
 type PutsAndDeletes<'a> = (HashSet<&'a [u8]>, Vec<KeySpan<'a>>);
 
-/// Rejects a list of operations that could change one key twice, and returns its puts and deletes.
-/// Two deletes of a key are allowed, because the second finds nothing; so are changes in opposite
-/// branches of one nested transaction. As in etcd's `checkIntervals`, whose order the checks
-/// follow, a nested put may also precede a delete in a later nested transaction.
+/// Rejects a list of operations that could change one key twice. Returns the keys that it puts and
+/// the ranges that it deletes.
+///
+/// The checks follow the order of etcd's `checkIntervals`, and allow the same exceptions. A key may
+/// be deleted twice, because the second delete finds nothing. Both branches of one nested
+/// transaction may change the same key. A key put in a nested transaction may be deleted in a later
+/// nested transaction.
 fn reject_keys_written_twice(ops: &[Op]) -> KvResult<PutsAndDeletes<'_>> {
     let mut puts = HashSet::new();
     let mut deletes: Vec<KeySpan<'_>> = ops

@@ -26,13 +26,15 @@ pub(super) const CHANGE_KIND_DELETE: u8 = 1;
 pub struct MvccWriter<'t> {
     pub(super) tables: &'t mut MvccTables,
     pub(super) meta: StoreRevisions,
-    /// The meta row as it is stored, or `None` if it was never written.
+    /// The current and compacted revisions as stored in the `meta` table; `None` if that row was
+    /// never written.
     stored_meta: Option<StoreRevisions>,
     pub(super) now: UnixMillis,
     /// The number of changes made so far in the revision being written, which is
     /// `meta.revision + 1`.
     changes: u32,
-    /// Whether a lease was granted, renewed or revoked, which need not change `meta`.
+    /// Whether a lease was granted, renewed or revoked. This is tracked separately, because such a
+    /// change may leave the revisions in `meta` unchanged.
     pub(super) touched: bool,
     /// The events so far, or `None` if events are not being collected.
     events: Option<Vec<KvEvent>>,
