@@ -49,8 +49,8 @@ pub struct DnsAttachment {
     /// The attachment's own outbound access list. `None` means that the network's default applies.
     pub(super) outbound: Option<OutboundList>,
     foreign_subnets: ForeignSubnetCache,
-    /// Where to forward the container's other queries. `None` if the record names no DNS server of
-    /// the container or its engine.
+    /// Where to forward the container's queries for names that netpipe does not serve. `None` if
+    /// the record names no DNS server of the container or its engine.
     forward: Option<ForwardingTarget>,
     /// The DNS servers that the container was given with `--dns`.
     servers: Vec<IpAddr>,
@@ -292,8 +292,8 @@ impl ContainerDnsAttachments {
         )
     }
 
-    /// Returns the IPv4 subnets of the container's non-netpipe networks, with any engine. With
-    /// `include_netpipe`, adds the subnets of its netpipe networks.
+    /// Returns the IPv4 subnets of the container's non-netpipe networks, whichever engine runs the
+    /// container. With `include_netpipe`, adds the subnets of its netpipe networks.
     pub(super) fn read_connected_subnets(&self, include_netpipe: bool) -> Vec<IpNetwork> {
         let mut subnets = self.read_foreign_subnets_in_netns(self.netns_upstreams());
         if include_netpipe {
@@ -375,9 +375,9 @@ impl ContainerDnsAttachments {
             .find(ServersQueriedInsideNetns::uses_docker_dns)
     }
 
-    /// Returns the container's resolv.conf if netpipe lists its DNS server there.
-    /// [`Self::docker_upstream_to_replace`] depends on that file, which is written after the
-    /// record.
+    /// Returns the locator of the container's resolv.conf, if netpipe lists its own DNS server in
+    /// that file. The file is written after the attachment's record, so the result of
+    /// [`Self::docker_upstream_to_replace`] may still change then.
     pub fn managed_resolv_conf(&self) -> Option<&EngineDnsServerLocator> {
         self.links.iter().find_map(|link| match &link.forward {
             Some(ForwardingTarget::ResolvConf(locator)) => Some(locator),

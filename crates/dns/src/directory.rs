@@ -59,9 +59,9 @@ impl NameTablesByTenant {
             .chain(self.tenants.values())
     }
 
-    /// Returns whether the tenant is unknown, or `client` is in a routed network but has no local
-    /// attachment. Only a local container can send from such an address, so its record has yet to
-    /// arrive.
+    /// Returns whether the DNS server has yet to receive the records that describe `client`. That
+    /// is the case if the tenant is unknown, or if `client` is in a routed network but matches no
+    /// local attachment: only a local container can send from such an address.
     pub fn is_client_record_missing(&self, tenant: Option<&TenantName>, client: IpAddr) -> bool {
         self.names_for_tenant(tenant).is_none_or(|names| {
             let network = names.network_containing(client);

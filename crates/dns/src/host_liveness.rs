@@ -11,14 +11,15 @@ const AGENT_ABSENCE_GRACE_PERIOD: Duration = Duration::from_secs(4);
 pub struct HostLiveness {
     /// The name of this host.
     host: String,
-    /// The hosts whose agent currently has a key.
+    /// The hosts whose agent currently holds its leased key in the store, which shows that it is
+    /// running.
     agents: BTreeSet<String>,
     /// The hosts whose agent's key has recently disappeared, each with the time of the
     /// disappearance.
     absent_since: BTreeMap<String, Instant>,
-    /// When this host's own agent key appeared. `None` while that key is missing: the store is then
-    /// probably not shared or has let all leases expire, so a missing key says nothing about its
-    /// host.
+    /// When this host's own agent key appeared in the store. `None` while that key is missing.
+    /// Other hosts' missing keys then prove nothing, because the store is probably not shared or
+    /// has let all leases expire.
     own_key_since: Option<Instant>,
 }
 

@@ -107,7 +107,8 @@ impl JoinedDockerEndpoints {
         remembered.unwrap_or(record.netns_cookie)
     }
 
-    /// Returns a container's attachments: those with a record, and those that Docker has joined.
+    /// Returns the attachments of the container with this netns `cookie`: those in `recorded`, and
+    /// the endpoints that Docker has just connected and that have no record yet.
     pub fn merged_container_view(
         &self,
         recorded: &AttachmentsByNetns,

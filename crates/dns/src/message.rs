@@ -17,7 +17,8 @@ const QUESTION_FIXED_BYTES: usize = 4;
 
 /// The length of the fields between a record's name and its data (RFC 1035 section 4.1.3).
 const RECORD_FIXED_BYTES: usize = 10;
-/// The offsets of the class and of the data's length within those fields.
+/// The offset of a record's class, counted from the end of the record's name. The next constant is
+/// the offset of its data length.
 const RECORD_CLASS_OFFSET: usize = 2;
 const RECORD_DATA_LENGTH_OFFSET: usize = 8;
 
@@ -328,9 +329,10 @@ impl<'m> DnsMessage<'m> {
         self.u16_at(self.qname_end() + size_of::<u16>())
     }
 
-    /// Returns the names to which the answer leads: the CNAME chain from the question's name, and
-    /// the targets of the MX, SRV, SVCB or HTTPS records at its end. Also returns the data of the
-    /// records of type `kind` for the chain's last name and for those targets.
+    /// Returns the names and the record data that this response gives for its question. The names
+    /// are the CNAME chain from the question's name, and the targets of any MX, SRV, SVCB or HTTPS
+    /// records at its end. The data comes from the records of type `kind` for the chain's last name
+    /// and for those targets.
     ///
     /// Records of other names are ignored: a server may send them too, and they must not unblock
     /// any address.

@@ -16,8 +16,8 @@ use netpipe_spec::TenantName;
 /// The placeholder for the tenant and the network of a container that has not started yet.
 const ANY_TENANT_OR_NETWORK: &str = "*";
 
-/// The history of name owners, as lines of the form `TENANT/NAME NETWORK OWNER`. Clones share the
-/// same state.
+/// The history of which Compose project or container has owned each DNS name, as lines of the form
+/// `TENANT/NAME NETWORK OWNER`. Clones share the same state.
 #[derive(Default, Clone)]
 pub struct NameOwnerHistory(Arc<Mutex<NameOwnerState>>);
 
@@ -100,8 +100,9 @@ impl NameOwnerHistory {
                 .add(format!("{tenant}/{name} {network} {owner}\n"));
         }
 
-        // Evict only on removal: while attachments are only being added, as at the server's start,
-        // some owners are not known yet.
+        // Evict old history entries only when an attachment is removed. While attachments are only
+        // being added, as at the server's start, some owners that still have containers are not
+        // known yet.
         if is_removal {
             state.evict_unused_entries();
         }
@@ -111,7 +112,8 @@ impl NameOwnerHistory {
     }
 
     /// Records that a Compose project has a service of this name, whose container may not have
-    /// started yet, and keeps the project's lines from being evicted for a while.
+    /// started yet. Also protects the project's history entries from eviction for
+    /// `PROJECT_CLAIM_TTL`.
     pub fn record_compose_service(&self, project: &str, service: &str) {
         let name = service.to_ascii_lowercase();
         let mut state = lock_ignoring_poison(&self.0);

@@ -19,7 +19,7 @@ pub struct NameRecord {
     /// The host of the container. Empty for a service, which is available on every host.
     pub host: String,
     pub tenant: Option<TenantName>,
-    /// The target's own name if `name` is an alias, and otherwise `None`.
+    /// The container's or namespace's own name if `name` is an alias, and otherwise `None`.
     pub alias_of: Option<String>,
     #[serde(rename = "service", skip_serializing_if = "std::ops::Not::not")]
     pub is_service: bool,
@@ -28,7 +28,8 @@ pub struct NameRecord {
     /// The layer 2 segment of the interface, with all of the interface's addresses.
     #[serde(skip)]
     pub(super) segment: Option<Arc<(SegmentId, Vec<IpNetwork>)>>,
-    /// The target's own name in its original case, if that has capital letters.
+    /// The container's or namespace's own name in its original case. `None` if it has no capital
+    /// letters.
     #[serde(skip)]
     pub(super) original_case: Option<Box<str>>,
 }

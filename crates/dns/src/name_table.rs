@@ -59,15 +59,15 @@ pub struct NameTable {
 pub enum ClientQuotaKey {
     /// The host itself, which sends from one of the DNS server's addresses.
     Host,
-    /// A container on this host, by the hash of its tenant and target. For a query to a listener
-    /// inside the container, by its netns cookie.
+    /// The quota of one container on this host. Holds the hash of the container's tenant and target
+    /// or, for a query to a listener inside the container, its netns cookie.
     Container(u64),
-    /// All other clients in a tenant's subnets together, such as the machines of a VLAN, by the
-    /// hash of the tenant.
+    /// The quota shared by all clients in a tenant's subnets that are not local containers, such as
+    /// the machines of a VLAN. Holds the hash of the tenant.
     Tenant(u64),
-    /// All known containers that are not local clients, together.
+    /// The quota shared by all known containers that are not clients on this host.
     OtherContainers,
-    /// All addresses that belong to no attachment, together.
+    /// The quota shared by all addresses that belong to no attachment.
     Unknown,
 }
 
@@ -138,8 +138,9 @@ impl NameTable {
         record: &AttachmentRecord,
         host: &str,
     ) {
-        // If the attachment is a veth pair to another target, that target gets a name too, but none
-        // of this target's aliases.
+        // If the attachment is a veth pair between two containers or namespaces, register the
+        // peer's name too. The record's aliases and service belong only to the first end, so clear
+        // them for the peer.
         if let Some(mut peer) = record.peer_view() {
             peer.aliases.clear();
             peer.service = None;
@@ -460,7 +461,8 @@ impl NameTable {
             return Some(every_record());
         }
 
-        // The client reaches the tenant's other networks through the router.
+        // In a tenant, the client reaches the other networks through the router. So return the
+        // addresses at which each matching container can answer this client.
         let containers: BTreeSet<_> = records
             .iter()
             .map(|record| record.interface.container)

@@ -60,8 +60,8 @@ pub struct EngineDnsServerLocator {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum ResolvConfLocation {
-    /// The directory in which the engine keeps its descriptions of containers, which name the
-    /// resolv.conf.
+    /// The directory in which the engine stores its containers' metadata. The path of the
+    /// resolv.conf is read from that metadata.
     Described(PathBuf),
     /// The path of the resolv.conf, from the attachment's record.
     Recorded(PathBuf),
@@ -163,8 +163,9 @@ impl ServersQueriedInsideNetns {
         }
     }
 
-    /// Returns a tenant's router as the namespace from which the host's DNS servers are queried, so
-    /// that the queries take the tenant's exit.
+    /// Creates an upstream that queries the host's DNS servers from inside a tenant's router. The
+    /// queries then leave through the link or source address that the tenant's outbound traffic
+    /// must use.
     pub fn for_tenant_router(path: PathBuf, cookie: u64) -> Self {
         let servers = Vec::new();
         Self {

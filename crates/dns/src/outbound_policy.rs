@@ -135,8 +135,8 @@ impl OutboundDnsPolicy {
         let names = directory.names_for_tenant(tenant);
         match names.and_then(|names| names.local_attachment_by_address(client)) {
             Some(link) => policy.add_attachment(directory, link),
-            // A client without a record, such as a machine in a VLAN, has no list but must still
-            // use the tenant's exit.
+            // A client without a record, such as a machine in a VLAN, has no outbound list. Its
+            // queries must still use the tenant's exit (its link or address for outbound traffic).
             None if names.is_some_and(tenant_has_exit) => policy.exit_tenant = tenant.cloned(),
             None => {}
         }

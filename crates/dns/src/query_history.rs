@@ -84,8 +84,9 @@ impl DnsQueryHistory {
         self.recent
             .retain(|query| query.time.elapsed() < SEARCH_LIST_DETECTION_WINDOW);
 
-        // For a refused name without a dot, such as `nas`, keep the expansion instead:
-        // `nas.example.com` is the entry that the list needs.
+        // Detect names that a resolver built by appending a search domain. Normally only the short
+        // name is recorded. But if a refused name has no dot, such as `nas`, keep the long name,
+        // because the access list needs `nas.example.com`.
         let is_bare = is_refused && !name.contains('.');
         let mut is_not_expansion = true;
         for earlier in &self.recent {

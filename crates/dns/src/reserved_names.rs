@@ -9,8 +9,8 @@ use crate::response::strip_netpipe_domain;
 use crate::{NameTable, NamesVisibleToClient};
 use netpipe_exec::dns::resolv_conf::INTERNAL_DOMAIN;
 
-/// Public top-level domains in which `tasks.TLD` counts as an ordinary host name until a service
-/// has that name. The same applies to `PRIVATE_TLDS`.
+/// Common public top-level domains. A name such as `tasks.com` is treated as an ordinary host name,
+/// not as `tasks.SERVICE`, unless a service has had that name. The same applies to `PRIVATE_TLDS`.
 const PUBLIC_TLDS: &str = "com net org";
 const PRIVATE_TLDS: &str = "lan local localdomain home corp internal intranet private test";
 
@@ -18,8 +18,8 @@ fn is_word_in_tld_list(domains: &str, domain: &str) -> bool {
     domains.split(' ').any(|listed| listed == domain)
 }
 
-/// The names that the DNS server has answered before. They are saved in a file, as one line
-/// `TENANT/NAME` per name.
+/// The names that the DNS server has answered before, and therefore never forwards to public
+/// servers. They are saved in a file, as one line `TENANT/NAME` per name.
 pub struct NeverForwardedNames {
     answered: PersistentLineSet,
 }

@@ -145,8 +145,9 @@ fn answer_locally_or_choose_forwarding(
         };
     };
 
-    // Do not answer a name in netpipe's domain if Docker's DNS server comes first. The client then
-    // tries the bare name, for which Docker's server is asked.
+    // If Docker's DNS server takes precedence for this name, answer "no such name" for its form
+    // with netpipe's domain appended. The client then tries the bare name, which is looked up in
+    // Docker's server first.
     let docker_comes_first = local.is_in_other_network && view.has_engine_or_custom_dns();
     if docker_comes_first && is_in_netpipe_domain {
         return answer_no_such_name(query);

@@ -32,10 +32,10 @@ impl SegmentId {
         })
     }
 
-    /// Returns whether two attachments are certainly on different segments. Hosts may use different
-    /// link names for one segment, and only some hosts may tag it, so a different name alone proves
-    /// nothing. The exception is two Docker endpoints with `has_both`, which means that this host
-    /// has attachments on both segments.
+    /// Returns whether two attachments are certainly on different layer 2 segments. Different link
+    /// names alone prove nothing: hosts may use different names for one segment, and only some
+    /// hosts may tag it. They are proof for two Docker endpoints if `has_both` is set, meaning that
+    /// this host has attachments on both segments.
     pub fn is_different_segment(&self, other: &Self, has_both: bool) -> bool {
         let a = &self.segment;
         let b = &other.segment;

@@ -145,8 +145,8 @@ impl<'v> NetworkScope<'v> {
 }
 
 impl<'v> NamesVisibleToClient<'v> {
-    /// Returns the view of a client that is not a container on this host, such as a machine in a
-    /// tenant's VLAN.
+    /// Returns the names visible to a client that is not a container on this host, such as a
+    /// machine in a tenant's VLAN.
     pub fn for_address(names: &'v NameTable, client: IpAddr, server: IpNetwork) -> Self {
         let client_subnet = names.tenant().map_or(server, |_| client.into());
         Self {
@@ -344,8 +344,9 @@ impl<'v> NamesVisibleToClient<'v> {
         records.retain(|record| owners.is_empty() || owners.contains(&record.interface.owner));
         let records = scope.filter_visible_records(records)?;
 
-        // A tenant's networks all reach each other, so only a container in a non-netpipe Docker
-        // network can be a closer match.
+        // Decide whether the engine's DNS server may know a closer container of this name. A
+        // tenant's networks all reach each other, so in a tenant that is only possible if the
+        // client is also in a non-netpipe Docker network.
         let has_foreign_network = || {
             self.container
                 .is_some_and(|container| !container.read_foreign_docker_subnets().is_empty())
@@ -371,9 +372,10 @@ impl<'v> NamesVisibleToClient<'v> {
         }
     }
 
-    /// Returns the first candidate that is certainly reachable, or else the first candidate.
-    /// Removes its records on dead hosts, unless all of them seem dead: those containers may still
-    /// answer, and the same name in a later network is a different service.
+    /// Chooses the first candidate that is certainly reachable, or else the first candidate, and
+    /// removes its records on dead hosts. If all its hosts seem dead, keeps the records anyway:
+    /// those containers may still answer, and the same name in a later network is a different
+    /// service.
     fn choose_best_live_match(
         &self,
         candidates: impl Iterator<Item = MatchingNameRecords<'v>>,

@@ -167,7 +167,7 @@ impl DnsServer {
             self.histories.record_query(&state, &policy, name, false);
         }
 
-        // Some replies need no upstream server.
+        // Return early for the cases that need no upstream server.
         let reply = match reply {
             AnswerOrForwardDecision::Nothing => return None,
             AnswerOrForwardDecision::Answer(answer) => return Some(QueryAction::Send(answer)),
@@ -187,8 +187,8 @@ impl DnsServer {
             reply => reply,
         };
 
-        // A container's `--dns` server may be netpipe, which then receives its own forwarded query
-        // and must use the host's servers.
+        // Ignore the container's `--dns` servers for a query that netpipe itself has forwarded. In
+        // that case the `--dns` server is netpipe, so the query must go to the host's servers.
         let container = container.as_ref();
         let has_custom_servers = container
             .is_some_and(ContainerDnsAttachments::has_custom_dns_servers)

@@ -69,8 +69,9 @@ pub(super) async fn maintain_listeners(
     let mut postponed = server.fallbacks.tracked_netns_cookies();
     let mut retries = JoinSet::new();
     loop {
-        // Once the networks are known, recheck the postponed containers, including the previous
-        // server's: they may have stopped, or lost their links.
+        // Once the networks have been loaded, recheck the containers that were postponed until
+        // then. They include the containers that the previous DNS server process handled, which may
+        // have stopped or lost their links.
         if server.names.read_lock().has_networks {
             for cookie in postponed.drain(..) {
                 server
@@ -105,8 +106,9 @@ pub(super) async fn maintain_listeners(
         let outcome = start_or_stop_listener(server, listeners, cookie, find_upstream()).await;
         let is_listening = matches!(outcome, Ok(true));
 
-        // Without a listener, hide the other name servers in the container's resolv.conf. Keep them
-        // for a client whose queries netpipe does not forward.
+        // If netpipe does not listen inside the container, hide the name servers other than
+        // netpipe's in the container's resolv.conf. Keep them if the container may not use the
+        // host's resolvers through netpipe.
         let hides_other_servers = || {
             !is_listening
                 && NamesVisibleToClient::for_container(&server.names.read_lock(), &container)
@@ -255,8 +257,9 @@ async fn start_or_stop_listener(
         });
     }
 
-    // Keep Docker's NAT rules in a container with `CAP_NET_ADMIN`: its own firewall may build on
-    // them, as kind's nodes do.
+    // Schedule the removal of Docker's DNS NAT rules, unless the container may have
+    // `CAP_NET_ADMIN`. Such a container's own firewall may depend on those rules, as in kind's
+    // Kubernetes nodes.
     let lacks_net_admin =
         pid.is_some_and(|pid| capability::is_outside_bounding_set(pid, Capability::NetAdmin));
     if server.fallbacks.track_netns(cookie, &upstream.path) && lacks_net_admin {

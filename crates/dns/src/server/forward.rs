@@ -32,8 +32,8 @@ const SHORT_DOCKER_LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
 /// The maximum time to wait for one upstream server before also querying the next.
 const MAX_DELAY_BEFORE_NEXT_SERVER: Duration = Duration::from_secs(1);
 
-/// How long a server counts as unresponsive after a timeout. During that time it gets a head start
-/// of only [`UNRESPONSIVE_SERVER_WAIT`].
+/// How long an upstream server counts as unresponsive after a timeout. During that time, the next
+/// server is queried after waiting only [`UNRESPONSIVE_SERVER_WAIT`] for this one.
 const UNRESPONSIVE_MARK_TTL: Duration = Duration::from_secs(30);
 const UNRESPONSIVE_SERVER_WAIT: Duration = Duration::from_millis(200);
 
@@ -146,8 +146,8 @@ impl DnsForwarder {
                 return Some(answer);
             }
 
-            // Check for an A record: Docker has no IPv6 address for most of its names, and may give
-            // the same empty answer for unknown names.
+            // An empty answer does not show whether Docker knows the name, because Docker has no
+            // IPv6 address for most of its names. So send an A query to find out.
             let a_query = crate::copy_as_type_a_query(query)?;
             let (quality, _) = self
                 .forward_deduplicated(&DnsMessage::parse(&a_query)?, client, false)
@@ -388,7 +388,8 @@ struct ForwardingAttempt<'r> {
     /// Whether Docker's DNS server cannot reach its upstream, and so times out for all names but
     /// its own.
     is_docker_cut_off: bool,
-    /// Whether the query takes a tenant's exit, which may not reach the host's first DNS server.
+    /// Whether the query must leave through a tenant's exit (its own outbound link or address),
+    /// from which the host's first DNS server may be unreachable.
     uses_exit: bool,
 }
 

@@ -86,7 +86,8 @@ impl HostListeners {
 
         replace_active_warnings("bridges", self.failures.clone())
             .inspect(|text| tracing::warn!("{text}"));
-        // `h` is the prefix of the names under which the host's sockets are stored.
+        // Close the previous server's host sockets that were not taken over. Their names in
+        // systemd's file descriptor store start with `h`.
         close_unused_inherited_sockets("h");
         self.update_redirect_table(server);
         for address in started {

@@ -249,8 +249,8 @@ impl DnsServer {
                 return Ok(());
             }
             Some(_) => {}
-            // Restore Docker's NAT rules, because the next program may be an older release that
-            // needs them.
+            // After a signal, restore Docker's NAT rules in the containers. The next DNS server may
+            // be from an older release that needs them.
             None => {
                 for cookie in self.fallbacks.tracked_netns_cookies() {
                     self.fallbacks.run_in_netns(cookie, || {
@@ -326,8 +326,8 @@ impl DnsServer {
         };
 
         for cookie in updater.update_container_files(&servers, &containers) {
-            // The container's resolv.conf was rewritten, so its other name servers must be hidden
-            // again.
+            // The container's resolv.conf was rewritten. Notify the listener task, so that it hides
+            // the file's name servers other than netpipe's again.
             joined.notify_container_changed(cookie);
         }
     }

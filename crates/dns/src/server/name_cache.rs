@@ -41,7 +41,8 @@ const STORE_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 /// names.
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The minimum interval between reads of the local copy for known clients.
+/// The minimum interval at which known clients' queries reread this host's on-disk copy of the
+/// store during a store outage.
 const LOCAL_COPY_READ_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The minimum interval between checks for an outage. Each check opens a file, which is too slow
@@ -54,7 +55,8 @@ pub struct NameCache {
     settings: ResolvedHostOptions,
     /// When the last sync with the store began. The mutex is held during a sync.
     last_sync: Arc<Mutex<Option<Instant>>>,
-    /// When the local copy was last read. `None` while all names come from the cache.
+    /// When this host's on-disk copy of the store was last read, during a store outage. `None`
+    /// while all names come from the record cache.
     last_copy_read: Mutex<Option<Instant>>,
     /// When the state directory was last checked for a known outage.
     outage_checked: Mutex<Instant>,
@@ -150,8 +152,9 @@ impl CachedNamesAndAttachments {
                 self.local_attachments_changed.notify_waiters();
                 self.local_attachments_changed.notify_one();
 
-                // After an outage, the previous record that was applied is the local copy's, which
-                // may differ from the cache's.
+                // Apply the change relative to the record that was last applied here. After a store
+                // outage, that record came from the on-disk copy, and may differ from the cache's
+                // previous value.
                 let before = before.as_deref();
                 let current = record.now.bytes;
                 if before == record.before.bytes {
@@ -340,7 +343,8 @@ impl NameCache {
         ]
         .concat();
 
-        // The key of a link's user shows that the link is in use. Uplinks are not bridges.
+        // Match the store keys that record a link's users, because they show which bridges are in
+        // use. Leave out the routers' uplinks, which are not bridges.
         let is_bridge_user_key = move |key: &[u8]| {
             key.starts_with(&link_users_prefix) && !key.starts_with(&uplink_users_prefix)
         };

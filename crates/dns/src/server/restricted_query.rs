@@ -108,8 +108,9 @@ impl DnsServer {
             filtered.verdict
         };
 
-        // Refuse other record types without NXDOMAIN: the name may be in `lan`, and musl would
-        // apply NXDOMAIN to its IPv4 address as well.
+        // Use NXDOMAIN only to refuse A and PTR queries, and an empty answer for other types. The
+        // name may still have an allowed LAN address, and musl would apply an NXDOMAIN to the
+        // name's IPv4 address as well.
         let may_exist = !matches!(query_kind, DnsQueryKind::Ipv4 | DnsQueryKind::Reverse(_));
         match (verdict, query_kind) {
             (NamePolicyVerdict::Yes, _)
@@ -125,8 +126,8 @@ impl DnsServer {
             .await?;
 
         let addresses = crate::extract_answer_addresses(&answer);
-        // Pass an empty answer on unchanged, because the name may have a LAN address of the other
-        // IP family.
+        // If only LAN addresses are allowed, refuse an answer that has any other address. Let an
+        // empty answer pass, because the name may have a LAN address of the other IP family.
         if verdict == NamePolicyVerdict::InLan
             && !addresses.is_empty()
             && !are_all_lan_addresses(&addresses)
@@ -134,10 +135,11 @@ impl DnsServer {
             return refuse(may_exist);
         }
 
-        // Allow the answer's addresses, and its targets as referrals, in each attachment's router.
+        // In each attachment's router, allow the answer's addresses, and record its CNAME, SRV and
+        // MX targets as names that the client may resolve next.
         let targets = crate::response::extract_cname_srv_mx_targets(&answer);
-        // Renew the referral too, so that a client that queries only the referred name may keep
-        // resolving it.
+        // If this name is only allowed because an earlier answer pointed to it, renew that
+        // permission too. A client that queries only this name can then keep resolving it.
         let referred_name = (verdict != filtered.verdict).then_some(name);
         let names = targets
             .iter()

@@ -124,7 +124,8 @@ pub(super) async fn maintain_listeners(server: &Arc<DnsServer>) {
             failure.is_some()
         });
         if server.names.read_lock().has_networks {
-            // `r` is the prefix of the names under which the routers' sockets are stored.
+            // Close the previous server's router sockets that were not taken over. Their names in
+            // systemd's file descriptor store start with `r`.
             close_unused_inherited_sockets("r");
         }
 

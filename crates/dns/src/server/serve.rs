@@ -246,8 +246,8 @@ impl DnsServer {
         setsockopt(&stream, sockopt::SndBuf, &TCP_SEND_BUFFER_BYTES)?;
 
         let (mut reader, mut writer) = stream.split();
-        // A response that waits for this channel keeps its query's permit, which bounds the memory
-        // use.
+        // Queue only one response for writing. Further responses keep their query's permit while
+        // they wait, which bounds the memory use.
         let (queue, mut answers) = mpsc::channel::<Vec<u8>>(1);
         let pipeline_slots = Arc::new(Semaphore::new(MAX_PIPELINED_QUERIES));
 
