@@ -137,11 +137,11 @@ impl ReconciledObject for AttachmentObject {
         let record = &locked.record;
         let resolved_target = match &locked.target_state {
             TargetState::Here(resolved_target) => Some(&**resolved_target),
-            // Keep the record: a repair attaches the container that now has the name, with the same
-            // addresses.
+            // Keep the record of a stopped or recreated container. A repair attaches whichever
+            // container has the name by then, with the same addresses.
             TargetState::Recreated(_) | TargetState::Stopped => None,
-            // A namespace is not identified by its name: if another namespace now has the name, the
-            // recorded target no longer exists.
+            // Remove the attachment if its target no longer exists. That includes a namespace that
+            // was replaced by a new one of the same name.
             TargetState::Renewed(_) | TargetState::Gone(_) => {
                 recover::remove_orphaned_attachment(ctx, record)?;
                 return Ok(Some(PruneOutcome::Released("the target no longer exists")));

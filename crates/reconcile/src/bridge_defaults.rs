@@ -14,9 +14,10 @@ use netpipe_plan::link_kind::bridge::disable_mcast_snooping_step;
 use netpipe_spec::IfName;
 
 pub(super) struct SnoopingAndConntrackObject {
-    /// Whether enabled multicast snooping and a missing nftables table count as drift. Releases up
-    /// to 0.5.0 left snooping on, and wrote no table. A repair corrects both, and `status` warns
-    /// where they do harm, but they must not make `check` fail after an upgrade.
+    /// Whether to count it as drift that a bridge has multicast snooping on, or that the nftables
+    /// table for VLAN bridges is missing. Releases up to 0.5.0 left both that way, so they must not
+    /// make `check` fail after an upgrade. A repair corrects both, and `status` warns where they do
+    /// harm.
     pub repairs: bool,
 }
 
@@ -32,8 +33,8 @@ fn list_snooping_or_vlan_bridges(ctx: &Context) -> Result<Vec<IfName>> {
 }
 
 impl SnoopingAndConntrackObject {
-    /// Returns the object for the agent, if the host has a bridge that filters VLANs or whose
-    /// snooping must be turned off.
+    /// Creates the object through which the agent repairs bridge settings. Returns `None` unless
+    /// the host has a bridge that filters VLANs or whose multicast snooping must be turned off.
     pub fn new_if_needed(ctx: &Context) -> Result<Option<Self>> {
         let is_needed = !list_snooping_or_vlan_bridges(ctx)?.is_empty();
         Ok(is_needed.then_some(Self { repairs: true }))
