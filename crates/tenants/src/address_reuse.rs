@@ -122,8 +122,9 @@ fn warn_of_blocked_agentless_hosts(
     }
 }
 
-/// Describes the blocks that affect this host's attachments. Returns one message per blocked
-/// address and lagging host.
+/// Returns a message for each reused address on this host whose traffic with another host is
+/// blocked, because that host may not know the address's new owner yet. There is one message per
+/// address and host.
 pub fn describe_ips_cut_off_from_hosts(ctx: &Context) -> Result<Vec<String>> {
     let mut lines = Vec::new();
     let hosts = mesh::read_fabric_hosts(ctx)?.0;
@@ -152,8 +153,9 @@ pub fn describe_ips_cut_off_from_hosts(ctx: &Context) -> Result<Vec<String>> {
     Ok(lines)
 }
 
-/// Blocks traffic between the reused addresses of new attachments and lagging hosts. Runs before
-/// the attachments' links are created. Returns whether anything was blocked.
+/// Blocks traffic between each reused address in `records` and the hosts that may still associate
+/// the address with its previous owner. Runs before the attachments' links are created. Returns
+/// whether anything was blocked.
 pub(crate) fn block_for_lagging_hosts(
     ctx: &Context,
     records: &[&AttachmentRecord],
@@ -162,7 +164,7 @@ pub(crate) fn block_for_lagging_hosts(
         return Ok(false);
     }
 
-    // Find the lagging hosts for each address that the attachment did not already have.
+    // For each newly assigned address, find the hosts that may not have learnt of its release yet.
     let mut new_blocks = Vec::new();
     for record in records {
         let kept_addresses = Vec::from_iter(
@@ -198,8 +200,8 @@ pub(crate) fn block_for_lagging_hosts(
         Ok(())
     })?;
 
-    // A host may have caught up since its progress was read, and the agent would not check that
-    // host again.
+    // Check the blocked hosts again now: one may have caught up since its progress was read, and
+    // the agent would not check that host again.
     unblock_caught_up_hosts(ctx)?;
     Ok(true)
 }

@@ -186,7 +186,8 @@ impl ConvergePlan {
             return Ok(false);
         }
 
-        // Record the objects of both states while the changes run, so that a crash loses none.
+        // Before the changes run, write both the old and the new objects to NAT's undo state file,
+        // so that a crash leaves no object unrecorded.
         let [before, after] = self.nat_undo_states;
         let merged = match (&before, &after) {
             (Some(before), Some(after)) => Some(before.merged_with(after)),

@@ -237,7 +237,7 @@ fn converge_new_attachments(ctx: &Context, records: &[&AttachmentRecord]) -> Res
         create_missing_routers(ctx, records)?,
         converge_host_member_if_affected(ctx, records)?,
         address_reuse::block_for_lagging_hosts(ctx, records)?,
-        // `true`: the attachments are new, so their networks' default lists count too.
+        // `true` marks the attachments as new, so their networks' default access lists count too.
         access::converge_attachment_access_lists(ctx, records, true)?,
         services::sync_services_of_local_attachments(ctx, records)?,
         converge_port_forwards(ctx, records)?,
@@ -298,7 +298,8 @@ fn update_remote_container_routes(
     outcome
 }
 
-/// Waits until no command is changing `component`, so that any remaining difference is real drift.
+/// Waits until no command is changing `component` (such as the host's NAT or a tenant's router).
+/// After that, a difference between the kernel and the records is not just a change in progress.
 pub fn wait_for_running_commands(ctx: &Context, component: &ConvergeComponentId) -> Result<()> {
     let tenant = match component {
         ConvergeComponentId::Hub | ConvergeComponentId::Member => {
@@ -308,8 +309,8 @@ pub fn wait_for_running_commands(ctx: &Context, component: &ConvergeComponentId)
         ConvergeComponentId::Router(tenant) => Some(tenant),
     };
 
-    // Between changing a record and updating its published ports, an attach or detach holds only
-    // the lock of its link.
+    // Also wait for the link locks of unfinished attachments that publish ports. An attach or
+    // detach holds only that lock between changing its record and updating its published ports.
     let published = ctx.registry()?.attachments_publishing_ports()?;
     let links = published
         .iter()
@@ -411,8 +412,8 @@ fn remove_router_if_unused(ctx: &Context, tenant: &TenantName, force: bool) -> R
         &removed_networks,
         RouterCreateOrRemovePolicy::None,
     )?;
-    // Planning fails if the router still has the port of a container that has no record, or whose
-    // namespace is about to be deleted.
+    // Keep the router if its removal cannot be planned. That happens if a container's port is still
+    // in the router, because the container has no record or its namespace is about to be deleted.
     if changes.iter().any(|change| change.steps.is_err()) {
         return Ok(false);
     }
@@ -483,8 +484,9 @@ fn converge_router_and_nat_for_attachment(
         return Ok(false);
     }
 
-    // Only the agent has a record cache. The agent compares routers in response to other events, so
-    // here it skips a router that has its links and its nftables table.
+    // In the agent, skip a router that has its links and its nftables table, because other events
+    // make the agent check routers in full. Only the agent has a record cache, which identifies it
+    // here.
     let is_agent = ctx.records.config().cache.is_some();
     let skips_router = match tenant {
         Some(tenant) if is_agent => router::compare::router_has_links_and_nft_table(
@@ -631,7 +633,9 @@ fn converge_port_forwards(ctx: &Context, records: &[&AttachmentRecord]) -> Resul
         changes.extend(host_member::compare::plan_host_gateway_dnat_changes(ctx, &[])?.changes);
     }
 
-    // A router's new rules may depend on the host's rules for the hub, so converge the hub first.
+    // If a change writes an nftables table, first converge the hub, the namespace that holds the
+    // fabric's probe link and its GRE or WireGuard links. A router's new rules may depend on the
+    // host's rules for that namespace.
     let changed = if changes.iter().any(PlannedChange::writes_nft_table) {
         converge_hub_then_apply_changes(ctx, changes, None)?
     } else {
@@ -765,7 +769,8 @@ fn apply_tenant_router_changes(
     let creates_access_table = changes.iter().any(PlannedChange::creates_access_table);
     let apply_result = converge_hub_then_apply_changes(ctx, changes, fatal_networks);
 
-    // Check a new access list table again even if one of the changes has failed.
+    // If the changes create an access list table, converge that table a second time, even if one of
+    // the changes has failed.
     let reconverge_result = if creates_access_table {
         access::reconverge_new_access_table(ctx, tenant)
     } else {

@@ -25,9 +25,9 @@ pub(crate) fn translated_protocol_and_port(forward: &PortForward) -> FlowProtoco
     }
 }
 
-/// Returns the chain of a rule that may drop a connection addressed directly to the container, but
-/// misses `flow`. `flow` is the connection as the host sees it, and `router_forward` is the
-/// router's DNAT entry for it.
+/// Finds a firewall rule that a published port bypasses, and returns the rule's chain. Such a rule
+/// may drop a connection addressed directly to the container, but does not match `flow`. `flow` is
+/// the connection as the host sees it, and `router_forward` is the router's DNAT entry for it.
 ///
 /// Returns `None` if a rule for the uplinks may drop `flow`, because the administrator has then
 /// accounted for tenants.
@@ -36,8 +36,9 @@ pub(crate) fn find_chain_with_bypassed_rule(
     flow: &SimulatedFlow,
     router_forward: &PortForward,
 ) -> Result<Option<String>> {
-    // `false` finds the drop rules that the flow can reach. `true` also finds the matching drop
-    // rules behind a rule that accepts the flow.
+    // Search for drop rules twice. With `false`, the search finds only the rules that the flow can
+    // reach. With `true`, it also finds matching rules that come after a rule that accepts the
+    // flow.
     let flow = SimulatedFlow {
         has_any_source: true,
         ..flow.clone()
@@ -70,7 +71,8 @@ pub(crate) fn find_chain_with_bypassed_rule(
             continue;
         };
 
-        // A rule that stops matching when the flow leaves through another link is for the uplinks.
+        // Detect drop rules that are specific to the routers' uplinks: such a rule stops matching
+        // when the flow's output link is replaced by a dummy name.
         let output = PLACEHOLDER_LINK_NAME.to_owned();
         let chains_for_any_link =
             simulator.find_chains_that_may_drop(&SimulatedFlow { output, ..flow }, true)?;

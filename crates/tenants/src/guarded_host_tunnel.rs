@@ -54,8 +54,9 @@ pub fn delete_peer(ctx: &Context, name: &IfName, host: IpAddr) -> Result<bool> {
     )
 }
 
-/// Finishes a killed tunnel command, and installs the tunnel's drop rules before a repair recreates
-/// the link.
+/// Completes a tunnel command whose process was killed. Then installs the rules that keep
+/// containers' packets out of the tunnel, so that they are in place before a repair recreates the
+/// link.
 pub fn finish_killed_change_and_add_rules(ctx: &Context, record: &TunnelRecord) -> Result<()> {
     tunnel::resume_interrupted_command(ctx, record, write_container_drop_nft_rules)?;
     write_container_drop_nft_rules(ctx)

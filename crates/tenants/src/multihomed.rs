@@ -28,8 +28,9 @@ const REPLY_ROUTING_TABLE: u32 = 0x6e70;
 /// networks, so the default routes of a network with outbound access take precedence.
 pub const INTERNAL_DEFAULT_ROUTE_METRIC: u32 = 2048;
 
-/// Returns a metric that is higher than that of each of a container's default routes, ignoring
-/// routes with `INTERNAL_DEFAULT_ROUTE_METRIC` or more. Returns `None` if no default route remains.
+/// Returns the highest metric among a container's default routes, plus one. Ignores routes whose
+/// metric is `INTERNAL_DEFAULT_ROUTE_METRIC` or more. Returns `None` if there is no other default
+/// route.
 pub fn metric_after_default_routes(netns_state: &NetnsSnapshot) -> Option<u32> {
     netns_state
         .routes
@@ -136,8 +137,8 @@ pub fn add_service_routes_to_record(
             .addresses
             .iter()
             .find(|ip| ip.is_ipv4() == address.is_ipv4());
-        // The route to the link's subnet is enough, unless an earlier link has a service route
-        // that must be overridden.
+        // Add no route for a service address inside the link's subnet, unless an earlier link has a
+        // service route that must be overridden.
         let subnet_route_suffices =
             lowest_metric.is_none() && link_address.is_some_and(|ip| ip.contains(*address));
         if !subnet_route_suffices

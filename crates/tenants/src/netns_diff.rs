@@ -113,17 +113,17 @@ fn blocks_adding_desired_address(
     desired: &BTreeSet<NetnsConfigObject>,
 ) -> bool {
     let obstructs = |other: &NetnsConfigObject| match (object, other) {
-        // A link cannot have the same IPv6 address with two prefix lengths. Deleting the primary
-        // IPv4 address of a subnet also deletes its secondary addresses (`__inet_del_ifa` in
-        // net/ipv4/devinet.c).
+        // Delete the old address first in two cases. A link cannot have the same IPv6 address with
+        // two prefix lengths. And deleting the primary IPv4 address of a subnet later would also
+        // delete the new, secondary address (`__inet_del_ifa` in net/ipv4/devinet.c).
         (NetnsConfigObject::Address(link, old), NetnsConfigObject::Address(new_link, new)) => {
             let is_same_ipv6_address = old.is_ipv6() && new.ip() == old.ip();
             let is_same_ipv4_subnet =
                 old.is_ipv4() && old.prefix() == new.prefix() && old.contains(new.ip());
             new_link == link && (is_same_ipv6_address || is_same_ipv4_subnet)
         }
-        // The route to the new address's subnet would replace the old route, and the kernel's own
-        // subnet route would remain as well.
+        // Delete an old route to the new address's subnet first. Otherwise the new route to that
+        // subnet would replace it, and the kernel's own subnet route would remain as well.
         (NetnsConfigObject::Route(old), NetnsConfigObject::Address(_, new)) => {
             old.link.is_none() && old.to == names::build_ip_network(new.network(), new.prefix())
         }
@@ -222,7 +222,8 @@ impl NetnsDiff {
             |object: &NetnsConfigObject| blocks_adding_desired_address(object, &self.desired);
         let obstacles = Vec::from_iter(self.actual.extract_if(.., is_obstacle));
 
-        // The kernel deletes a link's IPv4 routes together with the link's last IPv4 address.
+        // If a link is about to lose its last IPv4 address, treat its IPv4 routes as already
+        // deleted: the kernel deletes them together with that address.
         for address in obstacles.iter().filter(|object| is_ipv4_address(object)) {
             let link = address.link_name();
             let is_on_link = |object: &NetnsConfigObject| object.link_name() == link;

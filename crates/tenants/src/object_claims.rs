@@ -18,16 +18,17 @@ use netpipe_host::setup;
 use netpipe_registry::MAX_CAS_ATTEMPTS;
 use netpipe_sys::lock::{self, FileLock};
 
-/// Takes the lock that stops users on this host from claiming or releasing objects. Take it before
-/// the locks of targets, tunnels and bridges.
+/// Takes the host-wide lock on changing who uses a network, bridge or tunnel. Take it before the
+/// locks of targets, tunnels and bridges.
 pub fn lock_all_claims_on_host(ctx: &Context) -> Result<FileLock> {
     // The lock is named `compose` because the Compose provider of earlier releases takes it under
     // that name.
     lock::acquire_exclusive(&ctx.state_dir, "compose", "all", &ctx.interrupt)
 }
 
-/// Records that the topology being applied uses `objects`, no matter who created them. Without a
-/// topology, records a command as the user. Skips objects that have no record.
+/// Records the topology that is being applied as a user of `objects`, no matter who created them.
+/// If no topology is being applied, records that a command uses them instead. Skips objects that
+/// have no record.
 pub fn claim_for_topology_or_command(
     ctx: &Context,
     objects: &[NetworkBridgeOrTunnelName],
@@ -209,8 +210,9 @@ fn write_object_users_if_unchanged(
                 && after.sharing.topologies.is_empty()
                 && after.topology.is_none();
 
-            // netpipe creates a Docker network for one of its own networks only if the record is
-            // not marked as declared by Docker, so remove that mark.
+            // If a command or topology now uses a network that Docker declared, clear `users`,
+            // which marks the network as Docker's. netpipe creates a matching Docker network only
+            // for records without that mark.
             let needs_copy = after.is_declared_by_docker()
                 && (after.sharing.permanent || after.topology.is_some());
             if needs_copy {

@@ -211,7 +211,8 @@ fn patch_table_for_attachments(
         &current_records,
     )?;
 
-    // The table may be unneeded now. Check `had_lists` too, because an interrupted change may have
+    // Work out whether this patch removes the table's last access list, so that the table can be
+    // deleted. Consult the old records too (`had_lists`), because an interrupted change may have
     // removed the chains but not the table.
     let had_lists = records
         .iter()
@@ -232,8 +233,8 @@ fn patch_table_for_attachments(
     ConvergePlan::from(changes).apply(ctx, None)
 }
 
-/// Returns the table's actual entries and its desired entries, for each address that `records` had
-/// or that `current_records` have. Skips the addresses that have passed to other attachments.
+/// Returns the access list table's actual and desired entries for the addresses in `records` and
+/// `current_records`. Skips addresses that now belong to other attachments.
 fn read_and_build_entries(
     ctx: &Context,
     table: &mut OpenNftTable,
@@ -395,7 +396,8 @@ pub(crate) fn apply_remote_container_name_changes(
         return Ok(false);
     }
 
-    // The lock waits for any full comparison that read the store before these changes.
+    // Take the lock, so that a concurrent sync of the whole table finishes first. That sync may
+    // have read the store before these changes were made.
     let _lock = ctx.lock_routes()?;
     let Some(mut table) = ACCESS_TABLE.open_for_tenant(ctx, tenant)? else {
         return Ok(false);
@@ -431,7 +433,8 @@ pub(crate) fn apply_remote_container_name_changes(
     }
     drop(table);
 
-    // Patch the table from the entries that were read to the result of the replay.
+    // Build the set elements for each address's updated owner and names, and patch the table to
+    // match.
     let mut desired = DesiredChainsAndElements::default();
     for (ip, ownership) in ownerships {
         if let Some(ownership) = ownership {

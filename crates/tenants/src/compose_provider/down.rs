@@ -252,7 +252,8 @@ fn release_tunnel_and_delete_if_unused(
         return Ok(true);
     }
 
-    // If the recorded encapsulation differs from the claimed one, someone has replaced the tunnel.
+    // If the tunnel's encapsulation differs from the one in the service's claim, someone has
+    // replaced the tunnel. The service then no longer counts as its creator.
     let tunnel = ctx.registry()?.tunnel(name)?;
     let is_replaced = record.edit.is_none()
         && tunnel
@@ -283,8 +284,9 @@ fn release_network_and_delete_if_unused(
         return Ok(true);
     }
 
-    // If the recorded spec differs from the claimed spec, someone has replaced the network. The
-    // exception is a network to which a Docker address pool has added its gateway and exclusions.
+    // If the network's spec differs from the one in the service's claim, someone has replaced the
+    // network, and the service no longer counts as its creator. The spec may also differ because a
+    // Docker address pool has added its gateway and exclusions, which is no replacement.
     let network = ctx.registry()?.network_record(name)?;
     let is_replaced = record.edit.is_none()
         && network.is_some_and(|network| {
@@ -384,7 +386,8 @@ fn remove_unshared_bridge_addresses(
         requests_address(record, ip) && !users.iter().any(|user| requests_address(user, ip))
     };
 
-    // Consider the recorded addresses that the bridge lacks, and then the addresses that it has.
+    // Collect the addresses to remove, both from the bridge's record and from the bridge itself.
+    // Keep those that other services need.
     let recorded = bridge_record::find(ctx, &claim.name)?.and_then(|bridge| bridge.config);
     let mut to_remove = recorded.map(|config| config.addresses).unwrap_or_default();
     to_remove.retain(|ip| !existing.addresses.contains(ip));

@@ -248,9 +248,9 @@ impl ServiceEdit<'_> {
         }
     }
 
-    /// Returns the other users of `object`, leaving out the project's services that agree with the
-    /// edit. An object that outlives its last user counts as used by a command. The edit must not
-    /// change an object that has other users.
+    /// Returns the other users of `object`, which prevent this edit from changing it. Services of
+    /// the same project count only if their options conflict with the edit. If the object is meant
+    /// to outlive its last user, returns just `ObjectUser::Command`.
     fn find_other_users(
         &self,
         record: &ComposeServiceRecord,
@@ -267,9 +267,9 @@ impl ServiceEdit<'_> {
             _ => true,
         });
 
-        // Count a service of the same project only if it has options for the object, and they match
-        // neither the old nor the new options. Each service may declare its own addresses on a
-        // bridge, or VLANs on a tunnel.
+        // Count a service of the same project as another user only if its options for the object
+        // match neither the old nor the new options. Services may differ like this, because each
+        // can declare its own addresses on a bridge, or VLANs on a tunnel.
         for sibling in super::list_other_active_services_on_host(self.ctx, record)? {
             let user = ObjectUser::from(&sibling);
             if sibling.project != record.project || !usage.users().contains(&user) {

@@ -68,9 +68,8 @@ pub fn ensure_service_network_objects(
     })
 }
 
-/// Cleans up after an unfinished `down` or a killed `up` before a service comes up, if the
-/// interrupted command had other options than `declared`. Returns the service's record if it still
-/// exists.
+/// Cleans up after an interrupted `up` or `down` of a Compose service. Does nothing if that command
+/// had the same options as `declared`. Returns the service's record if it still exists.
 fn undo_unfinished_operation(
     ctx: &Context,
     updater: &dyn OptionParserAndNetworkUpdater,

@@ -93,9 +93,9 @@ pub(super) fn create_objects_and_commit_edit(
             declared,
         )?
     };
-    // Keep the old network spec in the claim until the edit is committed. Undoing the edit needs
-    // the claim for the original order of the network's lists, because the recorded options are
-    // sorted.
+    // Keep the old network spec in the service's claim until the edit is committed. Undoing the
+    // edit must restore the spec's lists in their original order, and the recorded options cannot
+    // provide that order because they are sorted.
     if let Some((claim, former)) = record.network.as_mut().zip(existing.network.as_ref()) {
         claim.spec.clone_from(&former.spec);
     }
@@ -135,7 +135,7 @@ fn restore_bridge_and_build_record(
         host: ctx.host.clone(),
         project: project.clone(),
         service: service.clone(),
-        // A service that was leaving comes up like a new one.
+        // A service that was going down starts again as `Pending`, like a new service.
         state: match existing {
             Some(existing) if !existing.leaving => existing.state,
             _ => RecordState::Pending,
@@ -272,8 +272,8 @@ impl<'a> UpOperation<'a> {
         self.ctx.interrupt.fail_if_interrupted()?;
         self.commit_record_and_addresses(declared)?;
 
-        // Inject no fault for a service that was already up, because it cannot be rolled back after
-        // the commit.
+        // Skip the fault injection point for a service that was already up, because such a service
+        // cannot be rolled back after the commit.
         if was_up {
             Ok(())
         } else {
@@ -567,9 +567,9 @@ fn reclaim_and_require_ip_free(
     spec: &NetworkSpec,
     ip: IpAddr,
 ) -> Result<IpAddr> {
-    // Skip the check only if the service itself has reserved `ip` in this network. A reservation by
-    // the service in another address space of the same segment counts as taken: that address is in
-    // use, or a separate change frees it.
+    // Check that `ip` is free, unless this service has already reserved it in this network. The
+    // service's reservation in another address space of the same segment still counts as taken:
+    // either that address is in use, or a separate change frees it.
     let address_record = ctx.registry()?.address_record(name, ip)?;
     if address_record
         .is_none_or(|address_record| record.reservation_label(&address_record).is_none())

@@ -65,7 +65,8 @@ impl HostDrainImpactOnServices {
                 .map(|backend| backend.owner.clone())
                 .collect();
 
-            // Pass no unreachable hosts, because clients elsewhere may still reach a replica.
+            // Treat every host as reachable (the empty set): even if this host cannot reach a
+            // replica, clients elsewhere may.
             let is_healthy = |backend: &&AttachmentRecord| {
                 catalog.backend_state(backend, &BTreeSet::new()) == BackendState::Healthy
             };
@@ -355,7 +356,8 @@ fn query_remaining_connections(
         HostQueryKind::Services,
         &BTreeSet::from([host.to_owned()]),
     ) {
-        // The store may be electing a leader.
+        // Treat an unreachable store as a missing report, not as an error: the store may just be
+        // electing a leader.
         Err(error) if error.kind() == ErrorKind::Unreachable => None,
         reports => reports?.remove(host),
     };

@@ -131,8 +131,8 @@ pub(crate) fn plan_exit_changes(
     let changed_elements = &old_elements ^ &new_elements;
     let flow_deletion = plan_stale_flow_deletion(managed_networks, &exits, &changed_elements);
 
-    // Without `src_valid_mark`, `rp_filter` would look up the reverse path of the exit's packets in
-    // the main table.
+    // Set `src_valid_mark` on each link through which a tenant's IPv4 traffic must leave. Without
+    // it, `rp_filter` would ignore the fwmark and look up the reverse path in the main table.
     let src_valid_mark_sysctl =
         |link: &IfName| (format!("net/ipv4/conf/{link}/src_valid_mark"), link.clone());
     let egress_links = exits

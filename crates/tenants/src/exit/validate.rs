@@ -80,8 +80,9 @@ fn is_tenant_link_name(name: &str) -> bool {
         || names::is_host_member_ifname(name)
 }
 
-/// Rejects an exit whose link or address this host lacks, unless the store has other hosts for
-/// which the exit may be meant. Always rejects a link that leads into a tenant.
+/// Rejects a tenant's exit (the link or source address for its outbound traffic) if this host lacks
+/// that link or address. Skips this check if the store is shared with other hosts, since the exit
+/// may be meant for them. Always rejects a link that leads into a tenant.
 pub fn require_host_has_exit_link_or_ip(ctx: &Context, exit: &TenantExitSelector) -> Result<()> {
     if let Some(name) = exit
         .link()

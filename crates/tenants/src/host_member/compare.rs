@@ -122,7 +122,8 @@ pub(crate) fn plan_host_filter_and_route_changes(ctx: &Context) -> Result<Vec<Pl
     let is_foreign = existing
         .as_ref()
         .is_some_and(|table| table.has_other_owner(&table_owner_comment(store)));
-    // Without members, delete the table, unless it is another store's or a link still needs it.
+    // If the host is attached to no network, delete the table. Keep it if it belongs to another
+    // store, or if the host still has a link into a tenant's network.
     if members.is_empty() {
         let addresses = links::list_addresses(&mut host)?;
         let must_keep =
@@ -186,9 +187,9 @@ pub fn plan_host_gateway_dnat_changes(
     Ok(changes.into())
 }
 
-/// Plans the host's routes through `member`'s link to the tenant's other subnets. Leaves out
-/// subnets that overlap something the host already uses, and those in `planned_subnets`, which
-/// another member's routes cover. Adds this member's subnets to `planned_subnets`.
+/// Plans the host's routes to a tenant's other subnets, through the link of the host's attachment
+/// `member`. Skips subnets that overlap something the host already uses, and those already in
+/// `planned_subnets`. Adds the newly covered subnets to `planned_subnets`.
 fn plan_host_routes_to_tenant_subnets(
     ctx: &Context,
     managed_networks: &ManagedNetworks,
@@ -205,8 +206,8 @@ fn plan_host_routes_to_tenant_subnets(
         .or_fail_with(|| "cannot read the host's routes".into())?;
     existing.retain(|route| route.link == Some(link.index));
 
-    // Plan nothing until the attachment itself is repaired, because the gateways are reached
-    // through its addresses and routes.
+    // Plan no routes while the host's attachment lacks one of its recorded addresses or routes,
+    // because the gateways are reached through them.
     let addresses = links::list_addresses(&mut host)?;
     let has_address = |ip| {
         addresses

@@ -215,7 +215,8 @@ fn build_host_gateway_dnat_table(
     let port_key = [NftDataType::Protocol, NftDataType::Port];
     table.sets = vec![NftSet::new(PUBLISHED_PORTS_SET, &port_key, &[])];
 
-    // Redirect Docker's addresses unless the tenant uses them too, and the tenant's gateways.
+    // Collect the addresses to redirect: the tenant's gateways, and those of Docker's
+    // `host-gateway` addresses that lie outside the tenant's subnets.
     let mut redirected_ips = find_docker_host_gateway_ips(ctx)?;
     for (_, spec) in tenant.managed_networks.networks_of_tenant(tenant.name) {
         redirected_ips.retain(|ip| !spec.subnets.iter().any(|subnet| subnet.contains(*ip)));

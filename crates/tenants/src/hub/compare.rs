@@ -51,9 +51,9 @@ pub(crate) fn plan_fabric_hub_netns_changes(ctx: &Context) -> Result<Vec<Planned
         ctx.store_id()?,
     );
 
-    // Check readiness, which the hub advertises to other hosts in its ping replies, only for a new
-    // or not-ready hub. A ready host stays ready until its next boot, so most plans read no
-    // attachments.
+    // The hub namespace's ping replies tell other hosts whether this host is ready. Recompute that
+    // only if the namespace is new or still signals "not ready". A ready host stays ready until its
+    // next boot, so most plans need not read any attachments.
     let is_new_or_not_ready = match &handle {
         Some(handle) => is_advertising_not_ready(&handle.netns)?,
         None => true,
@@ -99,7 +99,8 @@ pub(crate) fn plan_fabric_hub_netns_changes(ctx: &Context) -> Result<Vec<Planned
     if handle.is_some() {
         changes.extend(netns_changes);
     } else {
-        // The message about the missing namespace covers everything inside it.
+        // The namespace does not exist yet and is already reported as missing, so drop the
+        // descriptions of the changes inside it.
         changes.extend(
             netns_changes
                 .into_iter()

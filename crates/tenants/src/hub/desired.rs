@@ -78,7 +78,8 @@ pub fn build_desired_hub_netns_config(
         .map(|tunnel| NetnsConfigObject::Up(tunnel.name.clone()));
     hub.items.extend(carriers_up);
 
-    // Hosts probe each other on the routed VXLAN link of number 0, which no tenant has.
+    // Add the VXLAN link on which the hosts probe each other. It is built like a tenant's routed
+    // VXLAN link, with the unused tenant number 0.
     let (probe_tunnel, probe_objects) = overlay.desired_routed_vxlan(0, store);
     hub.tunnels.push(probe_tunnel);
     hub.items.extend(probe_objects);
@@ -126,8 +127,8 @@ fn add_desired_wireguard_tunnel(
     hub.tunnels
         .push(outer_tunnel_spec(overlay, link.clone(), None));
     hub.peers = super::wireguard_peers::build_desired_peers(overlay, hosts);
-    // A host behind NAT gets a second address, for pings that bypass relays. Any other host may be
-    // a relay, so it forwards.
+    // A host behind NAT gets a second address, for pings that bypass relays. Any other host may
+    // have to relay traffic between its peers, so enable forwarding there.
     hub.items.insert(if overlay.behind_nat {
         NetnsConfigObject::Address(
             names::lo_ifname(),

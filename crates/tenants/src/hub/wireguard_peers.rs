@@ -110,7 +110,8 @@ pub fn build_desired_peers(
         next_hops.push((node.number, next_hop.number));
     }
 
-    // Allow each host's tunnel address on the peer through which its packets pass.
+    // Add each host's tunnel address to the WireGuard allowed IPs of its next hop: the host itself,
+    // or its relay.
     for (destination, next_hop) in next_hops {
         if let Some(peer) = peers.get_mut(&next_hop) {
             peer.settings
@@ -151,8 +152,9 @@ fn build_peer(
         0
     };
 
-    // If a relay may carry the peer's tunnel address, the peer itself always keeps a second
-    // address, on which the direct path is tested.
+    // If the peer may need a relay, its tunnel address may be routed to the relay. So put a
+    // separate probe address in the peer's allowed IPs, on which the direct path can still be
+    // tested.
     let may_be_unreachable = local_vtep.is_some_and(|local_vtep| may_need_relay(local_vtep, vtep));
     let inner_ip = if may_be_unreachable {
         names::unrelayed_path_probe_ip

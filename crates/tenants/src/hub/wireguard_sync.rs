@@ -74,9 +74,9 @@ fn read_saved_private_key(ctx: &Context) -> Option<HexBytes32> {
     text.trim().parse().ok().map(wireguard::clamp_private_key)
 }
 
-/// Returns the numbers of the peers whose endpoint in the kernel differs from the desired one, but
-/// that answer there. The kernel updates the endpoint of a peer that sends from a new address, and
-/// that needs no repair.
+/// Returns the host numbers of the peers that have roamed: their endpoint in the kernel differs
+/// from the desired one, but they still answer pings. The kernel updates the endpoint when a peer
+/// sends from a new address, and that needs no repair.
 fn find_roaming_peers(
     netns: &Netns,
     hub: &DesiredHub,

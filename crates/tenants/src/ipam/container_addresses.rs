@@ -202,7 +202,8 @@ impl<'a> ContainerAddressRequest<'a> {
         other_spaces.sort_unstable();
         other_spaces.dedup();
 
-        // Choose and reserve, and choose again after a conflict.
+        // Choose free addresses and try to reserve them. Retry with other addresses after a
+        // conflict.
         let mut lost_races = 0;
         for _ in 0..MAX_CAS_ATTEMPTS {
             let pool = AddressPool {
@@ -219,7 +220,8 @@ impl<'a> ContainerAddressRequest<'a> {
                 result => return result,
             }
 
-            // Unless the probe found a machine with the address, another process was faster.
+            // Count the conflict as a race lost to another process, unless the duplicate address
+            // probe found a machine that uses one of the addresses.
             let probed_in_use = ctx.probes.addresses_in_use();
             if !ips.iter().any(|ip| probed_in_use.contains(ip)) {
                 lost_races += 1;

@@ -18,9 +18,9 @@ use netpipe_spec::{
     AccessLists, NetworkName, NetworkRequest, NetworkSpec, TenantExitSelector, join_with_commas,
 };
 
-/// Creates the network that a Docker network declares, or checks that the existing network matches,
-/// and returns its spec. The Docker network is recorded as a user only of a network that Docker has
-/// declared. Without a declaration, the network must already exist.
+/// Creates the netpipe network that a Docker network's options declare, or checks that the existing
+/// network matches, and returns its spec. Records the Docker network as a user, unless the network
+/// was created outside Docker. If the options declare nothing, the network must already exist.
 ///
 /// # Errors
 /// Returns a conflict if the existing network differs from the declaration.
@@ -61,9 +61,9 @@ pub fn create_or_join_network(
             }
         };
 
-        // On success, the next round finds this user in the record and returns.
-        // Retry if the record has changed, because another host won the race. Any other failure is
-        // final.
+        // Return a write error only if the network's record is unchanged. If it has changed,
+        // another host won the race, so retry. After a successful write, the next iteration finds
+        // this user in the record and returns.
         if write_result.is_err() && registry.network_record(name)? == before {
             write_result?;
         }

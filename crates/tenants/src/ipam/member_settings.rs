@@ -60,8 +60,8 @@ pub(super) fn settings_inherited_by_old_attachments(
         return Some(current);
     };
 
-    // Keep assuming the settings from before an earlier change while any such attachment has not
-    // yet been updated to the network's current settings.
+    // Keep returning the network's `original` settings while any attachment from an old release has
+    // not yet been updated to the current settings.
     let is_outdated = |member: &AttachmentRecord| {
         let inherited = find_inherited_settings(member, Some(original)).unwrap_or_default();
         is_on_old_bridge_or_vlan(member, original, &network.spec)
@@ -205,8 +205,9 @@ fn drop_addresses_of_removed_family(
     inherited: &InheritedAndOwnSettings,
     network: &NetworkSpec,
 ) {
-    // An address counts as automatic only if it is the only one in its subnet: `auto` chooses one
-    // address per subnet, and older records do not say which of several that was.
+    // Treat an address as chosen by `auto` only if the attachment has no other address in the same
+    // subnet. `auto` chooses one address per subnet, and older records do not say which of several
+    // addresses it chose.
     let is_automatic = |ip| {
         let subnet = find_containing_subnet(&inherited.settings.subnets, ip);
         let count = |subnet: IpNetwork| {
@@ -238,7 +239,7 @@ fn sort_static_addresses_first(
     network: &NetworkSpec,
 ) {
     record.addresses.sort_by_key(|address| {
-        // `None` sorts before every position.
+        // Static addresses get the sort key `None`, which sorts before every subnet's index.
         let ip = address.ip();
         if inherited.own_addresses.contains(&ip) {
             return None;

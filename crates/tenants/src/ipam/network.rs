@@ -585,8 +585,9 @@ pub fn release_reserved_address(ctx: &Context, name: &NetworkName, ip: IpAddr) -
     }
 }
 
-/// Lists the allocated addresses of one network, or of all networks. An address of a host's link is
-/// listed under the link's network whose subnet contains it, or else under the link's name.
+/// Lists the allocated addresses of one network, or of all networks. The host's own address on a
+/// link is listed under the network on that link whose subnet contains the address. If there is no
+/// such network, it is listed under the link's name.
 pub fn list_allocated_addresses(
     ctx: &Context,
     name: Option<&NetworkName>,
@@ -594,7 +595,8 @@ pub fn list_allocated_addresses(
     let registry = ctx.registry()?;
     let networks = registry.readable_networks()?;
     let mut used = registry.used_addresses(name)?;
-    // The host's own addresses on the network's link are recorded in a separate address space.
+    // Also read the host's own addresses on the network's link, which are recorded in a separate
+    // address space.
     let named_spec = networks.iter().find(|(other, _)| Some(other) == name);
     let segment =
         name.and_then(|name| Segment::from_network(name, named_spec.map(|(_, spec)| spec)));
@@ -613,7 +615,8 @@ pub fn list_allocated_addresses(
     });
     for (space, ip, address_record) in per_owner {
         let Some(host_link) = &address_record.host_link else {
-            // An address that belongs to another network is listed under that network.
+            // Skip an address that actually belongs to another network: it is listed under that
+            // network instead.
             if address_record.actual_network.is_none() {
                 allocated.push((space, ip, address_record));
             }

@@ -48,8 +48,9 @@ pub(super) fn store_network_and_converge_host(
             resolve_request::complete_network_spec(ctx, name, request.clone(), &networks)?;
 
         let existing = registry.network_record(name)?;
-        // Accept a record that differs only in having the requested exit: changing another network
-        // of the tenant may have set it.
+        // Treat the stored record as unchanged if it differs from `before` only in already having
+        // the requested exit (outbound link or address). A tenant's networks share their exit, so a
+        // change to another network may have set it.
         let before_with_exit = before.map(|previous| {
             exit::validate::clone_network_record_with_exit(previous, spec.exit.as_ref())
         });
@@ -271,9 +272,9 @@ fn converge_network_change(
     }
 }
 
-/// Converges the host and the members after network records have changed from `old` to `new`, and
-/// restores `old` on failure. `siblings` are the earlier records of the tenant's other networks
-/// whose exit has changed too.
+/// Updates the host and the networks' attachments after network records have changed from `old` to
+/// `new`, and restores `old` on failure. `siblings` are the earlier records of the tenant's other
+/// networks whose exit (outbound link or address) has changed too.
 fn converge_or_roll_back(
     ctx: &Context,
     old: &[NamedNetworkRecord],

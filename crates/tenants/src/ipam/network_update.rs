@@ -192,7 +192,8 @@ pub fn validate_network_change(
         let freed = find_freed_addresses(&member, &updated);
         released.extend(freed.iter().map(IpNetwork::ip));
 
-        // The agent of an older release would update the router, but not the network's attachments.
+        // Block the change if it must update an attachment that an older release created on another
+        // host. That host's agent would update only the router, not the attachment.
         let may_have_old_agent = member.inherited.is_none() && member.owner.host != ctx.host;
         let needs_update =
             !freed.is_empty() || find_obsolete_gateway(&member, &old.into(), new).is_some();

@@ -92,15 +92,15 @@ pub fn require_local_overview(ctx: &Context, name: &TenantName) -> Result<LocalT
     )
 }
 
-/// Sets or removes a tenant's exit. Changes one of the tenant's networks, which also updates the
-/// others.
+/// Sets or removes a tenant's exit: the link or source address for its outbound traffic. Writes the
+/// exit to one of the tenant's networks, which also updates the tenant's other networks.
 pub fn set_exit(ctx: &Context, name: &TenantName, exit: Option<TenantExitSelector>) -> Result<()> {
     let (_, networks) = ctx.registry()?.networks_with_revision()?;
     let tenant_networks = networks
         .iter()
         .filter(|(_, record)| record.spec.tenant.as_ref() == Some(name));
-    // Changing a network makes it outlive its Docker networks, so prefer a network that Docker has
-    // not declared.
+    // Prefer to change a network that Docker has not declared. Changing a Docker-declared network
+    // makes it permanent, so it would no longer be removed with its last Docker network.
     match tenant_networks.min_by_key(|(_, record)| record.is_declared_by_docker()) {
         Some((network, record)) => network_defaults::store_network_access_lists_exit_ipv6(
             ctx,

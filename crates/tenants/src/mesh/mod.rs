@@ -33,8 +33,8 @@ use services::MeshServices;
 
 pub struct MeshSnapshot {
     pub mesh: Mesh,
-    /// False if the mesh may be stale. Callers then add missing routes to other hosts, but never
-    /// replace or delete routes.
+    /// False if the data about the other hosts and their containers may be stale. Callers then add
+    /// missing routes to other hosts, but never replace or delete routes.
     pub is_current: bool,
 }
 
@@ -120,8 +120,8 @@ fn merge_awaited_hosts_drop_own_entries(
     mesh
 }
 
-/// Returns all hosts, and the host of each of the other hosts' containers in `networks`. Reads the
-/// store or, during an outage, the agent's last copy.
+/// Returns the fabric's hosts and, for each remote container address in `networks`, the host that
+/// has it. Reads the store or, during an outage, the agent's last copy.
 pub fn read_hosts_and_container_locations(
     ctx: &Context,
     networks: &[&NetworkName],
@@ -134,9 +134,9 @@ pub(crate) fn read_hosts_and_container_names(ctx: &Context) -> Result<MeshSnapsh
     read_from_store_or_cache(ctx, &[], Some(OptionalMeshData::Members))
 }
 
-/// Returns all hosts, the services, and the services' backends on other hosts. Also works on a host
-/// that is in no fabric. If the store lacks this host, as after a wipe, takes the services from the
-/// saved mesh.
+/// Returns the fabric's hosts, the services, and the services' backends on other hosts. Also works
+/// on a host that is in no fabric. If the store lacks this host, as after a wipe, takes the
+/// services from the copy in the state directory.
 pub fn read_with_services(ctx: &Context) -> Result<MeshSnapshot> {
     let mut snapshot = read_from_store_or_cache(ctx, &[], Some(OptionalMeshData::Services))?;
     if ctx.fabric_overlay().is_none() {
@@ -205,8 +205,8 @@ fn read_from_store_or_cache(
     if let Some(awaited) = &mut awaited
         && !awaited.is_empty()
     {
-        // Read the running agents before the addresses, so that the addresses of those agents'
-        // hosts are complete.
+        // List the running agents before reading the addresses. A host with a running agent has
+        // republished its records, so the addresses read afterwards are complete for that host.
         let agents = host::list_running_agents(kv)?;
         let has_republished = |name: &str| name == ctx.host || agents.contains_key(name);
         awaited.drop_resolved_hosts(&mesh.hosts, has_republished, unix_now_secs());
@@ -375,8 +375,8 @@ impl UndecodedMesh {
         let mut catalog = ServiceCatalog::from_key_values(
             iter_key_values(&self.services).chain(iter_key_values(&self.attachments)),
         );
-        // Drop the drain that this host's shutdown began: it ends at the next boot, even if the
-        // store is unreachable then.
+        // Ignore this host's drain if a shutdown began it. Such a drain must end at the next boot,
+        // even if the store is unreachable then.
         catalog
             .drained
             .retain(|host, drain| host != own_host || drain.boot.is_none());
@@ -430,8 +430,8 @@ pub fn write_mesh_and_attachment_caches(
         return Ok(());
     }
 
-    // Save the awaited hosts first: until they are saved, they are derived from the earlier mesh,
-    // which is overwritten below.
+    // First save the hosts that have yet to republish their records after a store restore. Until
+    // that list is saved, it is derived from the mesh state file, which is overwritten below.
     if let Some(awaited) = awaited {
         awaited.write(state_dir)?;
     }

@@ -20,17 +20,18 @@ pub struct Mesh {
     /// For each network, the name of the host that has each address.
     #[serde(rename = "places")]
     pub locations: BTreeMap<NetworkName, BTreeMap<IpAddr, String>>,
-    /// The names of the other hosts' containers, by tenant and address. A read from the store fills
-    /// this only for access lists.
+    /// The names of the other hosts' containers, by tenant and address. When reading from the
+    /// store, this is filled only on request, for building access lists.
     #[serde(default)]
     pub members: BTreeMap<TenantName, BTreeMap<IpAddr, AttachmentIdAndAccessListNames>>,
-    /// The services, and their backends on the other hosts. A read from the store fills this only
-    /// for the service table; the cached or saved mesh always has it.
+    /// The services, and their backends on the other hosts. When reading from the store, this is
+    /// filled only on request. The agent's cached and saved copies always include it.
     #[serde(default)]
     pub services: MeshServices,
 }
 
-/// A change in the store that a tenant's router can apply without a full comparison.
+/// A change in the store that can be applied to a tenant's router directly, without comparing the
+/// router's whole state with the records.
 #[derive(Debug)]
 pub enum MeshChange {
     /// The new route to an address. `None` if no other host has the address any longer.

@@ -42,16 +42,17 @@ impl MeshStateFileContents {
 pub struct HostsPendingRepublish {
     /// The time of the restore, in seconds since the Unix epoch.
     restored: u64,
-    /// The part of the mesh from before the restore that belongs to those hosts.
+    /// The pending hosts, with their containers and backends, as known before the restore.
     mesh: Mesh,
-    /// The awaited hosts that have not appeared in the store since the restore. If any other host
-    /// is missing from the store, it has been removed from the fabric.
+    /// The pending hosts that have not appeared in the store since the restore. A pending host that
+    /// is missing from both the store and this set has been removed from the fabric.
     unknown: BTreeSet<String>,
 }
 
 impl HostsPendingRepublish {
-    /// Reads the hosts that are awaited for this restore from their state file, or else derives
-    /// them from the saved mesh.
+    /// Returns the hosts that have yet to republish their records after the restore `restored`.
+    /// Reads them from their state file if it is for this restore, and otherwise derives them from
+    /// the agent's saved copy of the fabric's state.
     pub fn read(state_dir: &Path, restored: &RestoreRecord) -> Self {
         let read_file = || {
             serde_json::from_str::<Self>(&FabricFileName::Awaited.read_if_exists(state_dir).ok()??)
@@ -156,7 +157,8 @@ impl HostsPendingRepublish {
             stored_vtep.clone_from(vtep);
         }
 
-        // A saved address wins, unless the store assigns the address to a host that is not awaited.
+        // Prefer each address's host from before the restore, unless the store assigns the address
+        // to a host whose records are up to date.
         for (network, before) in &self.mesh.locations {
             let locations = mesh.locations.entry(network.clone()).or_default();
             for (ip, host) in before {
@@ -169,8 +171,8 @@ impl HostsPendingRepublish {
             }
         }
 
-        // Replace the awaited hosts' backends, because the backup may have backends that have
-        // stopped since.
+        // For hosts that have not republished their records, use the backends known before the
+        // restore. The restored backup may list backends that have stopped since.
         let backends = &mut mesh.services.backends;
         backends.retain(|backend| !awaited.contains_key(&backend.owner.host));
         backends.extend_from_slice(&self.mesh.services.backends);

@@ -402,7 +402,8 @@ fn read_link_addresses(host: &mut NetlinkSocket, name: &IfName) -> Result<Vec<Ip
 fn plan_gateway_addition(link: &IfName, ip: IpNetwork, is_netpipe_bridge: bool) -> Vec<Step> {
     let mut steps = Vec::new();
     if is_netpipe_bridge && ip.is_ipv6() {
-        // A bridge that does not exist yet will get the default value.
+        // If the bridge does not exist yet, read the default `disable_ipv6` value, which the new
+        // bridge will inherit.
         let key = format!("net/ipv6/conf/{link}/disable_ipv6");
         let value = sysctl::get(&key).or_else(|| sysctl::get("net/ipv6/conf/default/disable_ipv6"));
         if value.is_some_and(|value| value != "0") {

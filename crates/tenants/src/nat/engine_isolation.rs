@@ -24,7 +24,8 @@ use netpipe_sys::firewall::{
 use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
 
-/// The nftables set of the blocked bridges or, with an unguarded Docker, of the allowed bridges.
+/// The nftables set of the host's bridges into which containers may not connect. If Docker's own
+/// rules do not protect its bridges, the set lists the allowed bridges instead.
 pub(super) const BRIDGES_SET: &str = "bridges";
 const CNI_FORWARD_CHAIN: &str = "CNI-FORWARD";
 const BRIDGE_ALLOWLIST_CHAIN: &str = "only_listed_bridges";
@@ -88,8 +89,8 @@ impl EngineBridgeFilter {
             link::list_bridges(&mut host).or_fail_with(|| "cannot list the bridges".into())?
         {
             let sample_ips = host_subnets.sample_ips_on_link(link.index);
-            // An engine may share the bridge of the host's LAN or a netpipe bridge, which must stay
-            // reachable.
+            // Never block a bridge that has the host's default route or belongs to netpipe, even if
+            // a container engine uses it too.
             let is_shared = host_subnets.default_route_links.contains(&link.index)
                 || allowed_bridges.contains(&link.name);
 
@@ -111,9 +112,9 @@ impl EngineBridgeFilter {
                 owners.push(owner);
             }
 
-            // The first matching arm decides. A bridge in neither list is blocked by the allowlist,
-            // but not by the blocklist. The NAT table already blocks `docker*` and `podman*` by
-            // name.
+            // Put the bridge on the allowlist, the blocklist or neither. A bridge on neither list
+            // is blocked only when the allowlist is in use. `docker*` and `podman*` need no
+            // blocklist entry, because the NAT table already blocks them by name.
             let is_blocked_by_name = ["docker", "podman"]
                 .iter()
                 .any(|prefix| link.name.starts_with(prefix));
@@ -214,7 +215,7 @@ fn list_cni_container_ips(
     simulator: &mut FirewallSimulator,
     sample_ip: IpAddr,
 ) -> Result<Vec<IpAddr>> {
-    // The empty link names match no rule for a particular link.
+    // Simulate a flow with empty link names, so that no link-specific rule matches it.
     let flow = SimulatedFlow::new_routed("", sample_ip, "", sample_ip);
     let verdicts = simulator.certain_verdicts_in_chain(&flow, "filter", "FORWARD")?;
     if !verdicts.contains(&NftVerdict::Jump(CNI_FORWARD_CHAIN.into())) {

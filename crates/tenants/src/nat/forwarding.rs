@@ -133,7 +133,8 @@ pub(crate) fn plan_sysctl_changes(
         if route_sysctls.get(key) == Some(&true) {
             undo_state.enabled_sysctls.insert(key.clone(), link.clone());
         }
-        // A bridge that does not exist yet will get the default value.
+        // If the bridge does not exist yet, read the sysctl's default value, which the new bridge
+        // will inherit.
         let value = sysctl::get(key)
             .or_else(|| sysctl::get(&key.replace(&format!("/{link}/"), "/default/")));
         if value.is_some_and(|value| value == "0") {
@@ -245,8 +246,8 @@ pub(crate) fn plan_global_ipv6_forwarding(
     let turns_on = needs_forwarding && is_sysctl_off(global_sysctl_key(true));
     let must_stay_on = needs_forwarding || ipv6_route.is_some();
     if !turns_on && must_stay_on {
-        // A direct route may have turned forwarding on, so take over the sysctl values that it
-        // saved.
+        // One of netpipe's direct routes between hosts may have turned forwarding on. Copy the
+        // original sysctl values that it saved into NAT's undo state.
         if undo_state.ipv6.is_empty()
             && let Some(ipv6_route) = ipv6_route
         {

@@ -311,10 +311,10 @@ impl HostNatConfig {
         regular_chain("between_bridges", rules)
     }
 
-    /// Builds the rules that stop other programs from masquerading a tenant's clients, whose real
-    /// addresses the access lists need. Clients with private addresses, except Tailscale's, may
-    /// still be masqueraded. Without masquerading, a client whose address falls in one of the
-    /// tenant's own subnets would get no replies.
+    /// Builds the rules that stop other programs from masquerading a tenant's clients, because the
+    /// access lists need the clients' real addresses. Clients with private addresses, except
+    /// Tailscale's, may still be masqueraded: such an address may fall in one of the tenant's own
+    /// subnets, and would then get no replies.
     fn build_keep_source_ip_rules(&self) -> Vec<NftRule> {
         let mut exempt = vec![
             match_not_ifname(Destination, UPLINK_IFNAME_PATTERN),
@@ -350,8 +350,9 @@ impl HostNatConfig {
         for (bridge, subnet) in self.masqueraded_bridge_subnets() {
             let from_subnet = || Within(Source, subnet);
             rules.push(rule!("way out" => match_ifname(Source, bridge), from_subnet(), Masquerade));
-            // br_netfilter bridges these packets after DNAT, so they have no input link to match
-            // on.
+            // Masquerade connections between two containers on the same bridge that go through a
+            // published port. Match them by subnet, because br_netfilter bridges them after DNAT
+            // and they have no input link.
             let to = match_ifname(Destination, bridge);
             let to_subnet = Within(Destination, subnet);
             rules.push(

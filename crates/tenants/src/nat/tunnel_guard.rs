@@ -73,8 +73,9 @@ pub(crate) fn build_drop_from_containers_chain() -> NftChain {
         }
     }
 
-    // A remote end may have more addresses, and a multicast group's members are unknown. So also
-    // match the tunnel header.
+    // Also drop any packet to a tunnel's port that has a VXLAN or Geneve header. Matching the
+    // peers' addresses is not enough: a peer may have other addresses, and a multicast group's
+    // members are unknown.
     for (offset, signature) in [VXLAN_SIGNATURE, GENEVE_SIGNATURE] {
         let port = NftExpr::In(
             TUNNEL_PORTS_SET.into(),

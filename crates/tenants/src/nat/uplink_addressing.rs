@@ -157,9 +157,9 @@ fn list_subnets_used_on_host(
     Ok(used)
 }
 
-/// Returns whether a firewall or routing rule mentions the link-local range. A rule for all
-/// link-local sources counts only on a host that already had NAT, because many such rules are meant
-/// for forged packets from outside.
+/// Returns whether an administrator's firewall or routing rule mentions the link-local range of the
+/// tenants' uplinks. A rule for all link-local sources counts only if the host already had
+/// netpipe's NAT, because such rules are often just meant to stop forged packets from outside.
 fn admin_rules_use_link_local_range(ctx: &Context) -> Result<bool> {
     let range = names::uplink_supernet(IpFamily::V4);
     let was_used = nat_undo::state_file_exists(ctx);

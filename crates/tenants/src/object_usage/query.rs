@@ -292,8 +292,8 @@ fn docker_network_uses_netpipe_network(
         return named == *name;
     }
 
-    // Matching by subnet only applies if the network lists no users: a network that was registered
-    // for address pools lists those pools itself.
+    // As a last resort, match the Docker network to this network by subnet. Skip that if the
+    // network lists its users, because any address pools that use it are then already in the list.
     let has_subnet = docker
         .subnets
         .iter()

@@ -137,7 +137,8 @@ impl ManagedNetworks {
         let by_port = self.publishers_by_host_port(attachments);
         let mut assigned = BTreeSet::new();
         let mut forwards = PortForwardMaps::default();
-        // Reserve each tenant's own port numbers, so that none of them is chosen as a spare port.
+        // Collect the host port numbers that each tenant publishes, so that none of them is chosen
+        // below as a substitute port on the tenant's uplink.
         let requested: BTreeSet<_> = by_port
             .iter()
             .map(|(&(ipv6, transport, port, _), publishers)| {
@@ -156,8 +157,9 @@ impl ManagedNetworks {
                 continue;
             };
 
-            // Two host addresses may publish the same port to one tenant. The second then gets a
-            // different port on the uplink.
+            // Choose the port on the router's uplink, normally the same as the host port. If the
+            // tenant publishes the same port on two host addresses, the second gets an unused
+            // substitute port.
             let at_router = |port| (publishers.tenant, ipv6, transport, port);
             let spare_ports = (1..=u16::MAX)
                 .rev()

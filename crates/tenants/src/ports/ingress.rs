@@ -24,7 +24,7 @@ use netpipe_sys::route::static_route::StaticRoute;
 pub const TABLE_NAME: &str = "netpipe-ingress";
 
 /// The connmark of a connection that arrived through a published port. If the port was on another
-/// host, that host's number is added.
+/// host, that host's number is added to this value.
 pub(crate) const PUBLISHED_PORT_CONNMARK: u32 = 0x7000_0000;
 
 /// The priority that nft calls `mangle`.
@@ -180,8 +180,8 @@ impl ManagedNetworks {
 /// send them to the chain `zones`.
 fn build_external_client_rules(zones: &'static str) -> Vec<NftRule> {
     let from_other_host = || match_overlay_link(Source);
-    // Recognise an external client by its route: no address of the tenant, not even a free one, is
-    // routed through the uplink.
+    // A client is external if the route to its address leads through the uplink. No address of the
+    // tenant, not even an unassigned one, is routed that way.
     let is_external = NftExpr::Mark(FwmarkExpr::SourceBehind(ROUTER_UPLINK_IFNAME));
     let set_mark = NftExpr::Mark(FwmarkExpr::Set(PUBLISHED_PORT_CONNMARK));
     let has_mark = NftExpr::Mark(FwmarkExpr::Is(PUBLISHED_PORT_CONNMARK));

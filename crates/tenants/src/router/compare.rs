@@ -69,9 +69,9 @@ pub(crate) fn router_has_links_and_nft_table(
     Ok(table.is_some_and(|table| table.diff_against_desired(&desired.table).is_none()))
 }
 
-/// Returns whether the router's link `index` is a container's port with exactly its desired
-/// addresses and routes, or is the loopback with no unexpected address and with its service routes.
-/// The cost does not grow with the number of other ports.
+/// Returns whether the router's link `index` is in the desired state. A container's port must have
+/// exactly its desired addresses and routes. The loopback must have its service routes and no
+/// unexpected address. The cost does not grow with the number of other ports.
 pub fn is_container_veth_or_lo_in_sync(
     ctx: &Context,
     tenant: &TenantName,
@@ -121,19 +121,21 @@ pub fn is_container_veth_or_lo_in_sync(
 /// router.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RouterCreateOrRemovePolicy {
-    /// Compares the whole router. A router without networks is kept while it has containers,
-    /// because the wrong store may be in use.
+    /// Checks the router's whole kernel state against the records. A router without networks is
+    /// kept while it has containers, because the wrong store may be in use.
     None,
     /// Keeps a router without networks as `None` does, but treats the access list table and the
     /// service table as correct if their base rules are intact.
     SkeletonOnly,
-    /// Compares the whole router, and removes a router without networks even if it has containers.
+    /// Checks the router's whole kernel state against the records, and removes a router without
+    /// networks even if it has containers.
     Force,
-    /// Removes a router without networks as `Force` does, but compares only the base rules of the
-    /// access list table and the service table. Used to repair one attachment.
+    /// Removes a router without networks even if it has containers. Of the access list table and
+    /// the service table, checks only the base rules against the desired state. Used to repair one
+    /// attachment.
     Repair,
-    /// Creates a missing router even if nothing needs it yet. Compares all services, but only the
-    /// base rules of the access list table.
+    /// Creates a missing router even if nothing needs it yet. Checks all services against the
+    /// records, but of the access list table only the base rules.
     Create,
 }
 
@@ -323,9 +325,9 @@ fn desired_container_veth_config(
             && present.contains(port)
             && let Some(spec) = managed_networks.networks.get(name)
         {
-            // Use the network's current prefix length. An attachment that has not yet adopted an
-            // enlarged subnet still needs the gateway address on its port, because a port without
-            // an IPv4 address loses its routes.
+            // Use the network's current prefix length, not the one in the attachment's record.
+            // After a subnet is enlarged, the record may be outdated, but the attachment's port
+            // still needs the gateway address: a port without an IPv4 address loses its routes.
             let mut addresses = record.routed_addresses();
             for address in &mut addresses {
                 if let Some(subnet) = spec
@@ -386,7 +388,7 @@ fn plan_links_routes_and_tables(
     Ok(changes)
 }
 
-/// What planning a router has read about the other hosts of the fabric.
+/// The information about the fabric's other hosts that was read while planning a router.
 struct FabricView {
     /// False if the records of the other hosts may be stale.
     is_current: bool,
@@ -534,7 +536,8 @@ fn plan_small_nft_tables(
         )?);
     }
 
-    // `true`: if an agent runs, leave the table's published ports to it.
+    // Plan the `host-gateway` DNAT table. With `true`, its published ports are left to the agent,
+    // if one is running.
     changes.push(host_member::host_gateway::plan_router_dnat_table_change(
         ctx,
         tenant_networks,

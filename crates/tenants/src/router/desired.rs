@@ -186,8 +186,8 @@ impl ManagedNetworks {
                     .inside
                     .extend(desired_in_router_bridge_objects(bridge, spec));
                 if let Some((overlay, segment)) = stretched {
-                    // Every host's gateway has the same MAC, and VXLAN drops frames from its own
-                    // MAC, so containers see only their local gateway.
+                    // Give the network's VXLAN link the MAC that every host's gateway has. VXLAN
+                    // drops frames from its own MAC, so containers see only their local gateway.
                     let name = names::layer2_vxlan_ifname(network);
                     let vni = names::tenant_segment_to_vni(number, *segment);
                     parts
@@ -412,8 +412,8 @@ fn desired_sysctls(has_ipv6: bool) -> Vec<NetnsConfigObject> {
     let disable_ipv6 = if has_ipv6 { "0" } else { "1" };
     let mut sysctls = vec![
         NetnsConfigObject::new_global_sysctl("ipv4/ip_forward", "1"),
-        // Early demux would look up a local socket for each packet, although most packets are only
-        // forwarded.
+        // Disable early demux: it would look up a local socket for each packet, although most
+        // packets are only forwarded.
         NetnsConfigObject::new_global_sysctl("ipv4/ip_early_demux", "0"),
         NetnsConfigObject::new_global_sysctl("ipv6/conf/all/disable_ipv6", disable_ipv6),
         NetnsConfigObject::new_global_sysctl("ipv6/conf/all/forwarding", "1"),
@@ -421,8 +421,8 @@ fn desired_sysctls(has_ipv6: bool) -> Vec<NetnsConfigObject> {
         // try its next DNS server at once.
         NetnsConfigObject::new_global_sysctl("ipv4/icmp_ratelimit", "0"),
         NetnsConfigObject::new_global_sysctl("ipv6/icmp/ratelimit", "0"),
-        // A client that has closed its sending side may wait longer than the default of one minute
-        // for its response.
+        // Track half-closed TCP connections for an hour. A client that has closed its sending side
+        // may wait longer than the default of one minute for its response.
         NetnsConfigObject::new_global_sysctl(
             "netfilter/nf_conntrack_tcp_timeout_close_wait",
             "3600",
@@ -441,8 +441,8 @@ fn desired_sysctls(has_ipv6: bool) -> Vec<NetnsConfigObject> {
         sysctls.extend(disabled_sysctls.map(|name| {
             NetnsConfigObject::new_global_sysctl(&format!("ipv4/conf/{scope}/{name}"), "0")
         }));
-        // Duplicate address detection would delay neighbour discovery by a second, until the
-        // link-local address is usable.
+        // Disable duplicate address detection. It would delay neighbour discovery by a second,
+        // until the link-local address is usable.
         sysctls.push(NetnsConfigObject::new_global_sysctl(
             &format!("ipv6/conf/{scope}/accept_dad"),
             "0",

@@ -17,8 +17,9 @@ use netpipe_sys::firewall::{NfHook, NftFamily, NftTable};
 
 pub const NEIGHBOURS_NFT_TABLE: &str = "netpipe-neighbours";
 
-/// Builds the table that accepts frames for the neighbours' MAC, and the ARP table that hands out
-/// that MAC. They must be installed in this order.
+/// Builds two nftables tables, which must be installed in the returned order. The first accepts
+/// frames sent to `PROXY_ARP_MAC` within one network. The second puts that MAC into proxy ARP
+/// replies for every address except the gateway's.
 pub(crate) fn build_nft_tables<'s>(
     store: StoreId,
     routed: impl Iterator<Item = &'s NetworkSpec>,

@@ -51,8 +51,9 @@ pub(crate) fn plan_veth_pair(
             });
         }
 
-        // The host's link is not connected to this router. It may be a leftover of a router whose
-        // namespace has lost its name, or of the previous tenant with this number.
+        // A host link has the wanted name but is not connected to this router. Delete it if it
+        // belongs to this store, and fail otherwise. It may be left over from a router whose
+        // namespace has lost its name, or from the previous tenant with this number.
         let store_of = |alias: &str| names::parse_router_owner_mark(alias).map(|(store, _)| store);
         let is_netpipe_link = match link.alias.as_deref() {
             Some(alias) => store_of(alias).is_some() && store_of(alias) == store_of(&router.mark),

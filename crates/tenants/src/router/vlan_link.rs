@@ -76,8 +76,8 @@ pub(crate) fn plan_bridge_setup(
     Ok((attach_point, steps))
 }
 
-/// Plans the change that a router's link into a VLAN needs. Also returns whether the veth pair is
-/// created or recreated. That is true as well if planning fails before the pair is examined.
+/// Plans the veth pair that connects a router to a bridge's VLAN. Also returns a flag that is true
+/// if the pair will be created or recreated, or if planning failed before the pair was examined.
 pub(crate) fn plan_veth_into_bridge_vlan(
     ctx: &Context,
     host: &mut NetlinkSocket,

@@ -141,7 +141,8 @@ pub fn check_services_can_be_allocated(
             let is_full = chosen
                 .as_ref()
                 .is_err_and(|error| error.kind() == ErrorKind::Conflict);
-            // A real run would free the addresses of unused services in a full network.
+            // Do not fail the dry run if the full network has unused services: a real run would
+            // free their addresses.
             if is_full && has_unused_services(ctx, network_name)? {
                 continue;
             }
@@ -267,7 +268,8 @@ fn find_or_create_service(
         }
 
         let networks = registry.readable_networks()?;
-        // Try the addresses in the backend's record only once, because they may be taken.
+        // Reuse the service addresses in the backend's record only on the first attempt. After a
+        // conflict, choose new ones, because the recorded addresses may be taken.
         let restored = if lost_races == 0 {
             ServiceRecord::from_addresses(&networks, tenant, addresses)
         } else {

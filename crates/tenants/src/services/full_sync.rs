@@ -66,7 +66,8 @@ pub fn vips_have_routes_and_backends_veths(
         return Ok(false);
     }
 
-    // Only IPv4 service addresses have routes, and any IPv4 address selects their map.
+    // Read the map of IPv4 service addresses, because only those have routes. The dummy address
+    // only selects the map's IP family.
     let (count_map, _) = Frontend::Address(Ipv4Addr::UNSPECIFIED.into()).backend_count_key();
     let counts = table
         .read_set_elements(&count_map)
@@ -91,7 +92,8 @@ fn has_backend_without_port(
             continue;
         }
 
-        // The hairpin set has an element for each address of an active local backend.
+        // The table still lists the backend if one of its addresses is in the hairpin set, which
+        // holds the addresses of all active local backends.
         for address in &record.addresses {
             let (set, key) = hairpin_set_and_key(address.ip());
             let element = table
@@ -122,15 +124,17 @@ fn tenant_has_no_services(router: &RouterSnapshot<'_>, ctx: &Context) -> Result<
         return Ok(false);
     }
 
-    // A fabric's store that lacks this host was wiped or restored, so it proves nothing.
+    // In a fabric, trust the empty list of services only if the store knows this host. Otherwise
+    // the store was wiped or restored, and may have lost the services.
     if ctx.fabric_overlay().is_none() {
         return Ok(true);
     }
     Ok(kv.get(&keys::node_enrolment_key(&ctx.host))?.is_some())
 }
 
-/// Returns the tenant's frontends with their remote and local backends. If the mesh may be stale,
-/// builds on the frontends in `snapshot`, which is the kernel's table.
+/// Returns the tenant's frontends (service addresses and published ports) with their remote and
+/// local backends. If the records of other hosts may be stale, also keeps the frontends and remote
+/// backends in `snapshot`, the kernel's current table.
 fn desired_frontends(
     router: &RouterSnapshot<'_>,
     ctx: &Context,

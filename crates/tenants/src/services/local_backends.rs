@@ -12,9 +12,9 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{BackendHealth, IfName};
 use netpipe_sys::firewall::IpFamily;
 
-/// Returns the router port of a healthy backend, which gets new connections if that port exists and
-/// the host is not drained. The record may still be pending, so that the backend is already active
-/// when its attach completes.
+/// Returns the name of a backend's link in the router, or `None` if the backend is unhealthy or
+/// detaching. The backend gets new connections if that link exists and the host is not drained.
+/// Pending records count too, so that a backend is already active when its attach completes.
 pub(super) fn router_port_if_healthy(record: &AttachmentRecord) -> Option<&IfName> {
     if record.backend.as_ref()?.health != BackendHealth::Healthy || record.detaching {
         return None;

@@ -17,8 +17,8 @@ pub fn is_healthy_record_of_old_boot(record: &AttachmentRecord, boot: &str) -> b
     record.gets_new_connections() && record.boot_id != boot
 }
 
-/// Returns whether no record from an earlier boot still presents one of this host's containers as
-/// healthy.
+/// Returns true unless a record from before the last reboot still shows one of this host's
+/// containers as healthy.
 ///
 /// During an outage the store cannot be corrected, so it is enough that a backend has restarted
 /// with the same addresses and services. Containers that are only listed for discovery need not
@@ -42,7 +42,8 @@ pub fn has_no_stale_pre_reboot_health(ctx: &Context) -> Result<bool> {
         return Ok(false);
     }
 
-    // During an outage, other hosts still see the records from before the outage.
+    // During a store outage, other hosts still see the records from before the outage. So each
+    // stale backend in those records must have restarted.
     let mut pre_outage_backends = pre_outage_values
         .iter()
         .filter_map(|(key, value)| AttachmentRecord::decode_if_backend(key, value));

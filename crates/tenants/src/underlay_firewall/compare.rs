@@ -16,8 +16,9 @@ use netpipe_spec::IfName;
 use netpipe_store::KvClientConfig;
 use netpipe_sys::link;
 
-/// Plans the change to the host's fabric table. Unless `is_current` says that `hosts` is up to
-/// date, only the rules are compared, and the sets stay unchanged.
+/// Plans the change to the nftables table that protects the fabric's traffic on this host. If
+/// `is_current` is false, `hosts` may be stale, so only the table's rules are updated and its sets
+/// stay unchanged.
 pub(crate) fn plan_host_table_change(
     ctx: &Context,
     hosts: &FabricHosts,

@@ -152,9 +152,9 @@ pub(crate) fn build_unverified_vxlan_drop_rule(overlay: &LocalOverlayConfig) -> 
     (overlay.transport == FabricTransport::Vxlan).then_some(rule)
 }
 
-/// Builds the bridge table that drops unverified VXLAN frames on a router's bridges. For other
-/// transports the table is empty, so that it replaces the table of a fabric that the host was in
-/// before.
+/// Builds a router's bridge-family table, which drops VXLAN frames whose sender the host has not
+/// verified. If the fabric uses GRE or WireGuard, the table is empty, so that it replaces any table
+/// left from an earlier fabric.
 pub(crate) fn build_unverified_vxlan_bridge_table(
     overlay: &LocalOverlayConfig,
     store: StoreId,
@@ -168,8 +168,9 @@ pub(crate) fn build_unverified_vxlan_bridge_table(
             vec![drop_unverified],
         ));
 
-        // Mark outgoing frames as verified: VXLAN turns an oversized frame into an ICMP error for
-        // its sender, which keeps the frame's priority and appears to come from the tunnel.
+        // Mark outgoing frames as verified too. VXLAN turns an oversized frame into an ICMP error
+        // that keeps the frame's mark (its skb priority) and appears to come from the tunnel.
+        // Without the mark, that error would be dropped.
         let to_tunnel = match_ifname(Destination, TUNNEL_IFNAME_PATTERN);
         let mark = NftExpr::SetPriority(VERIFIED_SENDER_SKB_PRIORITY);
         let mark_outgoing = rule!("errors for frames that are too big" => to_tunnel, mark);
@@ -392,8 +393,8 @@ fn build_input_rules(
     ];
     let transport = [
         rule_for_tunnel_packets(overlay, "hosts of the fabric", &accept_verified),
-        // A conntrack expression makes the kernel reassemble fragments before any rule runs, so
-        // that no fragment can hide the VNI.
+        // This rule exists for its conntrack expression, which makes the kernel reassemble
+        // fragments before any rule runs. So no fragment can hide the VNI.
         rule_for_tunnel_packets(overlay, "needs whole packets", &[NftExpr::Invalid, Drop]),
         rule_for_tunnel_packets(overlay, "strangers", &[Drop]),
     ];

@@ -169,9 +169,9 @@ fn default_list_dispatch_rules(
     rules
 }
 
-/// Builds the rules that run before the inbound lists, and let only connections to a server behind
-/// this router through to those lists. All other packets get their verdict from these rules or in
-/// the outbound chain, and are checked one by one.
+/// Builds the rules that run before the inbound access lists. Only connections to a server behind
+/// this router continue to those lists. Every other packet is accepted or dropped individually,
+/// either by these rules or in the outbound chain.
 fn build_rules_before_inbound_lists() -> Vec<NftRule> {
     let mut rules = Vec::new();
     for family in IpFamily::ALL {
@@ -179,14 +179,15 @@ fn build_rules_before_inbound_lists() -> Vec<NftRule> {
         let icmp = NftExpr::Protocol(icmp_protocol_number(family));
         rules.push(rule!("errors" => related, icmp, NftExpr::Accept));
     }
-    // An untracked packet has neither client nor server, so it would bypass every list.
+    // Drop untracked packets: without a known client and server, they would bypass every access
+    // list.
     rules.push(
         rule!("no connection" => NftExpr::Connection(ConntrackExpr::Untracked), NftExpr::Drop),
     );
 
     let overlay = names::routed_vxlan_ifname();
-    // Drop a SYN from another host that arrives as a reply. The other host tracks the sender as the
-    // client too, so neither host would apply an inbound list.
+    // Drop a SYN from another host that conntrack classifies as a reply. In such a simultaneous
+    // open, each host sees its own container as the client, so neither would apply an inbound list.
     let is_reply = NftExpr::Connection(ConntrackExpr::SentBy(Destination));
     let from_other_host = match_ifname(Source, overlay.as_str());
     let [tcp, syn] = match_initial_syn();

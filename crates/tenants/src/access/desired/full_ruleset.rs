@@ -162,7 +162,8 @@ impl AccessTableInputs<'_> {
             return None;
         }
 
-        // Leave the elements of the unknown addresses as they are.
+        // Hide the set elements of addresses without an attachment record from `snapshot`, so that
+        // the patch does not delete them.
         snapshot.elements.retain(|element| {
             member_address_in_element(element).is_none_or(|ip| !unknown_ips.contains(&ip))
         });

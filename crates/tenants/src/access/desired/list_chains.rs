@@ -242,8 +242,9 @@ fn inbound_source_to_nft_matches(
 
     match source {
         InboundSource::Any => vec![Vec::new()],
-        // A client of a published port is never part of a simultaneous open, so the reverse check
-        // needs no rule for it.
+        // Build no rule when the list is applied in reverse, to catch two containers that both sent
+        // first. `lan` and `internet` clients come through a published port, and are never part of
+        // such a simultaneous open.
         InboundSource::Lan | InboundSource::Internet if side == Destination => Vec::new(),
         InboundSource::Host if side == Destination => {
             vec![vec![match_member_name(family, side, "host")]]
@@ -274,8 +275,9 @@ fn inbound_source_to_nft_matches(
                 host_address_set(family).name,
                 vec![SetKeyField::Peer(family, Source)],
             );
-            // Require this host's own published port: through another host's port, containers of
-            // every tenant arrive with this host's address too.
+            // Match the host's address only on connections through a port published on this host.
+            // Through another host's port, containers of every tenant arrive with this host's
+            // address too.
             let via_local_port =
                 NftExpr::Connection(ConntrackExpr::HasMark(ingress::PUBLISHED_PORT_CONNMARK));
             vec![

@@ -20,7 +20,8 @@ use netpipe_sys::firewall::{
 /// The bit of an ID hash that is set if the attachment is on this host.
 const IS_LOCAL_BIT: u32 = 1;
 
-/// The position of an address's owner in the owner map.
+/// The position at which the owner map stores an address's owner. The map's key is an address and a
+/// position.
 const OWNER_POSITION: u32 = 0;
 
 /// Identifies the attachment that owns an address.

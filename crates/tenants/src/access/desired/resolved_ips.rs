@@ -53,7 +53,8 @@ impl AllowedDnsAnswer {
     pub fn to_set_element(&self) -> Option<SetElement> {
         let Self { domain, client, .. } = self;
         let family = IpFamily::from_ip(self.client);
-        // For a name, hash the name into the key, and fill the address field with the client.
+        // The key is a hash and two addresses. If the answer is a name, it has no address: include
+        // the name in the hash, and repeat the client's address instead.
         let (text, address) = match &self.answer {
             ResolvedIpOrCnameTarget::Address(address) => (domain.to_string(), *address),
             ResolvedIpOrCnameTarget::Name(name) => (format!("{domain} {name}"), *client),

@@ -23,11 +23,13 @@ use netpipe_sys::firewall::{
 
 /// The chain that checks a packet against the inbound list of the connection's client.
 const REVERSE_CHECK_CHAIN: &str = "crossing";
-/// The chain for packets that fail the reverse check.
+/// The chain for packets of a possible simultaneous open whose peer is not allowed by the local
+/// container's inbound list.
 const REVERSE_DENIED_CHAIN: &str = "unadmitted";
 pub(super) const CHAIN_COUNT: usize = 2;
 
-/// The fwmark that a packet carries while an inbound list checks it in reverse.
+/// The fwmark that a packet carries during the reverse check, which applies an inbound list with
+/// the connection's client and server swapped.
 const REVERSE_CHECK_FWMARK: u32 = 1;
 
 /// The TTL that flags a packet as not being a reply. Forwarding has already decremented the TTL of
@@ -44,8 +46,8 @@ pub(super) fn match_reverse_check_fwmark() -> NftExpr {
     NftExpr::Mark(FwmarkExpr::Is(REVERSE_CHECK_FWMARK))
 }
 
-/// Builds the rule that ends the reverse check of a possible simultaneous open, for packets that no
-/// entry of the inbound list has allowed.
+/// Builds the rule that handles a possible simultaneous open that no entry of the inbound list has
+/// allowed. The rule clears the packet's fwmark and sends the packet to `REVERSE_DENIED_CHAIN`.
 pub(super) fn goto_reverse_denied_chain_rule() -> NftRule {
     rule!("both send first" => match_reverse_check_fwmark(), clear_fwmark_expr(), goto_verdict(REVERSE_DENIED_CHAIN.into()))
 }
@@ -69,7 +71,8 @@ pub(super) fn build_non_tcp_jumps_to_reverse_check() -> Vec<NftRule> {
         .terms
         .push(goto_verdict(REVERSE_CHECK_CHAIN.into()));
 
-    // This router has decremented a flagged packet's TTL before the packet reaches this chain.
+    // The sending router flags a packet with `NOT_A_REPLY_TTL`. Match one less, because this router
+    // decrements the TTL before the packet reaches this chain.
     let flagged_ttl = NOT_A_REPLY_TTL - 1;
     let mut rules = vec![outgoing_rule];
     for family in IpFamily::ALL {

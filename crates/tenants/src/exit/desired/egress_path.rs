@@ -188,9 +188,10 @@ impl HostRoutingState {
             .filter(move |route| route.link == index && route.destination.is_ipv6() == ipv6)
     }
 
-    /// Builds the exit's routes through `link`: copies of the link's own routes, and a default
-    /// route through the gateway, if any, of the link's widest route. Returns `None` if the link's
-    /// name is not a valid `IfName`.
+    /// Builds the routes that send a tenant's outbound traffic through `link`: copies of the link's
+    /// own routes, and a default route. The default route uses the gateway of the link's route with
+    /// the shortest prefix, if there is one. Returns `None` if the link's name is not a valid
+    /// `IfName`.
     fn compute_egress_link_routes(&self, link: &Link, ipv6: bool) -> Option<EgressLink> {
         let copy_route = |destination, original: Option<&Route>| Route {
             onlink: original.is_some_and(|route| route.onlink),

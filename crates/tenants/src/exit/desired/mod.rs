@@ -77,9 +77,10 @@ impl ManagedNetworks {
     }
 }
 
-/// Returns the neighbour entry that makes a router address its frames for the host to a multicast
-/// MAC. The host forwards such frames only after the nftables table [`TABLE_NAME`] has marked them
-/// as addressed to the host, so no packet leaves while that table is missing.
+/// Returns a neighbour entry that acts as a kill switch: it makes a tenant's router send its frames
+/// for the host to a multicast MAC. The host forwards such frames only after the nftables table
+/// [`TABLE_NAME`] has marked them as addressed to the host. So no packet leaves while that table is
+/// missing.
 pub(crate) fn kill_switch_multicast_mac_neighbour(
     uplink: &IfName,
     number: u16,

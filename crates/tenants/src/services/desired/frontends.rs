@@ -19,8 +19,8 @@ use netpipe_sys::firewall::{
 pub struct BackendsByFrontend(pub BTreeMap<Frontend, BTreeMap<SocketAddr, BackendOwnerHash>>);
 
 impl BackendsByFrontend {
-    /// Parses the frontends from the service table's elements. A position that lacks its backend
-    /// address or its owner is skipped.
+    /// Parses the frontends and their backends from the service table's set elements. Skips a
+    /// backend if the element for its address or for its owner is missing.
     pub fn from_set_elements(elements: &BTreeSet<SetElement>) -> Self {
         let mut frontends = Self::default();
         let mut targets = Vec::new();
@@ -30,7 +30,8 @@ impl BackendsByFrontend {
             let Some(slot @ (frontend, position)) = Frontend::from_set_element(element) else {
                 continue;
             };
-            // Only the map of backend counts has keys without a position.
+            // A key without a backend index comes from the map of backend counts, and identifies
+            // the frontend itself.
             if position.is_none() {
                 frontends.add_frontend(frontend);
             } else if let [NftValue::Number(host), NftValue::Number(attachment)] = element.value[..]
@@ -210,7 +211,8 @@ pub fn conntrack_flows_made_stale_by_edit(edit: &SetElementChanges) -> StaleServ
         ..StaleServiceFlows::default()
     };
 
-    // A backend that is both removed and added has only moved to another position.
+    // Find the backends that have left. A backend that is both removed and added has only moved to
+    // another index in its frontend's list.
     let departed = &backends_in_elements(&edit.removed) - &backends_in_elements(&edit.added);
     for (frontend, backend) in departed {
         match frontend {

@@ -232,8 +232,8 @@ pub(super) fn backend_address_in_element(element: &SetElement) -> Option<SocketA
     }
 }
 
-/// Returns the set of local backends that may be balanced to themselves, and the key of `ip` in
-/// that set.
+/// Returns the hairpin set, which detects a local backend's connection being balanced back to that
+/// same backend, and the key of `ip` in that set.
 pub fn hairpin_set_and_key(ip: IpAddr) -> (NftSet, Vec<NftValue>) {
     (
         hairpin_set(IpFamily::from_ip(ip)),

@@ -43,9 +43,9 @@ impl MeshBackend {
 }
 
 impl MeshServices {
-    /// Returns a tenant's frontends with the backends of the other hosts, except hosts that are
-    /// drained or `unreachable`. `kept` holds frontends to keep in addition: the router's current
-    /// frontends, if the store cannot say which backends were removed.
+    /// Returns a tenant's frontends with their backends on other hosts, except hosts that are
+    /// drained or `unreachable`. The result also includes the frontends in `kept`. Pass the
+    /// router's current frontends there if the store cannot say which backends were removed.
     pub fn frontends_with_remote_backends(
         &self,
         tenant: &TenantName,
