@@ -199,8 +199,8 @@ impl<'a> DriftChecker<'a> {
             }
         };
 
-        // Compare the record with both sides, then with the block on Docker's DNS, and then with
-        // its network.
+        // Compare the record with the link's host side and target side. If they match, check the
+        // rule that blocks Docker's DNS. Finally, compare the record with its network's settings.
         let mut drift = self_managed::find_drift_unless_self_managed(
             self.ctx,
             processes.as_ref(),

@@ -15,7 +15,7 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{NetworkName, Target};
 use netpipe_sys::netns::other_netns;
 
-/// The content of one marker file.
+/// A running target that netpipe has evicted from a network, as stored in a marker file.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct TargetMissingItsNetwork {
     pub target: Target,

@@ -74,7 +74,8 @@ pub fn require_pool_not_full(ctx: &Context, name: &NetworkName, spec: &NetworkSp
         sibling_spaces: &other_spaces,
         ..AddressPool::new(name, spec, used)
     };
-    // 0 is the number of earlier attempts. The addresses are not reserved.
+    // Check that free addresses exist, without reserving them. The `0` says that this is the first
+    // attempt.
     pool.find_free_addresses(&registry, 0).map(drop)
 }
 

@@ -146,10 +146,12 @@ pub fn attach_for_plugin_call(ctx: &Context, request: &AttachRequest) -> Result<
     attach::attach_target(ctx, request, None)
 }
 
-/// Returns the record of an earlier run that the plugin call's container takes over, if any: its
-/// own record, or else that of a container with the same name that no longer runs. If another
-/// container's record has the name `owner` and is still needed, moves that record to the other
-/// container's id.
+/// Returns the record from an earlier run that the container being connected should reuse, if any.
+/// That is its own record, or else the record of a container with the same name that no longer
+/// runs.
+///
+/// If another container's record is stored under `owner` and is still needed, renames that record
+/// to the other container's id.
 fn take_over_previous_record(
     ctx: &Context,
     owner: &AttachmentId,
@@ -400,8 +402,9 @@ pub fn detach_for_plugin_call(ctx: &Context, target: &Target, ifname: &IfName) -
         return detach_by_record(ctx, &record);
     }
 
-    // If the outage journal is missing, the local copy of the store may lack a record that was
-    // written just before the outage. So during an outage, fail if the link exists.
+    // No record was found, but while the shared store is unreachable that proves little: without
+    // the outage journal, the local copy may lack a record written just before the outage. So fail
+    // if the link exists.
     let has_link = |netns_state: NetnsSnapshot| {
         netns_state
             .links
@@ -419,7 +422,8 @@ pub fn detach_for_plugin_call(ctx: &Context, target: &Target, ifname: &IfName) -
 /// Detaches a container under the name in its record.
 fn detach_by_record(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
     let AttachmentId { target, ifname, .. } = &record.owner;
-    // If the record has another name than the plugin call, act as a call for that name.
+    // If the record is stored under another container name than the plugin call uses, switch to a
+    // context for the record's name.
     let ctx = &match ctx
         .origin
         .driver_call()

@@ -71,7 +71,8 @@ fn explain_if_record_lost_ip_or_network(
     Ok(None)
 }
 
-/// Locks the attachment, and removes it if it has still lost its address or network.
+/// Removes the attachment if its network was deleted or another host now owns its address. Both
+/// conditions are checked under the attachment's lock.
 pub fn detach_if_evictable(ctx: &Context, owner: &AttachmentId) -> Result<()> {
     let Some(record) = ctx.registry()?.attachment(owner)? else {
         return Ok(());

@@ -48,7 +48,7 @@ pub(crate) fn plan_record_matching_network(
     )
 }
 
-/// Returns the network's subnets in which the member has yet to get an address.
+/// Returns the network's subnets in which the attachment still needs an address.
 pub(crate) fn list_subnets_needing_address(
     record: &AttachmentRecord,
     network: &NetworkRecord,
@@ -59,9 +59,9 @@ pub(crate) fn list_subnets_needing_address(
     })
 }
 
-/// Returns the record updated to the network's settings, with the addresses `added` for new
-/// subnets. Returns `None` if nothing changes for the member, or if the network has moved to
-/// another bridge or VLAN.
+/// Returns a copy of the attachment's record with the network's current settings, and with the
+/// addresses `added` for new subnets. Returns `None` if nothing changes, or if the network has
+/// moved to another bridge or VLAN.
 fn plan_updated_record_with_new_ips(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -85,8 +85,8 @@ fn plan_updated_record_with_new_ips(
         updated.port_security = record.port_security;
     }
 
-    // Even with an unchanged record, a gateway change matters: a member without routes still uses
-    // the gateway as its DNS server.
+    // Skip the update if the record is unchanged and the network's gateway is too. The gateway is
+    // checked separately, because an attachment without routes still uses it as its DNS server.
     if updated == *record
         && member_settings::find_obsolete_gateway(record, &inherited.settings, spec).is_none()
     {

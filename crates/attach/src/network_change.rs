@@ -27,9 +27,9 @@ use netpipe_spec::{
 };
 use netpipe_tenants::ipam::{member_settings, network_defaults, network_update};
 
-/// Replaces a network's record if it still equals `before`, and updates its members in place. Rolls
-/// everything back on failure. The members in `moving` are skipped: the caller moves them to the
-/// network's new bridge or VLAN. The caller must hold no lock.
+/// Replaces a network's record if it still equals `before`, and updates the network's attachments
+/// in place. Rolls everything back on failure. The attachments in `moving` are skipped: the caller
+/// moves them to the network's new bridge or VLAN. The caller must hold no lock.
 pub fn update_network_and_members(
     ctx: &Context,
     name: &NetworkName,
@@ -195,7 +195,8 @@ fn apply_network_settings_to_member(
             continue;
         }
 
-        // Also retry if the attempt may only have lacked the results of address probes.
+        // The attempt may have failed only because it needs the results of address probes. Send the
+        // queued probes, and retry if there were any.
         let probes_were_sent = neighbour_probe::send_queued_address_probes(ctx)?;
         if !probes_were_sent {
             return Err(error);
@@ -287,10 +288,10 @@ fn warn_of_outdated_members(ctx: &Context, name: &NetworkName, before: &NetworkR
     }
 }
 
-/// The names to mention in each warning after a network change.
+/// The hosts and targets that the user is warned about after a network change, grouped by warning.
 #[derive(Default)]
 struct OutdatedMembers {
-    /// The hosts whose members do not match the network yet.
+    /// The hosts whose attachments do not match the changed network yet.
     hosts: BTreeSet<String>,
     /// The targets whose prefix length differs from that of a new subnet.
     other_prefix: BTreeSet<String>,

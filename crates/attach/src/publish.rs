@@ -522,7 +522,8 @@ pub fn replace_published_ports(
         lock_and_check_ports(ctx, after, Some(before))
     };
 
-    // Update the claims, the firewall rules and the hairpin flag. This also runs for a rollback.
+    // Update the store's claims on fabric-wide ports, the firewall rules and the bridge port's
+    // hairpin flag. This closure also runs for a rollback.
     let apply_to_host = |ctx: &Context, before: &AttachmentRecord, after: &AttachmentRecord| {
         fabric_port::update_port_claims(ctx, before, after)?;
         netpipe_tenants::converge(ctx, ConvergeScope::Attachments(&[before, after]))?;

@@ -67,9 +67,9 @@ fn read_in_each_netns<T: Send>(
     other_netns::run_on_helper_thread(|| paths.iter().filter_map(enter).collect())
 }
 
-/// Returns whether the host or one of its containers has `ip` on this network. In another
-/// namespace, only an address on a real NIC, or on a link that leads to the namespace of the
-/// network's gateway, counts.
+/// Returns whether the host or one of its containers has `ip` on this network. In a container, the
+/// address counts only if it is on a real NIC, or on a link that leads to the namespace of the
+/// network's gateway.
 pub fn is_address_in_use(
     ctx: &Context,
     network: &NetworkName,

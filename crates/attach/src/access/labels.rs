@@ -192,8 +192,8 @@ fn check_container(
         .iter()
         .any(|link| network_has_default_lists(networks, link))
     {
-        // Only a notice, not a mistake: a reverse proxy is deliberately on both a netpipe network
-        // and an engine network.
+        // Bypassing a network's default access lists is only a notice, not a mistake: a reverse
+        // proxy, for example, is deliberately on both a netpipe network and an engine network.
         findings.notices.extend(bypasses);
     }
 
@@ -234,7 +234,8 @@ fn find_label_mistakes(
         .iter()
         .filter(|(name, _)| is_netpipe_label_any_case(name))
     {
-        // Choose the severity: unknown labels, access lists, services and ports are mistakes.
+        // Choose the severity. A problem is a mistake if the label is unknown or sets access lists,
+        // services or ports. Otherwise it is only a notice.
         let definition = LabelDefinition::find(name);
         let is_service_or_port = definition.is_some_and(|definition| {
             matches!(
@@ -251,8 +252,8 @@ fn find_label_mistakes(
             &mut notices
         };
 
-        // Report an invalid label, one that the image has too, or one that does not apply to how
-        // the container was attached.
+        // Report the label if it is invalid, if the container's image has the same label, or if it
+        // has no effect for the way the container was attached.
         let is_own_label = own_labels
             .keys()
             .any(|key| key == name || (is_marked_as_image_label(key) && key.ends_with(name)));

@@ -44,7 +44,8 @@ pub fn set_access_lists_and_names(
         }
         (after.inbound, after.outbound) = (lists.inbound, lists.outbound);
         edit_names(after);
-        // No lock is needed while the record is written.
+        // This closure may return a lock to hold while the record is written, but this change needs
+        // none.
         Ok(None)
     };
 
@@ -154,8 +155,8 @@ pub fn unknown_client_warnings(
     let mut records = registry.find_attachments(&[AttachmentFilter::InboundList])?;
     records.retain(|record| target.is_none_or(|target| record.owner.target == *target));
 
-    // Group the tenants by list: a label's list applies in all tenants of its container, and a
-    // client needs to exist in only one of them.
+    // Collect the tenants in which each inbound access list applies. A container's list applies in
+    // all of its tenants, and a client that it names needs to exist in only one of them.
     let mut lists = BTreeMap::<_, BTreeSet<_>>::new();
     if target.is_none() {
         for (name, spec) in &networks {

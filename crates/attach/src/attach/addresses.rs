@@ -404,8 +404,9 @@ pub fn outside_subnet_warnings(
         .collect()
 }
 
-/// Returns the addresses that `auto` must avoid even if no address space records them: those of the
-/// request, the target and the host, gateways, and addresses that answered a probe.
+/// Returns the addresses that `auto` must not allocate, even if the store lists them as free. These
+/// are the addresses of the request, the target and the host, the gateways, and any address that
+/// answered a probe.
 fn list_unregistered_ips_in_use(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
@@ -415,7 +416,7 @@ fn list_unregistered_ips_in_use(
     let mut used = request.all_gateways();
     used.extend(request.static_ips_of_both_ends());
     if let (None, Some(ifname)) = (replaced_owner, &request.ifname) {
-        // An attachment that gains addresses keeps its gateways.
+        // When adding addresses to an existing attachment, avoid its gateways too.
         let existing = ctx
             .registry()?
             .attachment(&ctx.attachment_id(&open_target.resolved_target.target, ifname))?;

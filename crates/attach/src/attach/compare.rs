@@ -146,7 +146,8 @@ pub fn diff_request_against_record(
     request_diff
 }
 
-/// Returns the record's link options, without the differences from the request that do not count.
+/// Returns the record's link options for comparison with the request. Where a different MTU or DHCP
+/// option is not a conflict, the request's value is copied in.
 fn build_config_for_comparison(
     request: &AttachRequest,
     record: &AttachmentRecord,

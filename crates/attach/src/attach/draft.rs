@@ -172,7 +172,8 @@ impl AttachmentDraft {
         let subinterface = validate_link_options(request, &attach_point)?;
         reject_isolation_on_mesh(ctx, request)?;
 
-        // Gather the parts that only some kinds of link have.
+        // Record the original state of a NIC that moves into the target, and the peer end of a veth
+        // pair. Other kinds of link have neither.
         let original_nic =
             snapshot_nic_if_moved_to_target(ctx, open_target, request, &attach_point, &owner)?;
         let peer = match request.peer {
@@ -427,9 +428,12 @@ impl AttachmentDraft {
         })
     }
 
-    /// Returns the names (or name patterns) and kinds of the host links that the first attachment
-    /// on a bridge or NIC creates, or that an attachment of the host itself creates. Empty for
-    /// other attachments, which therefore skip the slow check for network managers.
+    /// Returns the name (or name pattern) and kind of each new host link that a network manager
+    /// might take over.
+    ///
+    /// Only the first attachment on a bridge or NIC, or an attachment of the host itself, has such
+    /// links. For other attachments the list is empty, which skips the slow check for network
+    /// managers.
     fn host_links_to_create(&self) -> Vec<(&str, &str)> {
         match &self.attach_point {
             AttachPoint::Bridge(ExistingOrMissingBridge::Missing(name)) => {
@@ -819,9 +823,9 @@ fn snapshot_nic_if_moved_to_target(
     .map(Some)
 }
 
-/// Returns the MAC to use if none is requested: a moved NIC's original MAC, or else a MAC derived
-/// from the attachment's id. For an engine's plugin call, a MAC that is taken is replaced by one
-/// derived from the container's id.
+/// Returns the MAC to use if none is requested. A NIC that is moved into the target keeps its MAC,
+/// and other links derive one from the attachment's id. In a container engine's plugin call, if
+/// another attachment has that MAC, one is derived from the container's id instead.
 fn choose_default_mac(
     ctx: &Context,
     original_nic: Option<&OriginalNicState>,
@@ -840,7 +844,7 @@ fn choose_default_mac(
         return Ok(mac);
     };
 
-    // A container that was renamed may still be running with this MAC.
+    // Check whether the MAC is taken: a container that was renamed may still be running with it.
     let records_with_mac = ctx
         .registry()?
         .find_attachments(&[AttachmentFilter::Mac(mac)])?;

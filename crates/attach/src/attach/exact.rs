@@ -249,7 +249,8 @@ fn plan_in_place_change(
         return Ok(None);
     }
 
-    // Draft the new record. Only the draft needs to know whether the target manages its own routes.
+    // Draft the new record. `is_self_managed` (the target manages its own routes) is set only for
+    // this call, because only the draft needs it.
     let mut others = records.to_vec();
     others.retain(|other| other.owner != before.owner);
     open_target.netns_state.is_self_managed = is_target_self_managed(ctx, open_target, before)?;
@@ -316,8 +317,8 @@ pub(super) fn needs_new_link(before: &AttachmentRecord, after: &AttachmentRecord
     needs_new_lease || gains_ipv6 || loses_ipv6 || changes_peer_mtu || before.tenant != after.tenant
 }
 
-/// Returns whether newly published ports need a default route that a later interface has displaced.
-/// Recreating the link restores that route.
+/// Returns whether the link must be recreated to get its default route back. That is needed if
+/// newly published ports depend on that route, and a later attachment has replaced it with its own.
 fn must_reclaim_default_route(
     before: &AttachmentRecord,
     after: &AttachmentRecord,

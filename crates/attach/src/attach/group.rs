@@ -65,7 +65,8 @@ pub fn try_attach_targets(
         return Some(results);
     }
 
-    // The first attempt may only have lacked the results of address probes.
+    // The first attempt may have failed only because it needs the results of address probes. Send
+    // the queued probes, and retry if there were any.
     let probes_were_sent = neighbour_probe::send_queued_address_probes(ctx).ok()?;
     if probes_were_sent {
         lock_targets_and_attach_batch(ctx, jobs)
@@ -259,8 +260,8 @@ fn records_to_outcomes(
     records.into_iter().zip(warnings).map(outcome).collect()
 }
 
-/// Fails if a planned MAC is already in use on the segment. Also fails if planning has requested
-/// address probes, and schedules those for the caller to send.
+/// Fails if a planned MAC is already in use on the segment. Also fails if a planned address must
+/// first be probed: the probes are queued, so that the caller can send them and retry.
 fn check_macs_and_schedule_probes(
     ctx: &Context,
     targets: &mut [OpenTargetWithRequests<'_, '_>],
@@ -361,8 +362,9 @@ impl OpenTargetWithRequests<'_, '_> {
                 draft.record.leasing.keep_renewed = true;
             }
 
-            // Choose the addresses and plan the steps. If the engine moves the link, it also
-            // configures the target's side.
+            // Choose the addresses and plan the steps. If the container engine moves the link into
+            // the target, keep only the host's steps, because the engine configures the target's
+            // side.
             let planned = draft.choose_addresses_and_plan(ctx, open_target, request);
             let mut planned =
                 planned.map_err(|error| add_extend_existing_link_hint(error, request, &records))?;
@@ -374,7 +376,8 @@ impl OpenTargetWithRequests<'_, '_> {
                 planned.record.saved = SavedRoutesAndSysctls::default();
             }
 
-            // Let the batch's next plan see this attachment.
+            // In a batch, add this attachment to the snapshot and the records, so that the next
+            // request's plan accounts for it.
             if batch_mode == AttachBatchMode::Batched {
                 if planned.steps.iter().any(step_prevents_batching) {
                     return Err(not_batchable_error());

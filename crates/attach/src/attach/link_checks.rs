@@ -64,8 +64,8 @@ fn check_options_fit_link_kind(request: &AttachRequest, kind: LinkKind) -> Resul
     }
 }
 
-/// Rejects port isolation on a bridge that has a mesh tunnel. The mesh's ports are isolated too,
-/// and a bridge forwards nothing between two isolated ports.
+/// Rejects port isolation on a bridge that has a mesh tunnel to other hosts. The tunnel's ports are
+/// isolated too, and a bridge forwards nothing between two isolated ports.
 pub(super) fn reject_isolation_on_mesh(ctx: &Context, request: &AttachRequest) -> Result<()> {
     if !request.bridge_flags.contains(&BridgeOrPortFlag::Isolated) {
         return Ok(());

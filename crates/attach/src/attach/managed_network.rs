@@ -304,9 +304,9 @@ pub fn copy_without_network_defaults<'n>(
         .port_security
         .take_if(|enabled| *enabled && is_security_inherited);
 
-    // The record's gateway counts as the network's default unless the user chose a metric, which
-    // needs an explicit gateway next to it. On a managed network's own link it always counts as the
-    // default.
+    // Decide whether the record's gateway came from the network. If the user chose a metric, the
+    // gateway counts as explicit, because a metric needs one. On the link that has a managed
+    // network's gateway, it always counts as the network's.
     let inherits_default_route = |spec: &NetworkSpec| {
         spec.default_route
             && record

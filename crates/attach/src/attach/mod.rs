@@ -257,7 +257,8 @@ fn create_update_or_replace(
     )
 }
 
-/// Points to the container label that sets the access lists or services which the request changes.
+/// If the request changes access lists or services, replaces the error's hints with one that names
+/// the container label which sets them.
 fn add_container_label_hint(error: Error, difference: &AttachRequestDiff) -> Error {
     if difference.lists.is_some() {
         error.replace_hints(ACCESS_LABEL_HINT)
@@ -359,8 +360,8 @@ fn add_was_repaired_hint(error: Error, was_repaired: bool, object: &str) -> Erro
     }
 }
 
-/// Runs `attempt`, and retries it when another process takes an address that `auto` chose, after
-/// sending the address probes that it queued, or after freeing abandoned addresses.
+/// Runs `attempt`, and retries it in three cases: a chosen address was taken, the attempt queued
+/// address probes (which are sent first), or abandoned addresses could be freed from a full pool.
 fn retry_on_address_conflict<T>(
     ctx: &Context,
     open_target: &mut OpenTarget<'_>,
@@ -376,12 +377,14 @@ fn retry_on_address_conflict<T>(
                 free_conflicting_ip_or_fail(ctx, request, *conflict)?;
             }
             Err(error) => {
-                // The attempt may only have lacked the result of a probe.
+                // The attempt may have failed only because it needs the result of an address probe.
+                // Send the queued probes, and retry if there were any.
                 if neighbour_probe::send_queued_address_probes(ctx)? {
                     continue;
                 }
 
-                // A full pool may contain addresses that a crashed process left behind.
+                // A full pool may contain addresses that a crashed process left behind. Free those,
+                // and retry.
                 let exhausted_networks = std::mem::take(&mut open_target.exhausted_networks);
                 if recover::reclaim_abandoned_addresses(ctx, &exhausted_networks)? {
                     continue;
@@ -415,9 +418,11 @@ fn create_attachment(
     })
 }
 
-/// Returns `Ok` if an address conflict is worth a retry: `auto` chose the address, a crashed
-/// netpipe process on this host left it behind and it has now been freed, or the reservation that
-/// `--reserved` claims changed concurrently.
+/// Returns `Ok` if the attach should be retried after an address conflict.
+///
+/// That is the case if `auto` chose the address, or if a crashed netpipe process on this host had
+/// left the address allocated and it could be freed. With `--reserved`, a concurrent change to the
+/// address's reservation is retried too.
 fn free_conflicting_ip_or_fail(
     ctx: &Context,
     request: &AttachRequest,
@@ -458,7 +463,8 @@ fn write_request_flags_to_store(
     record: &AttachmentRecord,
 ) -> Result<Option<AttachmentRecord>> {
     let mut updated = record.clone();
-    // Mark the name as chosen by the user only if the record is from an earlier namespace or boot.
+    // Mark the interface name as chosen by the user, but only if the record is from an earlier
+    // network namespace or boot.
     if request.ifname.is_some()
         && !record.is_in_netns(ctx.boot_id()?, open_target.netns_state.cookie)
     {
@@ -501,7 +507,8 @@ fn update_and_repair_in_place(
     services::allocate::check_named_network_allows_backends(ctx, service_names, network)?;
     let new_services = services::allocate::find_missing_services(ctx, network, service_names)?;
 
-    // Apply the changes. `updated` tracks how far they got, for the rollback.
+    // Apply the changes. `updated` holds the record after the last successful change, so that a
+    // rollback knows what to undo.
     let mut updated = record.clone();
     let update = || {
         if let Some(lists) = lists {

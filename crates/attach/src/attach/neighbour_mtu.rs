@@ -90,10 +90,11 @@ impl NeighbourMtuUpdate {
         Ok((mtu != inherited_mtu && !neighbours.is_empty()).then_some(Self { neighbours, mtu }))
     }
 
-    /// Sets the neighbours' MTU and then runs `change`; restores the old MTUs if either fails. The
-    /// neighbours go first so that a killed command, when repeated, still finds the old MTU in the
-    /// changed attachment's record and plans the update again. The caller must not hold a target
-    /// lock.
+    /// Sets the MTU of the bridge's other attachments, and then runs `change`. Restores the old
+    /// MTUs if either fails. The caller must not hold a target lock.
+    ///
+    /// This order lets a killed command be repeated: the record that `change` edits still has the
+    /// old MTU, so the same update is planned again.
     pub fn apply_then_run<T>(
         &self,
         ctx: &Context,

@@ -132,8 +132,8 @@ fn add_default_route_extras(
     );
 }
 
-/// Describes the minor options that the request has and the attachment lacks. `attach` compares
-/// these options only with `--exact`.
+/// Describes the requested options that the attachment lacks, among those that `attach` compares
+/// only with `--exact`, such as `--same-subnet` and `--no-firewall`.
 pub fn describe_unmet_minor_options(
     request: &AttachRequest,
     record: &AttachmentRecord,
@@ -203,8 +203,8 @@ pub fn describe_unmet_minor_options(
     diff.conflicts
 }
 
-/// Describes the settings whose origin differs from the request's: set explicitly, or else
-/// allocated or inherited from the bridge or the network. Their values are not compared.
+/// Describes each setting that is explicit in only one of the request and the record, while the
+/// other leaves it to be allocated or inherited. The settings' values are not compared.
 pub fn describe_setting_origin_mismatches(
     request: &AttachRequest,
     record: &AttachmentRecord,

@@ -88,7 +88,8 @@ fn remove_inherited_pipework_links(
     });
     let unchanged = unchanged.map(|(record, _)| &record.owner);
 
-    // `pipework_for` holds the ID of the container for which `pipework` was called.
+    // Remove the links that were made for another container. `pipework_for` holds the ID of the
+    // container for which `pipework` was called.
     for record in &records {
         let is_inherited = record
             .pipework_for
@@ -103,8 +104,8 @@ fn remove_inherited_pipework_links(
         return Ok(records);
     }
 
-    // Read the records again: removing an attachment passes its displaced routes and sysctls on to
-    // the other records.
+    // Read the records again, because a removal can change the others: they take over the routes
+    // and sysctls that the removed attachment had saved for restoring.
     let mut remaining = ctx
         .registry()?
         .attachments_of_target(&resolved_target.target)?;

@@ -64,9 +64,10 @@ fn reject_peer_options_without_peer(request: &AttachRequest) -> Result<()> {
     Err(Error::usage(message).with_hint("specify the other target as the link: `veth:TARGET`"))
 }
 
-/// Reinterprets a bare `LINK` argument as `net:NAME` if a bridged or routed network has that name,
-/// and either the request has no addresses or the host neither has nor would create such a link.
-/// The store is read only if the second condition holds.
+/// Reinterprets a bare `LINK` argument as `net:NAME` if a bridged or routed network has that name.
+///
+/// If the request has addresses, and the host has or would create a link with that name, the
+/// argument stays a link and the store is not read.
 pub fn resolve_link_arg_as_network(
     ctx: &Context,
     mut args: AttachLinkArgs,
@@ -74,7 +75,8 @@ pub fn resolve_link_arg_as_network(
     let LinkArg::Link(LinkSpec { kind: None, name }) = &args.link else {
         return Ok(args);
     };
-    // A request without addresses is valid only for a network, so then skip the check for a link.
+    // With addresses, a host link of this name takes precedence over a network. A request without
+    // addresses is valid only for a network.
     if !args.addresses.is_empty() {
         let would_be_created = name.as_str().starts_with("br") || has_ovs_prefix(name);
         if would_be_created || ctx.has_host_link(name)? {

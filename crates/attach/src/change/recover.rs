@@ -109,8 +109,8 @@ pub fn recover_pending_records(
         };
 
         if record.sandbox.is_some() != resolved_target.sandbox.is_some() {
-            // Either the record comes from an engine and this command from the user, or the other
-            // way round, so do not recover or remove the record.
+            // Do not recover or remove a record that a container engine created if the user runs
+            // this command, or the reverse.
             if is_in_target_netns()? {
                 remaining.push(record);
             }
@@ -284,7 +284,7 @@ fn run_rollback_and_restore_record(
     before: &AttachmentRecord,
     steps: &[Step],
 ) -> Result<()> {
-    // Run the steps where the link still is.
+    // Run the rollback steps in the target if it still has the recorded network namespace.
     let restoring = record.phase() == LifecyclePhase::Restoring;
     let resolved_target = open_target
         .as_ref()

@@ -246,7 +246,8 @@ fn clean_up_unused_bridge(
 ) -> Result<FailedSteps> {
     let mut rules = firewall::list_own_bridge_accept_rules(Some(record.link.as_str()))?;
     if !rules.is_empty() && linux_bridge::has_attachment_ports(host, record.link.as_str())? {
-        // Attachments of another host name or store still need the rules.
+        // The bridge still has ports of attachments that are recorded under another host name or in
+        // another store, so keep its firewall rules.
         rules.clear();
     }
 
@@ -254,7 +255,8 @@ fn clean_up_unused_bridge(
     let steps = teardown::unused_bridge_cleanup_steps(record, rules);
     let failed = Executor::new(host, None, &ctx.interrupt).run_steps_best_effort(&steps);
 
-    // Keep the record and VLANs of a bridge that is missing only because of a reboot.
+    // Delete the bridge's record if the bridge was just removed. A bridge that is missing only
+    // because of a reboot keeps its record and VLANs.
     if bridge_existed && !record.restoring {
         bridge_record::delete_if_auto_bridge_gone(ctx, &record.link)?;
     }
@@ -311,14 +313,15 @@ pub fn plan_lease_release(
     record: &AttachmentRecord,
     kinds: &[LeaseKind],
 ) -> Vec<Step> {
-    // Podman disconnects a container at each stop, and the container expects its address back.
+    // Keep the leases under Podman: it disconnects a container at each stop, and the container
+    // expects its address back at the next start.
     let network = ctx
         .origin
         .engine_network()
         .map(|membership| &membership.name);
     let may_return = matches!(network, Some(EngineNetworkName::Podman(_)));
-    // A script that calls `pipework` for a recreated container requests the container's other
-    // leases again.
+    // Also keep the leases that a recreated container inherited from its predecessor: the script
+    // that calls `pipework` will request them again.
     let is_inherited = record
         .pipework_for
         .as_ref()
@@ -512,10 +515,12 @@ pub fn roll_back_replacement(
     registry.free_addresses(record, &freed)
 }
 
-/// Returns whether a request may name a NIC that is still held by an attachment whose target no
-/// longer exists: the host lacks the link, or the link still has the mark of a moved NIC.
-/// `host_link` is the result of looking up that name on the host; if there was no lookup, the
-/// result is `false`.
+/// Returns whether the requested NIC may still be held by an attachment whose target no longer
+/// exists. That is possible if the host lacks the link, or if the link is still marked as moved
+/// into a target.
+///
+/// `host_link` is the result of looking the NIC up on the host. Without a lookup, the result is
+/// `false`.
 pub fn may_gone_target_hold_nic(request: &AttachRequest, host_link: Option<&Option<Link>>) -> bool {
     let is_marked_as_moved = |link: &Link| {
         link.alias

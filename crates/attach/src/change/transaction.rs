@@ -103,7 +103,8 @@ pub fn reserve_apply_and_commit(
             OpenTransaction::begin_and_run_steps(ctx, target_plan, &mut bridge_locks)
         })
         .collect();
-    // Activate the records. Only a single target is rolled back if that fails.
+    // Mark the pending records as active. If that fails, roll back, but only if the batch has just
+    // one target.
     if let Err(error) = mark_pending_records_active(ctx, &mut transactions)
         && let [Ok(transaction)] = transactions.as_mut_slice()
     {
@@ -328,8 +329,8 @@ impl<'a> OpenTransaction<'a> {
                 transaction.claim_ports_and_guard_dns(ctx, record)?;
             }
 
-            // Converge before creating the links, so that the nftables rules are ready for the
-            // first packet.
+            // Update the tenant's router and the nftables rules before creating the links, so that
+            // the rules are ready for the first packet.
             netpipe_tenants::converge(ctx, ConvergeScope::NewAttachments(&pending))?;
             transaction.executor.run_steps(link_steps)?;
             netpipe_tenants::converge(ctx, ConvergeScope::Linked(&pending))?;
@@ -449,9 +450,9 @@ impl<'a> OpenTransaction<'a> {
     }
 }
 
-/// For an attachment with a tenant or published ports, fails if its network was removed or no
-/// longer fits it, and otherwise returns the network. Returns `None` for other attachments. Once
-/// the addresses are reserved, they keep the network from being removed.
+/// Returns the attachment's network, and fails if that network was removed or no longer fits the
+/// attachment. Returns `None` without checking if the attachment has neither a tenant nor published
+/// ports. Once the attachment's addresses are reserved, they keep the network from being removed.
 pub(super) fn check_network_unchanged(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -498,9 +499,11 @@ fn split_steps_before(steps: &[Step], predicate: impl Fn(&Step) -> bool) -> (&[S
     steps.split_at(steps.iter().position(predicate).unwrap_or(steps.len()))
 }
 
-/// Activates a pending record. If it replaces an attachment, first passes the routes and sysctls
-/// that the replaced attachment displaced on to the target's other attachments, and turns off VLAN
-/// filtering that is no longer needed.
+/// Activates a pending record.
+///
+/// If the record replaces an attachment, the routes and sysctls that the old attachment had saved
+/// for restoring first go to the target's other attachments. VLAN filtering that is no longer
+/// needed is turned off.
 pub fn activate_record(ctx: &Context, pending: &AttachmentRecord) -> Result<AttachmentRecord> {
     if let Some(before) = &pending.replaces {
         displaced_config::transfer_to_other_attachments(ctx, before)?;

@@ -84,7 +84,8 @@ pub fn update_attachment(
     let prepared = PreparedUpdate::plan(ctx, resolved_target, before, &after)?;
     let steps = [&prepared.plan.steps[..], &prepared.plan.optional_steps].concat();
 
-    // Save the routes of other links, and the sysctls, that the steps displace.
+    // Save the sysctl values and the other links' routes that the steps will overwrite, so that a
+    // detach can restore them.
     let mut displaced = displaced_config::collect_from_steps(&after, &steps);
     displaced.routes.retain(|route| {
         let is_also_added = steps.contains(&Step::AddRoute(route.clone()));

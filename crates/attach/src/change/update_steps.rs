@@ -237,8 +237,9 @@ fn plan_netns_changes(
     policy_routing_step::reject_route_held_by_other_link(after, netns_state)?;
     let mut plan = LinkUpdatePlan::default();
 
-    // Work out what a detach would restore for the settings that this update removes. `released` is
-    // the old record with only the saved entries that the new record no longer keeps.
+    // This update may stop overriding some routes and sysctls in the target, so plan the steps that
+    // restore their saved originals. `released` is the old record, reduced to the saved entries
+    // that the new record drops.
     let mut released = before.clone();
     released.routes.clear();
     released
@@ -253,7 +254,8 @@ fn plan_netns_changes(
     let restore_steps =
         teardown::restore_routes_and_sysctls_steps(&released, &shared_sysctls, netns_state);
 
-    // Update what the target's other attachments will restore.
+    // Update the routes and sysctls that the target's other attachments will restore when they are
+    // detached.
     let mut others = ctx
         .registry()?
         .attachment_list_of_target(&after.owner.target)?
@@ -282,9 +284,12 @@ fn plan_netns_changes(
     Ok(plan)
 }
 
-/// Returns `other` with updated saved routes and sysctls. If `other` displaced a default route of
-/// this link that the update removes, it must later restore that route's replacement, or else the
-/// route that this link had displaced.
+/// Returns a copy of `other`, another attachment of the target, with updates to the routes and
+/// sysctls that it restores at its detach.
+///
+/// `other` may have saved a default route of the updated link that no longer exists. That entry is
+/// replaced by the link's new default route, and by the routes that the link itself had saved for
+/// the same destination.
 fn recompute_sibling_routes_to_restore(
     other: &AttachmentRecord,
     released: &AttachmentRecord,
@@ -396,7 +401,8 @@ fn plan_address_and_route_changes(
     let (mut steps, old_table_steps): (Vec<Step>, Vec<Step>) =
         removals.map(Step::Policy).partition(blocks_new_table);
 
-    // Delete the old routes, restore what they displaced, and plan the rest against that state.
+    // Delete the link's obsolete routes, and restore the routes and sysctls that it no longer
+    // overrides. Plan the remaining steps against a simulation of the result.
     let stale = update::find_routes_to_delete_first(before, after, netns_state);
     steps.extend(stale.into_iter().map(Step::DelRoute));
     steps.extend(restore_steps);

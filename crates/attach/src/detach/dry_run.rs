@@ -136,7 +136,7 @@ impl<'a> DetachSimulation<'a> {
                 .flat_map(displaced_config::list_saved_sysctl_keys)
         };
 
-        // Take the target's snapshot, as it will be without the links.
+        // Read the target's network state, and remove from it the links that the detach deletes.
         let mut links_to_delete = Vec::new();
         let netns_state = match presence {
             TargetPresence::Here(resolved_target) => {
@@ -320,7 +320,8 @@ impl<'a> DetachSimulation<'a> {
             steps.extend(self.bridge_cleanup_steps(ctx, record)?);
         }
 
-        // The other attachments take over what this one would have restored.
+        // Pass this attachment's saved routes and sysctls on to the target's remaining attachments,
+        // which restore them at their own detach.
         self.remaining.retain(|other| other.owner != record.owner);
         for sibling in &mut self.remaining {
             sibling.saved = displaced_config::compute_inherited_routes_and_sysctls(sibling, record);

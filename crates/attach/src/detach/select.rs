@@ -33,7 +33,8 @@ pub fn resolve_search_term_to_ifname(
         }
     };
 
-    // A repeated `detach web eth1` must not go on to remove a macvlan on the host's eth1.
+    // Reject a name such as `eth1` that matches only the host's link. Otherwise, repeating
+    // `detach web eth1` would remove another interface: a macvlan on the host's eth1.
     if ifname.as_str() != name.as_str() && is_eth_or_np_numbered_name(name) {
         let message = format!(
             "`{target}` has no attached interface `{name}`, but its `{ifname}` is on `{name}`"

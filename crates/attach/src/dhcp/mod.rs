@@ -273,8 +273,9 @@ fn plan_lease_update(
     let mut new = responses_to_validated_leases(ctx, record, netns_state, responses)?;
     lease_fallback::backdate_reused_leases(ctx, record, &mut new, reused_leases);
     for error in lease_dependent_routes::unreachable_gateway_errors(record, &new) {
-        // Fail for a new attachment, which must be created completely or not at all. An existing
-        // attachment only gets a warning, so that it survives a move to another subnet.
+        // A route's gateway is unreachable with these leases. Fail for a new attachment, which must
+        // be created completely or not at all. For an existing one only warn, so that it survives a
+        // move to another subnet.
         if record.state == RecordState::Pending && !record.restoring {
             return Err(error);
         }

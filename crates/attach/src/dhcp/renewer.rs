@@ -464,12 +464,14 @@ impl LeaseRenewer {
 /// unreachable. A renewer outlives store outages, so it must choose again each time.
 fn with_reopened_store<T>(ctx: &Context, work: impl FnOnce(&Context) -> Result<T>) -> Result<T> {
     let mut config = ctx.records.config().clone();
-    // A store server on this host may have taken over the embedded store.
+    // Unless a shared store is configured, use this host's store server if it has one: that server
+    // may have taken over the embedded store.
     config.remote = config
         .remote
         .or_else(|| SharedStoreConfig::for_local_member(&ctx.state_dir));
 
-    // The host may have joined or left a fabric, and the fabric's Raft voters may have changed.
+    // Read the fabric membership again: the host may have joined or left a fabric, and the fabric's
+    // Raft voters may have changed.
     let membership = FabricMembership::read(&ctx.state_dir)?;
     let has_joined_or_left = config.fabric.is_some() != membership.is_some();
     let uses_fabric_store = membership

@@ -100,8 +100,9 @@ pub fn run_in_foreground(
     })
 }
 
-/// Starts a background renewer, unless one is already running for this purpose, and records that
-/// the attachment needs one after restarts too. Returns the renewer's PID.
+/// Starts a background DHCP renewer, and returns its PID. A running renewer is reused if the record
+/// already has `keep_renewed`. Sets that flag, so that the attachment gets a renewer after restarts
+/// too.
 pub fn start_in_background(ctx: &Context, owner: &AttachmentId) -> Result<u32> {
     let registry = ctx.registry()?;
     let keep_renewed = registry

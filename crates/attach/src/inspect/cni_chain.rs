@@ -82,9 +82,10 @@ fn find_subnet_route_table(
     (!netns_state.routes.iter().any(is_subnet)).then_some(moved.table)
 }
 
-/// Returns the record adjusted for what later CNI plugins did to the link: with the link's current
-/// MAC unless it has port security, without the routes that they moved, and with missing routes
-/// placed in the table that they chose.
+/// Returns the record adjusted for the changes that later plugins in a CNI chain made to the link.
+///
+/// The copy has the link's current MAC, unless port security is on. Routes that a plugin moved to
+/// another table are dropped, and missing routes are assigned to that table.
 pub fn copy_record_with_plugin_changes<'r>(
     record: &'r AttachmentRecord,
     netns_state: &NetnsSnapshot,
@@ -105,7 +106,8 @@ pub fn copy_record_with_plugin_changes<'r>(
         find_subnet_route_table(record, netns_state, destination.is_ipv4())
     };
 
-    // Turn each default route that a plugin has moved into an ordinary route.
+    // If a plugin has moved a default route to another table, record it as an ordinary route to the
+    // same destination.
     for default in default_routes::list_in_attachment_record(record) {
         let Ok(route) = default.to_route(default_routes::metrics_for_attachment(record)) else {
             continue;

@@ -95,8 +95,8 @@ pub fn find_missing_or_expired(record: &AttachmentRecord) -> Vec<Drift> {
     collect_lease_drift(record, describe_if_expired)
 }
 
-/// Returns drift for each requested kind without a lease, and for each lease that `describe_loss`
-/// describes.
+/// Returns drift for each requested kind of lease that the record lacks, and for each lease for
+/// which `describe_loss` returns a problem.
 fn collect_lease_drift(
     record: &AttachmentRecord,
     describe_loss: impl Fn(&AddressLease) -> Option<String>,

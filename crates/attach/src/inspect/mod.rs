@@ -266,8 +266,9 @@ fn find_macvlan_or_ipvlan_drift(
     };
 
     let mut drifts = find_parent_link_drift(record, Some(parent), link);
-    // A NIC that is down is the administrator's concern, but its VLAN links were set up for this
-    // attachment. Report the outer VLAN first, because it must come up before the inner VLAN.
+    // Report the attachment's VLAN links that are down, but not the NIC itself, which the
+    // administrator manages. Report the outer VLAN first, because it must come up before the inner
+    // VLAN.
     if let Some(outer) = &side.outer
         && !outer.up
         && let Ok(name) = outer.name.parse()
@@ -662,7 +663,7 @@ impl BridgeSideState {
     ) -> Result<Self> {
         let (name, mac) = record.host_end()?;
         let mark = record.owner_mark();
-        // A name alone does not prove that the link is this attachment's.
+        // Check the MAC or owner mark too: another link may have taken the host end's name.
         let link = port.filter(|link| link.matches_mac_or_owner_mark(Some(mac), Some(&mark)));
         let bridge = bridge.filter(Link::is_bridge);
 

@@ -174,8 +174,8 @@ fn restore_record_routes_and_sysctls(
     Ok(Executor::new(&mut host, target, &ctx.interrupt).run_steps_best_effort(&steps))
 }
 
-/// Passes the routes and sysctls that this attachment displaced on to the attachments that later
-/// displaced its own default route or sysctls. This lets attachments be detached in any order, with
+/// Hands this attachment's saved routes and sysctls over to the target's other attachments that
+/// have since overridden the same settings. This lets attachments be detached in any order, with
 /// the last detach restoring the original state.
 pub fn transfer_to_other_attachments(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
     transfer_to_records_of_same_target(ctx, record, &record.owner)?;
@@ -185,8 +185,8 @@ pub fn transfer_to_other_attachments(ctx: &Context, record: &AttachmentRecord) -
     }
 }
 
-/// Passes displaced routes and sysctls on to the other attachments of one target. `detached` is the
-/// record of the attachment `owner`, as seen from its end in that target.
+/// Hands the saved routes and sysctls of the attachment `owner` over to the other attachments of
+/// one target. `detached` is the record of `owner`, as seen from its end in that target.
 fn transfer_to_records_of_same_target(
     ctx: &Context,
     detached: &AttachmentRecord,
@@ -204,7 +204,8 @@ fn transfer_to_records_of_same_target(
         updates.push((sibling, after));
     }
 
-    // A veth pair whose peer end is in the target saves only sysctls for that end.
+    // Also update the veth pairs whose peer end is in this target. A peer end saves only sysctls,
+    // no routes.
     for sibling in registry.attachments_with_peer_in(target)? {
         let mut after = sibling.clone();
         if let (Some(peer_record), Some(peer)) = (sibling.peer_view(), &mut after.peer) {
@@ -227,8 +228,8 @@ pub fn compute_inherited_routes_and_sysctls(
     detached: &AttachmentRecord,
 ) -> SavedRoutesAndSysctls {
     let mut saved = sibling.saved.clone();
-    // In each IP family in which `sibling` displaced a route of the detached link, replace that
-    // saved route by the routes that the detached link had displaced.
+    // `sibling` cannot restore a saved route on the detached link. In each IP family in which it
+    // has such a route, give it the detached link's own saved routes instead.
     for is_ipv4 in [true, false] {
         let is_of_family = |route: &RouteWithIfName| route.route.destination.is_ipv4() == is_ipv4;
         let count_before = saved.routes.len();

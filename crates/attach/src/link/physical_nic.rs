@@ -506,7 +506,8 @@ pub fn return_nic_to_host(
         &record.owner,
         HostDefaultRoutePolicy::AllowLoss,
     )?;
-    // A MAC or MTU that was only taken from the NIC follows the NIC's current value.
+    // If the record's MAC or MTU was just the NIC's own value, update it to the NIC's current
+    // value.
     if let Some(previous) = &record.original_nic_state {
         if previous.mac == record.mac {
             pending.mac = original_nic.mac;

@@ -85,8 +85,8 @@ pub fn plan_attachment(
     let peer_nsenter = input.peer.as_ref().map(|peer| peer.enter);
 
     let mut steps = link_kind::create_link_steps(&input)?;
-    // A port name that the user chose may still have the nftables table of a stopped container's
-    // port.
+    // First delete any leftover nftables table of this port: a stopped container may have used the
+    // same user-chosen port name.
     let may_have_old_table = |port: &IfName| {
         !names::is_generated_host_ifname(port.as_str()) && PortIngressTable(port).is_present()
     };

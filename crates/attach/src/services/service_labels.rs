@@ -26,7 +26,7 @@ pub struct OtherContainerLink {
     /// The tenant in which the link is a backend, or `None` if it is not a backend.
     backend_in: Option<TenantName>,
     has_outbound_nat: bool,
-    /// The ports that the link publishes or has taken from the label.
+    /// The ports that the link publishes, or that were assigned to it from the container's label.
     ports: Vec<PortMapping>,
 }
 
@@ -87,8 +87,9 @@ pub fn read_network_with_internal_flag(
     Ok(network)
 }
 
-/// Returns the labelled services and ports that a link in `network` should get. A link with
-/// outbound access takes the services over from an internal link, which cannot publish ports.
+/// Returns the services and ports from a container's labels that its link in `network` should get.
+/// A link with outbound NAT takes the services over from a link on an internal network, which
+/// cannot publish ports.
 pub fn select_for_link(
     labelled: &ServicesAndPorts,
     network: &NetworkSpec,
@@ -115,8 +116,8 @@ pub fn select_for_link(
     }
 }
 
-/// Returns the labelled ports that none of `links` has, and the labelled services unless one of
-/// `links` is a backend.
+/// Returns the part of a container's labelled ports and services that is not yet assigned to any of
+/// `links`. The services count as assigned once any link is a backend.
 pub fn find_unassigned_services_and_ports(
     labelled: &ServicesAndPorts,
     links: &[OtherContainerLink],
@@ -133,9 +134,9 @@ pub fn find_unassigned_services_and_ports(
     unassigned
 }
 
-/// Returns the labelled services and ports for a container's last link: what [`select_for_link`]
-/// selects, and everything that no other link has taken. The network's checks then reject the
-/// container with the actual reason if this link cannot take them either.
+/// Returns the services and ports from a container's labels for its last link: those that
+/// [`select_for_link`] selects, plus all that no other link has taken. If this link cannot take
+/// them either, the network's checks later reject the container with the actual reason.
 pub fn select_remainder_for_last_link(
     labelled: &ServicesAndPorts,
     network: &NetworkSpec,

@@ -10,8 +10,8 @@ use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{AccessLists, AttachRequest};
 
-/// Sets each record's access lists to those of this start. A manually attached link keeps any list
-/// that no label replaces.
+/// Updates each record's access lists to those that the starting container requests. A manually
+/// attached link keeps any list that no label replaces.
 pub(super) fn apply_to_attachments(
     ctx: &Context,
     label_lists: &AccessLists,

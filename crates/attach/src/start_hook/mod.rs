@@ -76,9 +76,9 @@ pub fn attach_starting_container(
     })
 }
 
-/// Brings the container's records in line with this start, and creates the requested links. Adds
-/// the records taken over from an earlier container to `inherited`, so that the caller can return
-/// them after a failure.
+/// Updates a starting container's records to match `requests`, and creates the requested links.
+/// Records that are taken over from an earlier container are added to `inherited`, so that the
+/// caller can give them back after a failure.
 fn take_over_and_attach(
     ctx: &Context,
     resolved_target: &ResolvedTarget,
@@ -125,8 +125,8 @@ fn reject_new_during_outage(
     }
 }
 
-/// Removes the attachments that an earlier start of the container requested and this start does
-/// not. Returns the remaining records.
+/// Removes the attachments that the container requested at an earlier start but no longer requests.
+/// Returns the remaining records.
 fn remove_no_longer_requested_links(
     ctx: &Context,
     resolved_target: &ResolvedTarget,
@@ -142,8 +142,9 @@ fn remove_no_longer_requested_links(
     Ok(kept)
 }
 
-/// Returns whether an earlier start created the attachment, and this start either does not request
-/// it, or has moved one of its ports to another link.
+/// Returns whether the attachment was created at an earlier start of the container and must be
+/// removed. That is the case if it is no longer in `requests`, or if another request now publishes
+/// one of its ports.
 fn is_obsolete(record: &AttachmentRecord, requests: &[AttachRequest]) -> bool {
     if record.at_start.is_none() {
         return false;
@@ -226,7 +227,7 @@ fn attach_or_recreate_if_changed(
 
 /// Returns whether the record lacks a requested address, or has other ports, aliases or services.
 fn differs_from_request(record: &AttachmentRecord, request: &AttachRequest) -> bool {
-    // `attach --exact` may have replaced the requested addresses.
+    // Compare the addresses too: `attach --exact` may have replaced them since the last start.
     let lacks_auto_address = request.wants_auto_address() && !record.auto;
     let lacks_static_address = request
         .static_ips_of_both_ends()
@@ -239,9 +240,9 @@ fn differs_from_request(record: &AttachmentRecord, request: &AttachRequest) -> b
         || record.service_names() != request.services
 }
 
-/// Pins a request to the interface that an earlier start created from the same arguments, and
-/// allows replacing it, if the request no longer matches that record, as after a change of the
-/// network.
+/// Makes a request replace the interface that an earlier container start created from the same
+/// arguments. Does so only if the request no longer matches that interface's record, for example
+/// because the network has changed.
 fn with_recorded_ifname(mut request: AttachRequest, records: &[AttachmentRecord]) -> AttachRequest {
     if request.ifname.is_some() {
         return request;

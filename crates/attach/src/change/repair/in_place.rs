@@ -139,7 +139,8 @@ pub(crate) fn plan_repair_steps(
     netns_state: &NetnsSnapshot,
 ) -> Result<Vec<Step>> {
     let to_steps = |item| drift_to_repair_steps(record, host, netns_state, item);
-    // With `None` as the old record, the host end's port security is set up from scratch.
+    // If the port security rules have drifted, pass `None` as the old record, so that they are set
+    // up from scratch.
     let is_port_as_recorded = !drift.iter().any(|item| matches!(item, Drift::Unsecured(_)));
     let mut steps = update::host_side_update_steps(is_port_as_recorded.then_some(record), record)?;
     steps.extend(drift.iter().flat_map(to_steps));

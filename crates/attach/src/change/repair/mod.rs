@@ -103,8 +103,8 @@ impl NetAdminRepairMode {
             return Ok(drift);
         }
 
-        // Only `AddMissing` in a self-managed container gets here. Compare as for an ordinary
-        // container.
+        // The container manages its own network, and the mode is not `Skip`. Clear the flag, to
+        // find all drift as for an ordinary container.
         netns_state.is_self_managed = false;
         let mut missing = find_all_drift(netns_state)?;
         let dev = &record.owner.ifname;
@@ -113,12 +113,14 @@ impl NetAdminRepairMode {
             item => matches!(item, Drift::NoAddress(_)),
         };
         if missing.iter().any(is_unusable) {
-            // Routes cannot be added to a link that the container has taken over.
+            // The container has taken the link over: it is down, missing or lacks an address.
+            // Routes cannot be added then, so treat it as self-managed again.
             netns_state.is_self_managed = true;
             return Ok(drift);
         }
 
-        // Leave the link's MTU and MAC, and a default route that the container has overridden.
+        // Do not repair the link's MTU or MAC, or a default route that the container has
+        // overridden.
         missing.retain(|item| match item {
             Drift::Mtu(name, ..) | Drift::Mac(name) => name != dev,
             item => !matches!(item, Drift::DefaultRouteOverridden(_)),
@@ -141,7 +143,8 @@ pub fn repair_attachment(
     records: &[AttachmentRecord],
     net_admin_mode: NetAdminRepairMode,
 ) -> Result<Option<AttachmentRecord>> {
-    // Bring the record up to date first.
+    // First update the record: take the access lists from a recreated container's labels, and
+    // restore a backend's missing services.
     let relabelled =
         labels::save_lists_of_recreated_container(ctx, open_target.resolved_target, record)?;
     let record = relabelled.as_ref().unwrap_or(record);
@@ -174,7 +177,8 @@ pub fn repair_attachment(
             Err(error) => error,
         };
 
-        // Retry if the attempt may only have lacked the results of address probes.
+        // The attempt may have failed only because it needs the results of address probes. Send the
+        // queued probes, and retry if there were any.
         let probes_were_sent = neighbour_probe::send_queued_address_probes(ctx)?;
         if !probes_were_sent {
             return Err(error);
@@ -648,7 +652,7 @@ fn build_record_for_current_netns(
     }
     pending.netns_cookie = cookie;
 
-    // Do the same for the peer end of a veth pair.
+    // For a veth pair, also record the peer target's current namespace and container.
     if let (Some(peer), Some(open_peer)) = (&mut pending.peer, &open_target.peer) {
         let peer_target = &open_peer.resolved_target;
         peer.netns_cookie = open_peer.netns_state.cookie;
@@ -664,11 +668,11 @@ fn build_record_for_current_netns(
         // Change the store id only in a new namespace: in the same namespace, the link may still
         // exist with its old owner mark.
         pending.store = Some(ctx.store_id()?);
-        // The process that the DNS settings refer to has exited. The DNS servers are recorded again
-        // for the container's next process.
+        // Drop the DNS settings that refer to a process of the old namespace, because it has
+        // exited. They are recorded again for the container's next process.
         pending.dns.take_if(|dns| dns.process.is_some());
-        // The record's `listing`, which the discovery API shows, describes an earlier run or
-        // another container. The agent writes a new `listing`.
+        // Clear the container details that the discovery API shows: they describe an earlier run or
+        // another container. The agent writes new ones.
         pending.listing = None;
         health::set_initial_status(ctx, open_target.resolved_target, &mut pending);
     }
