@@ -9,9 +9,9 @@ const MAX_READS: usize = 3;
 /// Returns the PID that holds a flock(2) lock on a file with the number `inode`, if `/proc/locks`
 /// shows it. The file system is not compared, so the result is only a hint.
 pub fn find_lock_holder_pid(inode: u64) -> Option<u32> {
-    // Each read of `/proc/locks` resumes at a line number, so a lock that is released between two
-    // reads hides another lock (`locks_start` in fs/locks.c). The buffer reads a whole page at a
-    // time, and the retries cover longer lists.
+    // Search the file several times, because a list longer than one page takes several reads and
+    // may then miss a lock. Each read resumes at a line number, so a lock that is released in
+    // between hides another lock (`locks_start` in fs/locks.c).
     (0..MAX_READS).find_map(|_| {
         let locks = BufReader::new(File::open("/proc/locks").ok()?);
         locks
