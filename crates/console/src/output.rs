@@ -219,8 +219,8 @@ impl ConsolePrinter {
         }
     }
 
-    /// Fails if a write to stdout has failed, usually because the reader closed it. Commands that
-    /// run until they are stopped call this to exit where SIGPIPE would end other programs.
+    /// Fails as if SIGPIPE had arrived if a write to stdout has failed, usually because the reader
+    /// closed it. Long-running commands call this to exit when nobody reads their output.
     pub fn check_stdout_open(&self) -> Result<()> {
         match &*self.write_error.borrow() {
             None => Ok(()),
@@ -313,8 +313,8 @@ impl ConsolePrinter {
     }
 
     /// Prints whether an object was created, added or removed; `verb` is `made`, `added` or
-    /// `removed`. With `--json`, prints `object` with `changed` in a field of that name. Otherwise
-    /// prints a status word followed by `description`.
+    /// `removed`. With `--json`, prints `object` with the extra field `"<verb>": <changed>`.
+    /// Otherwise prints a status word followed by `description`.
     pub fn print_change(
         &self,
         verb: &str,
@@ -421,7 +421,8 @@ impl ConsolePrinter {
         let mut table =
             self.build_borderless_table(&Vec::from_iter(header.iter().map(String::as_str)), rows);
 
-        // The last column's padding is not printed.
+        // Allow two extra characters, because the last column's padding counts towards the width
+        // but is not printed.
         let cut = Width::truncate(DEFAULT_TERMINAL_WIDTH + 2).suffix("…");
         self.print_built_table(table.with(cut.priority(WidestColumnPicker)));
     }
