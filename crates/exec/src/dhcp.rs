@@ -163,7 +163,8 @@ impl Executor<'_> {
                 .with_hint("pass a longer --dhcp-timeout, or none"));
         }
 
-        // A timeout that the user chose includes the wait for the port. The default one starts now.
+        // A timeout that the user chose includes the wait for the bridge port to forward. The
+        // default timeout starts after that wait.
         let timeout_start = if request.is_user_timeout {
             start
         } else {

@@ -171,9 +171,9 @@ impl<'a> Executor<'a> {
     }
 
     fn apply_port_security(&mut self, port: &SecuredPort) -> Result<()> {
-        // Frames that tc sends through an ifb device bypass the port security table
-        // (`skb_skip_tc_classify`). CNI's `bandwidth` plugin would set that up, but fails if an
-        // ingress qdisc already exists, so add an ingress qdisc.
+        // Add an ingress qdisc, to make CNI's `bandwidth` plugin fail on this port. The plugin
+        // would redirect frames through an ifb device, where they bypass the port security table
+        // (`skb_skip_tc_classify`).
         //
         // A link that is up drops frames while its qdiscs change (`dev_deactivate` in
         // `qdisc_graft`, net/sched/sch_api.c), so only a new port gets the qdisc, and it is never

@@ -40,8 +40,8 @@ pub fn is_injected_error(error: &Error) -> bool {
 
 const INJECTED_ERROR_PREFIX: &str = "fault injected";
 
-/// Marks a fault point, and injects the configured fault if this is the Nth point. `after` names
-/// the effect that has just happened.
+/// Marks a point at which tests can inject a fault. If `NETPIPE_FAULT` selects this call by its
+/// number, fails or raises a signal. `after` names the effect that has just happened.
 pub fn inject_if_due(after: &str) -> Result<()> {
     let Some((kind, nth)) = *CONFIGURED_FAULT.get_or_init(parse_fault_env) else {
         return Ok(());

@@ -187,7 +187,7 @@ fn delete_address_and_prefix_route(
 }
 
 /// Changes an IPv6 address's prefix length. The kernel cannot do that in place, so the address is
-/// deleted and added again, and the routes that had it as their preferred source get it back.
+/// deleted and added again. It is then restored as the preferred source of the routes that used it.
 fn set_ipv6_prefix_length(
     netlink: &mut NetlinkSocket,
     link: u32,

@@ -20,9 +20,9 @@ use netpipe_sys::route::static_route::{self, StaticRoute};
 use netpipe_sys::wireguard::{self, KernelWireguardPeer};
 use netpipe_sys::{link, tunnel};
 
-/// Creates a tunnel link in `netns`. The netlink request is sent from the underlay, which is the
-/// hub namespace or the host, because the kernel keeps the tunnel's socket in the namespace that
-/// the request comes from.
+/// Creates a tunnel link in `netns`. The kernel keeps the tunnel's socket in the namespace that the
+/// netlink request comes from, so the request is sent from the underlay: `desired.underlay_netns`
+/// if set, and otherwise the host.
 pub(super) fn create_tunnel_from_host_or_hub(
     host: &mut NetlinkSocket,
     desired: &DesiredOverlayLink,
@@ -150,9 +150,11 @@ pub fn try_tunnel_in_scratch_netns(
         .public_key)
 }
 
-/// Sets the route of the router namespace `netns` to an address on another host, or deletes it if
-/// `route` is `None`. Does nothing if the router or its VXLAN link is missing. Reads nothing but
-/// one interface index, and uses a netlink port id whose events the agent ignores.
+/// Sets the route to `ip`, an address on another host, in the router namespace `netns`. Deletes
+/// that route if `route` is `None`. Does nothing if the router or its VXLAN link is missing.
+///
+/// Reads only one interface index from the kernel, and uses a netlink port id whose events the
+/// agent ignores.
 pub fn set_or_delete_remote_container_route(
     netns: &str,
     ip: IpAddr,

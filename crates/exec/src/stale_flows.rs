@@ -21,8 +21,8 @@ use netpipe_sys::conntrack::{self, ConntrackFlow};
 use netpipe_sys::firewall::{IpFamily, L4Protocol, SetElement};
 use netpipe_sys::netlink::NetlinkSocket;
 
-/// The conntrack flows to delete after a step. Deleting them twice, or although the step has not
-/// run, is harmless: the kernel just translates them again.
+/// The conntrack flows to delete after a step. It is harmless to delete them twice, or without
+/// running the step: the kernel just applies NAT to them again.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ConntrackCleanup {
     /// The name of the router's network namespace, or `None` for the host's namespace.
@@ -179,8 +179,8 @@ impl PublishedPortChange {
         translated: &[IpNetwork],
     ) -> Option<Self> {
         let mut added = Vec::from_iter(added.into_iter().filter_map(PortForward::from_element));
-        // When a tenant has merely gained a private address, a port keeps its existing connections
-        // to the link-local address.
+        // Keep the connections of a port that is only being redirected from the tenant's link-local
+        // address to its new private address.
         let still_forwarded = BTreeSet::from_iter(
             added
                 .iter()

@@ -270,8 +270,8 @@ fn set_vxlan_remote(
     fdb::delete_duplicate_flood_entry(netlink, index, before)?;
     outcome?;
 
-    // Delete the new remote's entry as an additional peer. The kernel's new entry names the
-    // underlay device, so the old entry would otherwise remain as a duplicate.
+    // The new remote may have been an additional peer so far, so delete that flood entry. The
+    // kernel's new entry names the underlay device, so the old one would remain as a duplicate.
     if vxlan.dev.is_some() {
         fdb::delete_flood_entry(netlink, index, remote)?;
     }
@@ -279,9 +279,12 @@ fn set_vxlan_remote(
 }
 
 /// Moves the peer `remote` from the GRE link `previous` to the link `receiver` without losing
-/// packets. The kernel refuses two GRE links with the same endpoints and device, but delivers a
-/// packet to the closest match (`ip_tunnel_find` and `ip_tunnel_lookup` in net/ipv4/ip_tunnel.c).
-/// So both links pass through inexact settings, and one link receives while the other changes.
+/// packets.
+///
+/// The kernel refuses two GRE links with the same endpoints and device, but delivers a packet to
+/// the closest match (`ip_tunnel_find` and `ip_tunnel_lookup` in net/ipv4/ip_tunnel.c). So each
+/// link temporarily gets a different device or local address, and one link receives while the other
+/// changes.
 fn move_peer_between_gre_links(
     netlink: &mut NetlinkSocket,
     receiver: &KernelTunnel,
@@ -304,7 +307,8 @@ fn move_peer_between_gre_links(
         fdb::flush_macs_learned_on_port(netlink, previous.link.index)?;
     }
 
-    // Make `previous` match less exactly, and then give `receiver` its final settings.
+    // Clear the device and local address of `previous`, so that it no longer collides with
+    // `receiver`. Then give `receiver` its final settings.
     previous.dev = None;
     previous.encap.local = None;
     tunnel::set_remote_ip(netlink, &previous, remote)?;

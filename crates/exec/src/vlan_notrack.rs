@@ -24,8 +24,8 @@ use netpipe_sys::netlink::{KernelResult, NetlinkSocket};
 /// process has changed ports or the table meanwhile.
 const MAX_UPDATE_ATTEMPTS: usize = 16;
 
-/// Returns whether the notrack table is wrong about an existing bridge port. Entries for ports that
-/// were deleted with their container are harmless and ignored.
+/// Returns whether the nftables table that exempts VLAN ports from connection tracking needs an
+/// update. Entries for ports that were deleted with their container are harmless and ignored.
 pub fn is_nft_table_outdated(snapshot: &VlanBridgeNotrackSnapshot) -> bool {
     let has_link = |name: &String| snapshot.links.iter().any(|link| link.name == *name);
     let exists =
@@ -106,7 +106,7 @@ fn step_may_change_vlan_ports(host: &mut NetlinkSocket, step: &Step) -> bool {
             master: Some(bridge),
             ..
         } if has_vlans(bridge) => true,
-        // A removal matters only if the table exists.
+        // Removing a port, link or rule can outdate the notrack table only if that table exists.
         Step::SetMaster { .. }
         | Step::DelLink { .. }
         | Step::DelLinks { .. }

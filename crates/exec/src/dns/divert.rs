@@ -30,8 +30,8 @@ pub const DISCOVERY_API_ADDR: SocketAddr = SocketAddr::new(DOCKER_DNS_IP, 2375);
 /// The source address from which netpipe itself queries Docker's DNS server.
 pub const FORWARDER_SOURCE_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 53, 11));
 
-/// Creates the divert table in this thread's network namespace. The kernel deletes the table when
-/// the returned socket is closed.
+/// Creates the nftables table that diverts queries for Docker's DNS server to netpipe, in this
+/// thread's network namespace. The kernel deletes the table when the returned socket is closed.
 pub fn create_dns_divert_table() -> Result<OwnedFd> {
     let create = |chains: &[NftChain]| SocketOwnedTable::create("resolver", &[], chains);
     let result = create(&build_port_rewrite_chains()).or_else(|_| {
@@ -52,7 +52,7 @@ pub(super) fn delete_dns_conntrack_flows() {
     });
 }
 
-/// Builds the rule that exempts netpipe's own queries to Docker's DNS server.
+/// Builds the rule that lets netpipe's own queries reach Docker's DNS server.
 pub(super) fn build_forwarder_accept_rule() -> Vec<NftExpr> {
     vec![
         NftExpr::Within(PacketSide::Source, FORWARDER_SOURCE_IP.into()),

@@ -15,9 +15,9 @@ use netpipe_sys::listeners;
 
 const NO_FALLBACK_TABLE: &str = "netpipe-no-fallback";
 
-/// Blocks Docker's DNS server for the queries that [`divert`]'s table does not redirect. The rule
-/// is in a NAT chain, which does not see the redirected, untracked packets, and in which a drop
-/// makes a query fail immediately.
+/// Blocks Docker's DNS server for the queries that [`divert`]'s table does not redirect to netpipe.
+/// The drop rule is in a NAT chain for two reasons: redirected packets are untracked and so skip
+/// that chain, and a drop there makes a query fail immediately.
 pub fn make_embedded_dns_fail_fast() -> Result<()> {
     write_dns_blocking_nft_table(divert::build_query_nat_chain(
         PRIORITY_BEFORE_ENGINE_NAT,

@@ -93,8 +93,8 @@ impl ResolvConf {
                 continue;
             };
 
-            // The marker is followed by netpipe's `nameserver` or `search` line. Only the first
-            // marked server is kept.
+            // The line after netpipe's marker comment is its own `nameserver` or `search` line. If
+            // several name servers are marked, keep only the first.
             let process = marker_suffix.strip_prefix(PID_COMMENT_PREFIX);
             let process = process.and_then(|number| number.trim().parse().ok());
             let is_netpipe_line =
