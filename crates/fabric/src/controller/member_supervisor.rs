@@ -129,8 +129,8 @@ impl Controller {
             ));
         }
 
-        // Check on the running process. After an exit, wait `FAILURE_RETRY_INTERVAL` from its start
-        // before restarting it.
+        // Check whether the store member's process has exited. It is restarted no sooner than
+        // `FAILURE_RETRY_INTERVAL` after its last start.
         if let Some((member, started)) = &mut self.member {
             let exit_status = member
                 .0
@@ -225,8 +225,9 @@ impl Controller {
     /// Declares this host's member to be the fabric's store, if `--recover` or a snapshot restore
     /// has made it the only member. Returns whether it is the only member.
     ///
-    /// The new epoch tells the former voters to stop. This host adopts the epoch before writing it
-    /// to the store, because a host that learns of a later epoch from others gives up its member.
+    /// This begins a new epoch of the store, which tells the former voters to stop. This host saves
+    /// the epoch locally before writing it to the store, because a host that reads a later epoch
+    /// than its own gives up its member.
     pub(super) fn begin_epoch_if_sole_member(
         &mut self,
         membership: &mut FabricMembership,

@@ -27,9 +27,10 @@ pub struct NatPeerProber {
 }
 
 impl NatPeerProber {
-    /// Returns the numbers of the watched hosts that this host can reach, or none if it is not
-    /// behind NAT. `stored` is this host's record, with the hosts that it reached before. Each
-    /// change reroutes traffic, so a host is dropped only after it misses two rounds.
+    /// Pings this host's monitored WireGuard peers, and returns the host numbers of the reachable
+    /// ones. Returns none if this host is not behind NAT. `stored` is this host's record, with the
+    /// hosts that it reached before. Each change reroutes traffic, so a host is dropped only after
+    /// it misses two rounds of pings.
     pub fn refresh_reachable_hosts(
         &mut self,
         state_dir: &Path,
@@ -53,7 +54,7 @@ impl NatPeerProber {
         );
         watched.retain(|_, peer| peer.is_watched);
 
-        // Ping them from the hub, the namespace that holds the WireGuard link.
+        // Ping the peers from the network namespace that holds the fabric's WireGuard link.
         let id = store_id::read(state_dir).or_fail_with(|| "cannot read the store's id".into())?;
         let hub = match id {
             Some(id) => router::open_named_netns_if_exists(&names::fabric_hub_netns_name(id))?,

@@ -78,8 +78,8 @@ impl ControlRequestHandler {
             return channel.reply(Err(Error::usage("a host's key must be a P-256 key")));
         };
 
-        // Treat a damaged file as empty: the controller replaces it in its next round, and the
-        // store knows the removals too.
+        // Treat a damaged file of removed hosts as empty: the controller rewrites it in its next
+        // round, and the store has the removals too.
         let removals = removed_hosts::read_removed_hosts_file(&self.state_dir).unwrap_or_default();
         match (removals.0.get(&caller.digest()), &request) {
             (Some(record), ControlRequest::Standing { .. }) => {

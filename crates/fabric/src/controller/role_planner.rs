@@ -167,7 +167,8 @@ fn choose_managers_to_keep<'a>(
     kept.sort_by_key(|host| (host.is_lost, !is_voter(host, members), host.number));
     kept.truncate(desired_count);
 
-    // Replace a lost manager only with a live host that is not needed to reach `desired_count`.
+    // Drop a lost manager only if a spare host can replace it. The spare hosts that are needed to
+    // reach `desired_count` do not count.
     let replacements = spare_count.saturating_sub(desired_count - kept.len());
     for _ in 0..replacements {
         kept.pop_if(|host| host.is_lost);
