@@ -381,8 +381,9 @@ impl FabricAddCommand<'_> {
         })
     }
 
-    /// Revokes the join token if it is unused. Otherwise removes the host `name`, unless it has
-    /// already left, or the token has expired and so may never have been used.
+    /// Undoes a failed join: revokes the token if it is still unused, and otherwise removes the
+    /// host `name` from the fabric. The host is not removed if the token has expired, because the
+    /// token may then never have been used.
     fn revoke_token_or_expel_host(&self, token: &JoinToken, name: &str) -> Result<()> {
         let options = self.options;
         let interrupt = &Interrupt::default();

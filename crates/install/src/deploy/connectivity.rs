@@ -40,8 +40,9 @@ fn predict_peer_source_ips_after_nat(receiver: IpAddr, hosts: &[IpAddr]) -> Vec<
         .collect()
 }
 
-/// Switches a new fabric's manager address to the client address that SSH reports, if `host` cannot
-/// reach this host's own address. Keeps the switch only if the new address works, or NAT is likely.
+/// If `host` cannot reach this host's own address, plans the new fabric's manager at the address
+/// that its SSH server sees for this host. Keeps that change only if the new address works, or if
+/// NAT is likely.
 fn plan_manager_at_nat_ip_if_unreachable(
     requirements: &mut FabricPreflightConfig,
     host: &mut InstallerSession,

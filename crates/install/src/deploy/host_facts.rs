@@ -53,8 +53,8 @@ pub struct InstalledProgram {
     pub is_packaged: bool,
     /// Whether the installed `netpipe` and `netpipe-member` are identical to the uploaded binaries.
     pub is_same: bool,
-    /// Whether the agent is running, and neither the agent nor the controller runs an older file
-    /// than this one.
+    /// Whether the agent is running the installed executable, as is the controller if one is
+    /// running.
     pub is_running: bool,
 }
 

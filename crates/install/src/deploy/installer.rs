@@ -207,7 +207,8 @@ impl Installer<'_> {
         let program = method.program_path();
         self.send_progress("restarting the services");
 
-        // Skip `setup` for a package: its own scripts have run it, leaving disabled services alone.
+        // Skip `netpipe setup` for a Debian package: the package's scripts have already run it, and
+        // they leave disabled services disabled.
         if *method != InstallMethod::Package {
             self.run_installed_program(program, &["setup"], "")?;
         }

@@ -170,9 +170,9 @@ impl FabricMonitor<'_> {
     ) -> Result<()> {
         let mut observation = None;
         let result = self.poll_until_ok(timeout, MIN_HEALTHY_DURATION, |ctx| {
-            // Take the observation out, so that it starts afresh if this check returns early with a
-            // real problem. That problem may have hidden a container that is missing from
-            // discovery.
+            // `observation` tracks since when a container has been missing from discovery. Take it
+            // out, so that it is reset if this check returns early with another problem, which may
+            // have hidden such a container.
             let (started, mut debouncer) = observation
                 .take()
                 .unwrap_or((Instant::now(), ProblemDebouncer::default()));

@@ -26,9 +26,12 @@ use netpipe_sys::signal::Interrupt;
 use netpipe_sys::sudo_user;
 use netpipe_sys::wait_notice::print;
 
-/// The script that replaces the shell with a root shell. sudo's password prompt is itself a marker
-/// line, so no script handles the password. The `root` marker is written in two parts: when sudo
-/// refuses, it quotes the command, and that quote must not look like the marker.
+/// The script that replaces the remote shell with a root shell. It reports each stage in a line
+/// that starts with `@netpipe`. sudo's password prompt is such a line too, so no script handles the
+/// password.
+///
+/// The script spells `@netpipe root` in two parts: when sudo refuses, it quotes the command, and
+/// that quote must not look like success.
 const BECOME_ROOT_SCRIPT: &str = r#"{
 echo "@netpipe connected $SSH_CONNECTION"
 root='echo "@netpipe"" root $(uname -s) $(uname -m)"; exec sh'
@@ -149,8 +152,8 @@ impl RemoteShell {
         }
     }
 
-    /// Closes the shell's input, which makes the host roll back its changes. After login, later
-    /// reads no longer wait for replies.
+    /// Closes the shell's input, which makes the host roll back its changes. If the login has
+    /// completed, also sets the read timeout to zero, so that later reads do not wait.
     fn close_input(&mut self) {
         self.input = None;
         self.read_timeout = self.read_timeout.and(Some(Duration::ZERO));

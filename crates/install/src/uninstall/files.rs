@@ -31,8 +31,8 @@ pub(super) fn remove_state_and_journals(
 ) -> Result<()> {
     for journal in journals {
         let _ = fs::remove_file(journal);
-        // This fails harmlessly while the directory still has the journal of another state
-        // directory.
+        // Remove the journal's two parent directories if they are empty. They may still hold the
+        // journal of another state directory, so ignore errors.
         for directory in journal.ancestors().skip(1).take(2) {
             let _ = fs::remove_dir(directory);
         }
