@@ -150,7 +150,8 @@ impl PrintableResponse for pb::RangeResponse {
     fn write_fields_format(&self, output: &mut OutputBuffer) {
         output.push_header_fields(self.header);
         for kv in &self.kvs {
-            // The field names get no prefix here, unlike the `Prev…` fields of a deletion.
+            // The empty string is the prefix of the field names. A deletion's output uses `Prev`
+            // there.
             output.push_key_value_fields("", kv);
         }
         output.push_field("More", self.more);

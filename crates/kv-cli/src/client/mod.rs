@@ -158,8 +158,8 @@ impl KvClientCommand {
             reject_kv_prefix_option(global)?;
         }
 
-        // Run the subcommand with a store, which may be embedded, or with a server. The name is for
-        // error messages.
+        // `store` opens the embedded store or a server, for subcommands that work with either.
+        // `server` requires a server, and takes the subcommand's name for its error message.
         let store = |mode| LocalOrRemoteStore::open(connect, global, mode);
         let server = |name| KvServerConnector::from_options(connect, global, name);
         match self {

@@ -176,7 +176,8 @@ fn validate_host_and_port(text: &str) -> Result<String, String> {
     let has_port = parts.is_some_and(|(host, port)| {
         !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port != 0)
     });
-    // Without a port, validate the empty text, which fails with the same message.
+    // If the port is missing, pass an empty string, so that `validate_address_chars` fails with its
+    // usual message.
     validate_address_chars(if has_port { text } else { "" })
 }
 
@@ -593,7 +594,8 @@ async fn claim_least_used_address(
 ) -> Result<String> {
     let shared_key = format!("{USAGE_KEY_PREFIX}{name}");
     loop {
-        // Read the shared key and all uses in one request.
+        // Read the key that all clients write, and the keys that record each use of an address, in
+        // one request.
         let key = shared_key.clone().into_bytes();
         let (_, range_end) = prefix_to_key_range(format!("{shared_key}/"));
         let request = pb::RangeRequest::from(RangeRequest::for_range(key, range_end));
@@ -610,7 +612,8 @@ async fn claim_least_used_address(
             .map(|announced| announced.address.clone())
             .unwrap_or_default();
 
-        // Record this use, unless another client has chosen meanwhile.
+        // Record that this client uses the address, unless another client has claimed an address
+        // since the read.
         let last_write = uses.iter().find(|kv| kv.key == shared_key.as_bytes());
         let is_unchanged = Compare::mod_revision_equals(
             shared_key.clone(),

@@ -101,9 +101,9 @@ impl KvStatusArgs {
     }
 }
 
-/// Removes the answers of the member's URLs from `answers_by_url`, and returns the most informative
-/// one: a status, or else a refusal, or else the reason why the member is unreachable.
-/// `first_member_status` counts too if it came from this member.
+/// Returns a cluster member's most informative answer: a status, or else a refusal, or else the
+/// reason why it is unreachable. Takes the answers for the member's client URLs out of
+/// `answers_by_url`, and also considers `first_member_status` if it came from this member.
 fn take_best_status(
     member: &pb::Member,
     answers_by_url: &mut HashMap<String, Result<pb::StatusResponse, StatusQueryError>>,
@@ -254,8 +254,8 @@ impl ClusterHealthReport {
             advice: Vec::new(),
         };
 
-        // If the cluster has a majority that this client cannot reach, the fault is not the
-        // members'.
+        // If the cluster has a quorum but this client cannot reach a majority of its voters, point
+        // to the URLs and certificates instead of reporting the members as down.
         let (reachable, voters) = report.reachable_and_total_voters();
         if has_majority && reachable <= voters / 2 {
             report.advice.push(

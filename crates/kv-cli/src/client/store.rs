@@ -22,8 +22,8 @@ pub enum StoreReadOrWriteMode {
 }
 
 /// Sends a request to a server, or runs it on the embedded store. Both return the server's response
-/// type. `$how` is the retry method for a server, and `$local` is the expression for the embedded
-/// store, which it sees as `$kv`.
+/// type. `$how` is the retry method for a server. For the embedded store, `$local` is evaluated
+/// with the store bound to `$kv`.
 macro_rules! call_local_or_remote {
     ($self:ident, $how:ident $service:ident.$method:ident($request:expr), $kv:ident => $local:expr) => {
         match $self {

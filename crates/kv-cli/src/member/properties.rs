@@ -199,7 +199,8 @@ fn restore_keeps_live_keys_or_fails_cleanly() {
             return assert_eq!(restore_and_read_keys(&buckets).unwrap(), live_keys);
         }
 
-        // Otherwise overwrite a part of the key or value of one bucket's last row.
+        // Corrupt the snapshot: overwrite part of the key or value in the last row of a random
+        // bucket.
         let bucket_index = random.gen_below(buckets.len());
         let rows = buckets.values_mut().nth(bucket_index).unwrap();
         let (mut key, mut value) = rows.pop_last().unwrap_or((vec![0], Vec::new()));

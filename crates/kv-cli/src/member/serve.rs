@@ -256,10 +256,11 @@ pub fn parse_args_to_raw_flags(options: &[String]) -> Result<RawFlags> {
     })
 }
 
-/// Normalises a server's command line for clap, and leaves other command lines unchanged. When
-/// invoked as `etcd`, the program runs `kv serve` (or `kv proxy` for `grpc-proxy start`), and
-/// `kv serve` also accepts flags with a single hyphen, as Go does. The prefix `experimental-`,
-/// which etcd 3.6 dropped from many flags, is removed.
+/// Rewrites an etcd-style server command line for clap, and leaves other command lines unchanged.
+///
+/// When invoked as `etcd`, the program runs `kv serve`, or `kv proxy` for `grpc-proxy start`. The
+/// flags of `kv serve` may have a single hyphen, as in Go. Their prefix `experimental-`, which etcd
+/// 3.6 dropped from many flags, is removed.
 pub fn normalize_etcd_args(mut args: Vec<OsString>) -> Vec<OsString> {
     let program = args.first().map(Path::new).and_then(Path::file_name);
     let as_etcd = program == Some(ETCD_PROGRAM_NAME.as_ref());
