@@ -101,8 +101,8 @@ fn parse_canonical_path(path: &Path) -> Option<Target> {
     let name = path.file_name()?;
     let canonical = directory.canonicalize().ok()?.join(name);
 
-    // Use the canonical path only if it is the same file: the text of the `/proc/PID/root` link
-    // resolves in this process's mounts, while the link itself leads into that process's mounts.
+    // Use the canonical path only if it is the same file. A path through `/proc/PID/root` leads
+    // into that process's mounts, but its canonical form refers to netpipe's own mounts.
     let file_id = |path: &Path| {
         let metadata = path.metadata().ok()?;
         Some((metadata.dev(), metadata.ino()))
@@ -248,8 +248,8 @@ impl ResolvedTarget {
         let process = pin_container_process(engine, &container, pid, interrupt)?;
         let netns = process.open_netns()?;
         if is_one_off(&container.labels) {
-            // Ignore errors: the one-off job then just does not get the permissions of its Compose
-            // service.
+            // Ignore errors: the only effect is that this one-off container (`docker compose run`)
+            // does not get the permissions of its Compose service.
             let _ = engine.remove_image_labels(&mut container.labels, interrupt);
         }
 

@@ -313,10 +313,11 @@ pub fn detect_moved_or_lost_source_ip(
     ))
 }
 
-/// Chooses a tunnel's source address, among the addresses that the host has. `original` is the
-/// address that netpipe first chose, or `None` if the user specified one. It comes first, because
-/// peers send to it. Next is the current address `local`, and last, only if netpipe chose the
-/// original, the route's source address.
+/// Chooses a tunnel's source address: the first of these that the host still has.
+///
+/// First is `original`, the address that netpipe first chose, because peers send to it. Second is
+/// `local`, the current address. Last is `route_source`, unless the user specified the address, in
+/// which case `original` is `None`.
 fn decide_source_address_change(
     local: IpAddr,
     original: Option<IpAddr>,

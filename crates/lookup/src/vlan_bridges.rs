@@ -32,7 +32,8 @@ pub struct VlanFilteringBridge {
     pub link: Link,
     /// The ports that are exempt from connection tracking, by name.
     pub ports: BTreeMap<String, NotrackAllOrFragments>,
-    /// Whether any port's untagged VLAN is one of netpipe's VLANs that some port sends with a tag.
+    /// Whether one of netpipe's VLANs is untagged on one port of the bridge and tagged on some
+    /// port.
     pub has_trunk: bool,
     /// The IP families that stay tracked, because the host's firewall needs connection tracking for
     /// them.
@@ -81,7 +82,8 @@ impl BridgeVlanUsage {
 }
 
 impl VlanFilteringBridge {
-    /// Returns `None` if the bridge does not filter VLANs, or carries none of netpipe's.
+    /// Finds the ports of `bridge` that are exempt from connection tracking. Returns `None` if the
+    /// bridge does not filter VLANs, or carries none of netpipe's VLANs.
     fn from_vlan_memberships(
         bridge: &Link,
         links: &[Link],
@@ -97,8 +99,8 @@ impl VlanFilteringBridge {
             return None;
         }
 
-        // Include other programs' ports in these VLANs too: a connection that is tracked in only
-        // one direction is invalid.
+        // Exempt the ports in netpipe's VLANs from connection tracking, including other programs'
+        // ports: a connection that is tracked in only one direction is invalid.
         let mut ports = BTreeMap::new();
         let mut has_trunk = false;
         for port in members {
