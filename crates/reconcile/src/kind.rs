@@ -29,8 +29,8 @@ pub enum ObjectKind {
     Tunnel,
     /// An Open vSwitch tunnel that an earlier release created without a record.
     SwitchTunnel,
-    /// The fabric's hub namespace and transport links. Its rules stop containers from sending with
-    /// the host's address, so it is repaired before NAT.
+    /// The network namespace and links that carry the fabric's traffic between hosts. Its rules
+    /// stop containers from sending with the host's address, so it is repaired before NAT.
     Hub,
     /// The host's NAT, and what the host needs as a member of tenants' networks. NAT's rules block
     /// tenants' routers from the host's services, so it is repaired before the routers.

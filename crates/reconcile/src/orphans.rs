@@ -76,7 +76,8 @@ impl RecordedLinks {
 
     /// Returns whether a record owns the link that has this name and alias.
     pub fn contains(&self, name: &IfName, alias: &str) -> bool {
-        // If a NIC's record cannot be read, only the beginning of its owner mark is known.
+        // Also try the alias without its suffix, the NIC's original name: that name is unknown if
+        // the NIC's record cannot be read.
         let (mark, _) = alias.rsplit_once(OLD_NAME_SEPARATOR).unwrap_or((alias, ""));
         self.names.contains(name) || self.marks.contains(alias) || self.marks.contains(mark)
     }

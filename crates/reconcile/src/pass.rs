@@ -18,8 +18,9 @@ use netpipe_spec::Target;
 #[derive(Debug, Clone, Copy)]
 pub enum ReconcileScope<'a> {
     All,
-    /// The host's own objects, for the boot. Leaves out containers' attachments, because their
-    /// engines may not be running yet, and also problems in the records.
+    /// Only the host's own objects, as checked at boot. Containers' attachments are left out,
+    /// because their engines may not be running yet. Problems in the store's records are left out
+    /// too.
     Host,
     /// One target's attachments, with their bridges, routers and NAT.
     Target(&'a Target),
@@ -154,7 +155,8 @@ fn list_objects_of_target(ctx: &Context, target: &Target) -> Result<ObjectsWithK
     let attachment_list = check::load_attachments_to_check(ctx, Some(target))?;
     let records = &attachment_list.records;
 
-    // A bridge's first watch key is its own link.
+    // Keep only the bridges that the attachments use. A bridge is identified by its first watch
+    // key, which is its own link.
     let used_links = WatchKey::for_links(records.iter().map(|record| &record.link));
     let mut bridges = ObjectKind::Bridge.list_objects(ctx)?;
     bridges.retain(|object| {

@@ -44,8 +44,8 @@ pub(super) fn list_store_inconsistencies(ctx: &Context) -> Result<ReconciledObje
     Ok(problems)
 }
 
-/// Returns the addresses whose record has several owners, or lacks a local attachment that uses the
-/// address.
+/// Returns the addresses that are recorded for several owners, or that a local attachment uses
+/// without being recorded as an owner.
 fn find_disputed_addresses(ctx: &Context) -> Result<Vec<DisputedAddress>> {
     let registry = ctx.registry()?;
     let journal_keys = ctx.records.journal_records().into_keys();
@@ -170,9 +170,8 @@ impl ReconciledObject for UnrecordedTunnel {
     }
 }
 
-/// Returns whether an additional owner of an address is a container engine's reservation on this
-/// host. The engine does not find a reservation that is recorded as an additional owner, and so
-/// never frees it.
+/// Returns whether `owner_record` is a container engine's address reservation on this host. If the
+/// reservation is not the address's first owner, the engine cannot find it, and so never frees it.
 fn is_local_engine_reservation(ctx: &Context, owner_record: &AddressRecord) -> bool {
     owner_record.owner.is_none() && owner_record.owner_host() == Some(&ctx.host)
 }
@@ -259,7 +258,8 @@ impl ReconciledObject for DisputedAddress {
             return Ok(ObjectDiff::from_lines(evictions));
         }
 
-        // Otherwise report the conflict. If a repair can do nothing more, the user must choose.
+        // No local attachment is evicted, so just report the conflict. If a repair cannot resolve
+        // it, the user must choose the address's owner.
         let unlisted = self.unlisted_owner.as_ref().map(|owner| {
             let ifname = &owner.ifname;
             let target = &owner.target;

@@ -20,8 +20,9 @@ use netpipe_spec::{HOST_KEYWORD, NETNS_DIR, TenantExitSelector, TenantName};
 use netpipe_sys::netns::Netns;
 use netpipe_tenants::{ConvergeComponentId, ConvergeScope, access, host_member, lookup, nat};
 
-/// Lists the host's NAT, and the host's own membership in tenants' networks, each only if it is
-/// needed or has leftovers. If NAT is needed, also lists the fabric-wide ports, if there are any.
+/// Lists the objects to check for the host's NAT, and for the host's own attachments to tenants'
+/// networks. Each is listed only if it is needed or has leftovers on the host. If NAT is needed,
+/// any fabric-wide ports are listed too.
 pub(super) fn list_nat_and_host_member_objects(ctx: &Context) -> Result<ReconciledObjects> {
     let is_needed = lookup::read_managed_networks(ctx)?.nat_config().is_needed();
     let has_nat = is_needed
@@ -253,8 +254,8 @@ pub(super) fn remove_unused_routers(
     Ok(())
 }
 
-/// Removes the host's NAT if no network needs it, and the host's member table if the host is in no
-/// tenant's network.
+/// Removes the host's NAT if no network needs it. Also removes the nftables table `netpipe-host` if
+/// the host itself is not attached to any tenant's network.
 pub(super) fn remove_unused_nat(ctx: &Context, report: &mut PruneReport) {
     let result = netpipe_tenants::converge(ctx, ConvergeScope::UnusedNat);
     report.add_outcome("NAT: removed, no network needs it".into(), result);

@@ -92,7 +92,8 @@ pub(super) fn remove_services_without_backends(
     let Some(registry) = ctx.records.up_to_date_registry()? else {
         return Ok(());
     };
-    // A store that was just restored may still lack the backends of other hosts.
+    // Remove nothing yet if the store was just restored: it may still lack the backends of other
+    // hosts.
     if ctx.records.is_awaiting_hosts_after_restore()? {
         return Ok(());
     }
