@@ -88,7 +88,8 @@ impl LockedProjectHooks {
     pub fn build_request(&self, hook: &AttachHook, target: &Target) -> Result<AttachRequest> {
         let mut args = attach::resolve_link_arg_as_network(&self.ctx, parse_hook_args(hook)?)?;
 
-        // As on Docker's networks, a one-off container receives none of its service's traffic.
+        // Give a one-off container (`docker compose run`) no ports, aliases or services, so that it
+        // receives none of its service's traffic, as on Docker's networks.
         if self
             .find_container(target)
             .is_some_and(|container| container.is_one_off)
@@ -147,7 +148,7 @@ impl LockedProjectHooks {
             }
         };
 
-        // Remember what has changed, and adopt the link.
+        // Record the change for a rollback, and make the project the link's owner if it may be.
         if !matches!(
             outcome.change,
             AttachChangeKind::Unchanged | AttachChangeKind::Repaired
@@ -167,8 +168,9 @@ impl LockedProjectHooks {
         Ok(outcome)
     }
 
-    /// Returns the other hooks that add settings to a link that stays in its network. The link's
-    /// first hook is excluded, because it created the link and is the hook that an edit replaces.
+    /// Returns the other `attach` hooks that add settings to the link in `record`, or none if the
+    /// request moves that link to another segment. The hook that created the link is left out,
+    /// because the edited hook at `position` replaces it.
     fn list_hooks_extending_link(
         &self,
         position: usize,
@@ -182,8 +184,8 @@ impl LockedProjectHooks {
         let current_hook = &self.record.hooks[position];
         let has_predecessor = current_hook.find_requested_link(&record.owner).is_none();
 
-        // Include expired hooks here, because the replaced hook expires as soon as the first
-        // replica has been handled.
+        // Keep expired hooks until the replaced hook has been skipped: that hook expires as soon as
+        // the service's first replica has been handled.
         let other_hooks = self.record.hooks.iter().filter(|hook| {
             *hook != current_hook
                 && hook.as_attach().is_some()
@@ -323,8 +325,8 @@ impl LockedProjectHooks {
                 && (self.is_attachment_outdated(position, record)
                     || self.may_adopt_attachment(record))
         });
-        // Do not reuse a link with an automatic address. That link's own hook may still run, and
-        // could get a static address back, but not always an automatic one.
+        // Do not take over a link with an `auto` address. The hook that created it may still run
+        // later, and might not get the same address again.
         let on_segment = records.iter().filter(|record| {
             !record.auto
                 && request_with_network.shares_segment(record)

@@ -102,10 +102,12 @@ impl LockedProjectHooks {
         Ok(targets)
     }
 
-    /// Returns the hook's setting that only one container can have, and the containers that have
-    /// that setting now. A hook that adds to an earlier hook's link is limited to the same
-    /// container, or the other replicas would get a link without the first hook's access lists and
-    /// port security.
+    /// Returns the hook's setting that only one container can have, such as a static address, and
+    /// the containers that have it now.
+    ///
+    /// The setting may come from an earlier hook for the same link. Both hooks must then go to the
+    /// same container, or the other replicas would get a link without the first hook's access lists
+    /// and port security.
     fn find_exclusive_resource(&self, position: usize) -> Result<Option<(String, Vec<Target>)>> {
         let current_hook = &self.record.hooks[position];
         let Some(current_args) = current_hook.as_attach().map(parse_hook_args).transpose()? else {
@@ -113,8 +115,9 @@ impl LockedProjectHooks {
         };
 
         for (index, hook) in self.record.hooks.iter().enumerate() {
-            // Compare run numbers first: an edited hook is recorded after the hooks that its run
-            // has yet to repeat.
+            // Decide whether `hook` precedes the current hook. A hook of a later run always does,
+            // even if it is further down the list: an edited hook is recorded after the hooks that
+            // its run has not repeated yet.
             let is_in_later_run = hook.run.number > current_hook.run.number;
             let is_earlier_in_run = hook.run.number == current_hook.run.number && index <= position;
             let comes_first = is_in_later_run || is_earlier_in_run;
@@ -245,9 +248,9 @@ impl LockedProjectHooks {
         Ok(Some(effect))
     }
 
-    /// Selects the interface that a `shape` hook applies to. An outdated link does not count as a
-    /// second interface. Returns `None` if the target has no link although an `attach` hook names
-    /// it, as for a replica when another replica got the static address.
+    /// Selects the interface that a `shape` hook applies to, ignoring the project's links that no
+    /// hook requests any more. Returns `None` if an `attach` hook names the target but gave it no
+    /// link, as when another replica got the static address.
     fn select_shaped_interface(
         &self,
         position: usize,

@@ -22,7 +22,7 @@ use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{LinkArg, LinkKind, NetworkName, NetworkSpec, TunnelKind, TunnelSpec};
 use netpipe_tenants::ipam::network;
 
-/// An existing host object that is in a new hook's way, with what is needed to restore it.
+/// An existing host object that conflicts with a new hook, with the data needed to restore it.
 pub(super) enum HostObjectReplacedByHook {
     /// The hook's network, still registered under its former name.
     Network(NetworkName, Box<NetworkSpec>),
@@ -55,8 +55,9 @@ impl HostObjectReplacedByHook {
                     reject_subnet_or_vlan_conflict(&request.spec, once((old, spec)))
                         .is_err_and(|error| error.kind() == netpipe_base::ErrorKind::Conflict)
                 };
-                // Never displace a network that stores a connection limit. A tenant's limit is
-                // deleted with its last network, and no hook would restore it.
+                // Find a conflicting network to remove, but skip one that stores a connection
+                // limit. A tenant's limit is deleted with its last network, and no hook would
+                // restore it.
                 let (_, networks) = registry.networks_with_revision()?;
                 networks
                     .into_iter()

@@ -191,8 +191,9 @@ impl LockedProjectHooks {
         Ok(users.contains(&self.as_object_user()) && users.iter().all(is_project))
     }
 
-    /// Expires the other hooks that define the object `subject`, so that reverting to one of them
-    /// counts as an edit too. Returns all objects that those hooks name.
+    /// Marks the other hooks that define the object `subject` as expired, and returns all objects
+    /// that they name. If the user later goes back to one of those hooks, it then counts as edited
+    /// and is applied again.
     pub fn expire_other_hooks_for_object(
         &mut self,
         position: usize,

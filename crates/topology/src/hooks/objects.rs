@@ -103,8 +103,8 @@ fn read_port_vlans(ctx: &Context, bridge: &IfName, port: &IfName) -> Result<Vlan
     Ok(ids)
 }
 
-/// Prevents hooks from removing the peers, VLANs, ports and routes that a command or a topology
-/// file has also requested.
+/// Stops Compose hooks from later removing the tunnel peers, VLANs, ports and routes in
+/// `requested`, because a command or a topology file now needs them too.
 pub fn exempt_objects_from_hook_cleanup(
     ctx: &Context,
     requested: &[HookHostObjectId],

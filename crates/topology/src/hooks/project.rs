@@ -13,7 +13,7 @@ use netpipe_spec::{ComposeName, IfName, Target, TopologyName};
 use netpipe_sys::lock::{self, FileLock};
 
 pub(super) struct LockedProjectHooks {
-    /// The context whose new objects belong to the project's hooks.
+    /// A context that records the project's hooks as the owner of each object created through it.
     pub ctx: Context,
     pub record: ProjectHooksRecord,
     /// The project's containers; empty until `refresh_containers` is called.

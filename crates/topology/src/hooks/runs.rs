@@ -5,15 +5,15 @@ use netpipe_containers::compose::{OwnSidecarContainer, ProjectContainer};
 use netpipe_registry::compose_hooks::{HookCommand, RecordedHook, SidecarRun};
 use netpipe_spec::ComposeName;
 
-/// Returns the sidecar's current run if an earlier hook has recorded it, and otherwise a new run
-/// with the next number.
+/// Returns the current run (one start of the Compose sidecar's container) if one of `hooks` has
+/// already recorded it. Otherwise returns a new run with the next number.
 pub(super) fn current_or_next_sidecar_run(
     hooks: &[RecordedHook],
     sidecar: &OwnSidecarContainer,
 ) -> SidecarRun {
     let runs = || hooks.iter().map(|hook| &hook.run);
-    // A `docker compose run` container may exit before its last hook, so it only adds to its
-    // service's latest run.
+    // A `docker compose run` container may exit before its last hook, so its hooks join the
+    // service's latest run instead of starting a new one.
     let is_current = |run: &&SidecarRun| {
         let is_same_start = run.container == sidecar.id && run.started == sidecar.started;
         is_same_start || (sidecar.is_one_off && run.service == sidecar.service)
@@ -32,9 +32,9 @@ pub(super) fn current_or_next_sidecar_run(
         })
 }
 
-/// Returns whether a hook of `run` wins a conflict with a hook of `earlier`. An earlier run of
-/// another service loses only if that service has no containers, because the sidecar may then have
-/// been renamed.
+/// Returns whether the hooks of the sidecar run `run` override conflicting hooks of the run
+/// `earlier`. A run of another Compose service is overridden only if that service has no
+/// containers, because it may then be the same sidecar under a former name.
 pub(super) fn does_run_supersede(
     run: &SidecarRun,
     earlier: &SidecarRun,
@@ -85,9 +85,8 @@ pub(super) fn upsert_hook_in_list(
 
 /// Returns the service names that the sidecar had before it was renamed.
 ///
-/// A former name has no container. That is not enough to identify it, because a project's other
-/// sidecar has no container either once that container is pruned. So a name counts only if one of
-/// its hooks has the same target or object as a hook of this run.
+/// A former name has no container, but neither has another sidecar whose container was pruned. So a
+/// name counts only if one of its hooks has the same target or object as a hook of `run`.
 fn old_service_names_of_renamed_sidecar(
     hooks: &[RecordedHook],
     run: &SidecarRun,
@@ -128,8 +127,8 @@ pub(super) fn mark_unrepeated_hooks_expired(
             && containers
                 .iter()
                 .any(|container| container.id == hook.run.container && container.is_running);
-        // A run without hooks counts as an edit only if the definition changed: tools other than
-        // Compose recreate a container without running its hooks.
+        // If no hook ran, expire the old hooks only if the service's definition has changed: tools
+        // other than Compose recreate a container without running its hooks.
         let is_edited = has_hooks || hook.run.config_hash != run.config_hash;
         if is_edited && !is_from_running_replica {
             hook.expired = true;

@@ -263,8 +263,8 @@ impl OwnComposeSidecarContext {
         project.save()
     }
 
-    /// Waits for the last hook. Returns whether this run defines the project's complete set of
-    /// hooks.
+    /// Waits for the sidecar's last `post_start` hook. Returns `true` if the hooks that ran are the
+    /// complete set, so that earlier hooks that did not run again may be undone.
     ///
     /// # Errors
     /// Fails if a hook has failed or was skipped, so that the sidecar stops and the next `up` runs
@@ -285,7 +285,8 @@ impl OwnComposeSidecarContext {
             SidecarHooksOutcome::Succeeded { commands } => {
                 self.check_all_hooks_ran(commands).map(|()| true)
             }
-            // `docker restart`, restart policies and updaters start a sidecar without its hooks.
+            // Hooks ran at an earlier start of this container, so keep them: `docker restart`,
+            // restart policies and updater tools start a sidecar without its hooks.
             SidecarHooksOutcome::NoneRan if marker_path.exists() => Ok(false),
             // The sidecar was recreated with an unchanged definition, by a tool that runs no hooks.
             SidecarHooksOutcome::NoneRan if self.is_config_hash_recorded(ctx)? => Ok(true),

@@ -302,9 +302,11 @@ impl LockedProjectHooks {
         Ok(())
     }
 
-    /// Returns whether `docker compose down` has ended the recorded run. A project can also lose
-    /// its containers while an updater replaces the last one and the sidecar has been pruned. That
-    /// case returns `false`, and the agent's grace period applies.
+    /// Returns whether the project was removed by `docker compose down`.
+    ///
+    /// A project can also be briefly without containers, while an updater tool replaces the last
+    /// one and the sidecar has been pruned. That case returns `false`, and the agent's grace period
+    /// applies.
     fn was_taken_down(&self) -> bool {
         let hooks = &self.record.hooks;
         let Some(run) = hooks
@@ -314,9 +316,8 @@ impl LockedProjectHooks {
         else {
             return false;
         };
-        // If a container of the sidecar's service, or one that a hook has attached, still exists,
-        // leave the decision to the sidecar's run: an updater may have replaced all other
-        // containers.
+        // The project is not down while a container of the sidecar's service, or one that a hook
+        // has attached, still exists: an updater tool may have replaced all the other containers.
         let continues_run = |container: &ProjectContainer| {
             let mut links = hooks.iter().flat_map(|hook| &hook.links);
             container.service == run.service
@@ -368,9 +369,9 @@ impl LockedProjectHooks {
         Ok(matches!(state, TargetState::Gone(_)))
     }
 
-    /// Deletes the hooks that have lost all their containers. The hooks that add host objects are
-    /// kept with those objects, because a tunnel may carry other traffic, and the next run must be
-    /// compared with them.
+    /// Deletes the hooks whose containers no longer exist. Hooks that add host objects are kept,
+    /// with those objects: a tunnel may carry other traffic, and the sidecar's next run is compared
+    /// with these hooks.
     fn remove_unused_hooks(&mut self, report: &mut SyncReport) -> Result<()> {
         // Do nothing if the engine looks empty: it may have started before its disk was mounted.
         if self
