@@ -134,7 +134,8 @@ fn inherit_labels_for_pre_start_container(
     };
 
     let service = directory.with_file_name(id);
-    // A container started with `--volumes-from` may outlive the container that it names.
+    // Inherit the labels only if the service's container still exists. A container started with
+    // `--volumes-from` may outlive the container that it names.
     if service.exists() {
         let annotations = read_hostconfig_json(&service)
             .annotations

@@ -44,8 +44,9 @@ impl NetworkAliases {
         })
     }
 
-    /// Looks among the endpoints without a network id, because Docker stores the id only after first
-    /// connecting the container. If there are several, the network's name decides.
+    /// Finds a network's endpoint among the container's endpoints that have no network id yet.
+    /// Docker stores the id only after first connecting the container. If there are several such
+    /// endpoints, picks by the network's name.
     fn find_unconnected_endpoint(
         &self,
         likely_name: Option<&str>,

@@ -53,7 +53,8 @@ pub(super) fn read_starting_container(
         .with_hint("netpipe's hook works with Docker and Podman"));
     };
 
-    // Take the annotations from the runtime's state, and check that the device `label` has some.
+    // Take the annotations from the runtime's state. Fail if the container has netpipe's CDI device
+    // `label`, but no netpipe annotation that says what to connect.
     let mut annotations = state.annotations.clone();
     let has_netpipe_annotations = annotations.keys().any(|name| is_netpipe_label(name));
     let has_label_device = bundle
@@ -72,7 +73,7 @@ pub(super) fn read_starting_container(
         ));
     }
 
-    // A `--rootfs` container has no image.
+    // Skip a container started with `--rootfs`, which has no image.
     if has_netpipe_annotations && !entry.image.is_empty() {
         // Remove the image's annotations: an image's author must not decide which links its
         // containers get on this host.
