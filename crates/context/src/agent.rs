@@ -213,8 +213,8 @@ pub fn try_acquire_agent_locks(state_dir: &Path) -> Result<Option<[PidFileLock; 
         let Some(lock) = lock::try_acquire_pid_lock(state_dir, AGENT_LOCK, name)? else {
             return Ok(None);
         };
-        // Store the locks in reverse order, in which they are then released, so that this agent
-        // never looks like an older version.
+        // Store the locks in reverse order, so that they are released in reverse. Otherwise this
+        // agent could briefly look like an older version, which holds fewer locks.
         locks.insert(0, lock);
     }
     Ok(locks.try_into().ok())
@@ -260,10 +260,10 @@ pub fn socket_path(state_dir: &Path) -> PathBuf {
 pub enum DnsControlRequest {
     /// Requests the names that containers have looked up.
     Lookups,
-    /// Requests the last records of this host's addresses that are now free.
+    /// Requests the record of the last owner of each address on this host that is now free.
     Ended,
-    /// Makes the server allow its earlier answers to these clients, for an outbound list that they
-    /// are about to get.
+    /// Makes the DNS server allow the addresses that it has already resolved for `clients`, before
+    /// they get the outbound access list `list`.
     Prepare {
         tenant: TenantName,
         clients: Vec<IpNetwork>,

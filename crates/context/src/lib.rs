@@ -57,8 +57,8 @@ pub type WarningPrinter<'a> = &'a dyn Fn(&str);
 /// exist.
 type ContainerLookupCache = HashMap<(String, String), Option<Container>>;
 
-/// One request's view of this host, created by [`ResolvedHostOptions::build_context`]. A clone
-/// shares the open records, locks and warnings.
+/// The host's settings, store and locks, as used by one request. Created by
+/// [`ResolvedHostOptions::build_context`]. A clone shares the open records, locks and warnings.
 #[derive(Clone)]
 pub struct Context {
     pub state_dir: PathBuf,
@@ -189,9 +189,9 @@ impl Context {
         outcome
     }
 
-    /// Runs work that a container engine would not request again. In the `RESTORE` access mode, if
-    /// the work fails because the store has only just become unreachable, repeats it up to twice
-    /// when the store is back.
+    /// Runs `work`, and retries it after a short store outage. This is for work that a container
+    /// engine would not request again. Retries only in the `RESTORE` access mode, at most twice,
+    /// each time after waiting for the store to return.
     pub fn retry_after_store_outage<T>(
         &self,
         mut work: impl FnMut(&Self) -> Result<T>,
@@ -202,8 +202,9 @@ impl Context {
 
         for _ in 0..2 {
             let kind = outcome.as_ref().err().map(Error::kind);
-            // A conflict while offline may be spurious: the local copy lacks any change whose reply
-            // was lost, and other hosts' latest changes.
+            // Also retry after a conflict found while the store was unreachable, because it may be
+            // spurious. The local copy lacks any change whose reply was lost, and other hosts'
+            // latest changes.
             let may_be_stale = kind == Some(ErrorKind::Conflict) && retry_ctx.records.is_offline();
             let may_succeed_later = may_be_stale || kind == Some(ErrorKind::Unreachable);
             if !may_succeed_later || !may_wait {

@@ -106,7 +106,8 @@ impl SettingsFile {
             let key = pair[0].trim_start_matches('-');
             let value = pair[1].as_str();
             let is_default = key == "engine" && engine_socket::is_default_socket_url(value);
-            // A container may have the host's state directory at the default path.
+            // Ignore a state directory that does not exist here: netpipe may run in a container
+            // that has the host's state directory mounted at the default path.
             let is_missing_state_dir = key == "state-dir" && !Path::new(value).exists();
             if is_default || is_missing_state_dir {
                 continue;

@@ -48,7 +48,8 @@ impl RecordStore {
             let _ = self.kv.set(kv);
         }
 
-        // Fill the caches of both IDs as well.
+        // Also read the store ID and the boot ID now, so that they are cached. Errors are reported
+        // on later use.
         let _ = self.store_id();
         let _ = self.boot_id();
     }
@@ -123,8 +124,8 @@ fn reject_if_host_uses_shared_store(state_dir: &Path) -> Result<()> {
         return Ok(());
     };
 
-    // If the shared store was this host's own member, `kv take-back` has moved its records back to
-    // the embedded store.
+    // Allow the embedded store if the shared store was this host's own `kv serve` server:
+    // `kv take-back` has then moved the records back.
     let socket = std::path::absolute(local_member::host_store_socket_path(state_dir)).ok();
     let local_member_url = socket.and_then(|socket| MemberEndpointUrl::from_socket_path(&socket));
     if local_member_url.is_some_and(|url| members.contains(&url.to_string())) {

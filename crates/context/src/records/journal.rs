@@ -22,7 +22,8 @@ use netpipe_store::{Op, Revision};
 
 const JOURNAL_DIR: &str = "/run/netpipe/journal";
 
-/// The journal's position while the store is known to lack changes.
+/// A sentinel that replaces the journal's last revision (its position) while the store is known to
+/// have lost changes of this host.
 pub const CHANGES_LOST_POSITION: Revision = Revision::MAX;
 
 const POSITION_DIGITS: usize = 20;
@@ -30,8 +31,8 @@ const POSITION_DIGITS: usize = 20;
 /// The maximum size of the first two lines, in bytes.
 const MAX_HEAD_BYTES: usize = 4096;
 
-/// The journal is rewritten when it exceeds twice its size after the last rewrite by this many
-/// bytes.
+/// The slack before the journal is compacted, in bytes. The limit is twice the journal's size after
+/// the last rewrite, plus this slack.
 const REWRITE_SLACK_BYTES: u64 = 256 << 10;
 
 /// A rewrite keeps this many of the latest deletions, which the local copy may still lack.
@@ -47,7 +48,7 @@ pub struct JournalStoreIdentity {
     /// The members that a shared store had at first. The store may since have been restored at
     /// other addresses.
     pub members: Vec<String>,
-    /// The highest position that the store has lost in this boot.
+    /// The highest revision of this host's changes that the store has lost in this boot.
     pub lost_at: Revision,
     /// When the last loss was noticed, in seconds since the Unix epoch, or 0 if there was none.
     #[serde(default)]
@@ -74,9 +75,11 @@ pub struct JournalRevisionAndStoreId {
 }
 
 impl JournalRevisionAndStoreId {
-    /// Returns whether the store lacks changes that the journal has. A store that is ahead of the
-    /// journal usually just has a change that is not journaled yet. But up to the position of an
-    /// earlier loss, being ahead may mean that another backup was restored.
+    /// Returns whether the store lacks changes that this host's journal has.
+    ///
+    /// A store with a later revision than the journal usually just has a change that is not
+    /// journaled yet. But if that revision is not beyond `lost_at`, another backup may have been
+    /// restored, so it counts as a loss.
     pub fn store_lacks_changes(&self, store: &StoredHostRegistration) -> bool {
         let position = store.position;
         let is_behind = position < self.position;

@@ -73,8 +73,8 @@ impl OfflineStoreWithJournal {
             .lock()
             .and_then(|_lock| self.journal.read_latest_entry_per_key());
         for (revision, key, value) in changes.or_fail_with(|| "cannot read the journal".into())? {
-            // A partial refresh may have missed deletions, so they are needed from an earlier
-            // revision than writes.
+            // Apply deletions from the last complete refresh onwards, because a later, partial
+            // refresh of the local copy may have missed them.
             let is_missed_deletion = value.is_none() && revision > cursor.last_complete_revision();
             if revision > cursor.revision || is_missed_deletion {
                 let value = value

@@ -210,7 +210,8 @@ impl LocalStoreCopy {
             self.refresh_touched_addresses(&kv, shared, touched)?;
             return Ok(Some(BTreeSet::new()));
         }
-        // The journal has already brought the copy beyond this delta.
+        // Request a full refresh if the journal has already given the local copy newer changes than
+        // this delta has.
         if cursor.position > delta.revision {
             return Ok(None);
         }
@@ -230,8 +231,9 @@ impl LocalStoreCopy {
         let mismatched_ranges = delta
             .find_key_count_mismatches(&kv, &growth)
             .and_then(|ranges| {
-                // Mark the copy as incomplete: if the store becomes unreachable now, only the
-                // journal has the missed deletions.
+                // If the key counts differ, the local copy has missed deletions, so mark it as
+                // incomplete. Should the store become unreachable now, those deletions can then be
+                // taken from the journal.
                 let complete_at = (!ranges.is_empty()).then(|| cursor.last_complete_revision());
                 self.write_changes(&kv, ops, delta.revision, complete_at)?;
                 Ok(ranges)
@@ -379,9 +381,9 @@ pub(super) struct LocalCopySnapshot {
 }
 
 impl LocalCopySnapshot {
-    /// Merges the copy over the records of a journal at `position`. The copy contributes what only
-    /// it knows: other hosts' changes to networks and services, and the changes of an earlier
-    /// release that keeps no journal.
+    /// Merges the local copy's records over those of the journal, whose last revision is
+    /// `position`. The copy adds what the journal lacks: other hosts' changes to networks and
+    /// services, and changes made by an earlier release without a journal.
     pub(super) fn merge_over_journal(
         mut self,
         mut journal: KeyValueMap,
@@ -391,7 +393,8 @@ impl LocalCopySnapshot {
         let services = keys::services_ports_and_drains_prefix();
 
         if self.position >= position {
-            // Another host may have taken or freed the address of a stopped container.
+            // Drop a stopped container's address from the journal's records if the local copy lacks
+            // it: another host may have taken or freed that address.
             let is_stopped = |key: &[u8], value: &[u8]| {
                 decode::<AddressRecord>(key, value)
                     .is_ok_and(|record| record.is_for_stopped_container())

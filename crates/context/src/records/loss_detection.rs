@@ -119,9 +119,9 @@ impl LossDetector {
         }
     }
 
-    /// Returns whether the store has all journaled changes. `head_before` is the journal's head
-    /// from before `store` was read. The head is read again, because another process may have
-    /// started to republish in between, which moves the position.
+    /// Returns whether the store has all changes in this host's journal. `head_before` is the
+    /// journal's header from before `store` was read. The header is read again, because another
+    /// process may have started to republish lost changes in between.
     fn store_matches_journal(
         &self,
         head_before: Option<&JournalRevisionAndStoreId>,
@@ -177,8 +177,9 @@ impl LossDetector {
         if is_lost {
             host_republish::insert_host_link_ips_into_map(&mut pairs)?;
             header.lost_when = unix_now_secs();
-            // Forget the lost position after a fabric's restore: the new store's revisions are
-            // unrelated to the earlier ones.
+            // Remember the highest revision that the store has lost. Reset it after
+            // `fabric restore`, because the new store's revisions are unrelated to the earlier
+            // ones.
             header.lost_at = if restored.is_some() {
                 0
             } else {
@@ -197,7 +198,9 @@ impl LossDetector {
             let snapshot = LocalRecordSnapshot {
                 host: &self.host,
                 pairs: &pairs,
-                // A store at different addresses may be a different store, with records of its own.
+                // Treat this host's records as complete only if the store was restored, or has a
+                // member URL that the journal knows (if it knows any). A store at other URLs may be
+                // a different store, with records of its own.
                 is_complete: restored.is_some()
                     || header.members.is_empty()
                     || header.members.iter().any(is_known),
@@ -268,9 +271,9 @@ impl LossDetector {
         store_lacks_changes()
     }
 
-    /// Advances the store's revision past the lost position, if that takes only a few writes.
-    /// Otherwise a later restore of another backup might have exactly the journal's position, and
-    /// go unnoticed.
+    /// Advances the store's revision past `lost_at`, the last revision that it lost, if that takes
+    /// only a few dummy writes. Otherwise a backup that is restored later might have exactly the
+    /// journal's revision, and the loss would go unnoticed.
     fn advance_store_revision(&self, kv: &dyn Kv, lost_at: Revision) -> Result<()> {
         let key = keys::revision_bump_key(&self.host);
         loop {
@@ -329,8 +332,9 @@ impl LossDetector {
         let _lock = reuses_revisions.then(|| self.journal.lock());
         let response = run()?;
 
-        // A transaction with the maximum number of operations has no room to update the host's
-        // marker key.
+        // Advance the journal's position only if the transaction also updated the host's last-write
+        // key in a shared store. A transaction with the maximum number of operations has no room
+        // for that update.
         let is_marked = self.header.prefix.is_none() || txn.success.len() < MAX_TXN_OPS;
         let revision = response.revision;
         let position = if is_marked { revision } else { 0 };

@@ -56,11 +56,13 @@ pub enum FabricFileName {
     /// A manager's second certificate for the host key, which grants all permissions in the store.
     ManagerCertificate,
     WireguardKey,
-    /// The other hosts and their containers, as the agent last saw them.
+    /// The file that caches the other hosts and their containers, as the agent last saw them.
     Mesh,
-    /// The part of the saved mesh that a restored store still lacks.
+    /// The file that lists the other hosts' records which this host knew before a store restore,
+    /// and which the restored store still lacks.
     Awaited,
-    /// The reused addresses that are blocked for hosts which still know their previous owners.
+    /// The file that lists the reused container addresses, each with the hosts that are blocked
+    /// from it because they still know its previous owner.
     Blocked,
     /// The attachments of other hosts, as the agent last saw them.
     Attachments,
@@ -350,9 +352,9 @@ impl FabricMembership {
         lock::acquire_exclusive(state_dir, "membership", "", &Interrupt::default())
     }
 
-    /// Adopts a fabric record from the store or a manager, if it is newer. A later epoch supersedes
-    /// this host's store member, which could otherwise form a second store with the other former
-    /// voters.
+    /// Adopts a fabric record from the store or a manager, if it is newer than this host's copy. If
+    /// the record has a later epoch, this host's store member is marked as superseded. Otherwise it
+    /// could form a second store with the other former voters.
     pub fn adopt_newer_fabric_record(&mut self, fabric: FabricRecord) {
         let is_newer = fabric.id == self.fabric.id && fabric.generation > self.fabric.generation;
         if !is_newer {

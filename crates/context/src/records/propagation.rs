@@ -18,9 +18,10 @@ const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(5);
 const INTERRUPT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl RecordStore {
-    /// Opens the shared store without the journal, for keys that are not records. A marker key is
-    /// written along with every change. This handle uses the agent's marker key, because the host's
-    /// must not advance for changes that the journal lacks.
+    /// Opens the shared store without the journal, for keys that are not records.
+    ///
+    /// Every change also updates a last-write key. This handle updates the agent's key instead of
+    /// the host's, because the host's key must advance only for journaled changes.
     pub fn open_unjournaled_store(&self) -> Result<Box<dyn Kv>> {
         let remote = self
             .shared_store_config()

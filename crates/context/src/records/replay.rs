@@ -163,8 +163,8 @@ fn is_unconditional_deletion(shared: &dyn Kv, change: &OfflineChange) -> bool {
         return true;
     }
 
-    // Also delete a record that the store has only activated since: the outage may have lost just
-    // the response to the activation.
+    // Also delete a pending record that has only been marked active in the store since. The outage
+    // may have lost just the response to that write.
     if !previous.is_unfinished() || previous.detaching {
         return false;
     }
@@ -175,9 +175,12 @@ fn is_unconditional_deletion(shared: &dyn Kv, change: &OfflineChange) -> bool {
         .is_ok_and(|record| record == previous.to_active())
 }
 
-/// Returns whether the shared store already has a change, as when a process died after replaying
-/// it. If another writer changed the record, that writer's fields win and only the remaining fields
-/// are merged in, because only this host knows the link's namespace and boot ID.
+/// Returns whether the shared store already has an offline change, as when a process died after
+/// replaying it.
+///
+/// If not, and another writer has changed the record, merges the two versions where possible. The
+/// other writer's fields win. This host's remaining changes are kept, because only this host knows
+/// the link's namespace and boot ID.
 fn confirm_replayed_or_merge(shared: &dyn Kv, change: &OfflineChange) -> Result<bool> {
     let stored = shared.get(&change.key)?;
     if stored.as_ref().map(|pair| &pair.value) == change.now.as_ref() {

@@ -288,7 +288,8 @@ fn should_republish_network(
         }
         (None, Some(restored)) => restored.is_outdated || used_ips.next().is_some(),
         (None, None) => {
-            // An unused network may have been deleted to free its subnet for another network.
+            // Do not republish an unused network if a network unknown to this host now has a subnet
+            // within it. The unused network may have been deleted to free that subnet.
             let unknown_networks = stored
                 .iter()
                 .filter(|pair| !local.pairs.contains_key(&pair.key));

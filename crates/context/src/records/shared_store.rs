@@ -119,8 +119,8 @@ impl RecordStore {
             kv
         };
 
-        // A refused connection shows that the store's host is up. Match the error's text, because
-        // only the text survives gRPC.
+        // A refused connection shows that the store's host is up, so the store may only be
+        // restarting. Match the error's text, because gRPC does not preserve the error's kind.
         let is_cut_off = |error: Error| !error.to_string().contains("Connection refused");
         let is_host_up = || !open(Some(OUTAGE_CONNECT_TIMEOUT)).is_err_and(is_cut_off);
 

@@ -19,7 +19,8 @@ pub fn matches_name_or_alias(record: &AttachmentRecord, target: &Target) -> bool
     let network = record.network.iter().map(|network| network.as_str());
     let scopes = network.chain(record.tenant.iter().map(|tenant| tenant.as_str()));
     let mut bare_names = scopes.filter_map(|scope| name.strip_suffix(scope)?.strip_suffix('.'));
-    // A Compose job has its service's names only in access lists, so match only its DNS names.
+    // For a Compose job, match only its DNS names. Its service's names apply to it only in access
+    // lists.
     let names = if record.is_compose_job() {
         record.dns_names()
     } else {

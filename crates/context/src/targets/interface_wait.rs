@@ -76,7 +76,8 @@ fn find_not_ready_reason(link: Option<&Link>) -> Option<NotReadyReason> {
     match link {
         None => Some(NotReadyReason::Missing),
         Some(link) if !link.up => Some(NotReadyReason::Down),
-        // A new link counts as running until the kernel has checked its carrier.
+        // Require both flags, because a new link is reported as running until the kernel has
+        // checked its carrier.
         Some(link) if !(link.running && link.carrier) => Some(NotReadyReason::NoCarrier),
         Some(_) => None,
     }

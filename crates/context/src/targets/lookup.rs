@@ -28,8 +28,8 @@ impl Context {
                 .is_ok_and(|engine| engine.is_at_socket(socket))
         };
 
-        // An OCI hook never switches engines. It can read only its own engine's files, and those
-        // either describe the container or prove nothing about it.
+        // Switch to the record's engine if it is listening, but never in an OCI hook. A hook can
+        // read only the files of the engine that runs it.
         if let Some(socket) = record.engine.as_deref()
             && !self.origin.blocks_engine_api()
             && !is_default_engine(socket)
@@ -101,7 +101,8 @@ impl Context {
         match engine.find_container(HOST_KEYWORD, &self.interrupt) {
             Ok(_) => Ok(true),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
-            // The host's own attachments must stay manageable while the engine is down.
+            // If the engine is down and the host itself has attachments, assume that no container
+            // is named `host`, so that those attachments stay manageable.
             Err(error)
                 if error.kind() == ErrorKind::Unreachable
                     && registry.target_has_attachments(&Target::Host)? =>
@@ -125,8 +126,8 @@ impl Context {
             timeout,
             interrupt: self.interrupt.clone(),
         };
-        // In a plugin call, the engine has passed the namespace. Without one, the link stays on the
-        // host for the engine to move.
+        // In a network driver call, use the namespace that the engine passed. If it passed none,
+        // use the host's namespace: the link stays there for the engine to move.
         if let Some(call) = self
             .origin
             .driver_call()

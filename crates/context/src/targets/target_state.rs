@@ -203,8 +203,8 @@ fn query_by_sandbox_netns(
             let netns_exists = record.boot_id == ctx.boot_id()?
                 && ctx.find_netns_path(record.netns_cookie).is_some();
             if netns_exists {
-                // The state is unknown: a netpipe that runs in a container may not see mounts
-                // created after its start.
+                // Fail instead of reporting the target as removed: a netpipe that runs in a
+                // container may not see namespace mounts created after its start.
                 Err(Error::failed(format!(
                     "its network namespace exists, but not at `{sandbox}`"
                 )))
@@ -374,7 +374,8 @@ fn state_given_same_name_replacement(
     engine: &mut EngineClient,
     replacement: Container,
 ) -> Result<TargetState> {
-    // The name can differ, because the lookup also matches IDs and ID prefixes.
+    // Check that the container really has the recorded name, because the lookup also matches IDs
+    // and ID prefixes.
     let same_name =
         matches!(&record.owner.target, Target::Container(name) if *name == replacement.name);
     let is_compose_update =
@@ -386,7 +387,8 @@ fn state_given_same_name_replacement(
     };
 
     match resolved {
-        // If the new container had requested the link, its hook would have taken over the record.
+        // The new container has not requested this link, or its start hook would have taken over
+        // the record. So treat the recorded target as removed.
         Ok(_) if record.at_start.is_some() && ctx.origin.starting_container().is_none() => {
             Ok(TargetState::Gone(
                 "another container has its name now, and has not requested this link".into(),
@@ -415,9 +417,9 @@ fn state_given_same_name_replacement(
     }
 }
 
-/// Accepts "no such container" only from the container's own engine. If the record names no engine,
-/// the link's host end must have disappeared, as it does with the container's namespace and at a
-/// reboot.
+/// Fails if an engine's "no such container" answer cannot be trusted, because it is not the
+/// container's recorded engine. If the record names no engine, fails while the link's host end
+/// still exists. That end disappears with the container's namespace, and at a reboot.
 fn reject_not_found_from_wrong_engine(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -479,8 +481,8 @@ pub fn may_reclaim_addresses_and_ports(
     is_target_provably_gone(ctx, record, state, requester)
 }
 
-/// The kind of caller that wants to reuse the addresses and ports of a target that seems to have
-/// ended.
+/// The kind of caller that wants to reuse the addresses and ports of a target that seems to no
+/// longer exist.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ReclaimRequester {
     /// A container engine, which may call netpipe in another mount namespace.
