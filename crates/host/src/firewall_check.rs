@@ -190,8 +190,9 @@ impl<'a> FirewallBlockerCollector<'a> {
         self.simulator.find_blockers(flow, bridge_nf_call)
     }
 
-    /// Adds the blockers whose fix is not listed yet, each before any fix that would renumber its
-    /// rule.
+    /// Adds blocking rules to the list, skipping those whose suggested fix is already listed. Each
+    /// is inserted before any listed fix that would change its rule number, so that the fixes can
+    /// be run in order.
     pub fn add_findings(&mut self, blockers: Vec<FirewallBlockerAdvice>) {
         for blocker in blockers {
             if self.blockers.iter().any(|listed| listed.fix == blocker.fix) {
@@ -408,8 +409,9 @@ impl<'a> FirewallBlockerCollector<'a> {
         Ok(())
     }
 
-    /// Checks the fabric's ports to and from one peer, and returns whether the overlay transport
-    /// itself is blocked. Checks nothing if this host is behind NAT or in no fabric.
+    /// Checks whether the firewall blocks the fabric's ports to and from one peer. Returns true if
+    /// the overlay's tunnel traffic is blocked. Checks nothing if this host is behind NAT or in no
+    /// fabric.
     ///
     /// Unless the fabric uses an external etcd, the managers' port is checked too, because any host
     /// that is not behind NAT may become a manager. If `has_fixed_address`, the suggested rules
@@ -436,7 +438,8 @@ impl<'a> FirewallBlockerCollector<'a> {
             .map_or(FlowProtocol::Gre, FlowProtocol::Udp);
         let (link, _) = self.look_up_route(peer)?;
 
-        // The transport is checked last, so `is_blocked` ends up describing the transport.
+        // The tunnel protocol is checked after the control ports, so the final value of
+        // `is_blocked` is the result for the tunnel traffic.
         let mut is_blocked = false;
         for (service, name) in control_services.chain([(transport, fabric.transport.to_string())]) {
             let describe = |direction: &str| format!("the fabric's {name} {direction} {peer}");

@@ -5,9 +5,9 @@ use netpipe_context::Context;
 use netpipe_registry::segment::Segment;
 use netpipe_spec::{NetworkSpec, PortVlans};
 
-/// Warns that hosts behind a tunnel may pick the same address, after one was allocated from
-/// `network` without a probe. Does not warn if the store is shared, or if the network has ranges,
-/// which show that the hosts have divided the subnet.
+/// Warns that hosts behind a tunnel may allocate the same IP address as this host. Call this after
+/// allocating from `network` without a probe. Does not warn if the store is shared, or if the
+/// network has ranges, which show that the hosts have divided the subnet.
 pub fn warn_if_tunnel_peers_may_reuse_ip(ctx: &Context, segment: &Segment, network: &NetworkSpec) {
     if ctx.records.is_shared() || !network.ranges.is_empty() {
         return;

@@ -21,10 +21,11 @@ pub trait RecordedPortRouteOrTunnel: KeyedRecord + Clone {
     /// The message that `gc` prints after finishing an interrupted removal.
     const REMOVED_MESSAGE: &'static str;
 
-    /// Whether a repair after a reboot recreates the object from the existing record. If true, a
-    /// pending record survives a reboot too, since a power failure may lose the write that
-    /// activates it. If false, a repair builds a new record, and activation is synced to disk
-    /// before success is reported.
+    /// Whether a repair after a reboot recreates the object from the existing record.
+    ///
+    /// If true, even a pending record is kept across a reboot, since a power failure may lose the
+    /// write that marks it active. If false, the repair builds a new record, and the write that
+    /// marks a record active is synced to disk before success is reported.
     const REUSES_RECORD_AFTER_REBOOT: bool = false;
 
     /// Returns the record's life cycle fields, such as its state and boot ID.
@@ -203,8 +204,9 @@ fn restore_previous_record<T: RecordedPortRouteOrTunnel>(
     }
 }
 
-/// If `record` is being restored after a reboot, returns the record to fall back to if that fails:
-/// an active one from no current boot.
+/// Returns the record to store if restoring `record`'s object after a reboot fails. That record is
+/// active, but does not belong to the current boot. Returns `None` if the object is not being
+/// restored.
 fn build_pre_reboot_record<T: RecordedPortRouteOrTunnel>(record: &T) -> Option<T> {
     let previous = record.lifecycle().state_before_restore();
     previous.map(|lifecycle| record.with_lifecycle(lifecycle))
@@ -355,8 +357,8 @@ fn is_complete_in_kernel(
     }
 }
 
-/// Marks the record as leaving and removes the object. Signals are ignored once the record is
-/// marked.
+/// Marks the record as being removed, and then removes the port, route or tunnel. Signals are
+/// ignored once the record is marked.
 ///
 /// # Errors
 /// A step failed. The record is kept, and calling this again continues the removal.

@@ -76,9 +76,9 @@ pub(super) fn reject_or_reclaim_used_ips(
     Ok(())
 }
 
-/// Finds attachments on a link that use a requested address outside the link's address spaces: this
-/// host's attachments with `--no-register`, and attachments whose address is recorded in another
-/// network, such as one that names no bridge.
+/// Finds attachments on `link` that use a requested address without recording it in the link's
+/// address spaces. These are this host's attachments with `--no-register`, and attachments whose
+/// address is recorded in another network, such as a network without a bridge.
 fn find_unregistered_ip_users_on_link(
     ctx: &Context,
     query: &AddressConflictQuery<'_>,
@@ -91,7 +91,7 @@ fn find_unregistered_ip_users_on_link(
             .is_some_and(|record_segment| registry.canonical_segment(&record_segment) == segment)
     };
 
-    // This host's attachments with `--no-register`.
+    // First, search this host's attachments that were made with `--no-register`.
     let is_unregistered =
         |record: &AttachmentRecord| record.network.is_none() && is_on_segment(record);
     let mut conflicts = Vec::new();
@@ -109,7 +109,7 @@ fn find_unregistered_ip_users_on_link(
         }
     }
 
-    // Attachments whose address is recorded in another network.
+    // Then search the attachments on this segment whose address is recorded in another network.
     for conflict in registry.find_address_owners(list_ips_in_other_networks(query).into_iter())? {
         let Some(owner) = &conflict.existing.owner else {
             continue;
@@ -198,8 +198,8 @@ fn detect_conflict_or_reclaim(
             None => Ok(false),
         };
     }
-    // A manual reservation may be meant for this link. Another host link conflicts only if it is on
-    // another host and a tunnel connects the two links.
+    // A manual reservation is no conflict, because it may be meant for this link. Another host link
+    // conflicts only if it is on another host and a tunnel connects the two links.
     if address_record.is_manual_reservation() {
         return Ok(false);
     }
@@ -208,8 +208,8 @@ fn detect_conflict_or_reclaim(
             && ctx.registry()?.are_connected_by_tunnel(link, other_link)?);
     }
 
-    // An engine's or service's reservation conflicts, and so does an attachment that is reserved or
-    // still exists.
+    // A reservation by a container engine or Compose service always conflicts. An attachment's
+    // address conflicts if it is marked as reserved, or if the attachment still exists.
     let Some(owner) = &address_record.owner else {
         return Ok(true);
     };

@@ -107,8 +107,9 @@ fn collect_local_ip_owners_by_segment(
     }
 
     let mut owners_by_segment = OwnersBySegment::new();
-    // Add the attachments' addresses, and track which were probed. `--no-probe` may take one of the
-    // host's addresses on purpose, and `--no-register` may take any address.
+    // Add the attachments' addresses, and note which were probed: with `--no-probe`, an attachment
+    // may share one of the host's addresses on purpose. Skip attachments with `--no-register`,
+    // which may use any address.
     let mut probed_addresses = BTreeSet::new();
     for record in records.iter().filter(|record| !record.is_unfinished()) {
         if record.network.is_none() {

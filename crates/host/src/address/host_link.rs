@@ -68,10 +68,12 @@ pub fn free_stale_claims_and_check_link_ips(
     reclaim_and_check_addresses(ctx, link, stage, &ips, &[])
 }
 
-/// Returns the links on which to probe for a machine that has one of the addresses: the future
-/// ports, and a bridge that may lead to unrecorded machines. A bridge is also probed if another
-/// host has recorded such an address, because only a probe shows whether the two hosts' links are
-/// connected. Empty if this host already has all the addresses.
+/// Returns the links on which to probe whether another machine has one of the requested addresses.
+/// Empty if this host already has them all.
+///
+/// The future `ports` are probed, and an existing bridge if it may lead to machines that netpipe
+/// has no record of. The bridge is also probed if another host has recorded one of the addresses:
+/// only a probe shows whether the two hosts' links are connected.
 fn find_links_to_probe_for_duplicates(
     ctx: &Context,
     netlink: &mut NetlinkSocket,

@@ -14,7 +14,8 @@ use netpipe_exec::dry_run;
 
 const DONE_MARKER_FILE: &str = "owners";
 
-/// Returns the text that identifies this host and its store in the marker.
+/// Returns the text that identifies this host and its store in the marker symlink, which records
+/// that the address migration is done.
 fn format_store_identity(ctx: &Context) -> String {
     match ctx.records.shared_store_config() {
         Some(store_config) => format!(
@@ -27,7 +28,8 @@ fn format_store_identity(ctx: &Context) -> String {
     }
 }
 
-/// Returns whether the marker in the state directory names the current store.
+/// Returns whether the address migration is done for the current store, according to the marker
+/// symlink in the state directory.
 fn is_backfill_done(ctx: &Context) -> bool {
     let Ok(marked_store) = fs::read_link(ctx.state_dir.join(DONE_MARKER_FILE)) else {
         return false;
@@ -43,9 +45,10 @@ pub(super) fn backfill_host_addresses_once(ctx: &Context) -> Result<()> {
     backfill_host_addresses(ctx)
 }
 
-/// Adds the address entries that this host's records lack, and on the first run those of all hosts.
-/// Does nothing in a read-only command or dry run. A repair calls this again, since an earlier
-/// release may have written records in the meantime.
+/// Adds to the store the missing ownership entries for the addresses of this host's links. The
+/// first run does so for all hosts. Does nothing in a read-only command or dry run.
+///
+/// A repair calls this again, since an earlier release may have written records in the meantime.
 pub fn backfill_host_addresses(ctx: &Context) -> Result<()> {
     let may_write = !ctx.records.purpose().is_read_only() && !dry_run::is_enabled();
     let Some(registry) = ctx.records.up_to_date_registry()? else {
@@ -59,7 +62,8 @@ pub fn backfill_host_addresses(ctx: &Context) -> Result<()> {
     registry.add_missing_host_addresses(is_first_run)?;
 
     if is_first_run {
-        // Ignore a failure: without the marker, the next command only repeats the backfill.
+        // Ignore a failure to write the "done" marker: the next command then merely repeats the
+        // migration.
         let marker_path = ctx.state_dir.join(DONE_MARKER_FILE);
         let _ = netpipe_base::file::replace_symlink(&marker_path, format_store_identity(ctx));
     }

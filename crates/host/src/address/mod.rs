@@ -35,15 +35,16 @@ pub enum AddressRequesterKind<'a> {
     /// An attachment. Holds the addresses that the attachment may use even if they are reserved or
     /// a gateway (`--reserved`).
     Attachment(&'a [IpAddr]),
-    /// A container whose engine requests only the address. Holds the annotation of the engine's
-    /// reservation.
+    /// A container whose engine requests only an IP address from netpipe. Holds the annotation that
+    /// identifies the engine's reservation.
     Container(&'a str),
     /// A manual reservation, which keeps containers from using an address that a host or another
     /// machine has or will get.
     Reservation,
     /// A Compose service, which reserves the address for one of its containers.
     Service,
-    /// A network's gateway, which may be a host link or any machine without a record.
+    /// A network's gateway. Its address may already be on a host link, or on a machine that netpipe
+    /// has no record of.
     Gateway,
     /// A bridge, port or tunnel of this host.
     Link(&'a HostLinkId, HostLinkIpAssignmentStage),
@@ -52,7 +53,8 @@ pub enum AddressRequesterKind<'a> {
 /// The stage that a host link has reached in getting its IP addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HostLinkIpAssignmentStage {
-    /// Nothing is recorded yet, and no probe is sent.
+    /// The addresses are only planned: they are not recorded yet, and no probe for duplicates is
+    /// sent.
     Planned,
     /// The link's record lists the addresses, and they are about to be added in the kernel.
     Recorded,
@@ -137,7 +139,8 @@ pub fn reclaim_check_and_queue_probes(
     }
 
     migration::backfill_host_addresses_once(ctx)?;
-    // An attachment skips this read, because its store transaction checks the registry anyway.
+    // Skip the lookup of recorded owners for an attachment, because the store transaction that
+    // reserves its addresses checks them anyway.
     if !matches!(query.requester, AddressRequesterKind::Attachment(_)) {
         conflicts::reject_or_reclaim_used_ips(ctx, query)?;
     }
@@ -191,8 +194,8 @@ pub fn check_attachment_ips_for_dry_run(
         &spaces,
     );
 
-    // A recorded address is still available if this attachment or a vanished one owns it, or if it
-    // is a manual reservation that the request names with `--reserved`.
+    // A recorded address counts as free if its owner is this attachment, or an attachment that no
+    // longer exists. So does a manual reservation that the request names with `--reserved`.
     for conflict in conflicts::find_owners_and_prune_stale(ctx, &query)? {
         let address_record = &conflict.existing;
         let is_free = match &address_record.owner {

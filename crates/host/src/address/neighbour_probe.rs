@@ -22,10 +22,11 @@ use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::{process, route};
 
-/// The number of probe rounds, 1.2 s in all, if the link has a default router and nothing answers.
+/// The maximum number of probe rounds (1.2 s in all). A probe is repeated only if the link has a
+/// default router and nothing answers.
 const MAX_PROBE_ROUNDS: u32 = 4;
 
-/// The maximum number of probed addresses that may be in use. Above it, the command gives up.
+/// The command gives up if probes find more than this many addresses in use.
 const MAX_IN_USE_ADDRESSES: usize = 512;
 
 /// Sends the queued probes, in one batch per link. Returns whether any were queued.
@@ -106,7 +107,7 @@ fn mac_if_running(link: &Link) -> Option<Mac> {
     }
 }
 
-/// Probes the addresses together with the router's. If there is a router and nothing answers,
+/// Probes `ips` and the router's address in one batch. If there is a router and nothing answers,
 /// repeats the probe, since a switch takes a while to enable a port.
 fn probe_with_retries(
     ctx: &Context,
@@ -148,7 +149,7 @@ pub fn is_address_in_use(ctx: &Context, ip: IpAddr, link: &IfName) -> Result<boo
     Ok(!replies.responders.is_empty())
 }
 
-/// Returns whether machines without a record may be on a link's segment.
+/// Returns whether a link's segment may have machines that netpipe has no record of.
 pub fn may_reach_unrecorded_hosts(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -316,9 +317,9 @@ pub fn is_host_in_vlan(vlan: Option<&PortVlanMode>, bridge: &Link) -> bool {
     }
 }
 
-/// Returns whether a bridge has a port that may lead to machines of which this store has no record:
-/// a port that this store did not create, or a tunnel if the store lacks other hosts' records. The
-/// result is cached per command.
+/// Returns whether a bridge may lead to machines that this store has no record of. That is the case
+/// if it has a port that was not created through this store, or has a tunnel while the store lacks
+/// other hosts' records. The result is cached per command.
 pub fn has_ports_to_unrecorded_hosts(
     ctx: &Context,
     netlink: &mut NetlinkSocket,

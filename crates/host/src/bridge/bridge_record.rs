@@ -177,7 +177,8 @@ pub fn delete_if_auto_bridge_gone(ctx: &Context, name: &IfName) -> Result<()> {
     Ok(())
 }
 
-/// Points the records of the Compose services that created a bridge at the bridge's recreated link.
+/// Updates the records of the Compose services that created the bridge `name`, after the bridge was
+/// recreated. They get its new interface index and the current boot ID.
 ///
 /// Takes no Compose lock, because that lock would have to precede all other locks. This is safe: a
 /// process that changes a service's record meanwhile has read the bridge's link itself.
@@ -195,7 +196,8 @@ pub fn point_compose_claims_at_new_link(ctx: &Context, name: &IfName) -> Result<
             continue;
         }
 
-        // A claim on an Open vSwitch bridge has no interface index.
+        // Update the interface index only for a Linux bridge. Compose records hold none for an Open
+        // vSwitch bridge.
         if !claim.ovs
             && let Some(link) = links::find(&mut ctx.open_host_netlink()?, name)?
         {

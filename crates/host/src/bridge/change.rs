@@ -84,8 +84,8 @@ pub fn create_or_reconfigure_bridge_then(
     let (first_steps, removals) = addresses::partition_trailing_removal_steps(&change.steps);
     let outcome = change.run_first_steps(ctx, desired, &new_addresses, &mut executor, first_steps);
 
-    // Release the bridge's lock only on success. After a failure, no other command may build on
-    // changes that are about to be undone.
+    // Release the bridge's lock only on success. After a failure, hold it through the undo, so that
+    // no other command relies on changes that are about to be reverted.
     let held_lock = if outcome.is_ok() {
         drop(lock);
         None
@@ -332,8 +332,9 @@ fn find_settings_lost_by_change(
     Ok(replaced)
 }
 
-/// Takes the gateway addresses of the bridge's networks out of `to_remove`. A gateway stays in the
-/// list if its network has no NAT and `bridge add` recorded the address.
+/// Protects the gateway addresses of the bridge's networks from removal, by taking them out of
+/// `to_remove`. A gateway is not protected if its network has no NAT and `bridge add` recorded the
+/// address.
 fn exclude_gateway_addresses(
     ctx: &Context,
     name: &IfName,

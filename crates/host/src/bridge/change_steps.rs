@@ -169,8 +169,8 @@ fn plan_linux_bridge_change(ctx: &Context, target: &DesiredBridge<'_>) -> Result
         }));
     }
 
-    // Set the bridge's MTU before the attachments' MTU: the kernel does not pin an MTU that the
-    // bridge already has from its ports.
+    // Set the bridge's MTU before the attachments' MTU. If the bridge had already inherited the new
+    // value from its ports, the kernel would not treat it as explicitly set.
     if config.mtu.is_some()
         && !port::bridge_has_nic_addresses(ctx, name)?
         && let Some(mut bridge_mtus) = BridgeAndPortMtus::read(ctx, name)?
@@ -250,8 +250,9 @@ fn plan_ovs_bridge_change(ctx: &Context, target: &DesiredBridge<'_>) -> Result<V
 
     if replaced.mtu.is_some() {
         let recorded_mtu = bridge_record::find(ctx, name)?.and_then(|record| record.config?.mtu);
-        // Without `mtu_request`, Open vSwitch keeps the last MTU until a port changes. So both the
-        // change and its undo first set the smallest MTU of the ports.
+        // When `mtu_request` is cleared, Open vSwitch keeps the last MTU until a port changes. So
+        // request the smallest port MTU as an intermediate step, both in the change and in its
+        // undo.
         let mut before = recorded_mtu;
         if config.mtu.is_none() || recorded_mtu.is_none() {
             before = Some(find_smallest_remaining_port_mtu(
@@ -316,7 +317,8 @@ pub(super) fn resume_interrupted_change(
     Ok(Some(config))
 }
 
-/// Adjusts the MTUs of the bridge and its attachments, if the change may have moved their limit.
+/// Updates the MTUs of the bridge and its attachments, if the pending bridge change may affect the
+/// attachments' default MTU.
 pub(super) fn update_attachment_mtus(
     ctx: &Context,
     name: &IfName,

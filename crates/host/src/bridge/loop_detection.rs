@@ -83,8 +83,9 @@ impl PortWithVlansAndIsolation {
     }
 
     fn from_linux_port(port: Link, vlans: Option<PortVlans>) -> Self {
-        // A peer in another namespace is not enough: if the host is itself a container, its NIC is
-        // a veth too.
+        // A port leads into a container only if it also has netpipe's owner mark or a `veth` name.
+        // A peer in another namespace is not enough: if the host is itself a container, its NIC has
+        // such a peer too.
         let is_container = port.peer_in_other_netns
             && (links::has_owner_mark(&port) || port.name.starts_with("veth"));
         Self {
@@ -210,14 +211,15 @@ impl LiveBridge {
         }
     }
 
-    /// Lists the pairs of uplink and VLAN to probe: those for which another uplink forwards frames
-    /// to that uplink. Lists at most `MAX_PROBED_VLANS` for each uplink.
+    /// Lists the uplinks to probe for a loop, each with a VLAN. A pair is listed if another uplink
+    /// can forward frames of that VLAN to the uplink. Lists at most `MAX_PROBED_VLANS` VLANs for
+    /// each uplink.
     fn ports_and_vlans_to_probe(&self) -> Vec<(&PortWithVlansAndIsolation, Option<VlanId>)> {
         let vlan_sets = self.ports.iter().flat_map(|port| &port.vlans);
         let vlan_sets = vlan_sets.flat_map(|vlans| [&vlans.untagged, &vlans.tagged]);
 
-        // Only some VLANs of a wide trunk are probed, so put first the VLANs that start a range on
-        // any port.
+        // Only a limited number of VLANs is probed per port. Give priority to the first VLAN of
+        // each range that is configured on any port.
         let range_starts = VlanSet::from_iter(
             vlan_sets
                 .clone()

@@ -66,7 +66,8 @@ pub struct DesiredBridgeConfig {
 }
 
 impl From<&BridgeItem> for DesiredBridgeConfig {
-    /// Converts a topology's bridge, leaving out the ports that need `bridge port add`.
+    /// Converts a bridge of a topology file. Omits the ports whose addresses move to the bridge,
+    /// because those need `bridge port add`.
     fn from(item: &BridgeItem) -> Self {
         let plain_ports = item.ports.iter().filter(|port| port.take_address.is_none());
         Self {
@@ -178,8 +179,8 @@ pub(crate) fn run_steps_and_restore_port_vlans(
 }
 
 fn warn_of_network_managers(ctx: &Context, desired: &DesiredBridgeConfig, is_new: bool) {
-    // Warn only for a new bridge: an existing bridge may rely on a catch-all systemd-networkd file
-    // for the host's addresses.
+    // Warn about matching systemd-networkd files only for a new bridge. An existing bridge may rely
+    // on a catch-all file for the host's addresses.
     if is_new {
         let own_links = [
             (desired.name.as_str(), "bridge"),
@@ -221,7 +222,8 @@ pub fn dry_run_add(ctx: &Context, desired: &DesiredBridgeConfig) -> Result<Vec<S
 /// The steps that [`add`] runs, and what planning found out about the bridge.
 struct PlannedAdd {
     exists: bool,
-    /// Whether the bridge has an owner mark other than that of an automatically created bridge.
+    /// Whether the bridge exists with netpipe's owner mark, and is not marked as created
+    /// automatically.
     is_permanent: bool,
     steps: Vec<Step>,
 }
@@ -436,9 +438,9 @@ fn plan_enslave_port(
     }
 }
 
-/// Fails if an existing bridge is not netpipe's, or differs from the request. A bridge without an
-/// owner mark counts as netpipe's if it has `mac`, as after a killed `bridge add`, or if a killed
-/// attach created it (`is_half_created`).
+/// Fails if an existing bridge is not netpipe's, or differs from the request. A killed command may
+/// leave a bridge without an owner mark. Such a bridge counts as netpipe's if its MAC is `mac`, or
+/// if `is_half_created` is set.
 fn check_matches_request(
     bridge: &LinuxBridge,
     desired: &DesiredBridgeConfig,

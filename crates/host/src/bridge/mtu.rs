@@ -43,8 +43,9 @@ pub fn find_default_attachment_mtu(ctx: &Context, bridge: &IfName) -> Result<Opt
         .map(|bridge_mtus| bridge_mtus.default_attachment_mtu()))
 }
 
-/// Applies the recorded MTU limits to a bridge and its attachments, after the limit has changed
-/// from `old_limit`. After a failure, restore the records and call this again.
+/// Updates the MTUs of a bridge and its attachments from the records. `old_limit` is the
+/// attachments' default MTU before the change. After a failure, restore the records and call this
+/// again.
 pub(crate) fn update_bridge_and_port_mtus(
     ctx: &Context,
     bridge: &IfName,
@@ -131,8 +132,8 @@ pub(super) fn plan_bridge_mtu(bridge: &IfName, mtu: u32, before: u32) -> Vec<Ste
         steps.push(Step::new_set_mtu(NetnsSide::Host, bridge, mtu, before));
     }
 
-    // A link that regains IPv6 gets the default sysctls again (`addrconf_notify` in
-    // net/ipv6/addrconf.c).
+    // If the MTU becomes large enough for IPv6 again, disable `accept_ra` again. A link that
+    // regains IPv6 gets the default sysctls (`addrconf_notify` in net/ipv6/addrconf.c).
     if before < IPV6_MIN_MTU && mtu >= IPV6_MIN_MTU {
         steps.extend(disable_accept_ra_step(
             bridge,
@@ -226,8 +227,9 @@ impl BridgeAndPortMtus {
                 old_limit,
                 limit,
             );
-            // On a bridge that is not netpipe's, raise only ports that had the old limit: the
-            // kernel does not report whether an administrator has pinned the bridge's MTU.
+            // On a bridge that is not netpipe's, raise a port's MTU only if it equals the old
+            // default MTU. The kernel does not report whether an administrator has set the bridge's
+            // MTU explicitly.
             let may_exceed_bridge = is_foreign && mtu > record.mtu && record.mtu != old_limit;
             if mtu != record.mtu
                 && !may_exceed_bridge
@@ -381,7 +383,8 @@ fn attachment_mtu_after_bridge_change(
     match (is_explicit, original_mtu) {
         (Some(false), _) => limit,
         (_, Some(original_mtu)) => original_mtu.min(limit),
-        // Earlier releases did not record where an MTU came from.
+        // Earlier releases did not record whether the user requested the MTU. If it equals the old
+        // limit, assume that it was the default, and use the new limit.
         (None, None) if current_mtu == old_limit => limit,
         (_, None) => current_mtu,
     }

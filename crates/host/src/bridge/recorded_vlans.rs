@@ -41,8 +41,9 @@ pub(crate) fn bridge_record_with_port_vlan_edits(
     Ok((before, after))
 }
 
-/// Plans giving the bridge and its ports their recorded VLANs, and turning on the VLAN filtering of
-/// a netpipe bridge if they need it. `outdated` names a port and the earlier edits to revert on it.
+/// Plans giving the bridge and its ports their recorded VLANs. On a netpipe bridge, also turns VLAN
+/// filtering on if those VLANs need it. `outdated` names a port and the earlier VLAN changes to
+/// revert on it.
 pub(crate) fn plan_port_vlans(
     ctx: &Context,
     record: &BridgeRecord,
@@ -81,7 +82,8 @@ pub(crate) fn plan_port_vlans(
                 needs_filtering = true;
             }
         } else if !is_bridge_itself {
-            // Enabling VLAN filtering must not cut off these ports.
+            // Collect the ports without recorded VLANs, to check later that enabling VLAN filtering
+            // would not cut them off.
             ports_without_record.push(link.clone());
         }
 
@@ -104,7 +106,8 @@ pub(crate) fn plan_port_vlans(
             None,
         ) {
             Ok(enable_steps) => steps.extend(enable_steps),
-            // Only warn: `vlan add` is how users fix the ports that would be cut off, one by one.
+            // If enabling VLAN filtering would cut off ports, only warn. Failing would keep users
+            // from fixing those ports one by one with `vlan add`.
             Err(error) => ctx.warn_once(format!("VLAN filtering stays off: {error}")),
         }
     }

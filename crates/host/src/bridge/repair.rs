@@ -284,7 +284,8 @@ fn find_restorable_ports(
         }
         let has_other_master = |link: &Link| {
             let index = bridge.as_ref().map(|bridge| bridge.index);
-            // All Open vSwitch ports share one master, so only its database knows their bridge.
+            // Skip this check for Open vSwitch: all its ports share one kernel master, and only its
+            // database knows their bridge.
             !config.ovs && link.master.is_some() && link.master != index
         };
         match links::find(&mut netlink, port)? {
@@ -349,10 +350,11 @@ fn plan_linux_repair(ctx: &Context, mut desired: DesiredBridgeConfig) -> Result<
     desired.stp = false;
     desired.mtu = None;
 
-    // Restore the MAC only on a marked bridge. An unmarked bridge is identified by its MAC instead.
+    // Restore the MAC only if the bridge has an owner mark. Without a mark, the MAC is what
+    // identifies the bridge as netpipe's.
     if let Some(alias) = &link.alias {
-        // The repair of an attachment may have created an automatic bridge in place of the recorded
-        // one.
+        // If no MAC is recorded and the bridge is marked as automatic, expect the default MAC. The
+        // repair of an attachment may have created that bridge in place of the recorded one.
         let derived_mac = is_auto_bridge_mark(alias).then(|| default_mac(ctx, &desired.name));
         let expected_mac = desired.mac.or(derived_mac);
         desired.mac = None;

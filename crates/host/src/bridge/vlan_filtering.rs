@@ -260,8 +260,9 @@ pub(crate) fn plan_disable_if_unused(ctx: &Context, name: &IfName) -> Result<Opt
     Ok((!is_needed).then(|| disable_filtering_step(name)))
 }
 
-/// Returns the record that takes the place of a detached attachment: the record that replaces it,
-/// or the record that it was meant to replace.
+/// Returns the attachment record that remains when `record` is detached during a replacement. That
+/// is the newer record that replaces `record`, or else the older record that `record` was meant to
+/// replace.
 fn find_replacing_or_replaced_record<'a>(
     record: &'a AttachmentRecord,
     records: &'a [AttachmentRecord],

@@ -128,9 +128,11 @@ impl ForwardingPlanner<'_> {
             || self.bridges.iter().any(|name| name.as_str() == link.name)
     }
 
-    /// Returns whether containers can have their gateway on this netpipe link: it is no port, and
-    /// is a permanent bridge or has an address. A bridge that `attach` created has no address at
-    /// first, and the host's macvlan or ipvlan link only leads to the host.
+    /// Returns whether this netpipe link can be a gateway for containers. It must not be a bridge
+    /// port, and must be a permanent bridge or have an address.
+    ///
+    /// This excludes a bridge that `attach` created and that has no address yet. The host's macvlan
+    /// and ipvlan links are excluded too, because they lead only to the host.
     fn can_be_gateway_link(&self, link: &Link) -> bool {
         let is_permanent_bridge =
             is_linux_or_ovs_bridge(link) && !link.alias.as_deref().is_some_and(is_auto_bridge_mark);
@@ -291,7 +293,8 @@ impl ForwardingPlanner<'_> {
         }
         steps.push(set_host_sysctl_step(global_sysctl_key(true), "1", "0"));
         for name in host_mode_links {
-            // The previous value is also 0, so that an undo leaves the interface in host mode.
+            // Turn the interface's `forwarding` off again. Pass 0 as the previous value too, so
+            // that an undo does not make the interface a router.
             let key = link_ipv6_forwarding_sysctl_key(name);
             steps.push(set_host_sysctl_step(&key, "0", "0"));
         }

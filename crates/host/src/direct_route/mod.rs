@@ -264,8 +264,8 @@ fn plan_disable_forwarding(
     Ok(steps)
 }
 
-/// Removes a route with its rules and sysctls, and returns whether it existed. Once the record is
-/// marked as leaving, signals are ignored.
+/// Removes a route with its firewall rules and sysctls, and returns whether it existed. Once the
+/// record is marked as being removed, signals are ignored.
 ///
 /// # Errors
 /// A step failed. Repeating the command continues the removal.

@@ -65,7 +65,8 @@ pub fn block_docker_dns_for_new_link(
     Ok(())
 }
 
-/// Blocks or unblocks Docker's DNS server as an existing link's outbound list and exit require.
+/// Blocks or unblocks Docker's DNS server for an existing attachment. The server must be blocked if
+/// the attachment's outbound access list or its tenant's exit (egress route) needs netpipe's DNS.
 /// Returns whether anything changed.
 pub fn sync_docker_dns_block(
     ctx: &Context,
@@ -108,9 +109,9 @@ pub fn find_docker_dns_block_drift(
     Ok((!table_state.is_correct_for_link(port, is_needed)).then_some(is_needed))
 }
 
-/// Asks the DNS server to allow the addresses that it has already resolved for `clients`, if their
-/// domains are in the new outbound list. Otherwise the list would end the clients' connections to
-/// those domains.
+/// Asks netpipe's DNS server to allow the addresses that it has already resolved for `clients`, for
+/// the domains in the new outbound access list. Otherwise, applying the list would break the
+/// clients' open connections to those domains.
 fn preallow_resolved_ips_of_acl_domains(
     ctx: &Context,
     tenant: Option<&TenantName>,
@@ -189,7 +190,8 @@ pub fn apply_network_acl_and_dns_block(
     sync_docker_dns_block_and_resolv_conf(ctx, &records)
 }
 
-/// Applies a recorded change of a tenant's exit to DNS in the tenant's containers on this host.
+/// Updates DNS blocking in a tenant's containers on this host, after the tenant's exit (the fixed
+/// route for its outbound traffic) has changed.
 pub fn sync_dns_block_after_exit_change(ctx: &Context, tenant: &TenantName) -> Result<()> {
     let mut records = ctx.registry()?.attachments()?.records;
     records.retain(|record| record.tenant.as_ref() == Some(tenant));
@@ -221,9 +223,10 @@ fn sync_docker_dns_block_and_resolv_conf(
     Ok(())
 }
 
-/// Hides or restores the other nameservers in a resolv.conf that lists netpipe, as the target's
-/// outbound lists and exits require. musl queries all servers at once, and netpipe would not learn
-/// the addresses in another server's answer.
+/// Hides or restores the other nameservers in a resolv.conf that lists netpipe's server. They are
+/// hidden if the target's outbound access lists or exits (egress routes) need netpipe's DNS. musl
+/// queries all servers at once, and netpipe would not learn the addresses in another server's
+/// answer.
 pub fn hide_or_show_resolv_conf_servers(ctx: &Context, record: &AttachmentRecord) {
     let file = match (&record.described_in, &record.container) {
         (Some(engine_dir), Some(id)) => starting::find_resolv_conf(engine_dir, id),

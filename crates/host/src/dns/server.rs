@@ -198,8 +198,9 @@ fn probe_from_container(
     };
 
     if record.tenant.is_some() {
-        // Only netpipe's own rules lie between a container and its tenant's router, so an enabled
-        // server that does not answer is just slow to start.
+        // If netpipe's DNS is enabled, treat it as usable even without an answer. Only netpipe's
+        // own firewall rules lie between a container and its tenant's router, so a silent server is
+        // just slow to start.
         if answers_in_container() {
             return true;
         }

@@ -44,7 +44,8 @@ struct ParsedLinkConfig {
 }
 
 pub fn detect_management(link: &Link) -> LinkManagementState {
-    // The state file exists once `ifup` has run, even if only for the loopback.
+    // Without its state file, ifupdown is not in use: the file exists once `ifup` has run, even if
+    // only for the loopback.
     let state_file = Path::new("/run/network/ifstate");
     if !state_file.exists() {
         return LinkManagementState::Unmanaged;

@@ -85,7 +85,8 @@ pub struct ProposedManagerBridgeConfig<'a> {
     pub is_leased: bool,
 }
 
-/// Returns how the network managers treat a link. If they differ, the most involved one counts.
+/// Returns how ifupdown, NetworkManager and systemd-networkd treat a link. If they differ, returns
+/// the state with the most control over the link, from `WithAddresses` down to `Unmanaged`.
 pub fn detect_link_manager(link: &Link) -> LinkManagementState {
     if !config_files::is_in_init_netns() {
         return LinkManagementState::Unmanaged;

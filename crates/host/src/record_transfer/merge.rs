@@ -137,7 +137,8 @@ fn plan_network_writes(
 ) -> Result<KeyValueMap> {
     let mut writes = KeyValueMap::new();
     for index in 0..networks.len() {
-        // A network written by an earlier release has no segment number yet.
+        // Choose each network's layer 2 segment number, which a record written by an earlier
+        // release lacks.
         let (name, record) = &networks[index];
         let segment = allocation::choose_layer2_segment_number(name, &record.spec, &networks);
         let (name, record) = &mut networks[index];
@@ -173,8 +174,8 @@ fn merge_conflicts_error(mut conflicts: Vec<String>, destination: &str) -> Error
 
 /// Merges the users and owners of `record` into `existing`, a network with the same definition.
 fn merge_users_and_owners(existing: &mut NetworkRecord, mut record: NetworkRecord) {
-    // A network without `users` was added explicitly. Keep the merged list empty, so that the
-    // network is not removed with its last user.
+    // An empty `users` list means that the network was added explicitly. If either list is empty,
+    // leave the merged list empty, so that the network is not removed with its last user.
     if record.users.is_empty() && existing.is_declared_by_docker() {
         existing.users.clear();
     }
@@ -248,8 +249,9 @@ fn merge_network_into_list(
     Ok(tenant_number)
 }
 
-/// Describes the conflict if `key` is an address whose record differs in the destination. A record
-/// that `host` owns there without a rival is no conflict, and may be overwritten.
+/// Describes the conflict if `key` names an IP address whose record differs in the destination
+/// store. There is no conflict if `host` owns the destination's record and no second owner claims
+/// it: that record may be overwritten.
 fn describe_address_conflict(
     host: &str,
     key: &[u8],

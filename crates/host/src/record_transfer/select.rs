@@ -9,9 +9,10 @@ use netpipe_registry::host_records::KeyValueMap;
 use netpipe_registry::keys;
 use netpipe_registry::record::{AddressRecord, decode};
 
-/// Keeps only the records that a leaving host takes along: its own records, the services for which
-/// it has backends, and the networks that it uses or had before it joined (`keys_before_join`),
-/// with their reservations. With `all_networks`, keeps all networks and services.
+/// Reduces `pairs` to the records that a host keeps when it leaves a shared store. These are its
+/// own records, the services for which it has backends, and the networks that it uses or had before
+/// it joined (`keys_before_join`), with their reservations. With `all_networks`, keeps all networks
+/// and services.
 pub fn retain_records_of_leaving_host(
     pairs: &mut KeyValueMap,
     host: &str,
@@ -36,7 +37,8 @@ pub fn retain_records_of_leaving_host(
     pairs.retain(|key, value| {
         if let Some((network, _ip)) = keys::parse_network_and_ip(key) {
             return match decode::<AddressRecord>(key, value) {
-                // A reservation belongs to no host, and stays with its network.
+                // A reservation belongs to no host. Keep it if its network is kept, or if the host
+                // had it before joining.
                 Ok(address) if address.owner_host().is_none() => {
                     keeps_network(&keys::network_key(&network)) || keys_before_join.contains(key)
                 }

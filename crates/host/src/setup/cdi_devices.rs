@@ -46,8 +46,8 @@ pub(super) fn render_cdi_spec(
     };
 
     let mut devices = vec![build_device(LABEL_DEVICE_NAME, None)];
-    // Every engine with CDI reads version 0.3.0. A device name that starts with a digit needs
-    // 0.5.0, which Podman reads from 4.3 on.
+    // Declare CDI version 0.3.0 if possible, because every engine with CDI reads it. A device name
+    // that starts with a digit needs 0.5.0, which Podman reads from 4.3 on.
     let mut version = "0.3.0";
     for name in networks.into_iter().filter(is_valid_device_name) {
         if name.as_str().starts_with(|c: char| c.is_ascii_digit()) {
@@ -164,7 +164,8 @@ pub fn sync_cdi_and_podman_networks_or_warn(ctx: &Context) {
 pub(super) fn read_networks_in_spec(path: &Path) -> Vec<NetworkName> {
     let text = fs::read_to_string(path).unwrap_or_default();
     let file: Value = serde_json::from_str(&text).unwrap_or_default();
-    // The first device is the one for labels.
+    // Skip the first device: it is for containers that configure their links with labels, and names
+    // no network.
     let devices = file["devices"].as_array().into_iter().flatten().skip(1);
     devices
         .filter_map(|device| device["name"].as_str()?.parse().ok())

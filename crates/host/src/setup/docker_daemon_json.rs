@@ -94,7 +94,8 @@ pub(super) fn render_without_runtime(text: &str) -> Result<String> {
         settings.remove(RUNTIMES_KEY);
     }
 
-    // Docker refuses to start with an unknown default runtime.
+    // Unset the default runtime if it is netpipe's, because Docker refuses to start with an unknown
+    // default runtime.
     if settings
         .get(DEFAULT_RUNTIME_KEY)
         .is_some_and(|name| name == RUNTIME_NAME)

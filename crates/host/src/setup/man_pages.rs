@@ -84,8 +84,9 @@ impl ManPagesAndCompletions {
             .find(|kind| changes.contains(&Some(*kind))))
     }
 
-    /// Writes these pages and scripts, and removes netpipe's other ones. Returns one step for all
-    /// pages together, and one for each script that netpipe has or wants.
+    /// Writes these manual pages and completion scripts, and removes any others that netpipe
+    /// installed. Returns one step for all pages together, and one for each script that exists or
+    /// should exist.
     pub fn install(&self, paths: &SetupPaths, dry_run: bool) -> Result<Vec<SetupFileStep>> {
         let mut steps = Vec::new();
         let directory = paths.root.join(MAN_PAGES_DIR);

@@ -57,8 +57,9 @@ pub fn find_readable_keys_and_writable_paths(
             fix: format!("chmod go-rwx {}", path.display()),
         });
 
-    // Check the directories of the program and of these files, and also the program and the
-    // settings file themselves. The unit name `any` only leads to the directory of units.
+    // Check whether other users can write the program, the settings file, or the directories that
+    // hold the program and `files`. The unit name `any` is a placeholder, used only to get the
+    // directory of the unit files.
     let files = [
         paths.cdi_spec_file(),
         paths.oci_hook_file(),

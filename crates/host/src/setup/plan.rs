@@ -651,8 +651,8 @@ pub fn ensure_settings_file_and_cdi_symlink(
         return cdi_devices::update_spec_symlink_and_copy(ctx, &paths);
     }
 
-    // Without options there is nothing to save, and the file may only be missing because an editor
-    // is replacing it.
+    // Do not write a settings file if one exists, or if there are no options to save. In the latter
+    // case, the file may only be missing because an editor is replacing it.
     if file.text.is_some() || file.option_sources.keys().all(|key| key == "state-dir") {
         return Ok(());
     }

@@ -113,7 +113,8 @@ fn is_valid_network_name(name: &NetworkName) -> bool {
 }
 
 impl PodmanNetworkDirs {
-    /// Lists the directories that mirroring the first network would create.
+    /// Lists the directories that would be created when netpipe writes its first Podman network
+    /// file.
     pub(super) fn missing_directories(&self) -> Vec<PathBuf> {
         let directories = self.plugins.iter().take(1).chain([&self.networks]);
         directories
@@ -169,7 +170,7 @@ impl PodmanNetworkDirs {
 
     /// Lists the bridges of Podman's own networks.
     pub fn list_bridges(&self) -> Vec<String> {
-        // The bridge of an `unmanaged` network belongs to the user.
+        // Skip networks in `unmanaged` mode, because their bridge belongs to the user.
         self.read_networks("bridge")
             .into_values()
             .filter(|network| network["options"]["mode"] != "unmanaged")
@@ -192,8 +193,9 @@ impl PodmanNetworkDirs {
         networks
     }
 
-    /// Returns the path and contents of the file that each mirrored network needs, even if another
-    /// network's file is at that path. Empty if Podman is not installed.
+    /// Returns the path and contents of the Podman network file for each netpipe network that
+    /// Podman should see. A file is listed even if another network's file is at its path. Empty if
+    /// Podman is not installed.
     pub fn desired_network_files(&self, ctx: &Context) -> Result<BTreeMap<PathBuf, Value>> {
         if !self.is_installed {
             return Ok(BTreeMap::new());
@@ -286,7 +288,8 @@ impl PodmanNetworkDirs {
         super::files::replace_symlink(&link, program).or_file_error("create", &link)
     }
 
-    /// Warns if a managed network cannot be mirrored to Podman, and says why.
+    /// Warns if the netpipe network `name` cannot be made available as a Podman network, and says
+    /// why.
     pub fn warn_if_not_mirrored(&self, ctx: &Context, name: &NetworkName) {
         if !self.is_installed {
             return;

@@ -75,7 +75,8 @@ pub(super) fn open_former_store(
         ctx.records.shared_store_config(),
     ) {
         (Some(old), Some(new)) => old.is_same_store(new),
-        // Commands with `--kv` may have used the shared store before the settings named it.
+        // The settings name a shared store for the first time. It is not a new store if the host
+        // has already been using it through `--kv`.
         (None, Some(_)) => {
             ctx.records.open_local_copy().is_some()
                 && former.records.check_embedded_store_allowed().is_err()
@@ -156,8 +157,8 @@ impl StoreMove {
             && (boot::hashed_machine_id().is_none()
                 || kv.get(&keys::host_machine_id_key(&former.host))?.is_some());
 
-        // The new store may be the same store at another address. If it was restored from a backup,
-        // the journal supplies what it lacks.
+        // Move nothing if the new store is the former store at another address. If that store was
+        // restored from a backup, the host's journal supplies the missing records.
         let are_both_shared = ctx.records.is_shared() && former.records.is_shared();
         let is_same_store = stale_records.is_empty()
             && are_both_shared
@@ -350,12 +351,12 @@ impl StoreMove {
     /// Imports the records written during the move, marks the host as moved in the former store,
     /// and discards the journal.
     fn leave_former_store(&self, ctx: &Context, kv: &dyn Kv) -> Result<()> {
-        // A `kv serve` server that has just started may have taken the embedded store over.
+        // Skip the former embedded store if a `kv serve` server has just started and taken it over.
         let is_taken_over =
             !self.former.records.is_shared() && is_taken_over_by_member(&ctx.state_dir);
         if !is_taken_over && !self.former.records.is_offline() {
-            // Import the records of containers that started during the move. Keep the networks in
-            // the set, so that those records get their tenant's new number.
+            // Import the records of containers that started during the move. Include the networks
+            // again, so that these records get the right number if their tenant was renumbered.
             let mut late_records = read_records_to_move(&self.former)?;
             if late_records != self.records {
                 late_records.retain(|key, value| {
@@ -405,8 +406,9 @@ fn discard_journal_and_local_copy(ctx: &Context) -> Result<()> {
     Ok(())
 }
 
-/// Returns whether this host's `kv serve` member already has the records, or will either take over
-/// the embedded store or refuse to start.
+/// Returns whether the host's records will reach this host's `kv serve` server without being
+/// copied. That is so if the server already has them, or if it will either take over the embedded
+/// store or refuse to start.
 fn local_kv_server_will_have_records(
     former: &Context,
     file: &SettingsFile,

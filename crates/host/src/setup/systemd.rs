@@ -141,8 +141,9 @@ pub(super) fn enable_and_start_units(
         let should_restart =
             unit.is_outdated || (unit.name != AGENT_SOCKET_UNIT && needs_restart(unit.name));
         let mut arguments = vec![if should_restart { "restart" } else { "start" }];
-        // Ignore the drain unit's ordering, which matters only at shutdown: an engine may be
-        // waiting for the unit that runs this setup.
+        // Start the drain unit without waiting for its dependencies, whose order matters only at
+        // shutdown. Waiting could deadlock: a container engine may be waiting for the unit that
+        // runs this setup.
         if unit.name == DRAIN_UNIT {
             arguments.push("--job-mode=ignore-dependencies");
         }

@@ -286,7 +286,8 @@ fn record_with_requested_options(record: &TunnelRecord, spec: &TunnelSpec) -> Tu
         ..record.clone()
     };
 
-    // Naming any of a mesh's peers as the remote is no contradiction.
+    // The requested remote does not contradict the record if it is any of the tunnel's recorded
+    // peers.
     let is_recorded_remote =
         |host| Some(host) == record.encap.remote || record.is_mesh() && record.has_remote(host);
     if spec.remotes().any(is_recorded_remote) {

@@ -143,15 +143,16 @@ pub fn build_new_record_if_options_differ(
     }))
 }
 
-/// Returns whether the request adds no peers or VLANs, and omits none of the recorded peers, VLANs,
-/// local address and device.
+/// Returns whether the request lists exactly the recorded peers and VLANs, and does not omit a
+/// recorded local address or device.
 fn adds_and_omits_nothing(record: &TunnelRecord, spec: &TunnelSpec) -> bool {
     amend::with_requested_peers_and_vlans(record, spec) == *record
         && list_omitted_options_that_stay(record, spec).is_empty()
 }
 
-/// Returns the requested record with the existing tunnel's state, topology and users. Also keeps
-/// netpipe's earlier choices (local address, MAC, peer order, MTU) where they still apply.
+/// Returns the requested record, with the life cycle state and ownership copied from the existing
+/// record `before`. Also keeps netpipe's earlier choices (local address, MAC, peer order, MTU)
+/// where they still apply.
 fn merge_old_record_into_requested(before: &TunnelRecord, requested: TunnelRecord) -> TunnelRecord {
     let mut after = TunnelRecord {
         state: before.state,
@@ -203,7 +204,8 @@ fn merge_old_record_into_requested(before: &TunnelRecord, requested: TunnelRecor
     after
 }
 
-/// Moves a peer to the front of the mesh `after` so that, if possible, no link has to be renamed.
+/// Reorders the peers of `after`, a tunnel with one link per peer, so that if possible no link has
+/// to be renamed.
 fn reorder_peers_to_avoid_renames(before: &TunnelRecord, after: &mut TunnelRecord) {
     let old_peers: Vec<_> = before.remotes().collect();
     let new_peers: Vec<_> = after.remotes().collect();
@@ -217,8 +219,8 @@ fn reorder_peers_to_avoid_renames(before: &TunnelRecord, after: &mut TunnelRecor
         .collect();
 }
 
-/// Chooses the first peer of a mesh so that no link has to be renamed: the old first peer if it
-/// stays, or else a new peer. Returns `None` if there is neither.
+/// Chooses the first peer of a tunnel with one link per peer, so that no link has to be renamed.
+/// Returns the old first peer if it stays, or else a newly added peer, or else `None`.
 fn choose_first_peer_avoiding_renames(before: &[IpAddr], after: &[IpAddr]) -> Option<IpAddr> {
     let kept_first_peer = before.first().filter(|host| after.contains(host));
     let new_peer = after.iter().find(|host| !before.contains(host));

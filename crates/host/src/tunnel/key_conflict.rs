@@ -119,9 +119,9 @@ pub fn is_own_unrecorded_tunnel(ctx: &Context, kernel_tunnel: &KernelTunnel) -> 
         .any(|record| record.has_link(&kernel_tunnel.link.name)))
 }
 
-/// Adds a hint to a conflict error that has none, assuming that it is the kernel's "exists" error.
-/// The hint names the conflicting tunnel, if one is found in another namespace: a moved tunnel
-/// still occupies its key or VNI in the namespace where it was created.
+/// Adds a hint to a conflict error without hints, which is assumed to be the kernel's `EEXIST`. If
+/// a tunnel with the same key or VNI was moved to another namespace, the hint names it. A moved
+/// tunnel still occupies its key or VNI in the namespace where it was created.
 pub fn add_key_used_in_other_netns_hint(
     ctx: &Context,
     record: &TunnelRecord,

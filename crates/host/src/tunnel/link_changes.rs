@@ -29,7 +29,8 @@ impl TunnelLinkState {
     }
 }
 
-/// The deletions that precede a change of a tunnel that uses Open vSwitch before or afterwards.
+/// The ports or links to delete first when a tunnel changes, if its old or new configuration uses
+/// Open vSwitch.
 #[derive(Default)]
 struct PlannedDeletions {
     steps: Vec<Step>,
@@ -127,7 +128,8 @@ pub(super) fn plan_links_from_old_to_new_record(
         steps.extend(plan_kernel_tunnel_link_changes(before, after, link_states));
     }
 
-    // Point the first Open vSwitch port at a promoted peer before that peer's old port is deleted.
+    // If another peer becomes the first peer, point the first Open vSwitch port at it before
+    // deleting that peer's old port.
     if has_promoted_peer
         && let Some(remote) = after.encap.remote
         && before.chosen_local.is_some() == after.chosen_local.is_some()
@@ -160,7 +162,8 @@ fn plan_ovs_port_taking_over_peer(steps: &mut Vec<Step>, first_port: &IfName, lo
         interim.options.insert("local_ip".into(), local.to_string());
     }
 
-    // The existing update now starts from the interim configuration.
+    // The port update that was already planned now runs second, so make it start from the interim
+    // configuration.
     let original = std::mem::replace(before, interim.clone());
     let handover = OvsStep::SetPort {
         db: db.clone(),
@@ -240,8 +243,8 @@ fn is_link_reusable(
         && kernel_tunnel.encap.is_over_ipv6() == after.encap.is_over_ipv6()
         && kernel_tunnel.fragments == after.fragments;
 
-    // A GRE link must already have the right underlay device: a killed peer takeover may have
-    // left it with another one.
+    // Reuse a GRE link only if it already has the right underlay device. A command that was killed
+    // while pointing the link at another peer may have left the wrong device.
     let has_usable_device = kernel_tunnel.dev == kernel_state.dev
         || (before.dev == after.dev && !after.encap.kind.is_gre());
 
@@ -256,8 +259,9 @@ pub(super) fn can_rename_links_while_up(record: &TunnelRecord) -> bool {
     !record.ovs && boot::can_rename_up_links(&boot::kernel_release())
 }
 
-/// If the peer of a GRE mesh's first link is removed, plans pointing that link at the peer of
-/// another link, which is then deleted. Updates `link_states` to the state after these steps.
+/// Handles removing the first peer of a GRE tunnel that has one link per peer. Plans pointing the
+/// first link at a remaining peer, and then deleting that peer's own link. Updates `link_states` to
+/// the state after these steps.
 fn plan_gre_link_taking_over_peer(
     before: &TunnelRecord,
     after: &TunnelRecord,
@@ -349,9 +353,9 @@ fn plan_kernel_tunnel_link_changes(
     }
     steps.extend(in_place_steps);
 
-    // A killed change may have left only the temporary duplicate of the former first peer's VXLAN
-    // flood entry. The duplicate looks like a regular entry, so treat the peer as missing and add
-    // it again.
+    // If the former first peer stays as an additional peer, treat its VXLAN flood entry as missing,
+    // so that it is added again. A killed change may have left only a temporary duplicate of the
+    // entry, which looks like a regular entry.
     if has_first_remote && let Some(first_link_state) = planned_states.first_mut() {
         first_link_state
             .peers
@@ -447,8 +451,8 @@ fn plan_remote_address_change(
     }))
 }
 
-/// Plans giving a mesh link the name, alias and MAC of `desired`, and updates the alias and MAC in
-/// `link` to match. Returns `None` if the link is missing or already has that name.
+/// Plans giving a per-peer link the name, alias and MAC of `desired`, and updates the alias and MAC
+/// in `link` to match. Returns `None` if the link is missing or already has that name.
 fn plan_mesh_link_rename(link: &mut TunnelLinkState, desired: &TunnelRecord) -> Option<Step> {
     let kernel_link = &mut link.kernel_state.tunnel.as_mut()?.link;
     if link.record.name == desired.name {

@@ -70,8 +70,8 @@ pub struct TunnelAddOutcome {
 pub struct TunnelListEntry {
     /// `None` for a tunnel that netpipe has no record of.
     pub record: Option<TunnelRecord>,
-    /// The tunnel's kernel link, or the first link of a mesh. `None` for Open vSwitch, or if one of
-    /// the recorded links is missing.
+    /// The tunnel's kernel link, or the first link if the tunnel has one link per peer. `None` for
+    /// Open vSwitch, or if one of the recorded links is missing.
     pub kernel_tunnel: Option<KernelTunnel>,
     /// The port of an Open vSwitch tunnel. `None` for a kernel tunnel, or if one of the recorded
     /// ports is missing.
@@ -303,8 +303,8 @@ pub fn reject_tagged_only_trunk(ctx: &Context, spec: &TunnelSpec) -> Result<()> 
     }
 }
 
-/// Fails if `name` is the link of a mesh tunnel's second or later peer. Only commands on the whole
-/// tunnel may change such links.
+/// Fails if `name` is a secondary link of a tunnel that has one link per peer (a mesh). Such a link
+/// may be changed only by a command that names the whole tunnel.
 pub(crate) fn reject_mesh_peer_link(ctx: &Context, name: &IfName) -> Result<()> {
     let tunnels = ctx.registry()?.tunnels()?;
     let mesh_record = tunnels
@@ -321,9 +321,11 @@ pub(crate) fn reject_mesh_peer_link(ctx: &Context, name: &IfName) -> Result<()> 
     )
 }
 
-/// Resumes a killed command: finishes a tunnel change, or raises the attachments' MTUs after a
-/// removal. A repair calls this before it locks the tunnel, because the locks of the attachments'
-/// targets must be taken first.
+/// Resumes the work of a killed command. Finishes a pending change of the tunnel, or raises the
+/// attachments' MTUs if the tunnel is being removed.
+///
+/// Call this before locking the tunnel: it locks the attachments' targets, and those locks must be
+/// taken first.
 pub fn resume_interrupted_command(
     ctx: &Context,
     record: &TunnelRecord,
@@ -510,7 +512,7 @@ fn take_links_of_record(
         };
     }
 
-    // A mesh has one link per peer. The entry shows the link that has the tunnel's own name.
+    // A tunnel may have one link per peer. Show the link that has the tunnel's own name.
     let kernel_tunnel = matching_tunnels
         .into_iter()
         .find(|tunnel| tunnel.link.alias == Some(record.owner_mark()));
@@ -526,7 +528,8 @@ fn take_links_of_record(
 
 /// Returns the list entry of the tunnel `name`, whoever created the tunnel.
 pub fn require_recorded_or_foreign_tunnel(ctx: &Context, name: &IfName) -> Result<TunnelListEntry> {
-    // Read the record first, so that an unreadable one is an error. The listing would only warn.
+    // Read the record first, so that an unreadable record is an error. Listing all tunnels would
+    // only warn about it.
     ctx.registry()?.tunnel(name)?;
 
     let entry = list_recorded_and_foreign(ctx)?

@@ -83,7 +83,8 @@ pub(super) fn choose_for_new_tunnel(
     }
     require_minimum_mtu(record, &underlay_interface)?;
 
-    // Other tunnels keep such an MTU, and fragment their packets.
+    // Tunnels other than ip6gretap keep an MTU that exceeds the path's limit. Warn that their
+    // packets will be fragmented.
     if record.mtu > max_mtu {
         if record.encap.kind == TunnelKind::Vxlan && record.dev.is_some() {
             // Reject the MTU, because `vxlan_config_apply` in drivers/net/vxlan/vxlan_core.c would
@@ -106,9 +107,11 @@ pub(super) fn choose_for_new_tunnel(
     Ok(warnings)
 }
 
-/// Lowers an Ethernet tunnel's MTU if it no longer fits the path, as after adding a VLAN tag, and
-/// returns a warning if one applies. If the path's MTU was already too small, a tunnel that can
-/// fragment packets keeps its MTU instead, because the other hosts do not lower their MTU either.
+/// Lowers an Ethernet tunnel's MTU if it no longer fits the underlay path, as after adding a VLAN
+/// tag. May return a warning.
+///
+/// Exceptionally, the MTU is kept if it was too large before the change and the tunnel can fragment
+/// packets, because the other hosts do not lower their MTU either.
 pub(super) fn fit_record_to_path_mtu(
     ctx: &Context,
     netlink: &mut NetlinkSocket,

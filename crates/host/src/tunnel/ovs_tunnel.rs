@@ -109,7 +109,8 @@ pub(super) fn plan_create_or_update_ports(
     for (link, existing_port) in tunnel_links.iter().zip(existing_ports) {
         let db = bridge.db.clone();
         let mut port = build_port_config(link, name);
-        // Protected ports do not forward to each other, which prevents loops in a mesh.
+        // If the tunnel has one port per peer, mark the ports `protected`. Such ports do not
+        // forward to each other, which prevents loops.
         port.protected = record.is_mesh();
 
         let Some((existing_bridge, port_row)) = existing_port else {
@@ -126,7 +127,8 @@ pub(super) fn plan_create_or_update_ports(
         }
 
         port.vlan = desired_port_vlan(old_record, record, port_row.access_or_trunk_vlan());
-        // Keep a protection that was not set because of the mesh.
+        // Keep an existing `protected` flag, unless netpipe set it because the old tunnel had one
+        // port per peer.
         if port_row.protected && !old_record.is_mesh() {
             port.protected = true;
         }
@@ -158,8 +160,9 @@ fn plan_missing_bridge(ctx: &Context, bridge: &OvsBridge) -> Result<Vec<Step>> {
     ))
 }
 
-/// Copies the existing port's unmanaged options into `port`. Also copies the managed options if
-/// they mean the same, because one value can be written in several ways.
+/// Copies into `port` the existing interface options that netpipe does not manage. Also copies the
+/// managed options if they describe the same encapsulation as `port`, because one value can be
+/// written in several ways.
 fn keep_existing_options(port: &mut OvsPortConfig, port_row: &OvsPortRow, kind: TunnelKind) {
     let interface = port_row.first_interface().cloned().unwrap_or_default();
     let has_same_encap =
@@ -184,9 +187,9 @@ fn with_current_settings(port: &OvsPortConfig, port_row: &OvsPortRow) -> OvsPort
     }
 }
 
-/// Returns the VLAN mode that the port should have. A trunk has the recorded VLANs, plus any VLANs
-/// in `current_mode` that were configured outside the record. If neither record has VLANs, returns
-/// `current_mode`.
+/// Returns the VLAN mode that the port should have when `record` replaces `old_record`. A trunk
+/// gets the recorded VLANs, and keeps any unrecorded VLANs of `current_mode`. If neither record has
+/// VLANs, returns `current_mode`.
 fn desired_port_vlan(
     old_record: &TunnelRecord,
     record: &TunnelRecord,
@@ -216,7 +219,8 @@ fn desired_port_vlan(
         .map(PortVlanMode::Trunk)
 }
 
-/// Plans finishing an automatically created bridge that a killed command left down.
+/// Plans disabling `accept_ra` on an automatically created bridge and setting it up, if a killed
+/// command left the bridge down.
 fn plan_finishing_auto_bridge(ctx: &Context, bridge: &OvsBridge) -> Result<Vec<Step>> {
     let auto_bridge_mark = auto_bridge_owner_mark(Some(ctx.store_id()?));
     let (Some(bridge_row), Some(link)) = (&bridge.row, &bridge.link) else {
@@ -337,7 +341,7 @@ fn build_interface_options(link: &TunnelRecord) -> BTreeMap<String, String> {
     if encap.tos != 0 {
         set_option("tos", format_or_inherit(encap.tos, INHERIT_TOS));
     }
-    // Linux drops UDP over IPv6 without a checksum.
+    // Enable checksums for UDP over IPv6, because Linux drops such packets if they have none.
     if encap.is_over_ipv6() && !encap.kind.is_gre() {
         set_option("csum", "true".into());
     }

@@ -140,7 +140,7 @@ fn describe_broken_links(
     Ok(lines)
 }
 
-/// Returns whether a kernel link is a per-peer link of the mesh tunnel named `mesh`.
+/// Returns whether a kernel link is one of the per-peer links of the tunnel named `mesh`.
 fn is_mesh_peer_link(kernel_tunnel: &KernelTunnel, mesh: &str) -> bool {
     kernel_tunnel
         .encap
@@ -217,7 +217,7 @@ fn format_lookup_error(name: &IfName) -> String {
 
 /// Stores a record for a tunnel that has this host's owner mark but no record. Uses the copy in the
 /// host's journal if there is one, and otherwise builds the record from the kernel's state. Does
-/// nothing for any other link, or for a mesh's per-peer link.
+/// nothing for any other link, including a tunnel's additional per-peer links.
 pub fn adopt_unrecorded(ctx: &Context, name: &IfName) -> Result<()> {
     let _lock = ctx.lock_tunnel(name)?;
     let mut netlink = ctx.open_host_netlink()?;
@@ -230,7 +230,8 @@ pub fn adopt_unrecorded(ctx: &Context, name: &IfName) -> Result<()> {
         .iter()
         .any(|mesh| is_mesh_peer_link(&kernel_tunnel, &mesh.link.name))
     {
-        // A per-peer link of a mesh is recorded together with the mesh's first link.
+        // This is an additional per-peer link of a tunnel. It is recorded together with that
+        // tunnel's first link.
         return Ok(());
     }
 
@@ -264,7 +265,8 @@ fn insert_record_from_kernel_state(
         address.link == kernel_tunnel.link.index && !address.link_scope && !address.temporary
     });
 
-    // The peers are the other VXLAN flood destinations, or the remotes of a mesh's other links.
+    // Collect the additional peers: the other VXLAN flood destinations, or the remotes of the
+    // tunnel's per-peer links.
     let mut peers = fdb::list_flood_remotes(netlink, kernel_tunnel.link.index).unwrap_or_default();
     peers.retain(|peer| Some(*peer) != kernel_tunnel.encap.remote && !peer.is_multicast());
     let mesh_links = tunnels
@@ -349,8 +351,9 @@ impl RecordedPortRouteOrTunnel for TunnelRecord {
 
     fn plan_creation(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<Vec<Step>> {
         let mut record = self.clone();
-        // Follow a changed host address only for a finished record. A pending record is compared
-        // with the kernel as it was written.
+        // If the host's address has changed, use the new one as the tunnel's local address. Skip
+        // this for an unfinished record, which must be compared with the kernel exactly as it was
+        // written.
         if !self.is_unfinished()
             && let SourceAddressStatus::Moved { to, .. } =
                 underlay::detect_moved_or_lost_source_ip(netlink, self)?
@@ -421,9 +424,9 @@ pub fn load_and_recover(ctx: &Context, name: &IfName) -> Result<Option<TunnelRec
     )
 }
 
-/// Returns a copy of the record with the current boot ID, and with the host's new address if the
-/// tunnel's local address follows it. Also saves the bridge's original MTU, if that is larger than
-/// the tunnel's.
+/// Returns a copy of the record with the current boot ID. If the host's source address has changed,
+/// the copy has the new one as its local address. It also holds the bridge's original MTU, if that
+/// is larger than the tunnel's.
 pub(super) fn record_with_current_boot_and_local_ip(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -435,7 +438,7 @@ pub(super) fn record_with_current_boot_and_local_ip(
     };
     let current_bridge_mtu = plan::bridge_mtu_if_too_large(bridge.as_ref(), record.mtu);
 
-    // A bridge MTU from an earlier boot is stale.
+    // Discard the recorded bridge MTU if it was saved in an earlier boot, because it is stale.
     let is_same_boot = record.boot_id == ctx.boot_id()?;
     let recorded_bridge_mtu = if is_same_boot {
         record.bridge_mtu

@@ -278,8 +278,8 @@ impl TunnelTransition<'_> {
             return apply_port_vlans_and_probe_for_loop(ctx, executor, bridge, loop_check);
         }
 
-        // Converge once more, because the kernel deletes a link's routes together with its last
-        // IPv4 address.
+        // Plan and apply the new record a second time to restore routes: the kernel deletes a
+        // link's routes together with its last IPv4 address.
         let mut netlink = ctx.open_host_netlink()?;
         executor.run_steps(&reconcile::plan_converge_to_record(
             ctx,
@@ -289,8 +289,8 @@ impl TunnelTransition<'_> {
         )?)
     }
 
-    /// Updates the MTUs of the bridges and their ports, and then ends the change by removing the
-    /// old record from the stored one.
+    /// Updates the MTUs of the bridges and their ports. Then marks the tunnel change as complete,
+    /// by clearing `replaces` in the stored record.
     fn update_mtus_and_commit(self) -> Result<()> {
         let Self {
             ctx, before, after, ..

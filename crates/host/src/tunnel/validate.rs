@@ -75,9 +75,9 @@ pub(super) fn check_peers_and_vlans(
     Ok(warnings)
 }
 
-/// Returns a warning if the tunnel is a learning kernel VXLAN trunk to several hosts. The kernel
-/// learns one host per MAC and VNI, regardless of the frame's VLAN tag (`vxlan_snoop` in
-/// drivers/net/vxlan/vxlan_core.c).
+/// Returns a warning if a kernel VXLAN tunnel has MAC learning on, and carries several VLANs to
+/// several hosts. The kernel learns one host per MAC and VNI, regardless of the frame's VLAN tag
+/// (`vxlan_snoop` in drivers/net/vxlan/vxlan_core.c).
 pub(super) fn shared_mac_learning_warning(record: &TunnelRecord) -> Option<String> {
     let remote = record.encap.remote;
     let has_several_hosts = remote.iter().chain(&record.peers).count() > 1
@@ -159,7 +159,8 @@ fn check_vlan_support_and_detect_stp(
     Ok(bridge.link.stp)
 }
 
-/// Fails if an attachment is an isolated port of the bridge `name`, which has a mesh tunnel.
+/// Fails if an attachment is an isolated port of the bridge `name`. Such a port could not reach the
+/// hosts behind a tunnel that has one port per peer (a mesh).
 fn reject_isolated_attachments(ctx: &Context, name: &IfName) -> Result<()> {
     let isolated = ctx
         .registry()?
@@ -179,8 +180,8 @@ fn reject_isolated_attachments(ctx: &Context, name: &IfName) -> Result<()> {
     .with_hint("turn portIsolation off, or use vxlan"))
 }
 
-/// Fails if the bridge `name` cannot carry the tunnel's VLANs or mesh. Returns a warning if STP may
-/// block the tunnel.
+/// Fails if the bridge `name` cannot support the tunnel's VLANs or per-peer ports. Returns a
+/// warning if STP may block the tunnel.
 fn check_bridge_vlan_and_mesh_support(
     ctx: &Context,
     netlink: &mut NetlinkSocket,

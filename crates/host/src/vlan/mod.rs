@@ -73,8 +73,9 @@ pub fn change_port_vlans(
                 compute_edits_of_present_or_missing_port(ctx, op, request, edits)?
             };
 
-            // Include the named VLANs in the edits to revert, so that they are reset in the kernel
-            // even if they were not recorded.
+            // Add the requested VLANs to the old settings, which are undone on the port before the
+            // new ones are applied. This resets those VLANs in the kernel even if they were not
+            // recorded.
             edits.added.add_tagged(&request.vlans);
             Ok(after)
         })
@@ -186,8 +187,8 @@ fn find_tunnel_for_port(
 }
 
 /// Changes a port's VLANs and its record under the required locks. `compute_edits` receives the
-/// recorded VLAN edits and returns the new edits. The recorded edits are reverted on the port,
-/// including any that `compute_edits` adds to its argument.
+/// recorded VLAN settings and returns the new ones. The old settings are undone on the port first,
+/// and `compute_edits` may extend them through its argument.
 fn apply_and_record_port_vlan_edits(
     ctx: &Context,
     bridge: &IfName,
@@ -433,7 +434,7 @@ fn compute_vlans_after_delete(
     Ok(after)
 }
 
-/// One port's VLANs in a listing.
+/// One row of `vlan list`: a bridge port and its VLANs.
 #[derive(Debug)]
 pub struct VlanListEntry {
     pub bridge: Link,

@@ -214,7 +214,8 @@ fn recover_and_reuse_existing(
     let snapshot = preconditions::read_bridge_and_nic(ctx, netlink, &record.bridge, &record.nic)?;
     check_existing_port_matches_request(&record, request, &snapshot)?;
 
-    // Repeating the command outside a topology makes a topology's port permanent.
+    // If the user adds a topology's port again by hand, clear the owning topology, so that the port
+    // becomes permanent.
     if record.topology.is_some() && ctx.origin.topology_name().is_none() {
         let permanent = NicPortRecord {
             topology: None,
@@ -394,12 +395,12 @@ pub fn dry_run_add(ctx: &Context, request: &NicPortAddRequest) -> Result<Vec<Str
 }
 
 /// Removes an interface from a bridge and restores the interface's configuration. Returns whether
-/// it was a port. Signals are ignored once the record is marked as leaving.
+/// it was a port. Signals are ignored once the record is marked as being removed.
 ///
 /// # Errors
-/// Returns "not found", a conflict if the link is netpipe's own or another device's port, or the
-/// error of a failed step. Only the last applies to a port that the bridge's options list. After a
-/// failed step, repeating the command continues the removal.
+/// Returns the error of a failed step; repeating the command then continues the removal. For a port
+/// that is not in the bridge's recorded options, may also return "not found", or a conflict if the
+/// link is netpipe's own or another device's port.
 pub fn delete(ctx: &Context, bridge: &IfName, nic: &IfName) -> Result<bool> {
     with_error_context(&format!("cannot remove `{nic}` from `{bridge}`"), || {
         let _lock = ctx.lock_bridge_port_and_routes(bridge, nic)?;
@@ -554,7 +555,8 @@ fn plan_unrecorded_port_removal(
         let message = format!("`{nic}` is a port of another device");
         return Err(Error::conflict(message).with_hint("see `ip link`"));
     }
-    // `bridge add --port` also accepts netpipe's own links, such as tunnels, so those may leave.
+    // Refuse to remove one of netpipe's own links, such as a tunnel, unless `bridge add --port`
+    // added it.
     if links::has_owner_mark(nic_link) && !listed_ports.contains(nic) {
         return Err(Error::conflict(format!("`{nic}` is netpipe's own link"))
             .with_hint("see `netpipe list`, and detach it: netpipe detach"));

@@ -44,7 +44,8 @@ pub fn read_bridge_and_nic(
         let key = format!("net/ipv6/conf/{bridge}/{name}");
         sysctl::get(&key).map(|value| Sysctl::new(key, value))
     });
-    // A direct route that is neither pinned to a link nor adopted is moved by its own record.
+    // Collect the direct routes that move to the new interface through their own records: those
+    // that are neither pinned to a link nor adopted.
     let following_routes = direct_route::list_readable_records(ctx)?
         .into_iter()
         .filter(|route| !route.pinned && !route.adopted)

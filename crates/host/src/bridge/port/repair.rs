@@ -166,8 +166,8 @@ impl RecordedPortRouteOrTunnel for NicPortRecord {
         Ok(match missing.first() {
             None => None,
             Some(name) if *name == self.bridge => Some("returned, the bridge no longer exists"),
-            // The NIC may have been renamed or may return, so the bridge keeps its addresses until
-            // the user removes the port.
+            // Keep the record if the bridge holds the missing NIC's addresses. The NIC may have
+            // been renamed or may return, so the addresses stay until the user removes the port.
             Some(_) if self.moved.is_some() => None,
             Some(_) => Some("released, the interface no longer exists"),
         })
