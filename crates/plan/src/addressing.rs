@@ -292,8 +292,9 @@ fn ipv6_and_rp_filter_sysctl_steps(
     }
 
     if desired.families.v4 {
-        // The kernel uses the larger of `all/rp_filter` and the link's value. Strict mode (1) drops
-        // packets that arrive on a link other than the reverse route; loose mode (2) does not.
+        // If reverse path filtering is strict (1), make it loose (2) on this link. Strict mode
+        // drops packets that arrive on a link other than that of the reverse route. The kernel uses
+        // the larger of `all/rp_filter` and the link's value.
         let all_rp_filter = netns_state.sysctls.get("net/ipv4/conf/all/rp_filter");
         let all_strict = all_rp_filter.is_some_and(|value| value == "1");
         let key = format!("net/ipv4/conf/{dev}/rp_filter");

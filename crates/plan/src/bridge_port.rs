@@ -255,9 +255,9 @@ fn is_route_replaced(
     let has_index =
         |link: &Option<Link>, index| link.as_ref().is_some_and(|link| link.index == index);
     let replaces_route = |(link, other): &(u32, RawRoute)| {
-        // A route with the same metric replaces this route, and so does a route of the bridge if
-        // either came from DHCP. A backup route has another metric, and a route from a router
-        // advertisement coexists with any other.
+        // `other` replaces the recorded route if it has the same metric, so a backup route does
+        // not. Neither does a route from a router advertisement, which coexists with any other. A
+        // route on the bridge also replaces the recorded route if either came from DHCP.
         let has_same_rank = other.metric == route.metric && !other.is_proto_ra();
         let is_next_lease =
             has_index(&snapshot.bridge, *link) && (route.is_proto_dhcp() || other.is_proto_dhcp());
@@ -313,7 +313,8 @@ fn copy_mac_ips_sysctls_to_bridge_steps(
         if snapshot.find_address(bridge_link, address).is_none()
             && !is_lease_gone_from_nic_and_bridge(record, moved, snapshot, address)
         {
-            // A DHCP client on the NIC may have renewed the address with another lifetime.
+            // Prefer the NIC's current copy of the address, because a DHCP client may have renewed
+            // it with another lifetime.
             let renewed = snapshot.find_address(snapshot.nic.as_ref(), address);
             let address = match renewed {
                 Some(renewed) if record.lifecycle.is_active() => renewed,

@@ -30,8 +30,8 @@ pub fn metrics_for_attachment(record: &AttachmentRecord) -> DefaultRouteMetrics 
     DefaultRouteMetrics {
         v4: match requested {
             None => Some(CONTAINER_METRIC_V4),
-            // A requested metric of 1 must rank behind the routes without a requested metric, which
-            // get 1.
+            // Turn a requested metric of 1 into 2. The route must rank behind the routes without a
+            // requested metric, which get 1.
             Some(CONTAINER_METRIC_V4) => Some(CONTAINER_METRIC_V4 + 1),
             requested => requested,
         },
@@ -39,9 +39,9 @@ pub fn metrics_for_attachment(record: &AttachmentRecord) -> DefaultRouteMetrics 
     }
 }
 
-/// Returns whether `route` occupies the place of a route that this attachment displaced and saved.
-/// That happens if someone has added `route` since, or if another attachment has displaced the
-/// saved route too.
+/// Returns whether `route` prevents restoring `saved`, a route that this attachment removed and
+/// saved earlier. That happens if someone has added `route` since, or if another attachment's route
+/// has replaced `saved` too.
 pub fn conflicts_with_saved_route(route: &Route, saved: &Route, record: &AttachmentRecord) -> bool {
     let displaces = record.container.is_some()
         && saved.is_default()
@@ -50,9 +50,9 @@ pub fn conflicts_with_saved_route(route: &Route, saved: &Route, record: &Attachm
     route.destination == saved.destination && (route.metric == saved.metric || displaces)
 }
 
-/// Finds a default route with precedence over this container attachment's, which is assumed to be
-/// the engine's. Ignores the routes of the target's other attachments, and finds nothing if the
-/// user requested a metric: the user has ordered those routes on purpose.
+/// Finds a default route that takes precedence over this attachment's default route. Such a route
+/// is assumed to be the container engine's. Ignores the routes of the target's other attachments.
+/// Finds nothing if the user requested a metric, and so has ordered the routes on purpose.
 pub fn find_overriding_engine_route<'a>(
     record: &AttachmentRecord,
     others: &[AttachmentRecord],
@@ -107,8 +107,9 @@ pub fn list_in_attachment_record(record: &AttachmentRecord) -> Vec<DefaultRouteN
     defaults
 }
 
-/// Lists an attachment's default routes that no other attachment of the same namespace has
-/// displaced. A displacing attachment saves the route, and restores it when detached.
+/// Lists an attachment's default routes, except those that another attachment in the same namespace
+/// has replaced with its own. That attachment saves the replaced route, and restores it when
+/// detached.
 pub fn list_not_displaced_by_other_attachment(
     record: &AttachmentRecord,
     others: &[AttachmentRecord],
@@ -119,8 +120,8 @@ pub fn list_not_displaced_by_other_attachment(
         .collect()
 }
 
-/// Returns whether no other attachment of the namespace has displaced this default route of
-/// `record`.
+/// Returns false if another attachment in the same namespace has replaced this default route of
+/// `record` with its own.
 pub fn is_not_displaced_by_other_attachment(
     record: &AttachmentRecord,
     others: &[AttachmentRecord],

@@ -182,7 +182,8 @@ impl OldAndNewLeases<'_> {
         let mut route_steps = old_route_steps;
         route_steps.retain(|step| !is_readded(step) && !steps.contains(step));
 
-        // Add the new routes that will be missing, and displace other links' default routes.
+        // Add each new route that the link lacks or is about to lose, and delete the competing
+        // default routes of other links.
         for step in new_route_steps {
             let is_needed = match &step {
                 Step::AddRoute(route) => {

@@ -135,7 +135,8 @@ impl SecuredPort {
         let from_ipv6 =
             |ip: [u8; 16]| vec![from_own_mac(ETHERTYPE_IPV6), Header(IPV6_SOURCE, ip.into())];
         let accept_arp_from = |ip: [u8; 4]| {
-            // The protocol type is IPv4, followed by the lengths of a MAC and an IPv4 address.
+            // Match ARP for IPv4 over Ethernet: protocol type 0x0800, with address lengths of 6
+            // (MAC) and 4 (IPv4) bytes.
             let is_for_ipv4 = Header(ARP_PROTOCOL_TYPE, vec![8, 0, 6, 4]);
             let sender = Header(ARP_SENDER, [&self.mac.0[..], &ip].concat());
             vec![from_own_mac(ETHERTYPE_ARP), is_for_ipv4, sender, Accept]

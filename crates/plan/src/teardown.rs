@@ -180,8 +180,8 @@ pub fn delete_host_shim_step(shim: &HostShim) -> Step {
     }
 }
 
-/// Plans deleting the host's routes to these container addresses. Only an attachment with a shim
-/// has such routes.
+/// Plans deleting the host's routes to these container addresses. Such routes exist only if the
+/// host reaches the container through its own macvlan or ipvlan link (a shim).
 pub fn delete_host_route_steps(
     record: &AttachmentRecord,
     addresses: &[IpNetwork],

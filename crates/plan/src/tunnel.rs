@@ -61,7 +61,8 @@ pub fn converge_all_links_steps(
     let mut steps = Vec::new();
     for (link, kernel_state) in record.per_link_records().into_iter().zip(links) {
         let default_pvid = bridge_default_pvid(kernel_state);
-        // A port that was an access port has no unrecorded VLANs to keep.
+        // Start from the port's current VLANs, so that unrecorded ones are kept. A former access
+        // port has none to keep, so it starts from the default VLAN.
         let current_vlans = match kernel_state.vlans.as_ref().or(sibling_vlans) {
             Some(vlans) if old_record.vlan.is_none() => vlans.clone(),
             _ => PortVlans::from_default_pvid(default_pvid),
@@ -285,8 +286,8 @@ fn address_route_and_peer_steps(
         }
     }
 
-    // The kernel also keeps a VXLAN tunnel's remote as a flood entry, which can be deleted and so
-    // may need restoring.
+    // Check an existing VXLAN tunnel's remote like any other peer. The kernel stores it as a flood
+    // entry too, and someone may have deleted that entry.
     let mut peers = record.peers.clone();
     let is_existing_vxlan = link_exists && record.encap.kind == TunnelKind::Vxlan;
     if is_existing_vxlan

@@ -280,9 +280,10 @@ pub fn address_update_steps(
     }
 }
 
-/// Returns the routes to recreate because their preferred source is a `resized` IPv6 address, which
-/// the kernel may strip from them (`rt6_remove_prefsrc` in net/ipv6/route.c). Routes of other links
-/// are spared while the address has a placeholder.
+/// Returns the routes to recreate because their preferred source is an IPv6 address whose prefix
+/// length changes (`resized`). The kernel may strip that source from them (`rt6_remove_prefsrc` in
+/// net/ipv6/route.c). Other links' routes are left out if a temporary copy of the address can be
+/// kept on the loopback.
 fn find_routes_losing_source(
     dev: &IfName,
     resized: &[IpNetwork],
@@ -316,8 +317,9 @@ fn find_routes_losing_source(
     routes
 }
 
-/// Adds placeholders for the part of an IPv6 subnet that both records have, including the routes
-/// within it that go through a router.
+/// Adds temporary addresses and routes that keep an IPv6 subnet reachable while its prefix length
+/// changes. They cover the narrower of the old and new subnet, and the more specific routes within
+/// it.
 fn plan_ipv6_prefix_change_placeholder(
     placeholders: &mut PlaceholderAddressesAndRoutes,
     old: IpNetwork,
@@ -341,8 +343,9 @@ fn plan_ipv6_prefix_change_placeholder(
     }
 }
 
-/// Returns the remaining IPv4 addresses that are added again, or whose subnet loses its primary
-/// address.
+/// Returns the link's IPv4 addresses that stay but are disturbed by the change. These are the
+/// `demoted` addresses, which are deleted and added again, and those whose subnet's primary address
+/// is deleted or demoted.
 fn find_addresses_losing_primary(
     dev: &IfName,
     deleted: &[IpNetwork],
@@ -370,9 +373,9 @@ fn find_first_address_in_subnet(addresses: &[IpNetwork], member: IpNetwork) -> O
         .find(|address| address.prefix() == member.prefix() && address.contains(member.ip()))
 }
 
-/// Returns the IPv4 addresses that the kernel would keep ahead of the address that should become
-/// their subnet's primary. The kernel cannot reorder addresses, so these are deleted and added
-/// again. Returns none if the set of IPv4 addresses does not change.
+/// Returns the IPv4 addresses to delete and add again, so that the right address becomes each
+/// subnet's primary. These are the addresses that precede the desired primary; the kernel cannot
+/// reorder addresses in place. Empty if the set of IPv4 addresses does not change.
 fn find_addresses_to_reorder(
     before: &AttachmentRecord,
     after: &AttachmentRecord,
@@ -402,8 +405,9 @@ fn find_addresses_to_reorder(
     demoted
 }
 
-/// Returns the routes and sysctls that `before` has saved, except those that only `before`
-/// displaces and that must therefore be restored now.
+/// Returns the saved routes and sysctls that stay saved when an attachment changes from `before` to
+/// `after`. Leaves out those that `before` overrode but `after` does not, because they must be
+/// restored now.
 pub fn routes_and_sysctls_still_displaced(
     before: &AttachmentRecord,
     after: &AttachmentRecord,
@@ -419,8 +423,8 @@ pub fn routes_and_sysctls_still_displaced(
     };
 
     let mut saved = before.saved.clone();
-    // Also keep a saved route that `before` does not displace: a lease's default route displaced
-    // it.
+    // Keep a saved route if the new default routes still override it. Also keep it if the old ones
+    // did not override it: it was then replaced by a lease's default route.
     saved.routes.retain(|saved_route| {
         displaces(after, &saved_route.route) || !displaces(before, &saved_route.route)
     });

@@ -63,8 +63,8 @@ pub fn build_notrack_table(bridges: &[VlanFilteringBridge]) -> Option<NftTable> 
     let mut base_rules = vec![vec![ToOwnMac, Accept]];
     let mut chains = Vec::new();
     let mut sets = Vec::new();
-    // The fragment tests follow RFC 791 section 3.1 and RFC 8200 section 4.5. A VLAN-tagged frame
-    // matches neither EtherType.
+    // Detect fragments as in RFC 791 section 3.1 and RFC 8200 section 4.5. VLAN-tagged frames never
+    // reach these tests, because they have neither the IPv4 nor the IPv6 EtherType.
     let is_ipv4_fragment = AnyHeaderBit(6, 0x3fff); // "More fragments", or an offset.
     let is_ipv6_fragment = Header(6, vec![44]); // The next header is a fragment header.
     for (family, chain, ether_type, is_fragment) in [
@@ -79,8 +79,8 @@ pub fn build_notrack_table(bridges: &[VlanFilteringBridge]) -> Option<NftTable> 
         rules.extend(host_macs.iter().map(|mac| vec![ToMac(*mac), Accept]));
         rules.push(vec![is_fragment, port_in(fragments_set), NoTrack]);
 
-        // Jump to the family's chain by the EtherType at byte 12. GRE ports over IPv6 jump ahead of
-        // the rule for the host's own MAC.
+        // Jump to this IP family's chain by the EtherType at byte 12. For ports that are GRE
+        // tunnels over IPv6, put the jump first, ahead of the rule for the host's own MAC.
         for port in bridges.iter().flat_map(|bridge| &bridge.gre6_ports) {
             let from_port = NftExpr::Link(PacketSide::Source, port.clone());
             base_rules.insert(

@@ -182,7 +182,8 @@ pub fn attach_steps(
         }
     }
 
-    // The target's end is still down, so no frame has passed in the default VLAN yet.
+    // Set the port's VLANs while the target's end is still down, so that no frame passes in the
+    // default VLAN.
     if let Some(vlan) = &record.vlan {
         steps.push(Step::Vlan(VlanStep::SetPortVlans {
             port: host_ifname.clone(),

@@ -140,9 +140,9 @@ fn host_shim_sysctl_steps(shim_state: &HostShimKernelState) -> Vec<Step> {
         steps.push(sysctl_step("net/ipv6/conf/NAME/accept_ra", "0", accept_ra));
     }
     if shim_state.nic_addresses.iter().any(IpNetwork::is_ipv6) {
-        // The kernel answers neighbour solicitations for another link's address only if this link
-        // acts as a router (`ndisc_recv_ns` in net/ipv6/ndisc.c). This sysctl does not enable any
-        // forwarding.
+        // Set `forwarding`, which only marks the link as a router and does not enable packet
+        // forwarding. The kernel answers neighbour solicitations for another link's address only on
+        // such a link (`ndisc_recv_ns` in net/ipv6/ndisc.c).
         steps.push(sysctl_step("net/ipv6/conf/NAME/forwarding", "1", "0"));
         steps.push(sysctl_step("net/ipv6/conf/NAME/proxy_ndp", "1", "0"));
         // Disable duplicate address detection, or the host could not resolve any neighbour during

@@ -59,7 +59,7 @@ pub fn router_to_container_config_steps(
         router.bridge.as_ref(),
     );
 
-    // The port is already up when it is created.
+    // Omit the step that sets the port up, because the port is created up.
     Ok(objects
         .into_iter()
         .filter(|object| !matches!(object, NetnsConfigObject::Up(_)))

@@ -51,8 +51,8 @@ pub fn find_free_subnet_for_new_network(
             .find(is_free);
     }
 
-    // Most used subnets were chosen by this function, so a set lookup rejects them without a linear
-    // search.
+    // Look for an exact match in a set before the linear overlap search. Most used subnets were
+    // chosen by this function, so they equal a candidate exactly.
     let used_set: BTreeSet<_> = used.iter().collect();
     AUTO_SUBNET_POOLS
         .into_iter()
@@ -188,7 +188,8 @@ pub fn reject_subnet_or_vlan_conflict<'n>(
             tenant_network_count += 1;
         }
 
-        // Subnets may overlap unless the networks are related in one of these ways.
+        // Overlapping subnets are a conflict only if the networks have the same tenant, both have
+        // NAT, or share a bridge while one has NAT and one has a tenant.
         let relation = if has_same_tenant {
             "of the same tenant"
         } else if spec.nat && other.nat {

@@ -166,7 +166,8 @@ pub fn is_uplink_vlan_tunnel_or_bridge(name: &str) -> bool {
         || is_bridge_ifname(name)
 }
 
-/// Returns whether a link of a router or of the hub leads to other hosts.
+/// Returns whether a link name is that of a tunnel to other hosts, in a tenant's router or in the
+/// fabric's own namespace (the hub).
 pub fn is_tunnel_ifname(name: &str) -> bool {
     ["npx", "npw", "npg"]
         .iter()
@@ -198,9 +199,12 @@ pub fn host_overlay_mac(host: u16) -> Mac {
     Mac([0x02, 0x6e, 0x70, 0, high, low])
 }
 
-/// Returns the name of the link on which a fabric's hosts probe each other, in the hub namespace.
-/// It differs from the routers' link names, because their links are created from the hub, and older
-/// kernels reject a name that is in use in the requesting namespace (`__rtnl_newlink`).
+/// Returns the name of the link on which a fabric's hosts probe each other. The link is in the
+/// fabric's own namespace (the hub).
+///
+/// The name differs from the routers' link names, because those links are created from that
+/// namespace. Older kernels reject a name that is in use in the requesting namespace
+/// (`__rtnl_newlink`).
 pub fn hub_probe_ifname() -> IfName {
     IfName::from_static("npx0")
 }

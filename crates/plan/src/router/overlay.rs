@@ -70,8 +70,8 @@ impl LocalOverlayConfig {
     /// Returns the MTU of a network's containers. If IPv6 needs more than the path allows and the
     /// tunnel's packets can be fragmented, returns the IPv6 minimum.
     pub fn network_mtu(&self, has_ipv6: bool) -> u32 {
-        // The kernel does not fragment the packets of a tunnel over IPv6. Inside GRE or WireGuard,
-        // VXLAN always runs over IPv4.
+        // VXLAN packets can be fragmented only if they run over IPv4: the kernel does not fragment
+        // a tunnel over IPv6. Inside GRE or WireGuard, VXLAN always runs over IPv4.
         let can_fragment = self.transport != FabricTransport::Vxlan || self.local.is_ipv4();
         if has_ipv6 && can_fragment {
             self.routed_vxlan_mtu()

@@ -18,18 +18,21 @@ pub enum StaleFlowsAndSetElements {
     Flows(StaleServiceFlows),
 }
 
-/// The addresses whose owner changes in the access lists.
+/// The container addresses that are released or get a new owner when the access lists change, and
+/// the nftables sets to purge of them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VacatedAndTakenAddresses {
-    /// This host's vacated addresses. Their elements in `resolved_address_sets` are deleted.
+    /// The addresses that containers on this host have stopped using. Their elements in
+    /// `resolved_address_sets` are deleted.
     pub ended: BTreeSet<IpAddr>,
     /// The sets of addresses that were resolved by DNS for each container.
     pub resolved_address_sets: Vec<NftSet>,
-    /// The vacated addresses whose tracked connections are deleted.
+    /// The addresses that containers have stopped using, and whose conntrack entries are deleted.
     pub vacated: BTreeSet<IpAddr>,
     /// The addresses with a new owner. Their elements in `pair_sets` are deleted.
     pub taken: BTreeSet<IpAddr>,
-    /// The sets of denied and watched address pairs, whose elements expire after `pair_timeout`.
+    /// The nftables sets that track pairs of addresses for denied and watched traffic. Their
+    /// elements expire after `pair_timeout`.
     pub pair_sets: Vec<NftSet>,
     pub pair_timeout: Duration,
 }
@@ -64,8 +67,8 @@ impl StaleServiceFlows {
         destination: SocketAddr,
         reply_source: SocketAddr,
     ) -> bool {
-        // A reply from the destination itself means that the connection was not forwarded to a
-        // backend.
+        // If replies come from the service address itself, the connection was not forwarded to a
+        // backend. It is stale once the service gets its first backend.
         if destination == reply_source {
             return self.first_served.contains(&destination.ip());
         }

@@ -17,9 +17,9 @@ use netpipe_sys::firewall::IpFamily;
 
 const RANGE_PREFIX_LEN: u8 = 18;
 
-/// The first addresses of the candidate ranges, in order of preference. Engines, clouds and home
-/// routers do not use them by default. The first is in 172.16.0.0/12, the only range that many
-/// rules for Docker match.
+/// The start addresses of the candidate SNAT ranges, in order of preference. Container engines,
+/// clouds and home routers do not use these ranges by default. The first lies in 172.16.0.0/12,
+/// because many firewall rules written for Docker match only that block.
 const CANDIDATE_PRIVATE_RANGES: [Ipv4Addr; 3] = [
     Ipv4Addr::new(172, 16, 192, 0),
     Ipv4Addr::new(10, 251, 192, 0),

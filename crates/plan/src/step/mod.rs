@@ -73,7 +73,7 @@ pub enum Step {
         mtu: Option<u32>,
         stp: bool,
         /// The owner mark that the bridge will get, if its MAC does not identify the owner. The
-        /// bridge is created in this mark's interface group.
+        /// bridge is created in an interface group that is derived from this mark.
         creation_mark: Option<String>,
     },
     /// Deletes a bridge that netpipe created, if it has no ports or addresses left.
@@ -181,8 +181,8 @@ pub enum Step {
     /// Adds firewall rules that accept a bridge's own traffic, in one transaction.
     AddRules(Vec<BridgeAcceptRule>),
     DelRules(Vec<BridgeAcceptRule>),
-    /// Writes a port's security table. Without `before` this step has no inverse, so that an undo
-    /// never leaves a port unprotected.
+    /// Writes the nftables table that keeps a port from spoofing addresses. If `before` is `None`,
+    /// this step has no inverse, so that an undo never leaves a port unprotected.
     SecurePort {
         port: SecuredPort,
         before: Option<SecuredPort>,
@@ -213,14 +213,15 @@ pub enum Step {
         mac: Mac,
         addresses: Vec<IpAddr>,
     },
-    /// Changes a router, or its counterpart on the host.
+    /// Changes a tenant's router namespace, or the host's configuration for the routers.
     Router(HostOrRouterNetns, Box<RouterStep>),
     /// Changes the host's own addresses, routes or links.
     Lan(HostIpConfigStep),
     Ovs(OvsStep),
     Tunnel(TunnelStep),
     Vlan(VlanStep),
-    /// Changes a macvlan, ipvlan or VLAN link, or the host's way to reach such links.
+    /// Changes a macvlan, ipvlan or VLAN link, or the host's link and routes for reaching the
+    /// containers on such links.
     Nic(NicSubinterfaceStep),
     Veth(VethStep),
     /// Moves a host NIC into the target, or back.

@@ -42,7 +42,7 @@ impl MacvlanOrIpvlanMode {
 /// The host's route to one address of a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HostRouteToContainer {
-    /// The shim through which the route leads.
+    /// The route's link: the host's own macvlan or ipvlan link on the NIC (the shim).
     pub dev: IfName,
     pub ip: IpAddr,
     /// The route's preferred source address.
@@ -88,7 +88,8 @@ pub enum NicSubinterfaceStep {
     /// entry.
     AddHostRoute(HostRouteToContainer),
     DelHostRoute(HostRouteToContainer),
-    /// Adds a proxy neighbour entry, so that the host answers for its IPv6 address on the shim.
+    /// Adds a proxy neighbour entry, so that the host answers for one of its IPv6 addresses on its
+    /// macvlan or ipvlan link (the shim).
     AddProxy {
         dev: IfName,
         ip: Ipv6Addr,

@@ -54,8 +54,8 @@ pub enum RouterStep {
     Del(NetnsConfigObject),
     /// Disables checksum offload on a router's port, which Open vSwitch's userspace datapath needs.
     DisableChecksumOffload(IfName),
-    /// Replaces an nftables table in one batch. Deletes the tracked connections from `translated`
-    /// that began without the table.
+    /// Replaces an nftables table in one batch. Also deletes the conntrack entries of connections
+    /// from the `translated` subnets that began before the table existed.
     WriteTable {
         table: NftTable,
         before: BTreeSet<SetElement>,
@@ -76,7 +76,8 @@ pub enum RouterStep {
     /// Adds rules that let NAT's packets pass the policy of iptables' FORWARD chain.
     AddRules(Vec<ForwardAcceptRule>),
     DelRules(Vec<ForwardAcceptRule>),
-    /// Changes the host's policy routing for a tenant's exit, its fixed way out.
+    /// Changes the host's policy routing for a tenant's exit: the fixed address or interface that
+    /// its outbound traffic uses.
     Exit(TenantExitRoutingStep),
 }
 

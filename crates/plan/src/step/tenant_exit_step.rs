@@ -16,8 +16,8 @@ pub enum TenantExitRoutingStep {
     /// Adds a route. The string is the name of the route's link.
     AddRoute(NonMainTableRoute, String),
     DelRoute(NonMainTableRoute),
-    /// Deletes the tracked outbound connections from each address in the map's keys, except
-    /// connections that are translated to that key's value.
+    /// Deletes the conntrack entries of outbound connections. Each map key is a source address to
+    /// clean up. Connections that are already translated to the key's value are kept.
     DeleteConnections(BTreeMap<IpAddr, Option<IpAddr>>),
 }
 

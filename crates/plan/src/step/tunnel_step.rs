@@ -25,7 +25,7 @@ pub struct NewTunnelLink {
     pub group: u32,
 }
 
-/// The properties that distinguish one link of a mesh from the others, apart from its peer.
+/// The name, alias and MAC of one link of a tunnel that has one link per peer (a mesh).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MeshLinkNameAliasMac {
     pub name: IfName,
@@ -66,7 +66,8 @@ pub enum TunnelStep {
         from: IfName,
         remote: IpAddr,
     },
-    /// Renames a mesh link, so that it becomes the mesh's first link or one of the per-peer links.
+    /// Renames a link of a tunnel that has one link per peer, so that it becomes the tunnel's first
+    /// link or one of its additional links.
     Rename {
         desired: MeshLinkNameAliasMac,
         before: MeshLinkNameAliasMac,
