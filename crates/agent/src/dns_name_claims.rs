@@ -27,8 +27,8 @@ pub fn claim_compose_names(state_dir: &Path, socket: &Path, event: &EngineEvent)
     }
 }
 
-/// Claims the DNS names of stopped Compose containers, in a background thread. The DNS server keeps
-/// such names only while the claims are renewed.
+/// Reserves the service names of stopped Compose containers in the DNS server, from a background
+/// thread. The DNS server keeps such a name only as long as the reservation is renewed.
 pub fn claim_stopped_compose_services(state_dir: &Path, socket: &Path) {
     let state_dir = state_dir.to_owned();
     let engine = socket.display().to_string();

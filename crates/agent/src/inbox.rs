@@ -78,8 +78,8 @@ pub enum WorkKey {
     UnusedNetworks,
     /// Checks whether a tenant's router is no longer needed on this fabric host.
     Idle(TenantName),
-    /// Checks that published ports are bound on the host. Also saves fabric-wide ports, and checks
-    /// whether they have lost their local owner.
+    /// Binds the published ports on the host, and saves the fabric-wide ports to disk. Also queues
+    /// a NAT update if a fabric-wide port is no longer occupied locally.
     Ports,
     /// Checks whether a fabric-wide port has lost its last backend on any host.
     UnusedPorts,
@@ -87,12 +87,13 @@ pub enum WorkKey {
     Services(PathBuf),
     /// Syncs the containers of an engine that request the discovery API.
     DiscoveryClients(PathBuf),
-    /// Refreshes the discovery data for store outages and for hosts without an agent.
+    /// Refreshes the discovery API's data during a store outage, and for hosts whose agent has
+    /// stopped.
     Discovery,
     /// Checks whether the records still list service backends, or this host as drained, from before
     /// the host's last reboot.
     Reboot,
-    /// Rechecks the connections that access lists allowed before the agent started.
+    /// Rechecks against the access lists the connections that were opened before the agent started.
     Connections,
     /// Clears connections that a killed command left with an outdated NAT translation.
     StaleFlows,
@@ -161,8 +162,9 @@ impl WorkInbox {
         let _ = self.queue.send(message);
     }
 
-    /// Enqueues a key with the highest priority, and lifts any throttle from its recent idle runs.
-    /// A backoff after a failure or a contested repair still applies.
+    /// Enqueues a key with the highest priority, even if it is throttled because its recent runs
+    /// found nothing to do. The key still waits out a backoff after a failure, or after another
+    /// program has repeatedly undone its repair.
     pub fn add_urgent(&self, key: WorkKey) {
         let message = WorkQueueMessage::Add(key, Duration::ZERO, WorkPriority::Engine);
         let _ = self.queue.send(message);

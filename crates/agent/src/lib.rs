@@ -45,9 +45,9 @@ use work::AgentSharedResources;
 /// How long the agent's start waits for the DNS server.
 const DNS_START_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Runs the agent until a signal arrives, or until `options` and the host's settings file no longer
-/// resolve to `settings`. `docker_plugin` overrides the path of the plugin's socket. `log` receives
-/// each event.
+/// Runs the agent until a signal arrives or its settings change. `settings` is what `options` and
+/// the host's settings file resolved to at the start. `docker_plugin` overrides the path of the
+/// plugin's socket. `log` receives each event.
 pub fn run_agent(
     options: &HostGlobalOptions,
     mut settings: ResolvedHostOptions,
@@ -106,7 +106,7 @@ pub fn run_agent(
         )?;
     }
 
-    // Start the event sources, which add keys to the inbox.
+    // Start the event sources, which put work on the agent's queue.
     let engines = choose_engine_sockets(options, &settings)?;
     let watches = event_sources::kernel::spawn_watcher(inbox.clone())?;
     let _socket = reporter.serve_status_socket(&settings, &engines, docker.is_serving)?;
@@ -154,8 +154,8 @@ pub fn run_agent(
         }
     });
 
-    // Save the latest state of the fabric's mesh now, because the store may be unreachable at the
-    // next start.
+    // Save the other fabric hosts' latest records to disk now, because the store may be unreachable
+    // at the next start.
     if let Some(mesh_saver) = mesh_saver {
         let _ = mesh_saver.save_if_changed();
     }

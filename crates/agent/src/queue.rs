@@ -55,8 +55,8 @@ const FAILURE_BACKOFF: Backoff = Backoff {
     max: Duration::from_mins(1),
 };
 
-/// For a ranked key, events within this time after a failed run are ignored, because the repair's
-/// rollback probably caused them. A container engine's events are exempt.
+/// How long events are ignored after a failed run that may have changed links, because the run's
+/// own rollback probably caused them. A container engine's events are never ignored.
 const SELF_CAUSED_EVENT_WINDOW: Duration = Duration::from_millis(250);
 
 /// A key counts as contested, meaning that another program keeps undoing its repair, after this
@@ -251,8 +251,8 @@ impl QueueEntry {
         }
 
         self.repairs = Some(RepairHistory {
-            // Measure the expiry from the end of the backoff: until then, the other program has
-            // nothing to undo.
+            // Count the history's expiry from the end of the backoff. No repair runs before then,
+            // so another program cannot undo one.
             last: self.not_before.map_or(now, |floor| floor.max(now)),
             differences,
             identical_in_a_row,
@@ -264,8 +264,9 @@ impl QueueEntry {
         self.schedule(now + EVENT_COALESCE_DELAY, WorkPriority::Event);
     }
 
-    /// Expires an old repair history. If the key is still contested, schedules a run for the expiry
-    /// and returns `Contested`.
+    /// Forgets the key's repair history if it has expired. If the key still counts as contested
+    /// (another program keeps undoing its repair), schedules a run for the time of expiry and
+    /// returns `Contested`.
     fn update_contested_state(&mut self, now: Instant) -> Option<WorkHealthChange> {
         self.repairs
             .take_if(|history| now >= history.last + REPAIR_HISTORY_EXPIRY);

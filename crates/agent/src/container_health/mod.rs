@@ -82,8 +82,8 @@ impl RankedWorkKey for HealthJob {
     }
 }
 
-/// Follows the health of this host's backends and listed containers, and writes it to their
-/// records.
+/// Follows the health of this host's service backends and of the containers that the discovery API
+/// lists, and writes it to their attachment records.
 pub struct HealthTracker {
     shared: Arc<AgentSharedResources>,
     /// The tracked state of each container, by its short ID.
@@ -275,8 +275,8 @@ impl HealthTracker {
             EngineEvent::Stopped { id, .. } | EngineEvent::Removed { id, .. } => self
                 .update_container_state(id, |state| {
                     state.mark_stopped();
-                    // Query Podman to confirm, because it may log the end of one run after the next
-                    // start.
+                    // Returning true queues a query. Confirm a stop with Podman, which may report
+                    // the end of one run after the start of the next.
                     lock_ignoring_poison(&self.polled).contains_key(socket)
                 }),
             EngineEvent::Health {
@@ -316,9 +316,9 @@ impl HealthTracker {
         }
     }
 
-    /// Queues an engine query if the health or listing in `record` differs from the tracked state,
-    /// or that state is unknown. Another process may have written the record, and may know of a
-    /// container start whose event has not arrived yet.
+    /// Queues an engine query if the health or discovery data in `record` differs from the tracked
+    /// state, or that state is unknown. Another process may have written the record, and may know
+    /// of a container start whose event has not arrived yet.
     fn queue_query_if_record_differs(&self, record: &AttachmentRecord) {
         if let Some(id) = record.short_container_id()
             && self.differs_from_tracked_state(record)
@@ -363,8 +363,8 @@ impl HealthTracker {
             is_in_netns,
         )?;
 
-        // Rebuild the listing, keeping the recorded description until the engine has supplied a new
-        // one.
+        // Rebuild the container's entry for the discovery API. Keep the recorded description until
+        // the engine has supplied a new one.
         let recorded = record.listing.as_ref().map(|listing| &listing.container);
         let description = if is_listed {
             state.description.as_ref().or(recorded)
@@ -470,8 +470,8 @@ impl HealthTracker {
             .collect()
     }
 
-    /// Returns whether the record has a health or needs a listing, either of which the tracker
-    /// maintains.
+    /// Returns whether the tracker maintains this record: it has a health state, or needs an entry
+    /// for the discovery API.
     fn is_tracked(&self, record: &AttachmentRecord) -> bool {
         record.tracked_health().is_some() || self.shared.discovery.needs_listing(record)
     }
@@ -528,7 +528,7 @@ impl HealthTracker {
                 self.enqueue(HealthJob::Route, Duration::ZERO);
             }
             if self.shared.flush_context(&ctx, written)?.is_none() {
-                // The record has just been renamed or removed.
+                // Try again shortly, because the record has just been renamed or removed.
                 outcome = WorkOutcome::Again(EVENT_COALESCE_DELAY);
             }
         }
@@ -684,12 +684,14 @@ impl HealthTracker {
 
         let mut priority = WorkPriority::Background;
         if !discovery.needs_listing(record) {
-            // Remove an unneeded listing right away, even while its engine is unreachable.
+            // Remove an unneeded discovery entry right away, even while the container's engine is
+            // unreachable.
             if has_listing {
                 self.enqueue(HealthJob::Write(id.into()), Duration::ZERO);
             }
         } else if !has_listing || discovery.is_client_attachment(record) {
-            // Query sooner: clients wait for missing listings, and for their API port.
+            // Raise the query's priority: discovery clients are waiting for this container's
+            // missing entry, or for their own API port.
             priority = WorkPriority::Event;
         } else if record.backend.is_none() && !self.is_resync_due(id, record) {
             return;
@@ -701,10 +703,10 @@ impl HealthTracker {
             .send(WorkQueueMessage::Add(query, Duration::ZERO, priority));
     }
 
-    /// Returns whether the current periodic resync should query the engine about a container. A
-    /// host may have a thousand listed containers, so each resync takes a sixteenth of them, by the
-    /// first digit of the ID. A container whose record differs from the tracked state is always
-    /// queried.
+    /// Returns whether the current periodic resync should query the engine about a container.
+    /// Discovery may list a thousand containers on a host, so each resync takes a sixteenth of
+    /// them, by the first digit of the ID. A container whose record differs from the tracked state
+    /// is always queried.
     fn is_resync_due(&self, id: &str, record: &AttachmentRecord) -> bool {
         let id_prefix = format!("{:x}", unix_now_secs() / RESYNC_INTERVAL.as_secs() % 16);
         id.starts_with(&id_prefix) || self.differs_from_tracked_state(record)
@@ -749,7 +751,8 @@ impl HealthTracker {
     }
 }
 
-/// Warns about each container in a changed listing whose description exceeds the size limit.
+/// Warns about each container or sidecar whose description is too large for the discovery API, if
+/// the attachment's discovery entry has changed.
 fn warn_if_too_large_for_discovery(
     ctx: &Context,
     before: &AttachmentRecord,

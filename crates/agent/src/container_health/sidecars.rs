@@ -8,12 +8,13 @@ use super::state::ContainerHealthState;
 use netpipe_registry::discovery_listing::{ContainerDescription, ContainerDiscoveryRecord};
 use netpipe_spec::BackendHealth;
 
-/// The maximum number of sidecars in a listing, which must fit into one store value.
+/// The maximum number of sidecars in a container's discovery entry, which must fit into one store
+/// value.
 const MAX_SIDECARS_PER_LISTING: usize = 12;
 
 /// Returns the description and health of each sidecar in `ids` that is not stopped, up to
-/// `MAX_SIDECARS_PER_LISTING`. Uses what the engine has reported, or else the entry in the
-/// `recorded` listing.
+/// `MAX_SIDECARS_PER_LISTING`. Uses what the engine has reported, or else the values in `recorded`,
+/// the main container's stored discovery entry.
 pub(super) fn current_descriptions_and_health(
     ids: &BTreeSet<String>,
     states: &BTreeMap<String, ContainerHealthState>,
@@ -39,8 +40,8 @@ pub(super) fn current_descriptions_and_health(
         .collect()
 }
 
-/// Returns a sidecar's description and health from its tracked `state`, completed from its
-/// `previous` entry in the listing. Returns `None` if too little is known.
+/// Returns a sidecar's description and health from its tracked `state`, filling gaps from the
+/// `previous` recorded values. Returns `None` if too little is known.
 fn describe_from_state(
     state: &ContainerHealthState,
     previous: Option<&(Arc<ContainerDescription>, BackendHealth)>,

@@ -119,8 +119,8 @@ impl ContainerHealthState {
             // The container has restarted, and its link has yet to be restored.
             _ if self.cookie.is_some_and(|cookie| !is_in_netns(cookie)) => Stopped,
             (reported, _) if self.signals.is_complete => reported,
-            // Trust the record: the stop signal may be older than the oldest event that the engine
-            // still keeps.
+            // Keep a recorded `Stopping` although no stop signal was seen: the engine may no longer
+            // have the event for that signal.
             (_, Stopping) => Stopping,
             // Stay healthy: when Docker restarts with `live-restore`, it starts the health checks
             // of running containers over.

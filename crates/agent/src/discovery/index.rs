@@ -21,11 +21,12 @@ use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{BackendHealth, escape_and_truncate};
 
-/// How long a new discovery client waits for the next missing listing. The wait is limited because
-/// a host without an agent, or with an earlier release, never writes listings.
+/// How long a new discovery client waits for hosts to describe the next container that it should
+/// see. The wait is limited because a host without an agent, or with an earlier release, never
+/// describes its containers.
 pub const MISSING_LISTING_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// An attachment that has a listing.
+/// An attachment whose record describes its container for the discovery API.
 #[derive(Debug)]
 struct ListingEntry {
     link: Arc<DiscoveredLink>,
@@ -70,19 +71,20 @@ pub struct ContainerDiscoveryIndex {
     containers: BTreeMap<HostContainerKey, BTreeMap<Vec<u8>, ListingEntry>>,
     /// The container that each attachment's store key belongs to.
     by_key: BTreeMap<Vec<u8>, HostContainerKey>,
-    /// The ids of the sidecars that the views may show with each container.
+    /// For each container, the IDs of its sidecars that discovery clients may be shown.
     sidecars: BTreeMap<HostContainerKey, BTreeSet<String>>,
     /// The hosts that are drained, unreachable or dead, whose containers are hidden.
     excluded_hosts: BTreeSet<String>,
     /// The networks that have a discovery client, or recently had one. The value is `None` while
     /// the network has a client, and otherwise the time when its last client left.
     client_networks: BTreeMap<TenantNetworkKey, Option<Instant>>,
-    /// Whether `client_networks` has changed, so that this host's listings must be rechecked.
+    /// Whether `client_networks` has changed. This host must then recheck which of its containers
+    /// need a discovery entry.
     pub needs_review: bool,
-    /// The view of each client on this host, keyed by the client's short ID.
+    /// The containers that each discovery client on this host sees, keyed by the client's short ID.
     views: BTreeMap<String, DiscoveryClientView>,
-    /// Whether [`Self::reload_records`] must run to find out which listings a new view has to wait
-    /// for.
+    /// Whether [`Self::reload_records`] must run, to find the containers that a new client should
+    /// see but whose hosts have not described them yet.
     pub needs_load: bool,
 }
 
@@ -132,15 +134,16 @@ impl ContainerDiscoveryIndex {
         self.views.get_mut(short_id)
     }
 
-    /// Applies a change of the attachment record at `key`. `listed` is the new record if it has a
-    /// listing. `exists` is false if the record was deleted.
+    /// Applies a change of the attachment record at `key`. `listed` is the new record if it has an
+    /// entry for the discovery API. `exists` is false if the record was deleted.
     pub fn apply_record_change(
         &mut self,
         key: &[u8],
         listed: Option<&AttachmentRecord>,
         exists: bool,
     ) {
-        // A listing is no longer awaited once it has arrived, or its record is deleted.
+        // Stop clients from waiting for this attachment's discovery entry, if the entry has arrived
+        // or the record was deleted.
         if listed.is_some() || !exists {
             for view in self.views.values_mut() {
                 if view.awaited.remove(key).is_some() {
@@ -181,8 +184,8 @@ impl ContainerDiscoveryIndex {
 
         self.rebuild_client_views();
 
-        // For each client whose view is not complete yet, find the attachments in its networks that
-        // still lack a listing. The client's requests wait for those listings.
+        // For each client whose container list is not complete yet, find the attachments in its
+        // networks that still lack a discovery entry. The client's requests wait for those entries.
         for (id, view) in self.views.iter_mut().filter(|(_, view)| !view.is_settled) {
             let networks = view
                 .networks
@@ -214,8 +217,8 @@ impl ContainerDiscoveryIndex {
         }
     }
 
-    /// Returns a client's view and marks it complete, or returns the reason why it may still lack
-    /// containers.
+    /// Returns the containers that discovery client `short_id` sees, and marks that view as
+    /// complete. If the view may still lack containers, returns the reason instead.
     pub fn try_mark_view_complete(
         &mut self,
         short_id: &str,
@@ -260,8 +263,8 @@ impl ContainerDiscoveryIndex {
         Some((id, entry.listing.uses_discovery))
     }
 
-    /// Adds the entry for `record`, if it has a listing. Returns its container, and whether that
-    /// container is a discovery client.
+    /// Adds `record` to the index, if it has an entry for the discovery API. Returns its container,
+    /// and whether that container is a discovery client.
     fn insert(
         &mut self,
         key: &[u8],
@@ -361,7 +364,8 @@ impl ContainerDiscoveryIndex {
     }
 
     fn refresh_all_views(&mut self) {
-        // Include the containers that the views still show, so that removed ones disappear.
+        // Also refresh the containers that clients are still shown, so that removed containers
+        // disappear from their lists.
         let shown = self
             .views
             .values()

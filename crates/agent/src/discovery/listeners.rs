@@ -49,10 +49,10 @@ impl DiscoveryListeners {
         }
     }
 
-    /// Opens the discovery API's port in the network namespace at `path`. Does nothing if the
-    /// namespace or `process` no longer exists, the namespace is the agent's own, or its cookie
-    /// differs from `cookie`. An open port is kept, and only learns of `process`. Each client gets
-    /// its own thread, so that no client can block another.
+    /// Opens the discovery API's port in the network namespace at `path`, until `process` exits.
+    /// Does nothing if the namespace or `process` no longer exists, the namespace is the agent's
+    /// own, or its cookie differs from `cookie`. If the port is open already, only passes `process`
+    /// to its thread. Each client gets its own thread, so that no client can block another.
     pub(super) fn listen_in_netns(
         &self,
         path: &Path,

@@ -49,8 +49,8 @@ pub struct DiscoveryServer {
     state_dir: PathBuf,
     cache: RecordCache,
     inbox: Arc<WorkInbox>,
-    /// Asks the health tracker to recheck this host's listings against the networks that have a
-    /// discovery client.
+    /// Asks the health tracker to recheck which of this host's containers need a discovery entry.
+    /// Only containers in a network with a discovery client do.
     pub request_review: OnceLock<Box<dyn Fn() + Send + Sync>>,
 }
 
@@ -63,8 +63,8 @@ struct DiscoveryState {
     unreachable: BTreeSet<String>,
     /// Tracks the agents' leases. Outside a fabric, they are the only way to detect dead hosts.
     liveness: HostLiveness,
-    /// Whether this host's records are read from the local copy, which receives its changes during
-    /// a store outage.
+    /// Whether this host's records are read from the local copy of the store. During a store
+    /// outage, this host's changes are written to that copy.
     uses_local_copy: bool,
     /// Whether the index may have records that a wiped or restored store lacks.
     is_ahead_of_store: bool,
@@ -384,9 +384,9 @@ impl DiscoveryServer {
             || record.short_container_id().is_some_and(is_known)
     }
 
-    /// Returns whether an attachment on this host should have a discovery listing: if it is a
-    /// client's, or its network has a client. Until the index is loaded, an existing listing is
-    /// kept.
+    /// Returns whether an attachment on this host should have an entry for the discovery API. It
+    /// should if its container is a discovery client, or shares the network with one. Until the
+    /// index is loaded, an existing entry is kept.
     pub fn needs_listing(&self, record: &AttachmentRecord) -> bool {
         let is_client = self.is_client_attachment(record);
         let index = &lock_ignoring_poison(&self.state).index;
@@ -395,15 +395,16 @@ impl DiscoveryServer {
             && (is_client || keeps_listing || index.network_has_client(record, Instant::now()))
     }
 
-    /// Returns the time until some listings may have to be removed, because their network lost its
-    /// last client.
+    /// Returns the time until some containers' discovery entries may have to be removed, because
+    /// their network lost its last discovery client.
     pub fn time_until_listing_expiry(&self) -> Option<Duration> {
         lock_ignoring_poison(&self.state)
             .index
             .time_until_network_expiry(Instant::now())
     }
 
-    /// Returns whether discovery is in use: this host has a client, or any host has a listing.
+    /// Returns whether discovery is in use: this host has a discovery client, or a container on any
+    /// host has a discovery entry.
     pub fn is_used(&self) -> bool {
         !lock_ignoring_poison(&self.clients).is_empty()
             || !lock_ignoring_poison(&self.state).index.is_empty()

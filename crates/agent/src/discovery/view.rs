@@ -14,9 +14,9 @@ use netpipe_spec::{BackendHealth, Mac, NetworkName, PortMapping, TenantName};
 /// How many changes are kept, for requests with `since` and for clients that read events slowly.
 const MAX_CHANGE_HISTORY: usize = 2048;
 
-/// An event subscription that starts within this time after a container list replays the changes
-/// since that list. Clients list first and subscribe afterwards, and would otherwise miss those
-/// changes.
+/// If a client subscribes to events within this time after listing the containers, it is also sent
+/// the changes since that list. Clients list first and subscribe afterwards, and would otherwise
+/// miss those changes.
 const REPLAY_WINDOW_AFTER_LIST: Duration = Duration::from_secs(5);
 
 /// Identifies a network by tenant and name. The tenant is included because a dead host may still
@@ -57,8 +57,8 @@ pub enum ContainerChangeKind {
     Joined,
     /// The container stays healthy, but its description or links have changed.
     Changed,
-    /// The container has left the view, or is no longer healthy for another reason than a failed
-    /// check.
+    /// The container is no longer visible to the client, or has stopped being healthy without
+    /// failing a health check.
     Left,
     /// The container's health check has begun to fail.
     Failed,
@@ -98,14 +98,14 @@ pub struct DiscoveryClientView {
     /// The containers whose health check has not passed yet, or is failing. They are shown only on
     /// request.
     pub unready: BTreeMap<HostContainerKey, Arc<DiscoveredContainer>>,
-    /// Whether the view has been marked complete, so that requests no longer wait for missing
-    /// listings.
+    /// Whether this client's container list counts as complete, so that its requests no longer wait
+    /// for hosts to describe their containers.
     pub is_settled: bool,
-    /// The attachments whose listing is still missing: the host of each, keyed by the record's
-    /// store key.
+    /// The attachments whose container has not been described for discovery yet. Maps the store key
+    /// of each record to its host.
     pub awaited: BTreeMap<Vec<u8>, String>,
-    /// When the wait for listings began, or when the latest awaited listing arrived or its record
-    /// was deleted.
+    /// When the client began to wait for missing container descriptions, or when one last arrived
+    /// or had its record deleted.
     pub last_progress: Option<Instant>,
     history: VecDeque<ContainerChange>,
     /// The sequence number of the first change in `history`.

@@ -245,8 +245,8 @@ impl KernelEventSource {
             RtnetlinkEvent::Routing => self.changed.extend([WatchKey::Routing, WatchKey::Routes]),
             RtnetlinkEvent::AddressDeleted(index) => {
                 self.changed.extend([WatchKey::Routing, WatchKey::Routes]);
-                // Also report an uplink as changed: routers subscribe to their own uplinks, not to
-                // all routing changes.
+                // If the address was on a router's uplink, also mark that link as changed. Routers
+                // subscribe to their own uplinks, not to all routing changes.
                 let prefix = names::UPLINK_IFNAME_PATTERN.trim_end_matches('*');
                 if let Some(link) = self.links.get(&index).cloned()
                     && link.name.starts_with(prefix)

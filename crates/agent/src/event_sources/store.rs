@@ -80,8 +80,8 @@ impl StoreEventSource {
         match change {
             RecordChange::Agent(host, RecordBeforeAndAfter { now, .. }) => {
                 self.report_joined_and_left_hosts(contents);
-                // Rewrite this host's agent key if it has disappeared, or if another boot of this
-                // host is probing it.
+                // Rewrite the key that marks this host's agent as running if it has disappeared, or
+                // if another boot of this host is asking whether this agent still runs.
                 let needs_renewal = !now.exists() || now.get().is_some_and(|agent| agent.is_probed);
                 if *host == self.host && needs_renewal {
                     self.inbox.add(WorkKey::Presence, Duration::ZERO);
@@ -191,8 +191,8 @@ impl StoreEventSource {
             record.before_and_after(),
             [Some(old), Some(new)] if change_affects_attachments(&old.spec, &new.spec)
         );
-        // A network's outbound access list and exit determine whether Docker's DNS server is
-        // blocked in its containers, so recheck them.
+        // Recheck the attachments. Whether Docker's DNS server is blocked in a container depends on
+        // its network's outbound access list and `exit` setting, which may have changed.
         if affects_members || old_dns_policy != new_dns_policy {
             self.inbox
                 .add(WorkKey::Kind(ObjectKind::Attachment), COMMAND_SETTLE_DELAY);
@@ -261,8 +261,8 @@ impl StoreEventSource {
 
     /// Queues the checks of objects that may have existed only for the sake of the record at `key`.
     fn queue_cleanup_after_deletion(&self, key: &[u8], kind: Option<ObjectKind>) {
-        // A Compose project that is down keeps its record only while one of its tunnels, bridges,
-        // ports or routes exists.
+        // Recheck the Compose projects that have hooks. The record of a project that is down is
+        // kept only while one of its tunnels, bridges, ports or routes exists.
         if let Some(
             ObjectKind::Tunnel | ObjectKind::Bridge | ObjectKind::Port | ObjectKind::Route,
         ) = kind
@@ -275,8 +275,8 @@ impl StoreEventSource {
             self.inbox.add(WorkKey::UnusedNetworks, BATCH_DELAY);
         }
 
-        // The record may have been the last user of a bridge or network of a Compose project that
-        // is down.
+        // Recheck the bridges and networks that Compose services have claimed. The deleted record
+        // may have been the last user of one whose project is down.
         if is_address || kind.is_some() {
             self.inbox
                 .add(WorkKey::Kind(ObjectKind::Claim), COMMAND_SETTLE_DELAY);

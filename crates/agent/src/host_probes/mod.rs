@@ -36,8 +36,8 @@ use netpipe_tenants::mesh::unreachable_hosts;
 /// The length of a round of probes.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// For each other host, the store keys of its attachments that are service backends or have a
-/// discovery listing. Hosts with none have no entry.
+/// For each other host, the store keys of its attachments that are service backends or are listed
+/// by the discovery API. Hosts with none have no entry.
 #[derive(Default)]
 struct RemoteBackendsByHost(BTreeMap<String, BTreeSet<Vec<u8>>>);
 
@@ -62,7 +62,7 @@ impl RemoteBackendsByHost {
 
 /// A remote host that is being probed.
 struct ProbedHost {
-    /// The host's number in the fabric, from which its hub address is derived.
+    /// The host's number in the fabric, from which the address to probe is derived.
     number: u16,
     liveness: ProbedHostLiveness,
 }
@@ -70,7 +70,7 @@ struct ProbedHost {
 struct HostProber {
     host: String,
     state_dir: PathBuf,
-    /// The name of this host's hub namespace.
+    /// The name of this host's hub: the network namespace from which the other hosts are probed.
     hub: String,
     cache: RecordCache,
     backends: Arc<Mutex<RemoteBackendsByHost>>,
@@ -233,7 +233,8 @@ impl HostProber {
             return;
         }
 
-        // Open the hub's namespace for each round, because a repair may replace it.
+        // Reopen the namespace that the probes are sent from in each round, because a repair may
+        // replace it.
         let Ok(Some(hub)) = router::open_named_netns_if_exists(&self.hub) else {
             return;
         };

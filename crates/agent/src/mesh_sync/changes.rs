@@ -31,8 +31,8 @@ pub(super) enum MeshSyncAction {
     /// Wake the thread that publishes which store revision this host has applied. Another host may
     /// be waiting for this host's progress, or this host for another's.
     Confirm,
-    /// Run a full comparison of the hub and the routers, because the change cannot be applied on
-    /// its own.
+    /// Compare the hub (the namespace for the fabric's links) and all routers with the records,
+    /// because the change cannot be applied on its own.
     Reconcile,
     /// Run a full comparison of the routers after a delay. Used for another host's attachment while
     /// the store may lack that host's records.
@@ -50,16 +50,17 @@ pub(super) struct MeshChangePlanner {
 pub(super) struct PendingSaveAndResyncFlags {
     /// Whether some hosts have yet to republish their records to a restored store.
     pub awaits_hosts: AtomicBool,
-    /// Whether the mesh has changed since it was saved.
+    /// Whether the other hosts' records have changed since they were last saved to disk.
     pub is_unsaved: AtomicBool,
     /// Whether a change of names or backends was left to the reconciler, so that the routers must
     /// be verified.
     pub needs_verification: AtomicBool,
 }
 
-/// Returns whether the store has all records of `host`. It does not after a wipe, recognised by
-/// missing records of `local_host`, or after a restore until `host` has republished its records,
-/// recognised by its agent's key. A record missing from an incomplete store may still be valid.
+/// Returns whether the store has all records of `host`. If not, a record missing from the store may
+/// still be valid. The store is incomplete after a wipe, which shows in missing records of
+/// `local_host`. After a restore, it is incomplete until `host` has republished its records and
+/// then its agent's key.
 pub(crate) fn is_store_complete_for_host(
     local_host: &str,
     host: &str,
@@ -103,8 +104,8 @@ impl MeshChangePlanner {
             RecordCacheEvent::Changed(key, change) => {
                 actions.extend(self.actions_for_record_change(key, change, contents));
             }
-            // A fresh listing of all records reports no single changes, and leaves them to the
-            // reconciler. So the routers must be verified.
+            // The cache has reloaded all records, and reports no individual changes for that. The
+            // reconciler applies them instead, so mark the routers as needing verification.
             RecordCacheEvent::Listed => {
                 self.shared.needs_verification.store(true, SeqCst);
                 update_restore_flag();
@@ -131,9 +132,10 @@ impl MeshChangePlanner {
             RecordChange::Agent(..) if awaits_hosts => {
                 vec![MeshSyncAction::Reconcile, MeshSyncAction::Save]
             }
-            // Leave an address change to the reconciler while its host is republishing after a
-            // restore. That host writes addresses whose routes already exist. It also deletes
-            // addresses that have moved to a host which has not republished yet.
+            // While the address's host is republishing its records after a store restore, run a
+            // full comparison instead of updating one route. That host writes addresses whose
+            // routes already exist. It also deletes addresses that have moved to a host which has
+            // not republished yet.
             RecordChange::Address(_, _, record)
                 if awaits_hosts && is_owner_agent_absent(record, contents) =>
             {
@@ -221,8 +223,9 @@ impl MeshChangePlanner {
         let host = keys::parse_attachment_id(key)
             .map(|id| id.host)
             .unwrap_or_default();
-        // The cache's contents already include the whole transaction, so a wipe is visible before
-        // the fabric's own keys are reported.
+        // Check whether the store still has all of that host's records. `contents` already includes
+        // the whole transaction, so a wipe shows here even before the deletion of the fabric's own
+        // keys is reported.
         let is_complete =
             is_store_complete_for_host(&self.host, &host, |key| contents.get(key).is_some());
 

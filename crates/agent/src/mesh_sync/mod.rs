@@ -169,8 +169,8 @@ impl FabricWorkerChannels {
             MeshSyncAction::Route(task) => drop(self.routes.send(task)),
             MeshSyncAction::Name(task) => drop(self.names.send(task)),
             MeshSyncAction::Save => {
-                // Wake the revision publisher only once: while the mesh is unsaved, it rechecks by
-                // itself.
+                // Wake the publisher thread only for the first unsaved change. While any change is
+                // unsaved, that thread rechecks by itself.
                 let was_unsaved = planner.shared.is_unsaved.swap(true, SeqCst);
                 if !was_unsaved {
                     let _ = self.publisher_wake.try_send(());
@@ -184,7 +184,8 @@ impl FabricWorkerChannels {
                     inbox.add(WorkKey::Kind(kind), Duration::ZERO);
                 }
             }
-            // The caller handles these on every host.
+            // Do nothing: the caller handles these actions, because hosts outside a fabric need
+            // them too.
             MeshSyncAction::Backend(_) | MeshSyncAction::ReconcileLater => {}
         }
     }

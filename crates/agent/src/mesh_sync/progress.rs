@@ -69,8 +69,8 @@ impl AppliedRevisionPublisher {
         }
     }
 
-    /// Publishes this host's progress, and saves the mesh if that is due. Returns whether this host
-    /// has applied all changes.
+    /// Publishes the store revisions that this host has applied, and saves the other hosts' records
+    /// to disk if that is due. Returns whether this host has applied all changes.
     fn publish_and_save(&self) -> Result<bool> {
         let ctx = open_context_without_store_wait(&self.settings, &self.cache)?;
         let is_save_due = self.saver.is_due();
@@ -82,8 +82,8 @@ impl AppliedRevisionPublisher {
         published
     }
 
-    /// Lifts the blocks that keep a reused address from hosts which lag behind, for the hosts that
-    /// have caught up.
+    /// Lets hosts that have caught up with the store reach reused addresses again. A reused address
+    /// is blocked for each host that lags behind.
     fn unblock_reused_addresses(&self) -> Result<()> {
         if self.cache.is_current() {
             address_reuse::unblock_caught_up_hosts(
@@ -99,8 +99,9 @@ impl AppliedRevisionPublisher {
     /// still waiting to be applied.
     fn publish_applied_revision(&self, ctx: &Context) -> Result<bool> {
         let cache = RecordCache::clone(&self.cache);
-        // Return `false` if the cache is not current, so that the caller retries: a fresh listing
-        // wakes this thread just before the cache becomes current.
+        // Publish nothing if the cache is not current or lacks this host. In the first case return
+        // `false`, so that the caller retries: a cache reload wakes this thread just before the
+        // cache becomes current.
         if !cache.is_current() || cache.get(&keys::vtep_key(&ctx.host))?.is_none() {
             return Ok(cache.is_current());
         }
@@ -119,7 +120,8 @@ impl AppliedRevisionPublisher {
         let has_freed =
             published.members == 0 || freed.iter().any(|pair| is_new(pair, published.members));
 
-        // Advance each revision whose changes the routers now have.
+        // Advance this host's applied revisions, for freed addresses and for networks, if the
+        // routers now have those changes.
         let mut applied_now = published;
         if has_freed && self.flush_and_verify_routers(ctx)? {
             self.saver.save_if_changed()?;

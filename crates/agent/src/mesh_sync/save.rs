@@ -13,7 +13,8 @@ use netpipe_registry::cache::RecordCache;
 use netpipe_tenants::mesh::restore_pending::HostsPendingRepublish;
 use netpipe_tenants::mesh::{self, UndecodedMesh};
 
-/// The minimum time between two saves of the mesh, unless another host is waiting for the save.
+/// The minimum time between two saves of the other hosts' records to disk, unless another host is
+/// waiting for the save.
 pub(super) const MIN_SAVE_INTERVAL: Duration = Duration::from_secs(2);
 
 pub(crate) struct MeshSaver {
@@ -54,8 +55,8 @@ impl MeshSaver {
             .is_none_or(|at| at.elapsed() >= MIN_SAVE_INTERVAL)
     }
 
-    /// Saves the mesh if it has changed, unless the store lacks this host. A failure is logged as
-    /// well as returned.
+    /// Saves the other hosts' records to disk if they have changed, unless the store has no record
+    /// of this host. A failure is logged as well as returned.
     pub(crate) fn save_if_changed(&self) -> Result<()> {
         let mut last = lock_ignoring_poison(&self.last);
         if !self.shared.is_unsaved.swap(false, SeqCst) {

@@ -43,8 +43,9 @@ impl AnnouncedEndpointsByEngine {
         }
     }
 
-    /// Returns the services that the engine's running containers announce. Queries only the
-    /// candidates, and keeps as candidates those whose label has a port.
+    /// Returns the services that the engine's running containers announce by label. Queries only
+    /// the containers in `candidates`, or all if the engine has no entry there. Remembers for the
+    /// next scan the containers whose service label has a port.
     fn rescan_engine(&self, ctx: &Context, socket: &Path) -> Result<AnnouncedServiceAddresses> {
         let mut engine = ctx.connect_engine()?;
         let mut services = AnnouncedServiceAddresses::new();
@@ -57,8 +58,8 @@ impl AnnouncedEndpointsByEngine {
             Some(_) => engine.list_containers(&[("id", &ids)], &ctx.interrupt),
         };
 
-        // After a failure, scan all engines in full next time. Otherwise keep the containers whose
-        // label has a port.
+        // Keep only the containers whose service label has a port. If the query failed, forget all
+        // candidates, so that each engine is scanned in full next time.
         let mut containers =
             listed.inspect_err(|_| lock_ignoring_poison(&self.candidates).clear())?;
         let has_port = |label: &String| label.contains(':');

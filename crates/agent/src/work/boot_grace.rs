@@ -19,15 +19,15 @@ const HUNG_BOOT_TIMEOUT: Duration = Duration::from_mins(15);
 pub(super) struct BootAddressGraceTimer {
     /// When the boot's state was first queried.
     first_query: OnceLock<Instant>,
-    /// When the boot was first seen to have finished. Without systemd, when the grace was first
-    /// needed.
+    /// When the boot was first seen to have finished. Without systemd, when an address from an
+    /// earlier boot was first considered for freeing.
     boot_finished: OnceLock<Instant>,
 }
 
 impl BootAddressGraceTimer {
-    /// Returns the time after which to check again, or `None` if the addresses may be freed now.
-    /// `is_from_earlier_boot` says whether the addresses may belong to a container from before the
-    /// reboot.
+    /// Returns how long to wait before checking again whether a missing container's addresses may
+    /// be freed, or `None` if they may be freed now. `is_from_earlier_boot` says whether the
+    /// container may date from before the reboot.
     pub(super) fn remaining_grace(&self, is_from_earlier_boot: bool) -> Option<Duration> {
         let since_boot_finished = || self.boot_finished.get_or_init(Instant::now).elapsed();
         let is_hung = self.first_query.get_or_init(Instant::now).elapsed() > HUNG_BOOT_TIMEOUT;
@@ -39,7 +39,8 @@ impl BootAddressGraceTimer {
     }
 }
 
-/// Computes the remaining grace from systemd's boot `phase`, which is `None` without systemd.
+/// Returns how much longer a missing container's addresses are kept, given systemd's boot `phase`.
+/// `phase` is `None` without systemd.
 fn remaining_grace_for_phase(
     phase: Option<BootPhase>,
     is_from_earlier_boot: bool,

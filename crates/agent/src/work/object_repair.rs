@@ -211,8 +211,9 @@ pub(super) fn reconcile_one_object(
     outcome
 }
 
-/// Compares one object to the given `depth`. If it differs, waits for running commands, pauses and
-/// grace periods, and then repairs, prunes or reports it.
+/// Compares one object on the host with its record, in as much detail as `depth` says. If they
+/// differ, waits until running commands, pauses and grace periods have ended. Then repairs the
+/// object, prunes it, or reports the difference.
 fn compare_to_depth_and_repair_one(
     shared: &AgentSharedResources,
     id: &ObjectId,
@@ -240,9 +241,10 @@ fn compare_to_depth_and_repair_one(
         let may_query_engines = engines
             .iter()
             .all(|socket| shared.probe_engine_or_queue_recheck(socket));
-        // If the object's subscriptions have just changed, as on its first check, watch its
-        // namespace before looking for a dead backend, which then needs no namespace scan.
-        // Otherwise look first: detecting a dead namespace must not wait for an engine.
+        // Check whether the container's namespace has died. On the first check, or after the
+        // subscriptions have changed, watch the namespace first, which saves a scan of all
+        // namespaces. Otherwise watch it afterwards, so that detecting a dead namespace does not
+        // wait for an engine.
         if has_new_subscription && may_query_engines && record.tracked_health().is_some() {
             watch_attachment_namespaces(shared, &reader, record)?;
         }
@@ -462,8 +464,8 @@ fn recheck_then_repair_or_prune(
         ReconcileAction::Repair => match object.repair(ctx, &diff) {
             Ok(()) => {
                 report(AgentEventKind::Repaired, &differences);
-                // Do not report `Repaired` after a container restart, so that the repair does not
-                // count as undone by another program.
+                // After a container restart, return `Again` instead of `Repaired`. The queue would
+                // otherwise take repeated restarts for another program undoing the repair.
                 Ok(if diff.restarted {
                     WorkOutcome::Again(EVENT_COALESCE_DELAY)
                 } else {
@@ -508,8 +510,8 @@ fn has_rule_drift(shared: &AgentSharedResources, owner: &AttachmentId) -> Result
         || services::has_attachment_drift(&ctx, &record)?)
 }
 
-/// Queues a comparison of the whole router, unless the link that changed matches its record.
-/// `cookie` identifies the router's namespace, and `index` the link in it.
+/// Checks one changed link of a tenant's router against its record. If they differ, queues a check
+/// of the whole router. `cookie` identifies the router's namespace, and `index` the link in it.
 pub(super) fn queue_router_if_port_differs(
     shared: &AgentSharedResources,
     tenant: &TenantName,

@@ -44,8 +44,9 @@ fn has_pre_reboot_drain_or_health(ctx: &Context) -> Result<bool> {
         || does_hub_tell_peers_not_ready(ctx)?)
 }
 
-/// Marks the previous boot's backends as stopped. Once no stale health remains, lets the hub report
-/// the host as ready, and ends the drain that the shutdown began.
+/// Marks the service backends from the previous boot as stopped. Once no record has a health from
+/// that boot, lets this host answer the other hosts' probes with "ready", and ends the drain that
+/// the shutdown began.
 fn stop_old_backends_and_end_drain(ctx: &Context) -> Result<WorkOutcome> {
     let boot_id = ctx.boot_id()?;
     let records = ctx.registry()?.health_tracked_attachments()?;
@@ -78,8 +79,8 @@ fn stop_old_backends_and_end_drain(ctx: &Context) -> Result<WorkOutcome> {
     Ok(WorkOutcome::Done)
 }
 
-/// Returns whether a shutdown began the drain, and has finished. The boot ID alone does not show
-/// that, because `systemctl soft-reboot` keeps it.
+/// Returns whether `drain` was begun by a host shutdown that is now over. A changed boot ID shows
+/// that, but `systemctl soft-reboot` keeps the ID, so systemd's `phase` is checked too.
 fn is_shutdown_drain_over(
     drain: &HostDrainRecord,
     boot_id: &str,

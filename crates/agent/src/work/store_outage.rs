@@ -100,7 +100,8 @@ impl AgentSharedResources {
     pub(super) fn mark_store_unreachable(&self, ctx: &Context) {
         // Mark the store as unresponsive only if this context waited for it. A context that did not
         // wait may just have hit a leader election, or may have stayed open until after the outage.
-        // Each false outage would end in a full pass, which could cause the next false outage.
+        // A false outage would trigger a check of all objects when it ends, which could cause the
+        // next false outage.
         let mut was_known_unresponsive = self.cache.is_store_unresponsive();
         if !ctx.records.purpose().skips_shared_store() {
             let mut outage_lock = lock_ignoring_poison(&self.memory.store_outage_marker);
