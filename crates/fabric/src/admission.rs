@@ -29,7 +29,8 @@ pub const MAX_CLOCK_SKEW_SECS: u64 = 5 * 60;
 /// The maximum length of a host's name, which is that of a DNS name.
 const MAX_HOST_NAME_LEN: usize = 253;
 
-// After a restore, host numbers start in one of these blocks, chosen by the restore time.
+// After the store is restored from a backup, new hosts are numbered from the start of a block that
+// the restore time selects. These constants define the blocks.
 const FIRST_RESTORE_BLOCK_START: u16 = 2000;
 const RESTORE_BLOCK_SIZE: u16 = 100;
 const RESTORE_BLOCK_COUNT: u64 = 300;
@@ -220,8 +221,8 @@ impl FabricAdminClient {
             &stored,
             STORE_LABEL_IN_ERRORS,
         )?;
-        // Access lists, exits and services need a recent release on every host, including the new
-        // one.
+        // Reject the join if the fabric would then use access lists, the `exit` setting or services
+        // while any host, including the new one, runs a release without them.
         if !request.vtep.supports_access_lists()
             && let Some(network) = find_network_with_acl_or_exit(&stored)
         {

@@ -177,8 +177,9 @@ impl FabricAdminClient {
         self.request_ca_rotation_and_wait(ctx)
     }
 
-    /// Marks a CA rotation as due, and waits until the running hosts have the new CA. Unlike with
-    /// `rotate_ca`, the rotation stays due if some hosts must be upgraded first.
+    /// Marks a CA rotation as due, and waits until the running hosts have the new CA. If some hosts
+    /// must be upgraded first, the rotation stays marked as due, whereas `rotate_ca` fails without
+    /// a change.
     pub(super) fn request_ca_rotation_and_wait(&self, ctx: &Context) -> Result<CaRotationOutcome> {
         let (hosts, running_hosts, old_record) = self.retry_while_unreachable(ctx, |admin| {
             let hosts = admin.read_hosts()?;

@@ -270,8 +270,8 @@ impl<'o> LockedLocalHost<'o> {
         controller_process::stop(state_dir)?;
         membership::remove_dir_with_retries(&membership::fabric_dir_path(state_dir))?;
 
-        // Converge even if there was no membership, in case a killed command has left the hub
-        // namespace behind.
+        // Bring the routers and devices in line with the local store. Do so even if the host had no
+        // membership, because a killed command may have left the fabric's network namespace behind.
         if had_membership || lookup::is_in_fabric_or_has_leftover_hub(&self.standalone_ctx)? {
             let ctx = self.standalone_ctx.to_uninterruptible();
             converge_host_or_warn(&ctx);
@@ -311,8 +311,9 @@ fn warn_of_blocking_firewall_rules(ctx: &Context) {
     });
 }
 
-/// Checks that the fabric's ports are free and that the kernel supports its transport. Returns the
-/// host's VTEP record, and its private WireGuard key if the transport uses one.
+/// Checks that the fabric's ports are free, and that the kernel can create the fabric's tunnels.
+/// Returns the host's tunnel endpoint (VTEP) record, and its private key if the fabric uses
+/// WireGuard.
 pub(super) fn probe_ports_and_kernel_and_build_vtep(
     ctx: &Context,
     membership: &FabricMembership,
@@ -469,7 +470,8 @@ impl UnderlayOptions {
         }
     }
 
-    /// Chooses the underlay settings that a new host with source address `local` keeps fixed.
+    /// Builds the underlay settings that a new host keeps fixed: its WireGuard port, and whether
+    /// its source address `local` was given with `--advertise`.
     pub(super) fn choose_pinned_underlay(
         &self,
         host: &LockedLocalHost<'_>,
@@ -501,7 +503,8 @@ impl UnderlayOptions {
         }
 
         let result = FabricMembership::update_file(state_dir, |stored| {
-            // `chosen` has the address and MTU to which the host returns whenever it can.
+            // Also update `chosen`, the preferred address and MTU, to which the host returns
+            // whenever it can.
             let (chosen_local, chosen_mtu) = &mut stored.chosen;
             if let Some((local, address)) = new_addresses {
                 *chosen_local = local;

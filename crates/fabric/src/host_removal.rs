@@ -83,8 +83,9 @@ impl FabricAdminClient {
         Ok(node.is_some())
     }
 
-    /// Records a manager as a holder of the CA's key. Returns the operations that write the removal
-    /// record and prune old ones.
+    /// Prepares a host's removal. If the host is a manager, first records that it holds the CA's
+    /// key. Returns the store operations that write its removal record and prune old removal
+    /// records.
     fn save_ca_owner_and_plan_removal(&self, host: &str, node: &NodeRecord) -> Result<Vec<Op>> {
         if node.manager {
             self.update_ca_record(|record| _ = record.holders.insert(node.key))?;
@@ -108,8 +109,8 @@ impl FabricAdminClient {
     }
 
     /// Removes a host whose agent was not running when `host_records` was read. If the agent has
-    /// started since, the host is removed by force, because its access is already revoked when the
-    /// conflict shows. Returns the remaining hosts that have no running agent.
+    /// started since, falls back to a forced removal, because the host's access is already revoked
+    /// by the time this is detected. Returns the remaining hosts that have no running agent.
     pub fn remove_stopped_host(
         &self,
         ctx: &Context,
@@ -187,7 +188,7 @@ impl FabricAdminClient {
                 return Ok(());
             }
 
-            // Probe those voters.
+            // Probe the store member of each other voter, and collect those that do not respond.
             let unresponsive: Vec<_> = voters
                 .iter()
                 .filter(|(name, (_, vtep))| {

@@ -164,7 +164,8 @@ fn update_managers_from_token(
             &ControlRequest::Renew,
         )
     };
-    // The managers may not know this host, if their store was restored from an older backup.
+    // If the managers do not know this host, ask to be readmitted: their store may have been
+    // restored from an older backup.
     let renewal = match renew() {
         Err(error) if error.kind() == netpipe_base::ErrorKind::NotFound => {
             crate::locate_store::request_readmission_after_restore(
@@ -200,8 +201,8 @@ fn build_membership_from_offer(
         .with_hint("pass such an address to --advertise, or omit the option"));
     }
 
-    // The host is behind NAT if the manager sees another address than the source. Only WireGuard
-    // supports that.
+    // Without `--advertise`, the host counts as behind NAT if the manager sees an address other
+    // than this host's source address. Only a WireGuard fabric supports such hosts.
     let behind_nat = underlay_options.advertise.is_none() && offer.observed_address != source;
     if behind_nat && offer.fabric.transport != FabricTransport::Wireguard {
         let seen = offer.observed_address;

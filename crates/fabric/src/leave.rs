@@ -66,7 +66,8 @@ pub fn leave(
     let was_in_fabric =
         host.membership.is_some() || FabricFileName::Leaving.path(state_dir).exists();
 
-    // Leave, and note whether the fabric is known to no longer list this host.
+    // Leave the fabric. `is_removed` says whether the fabric has certainly stopped listing this
+    // host.
     let is_removed = match &host.membership {
         Some(membership) => {
             let ctx = options.build_context(StoreAccessMode::Claim, interrupt.clone())?;
@@ -82,7 +83,8 @@ pub fn leave(
             !force
         }
         None if was_in_fabric && !force => finish_interrupted_leave(&host)?,
-        // A key left by an interrupted join means that a manager may have admitted the host.
+        // The host is in no fabric. If an interrupted join has left its key file, though, a manager
+        // may have admitted the host.
         None => !FabricFileName::Key.path(state_dir).exists(),
     };
 
@@ -156,8 +158,8 @@ fn switch_to_embedded_store(
     host.standalone_ctx.records.delete_fabric_membership()?;
     drop(lock);
 
-    // Wait for the agent to switch stores. An agent still using the fabric would see its records
-    // deleted, and recreate the hub.
+    // Wait for the agent to switch to the local store. An agent that still used the fabric's store
+    // would see this host's records deleted, and recreate the fabric's network namespace.
     let retry_timer =
         Interrupt::default().retry_timer(AGENT_STORE_SWITCH_TIMEOUT, Duration::from_millis(20));
     let has_agent =
@@ -208,7 +210,8 @@ fn drain_and_leave(
         }
     };
 
-    // The last host has nobody to hand over to (`true` is `is_last`).
+    // The last host has no other host to take over its role, so it leaves directly. `true` marks it
+    // as the last host.
     if hosts.0.len() == 1 {
         switch_store_and_deregister(host, &ctx, membership, true)?;
         return Ok(true);
@@ -286,7 +289,8 @@ fn wait_for_connection_drain(
     Ok(())
 }
 
-/// The contents of [`FabricFileName::Leaving`].
+/// The file that records a `leave` in progress ([`FabricFileName::Leaving`]), so that an
+/// interrupted one can be finished.
 #[derive(Serialize, Deserialize)]
 struct PendingLeave {
     version: u32,

@@ -152,8 +152,8 @@ fn sync_ca_and_ask_peer_for_fabric_record(
             .is_ok()
             && key.is_some_and(|key| !removed.0.contains_key(&key.digest()));
 
-    // If the manager has a different CA, fetch that CA. A voter that missed a CA rotation and then
-    // recovers the store is trusted only once it has the new CA.
+    // If the manager's CA differs from this host's, fetch it. Otherwise, if this host missed a CA
+    // rotation and later recovers the store, the other hosts would not trust it.
     let trusted = ca::read_trusted_digest(state_dir)?;
     // The manager's own certificate comes first in the chain, and its CA second.
     let has_other_ca = chain

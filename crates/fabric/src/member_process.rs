@@ -155,7 +155,8 @@ impl MemberProcess {
                 .or_fail_with(context)?;
         command.args(["kv", "serve"]).args(flags);
         command.stdout(Stdio::null()).stderr(log);
-        // `kv serve` also reads settings from these variables, which are meant for another etcd.
+        // Remove the `ETCD_*` variables: they are meant for another etcd, but `kv serve` would read
+        // settings from them.
         for (name, _) in std::env::vars_os() {
             if name.as_encoded_bytes().starts_with(b"ETCD_") {
                 command.env_remove(name);

@@ -78,8 +78,8 @@ pub(super) fn sync_ca_and_match_token(state_dir: &Path, token: &JoinToken) -> Re
     is_known()
 }
 
-/// Asks one manager. Saves a removal in the file of removed hosts, or installs the new CA and
-/// certificate.
+/// Asks one manager whether this host was removed or the CA was rotated. Records a removal in the
+/// file of removed hosts, or installs the new CA and certificate.
 fn sync_ca_and_removal_from_one_manager(state_dir: &Path, manager: SocketAddr) -> Result<()> {
     let identity = protocol::read_tls_identity(state_dir)?;
     let trusted = ca::read_trusted_digest(state_dir)?;

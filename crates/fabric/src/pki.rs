@@ -252,8 +252,9 @@ pub fn was_issued_since(
     ca: &CertificateDer<'_>,
     since: u64,
 ) -> bool {
-    // A certificate records no issue time, but it is valid from `CERT_BACKDATE_SECS` before it. So
-    // test that it was not yet valid just before `since` minus that margin.
+    // A certificate records no issue time, but its validity begins `CERT_BACKDATE_SECS` before it
+    // was issued. So it was issued at `since` or later if it was not yet valid just before
+    // `since - CERT_BACKDATE_SECS`.
     let is_valid_at = |at| verify_certificate(certificate, &[], ca, at, None).is_ok();
     let just_before = since.saturating_sub(CERT_BACKDATE_SECS + 1);
     is_valid_at(unix_now_secs()) && !is_valid_at(just_before)

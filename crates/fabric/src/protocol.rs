@@ -64,8 +64,8 @@ pub enum ControlRequest {
     /// Requests readmission for a host that a restored store lacks, with the host's name and
     /// records.
     Return(String, Box<(NodeRecord, VtepRecord)>),
-    /// Requests a [`RemovalOrCaChangeReply`] for a host that trusts the CA with this digest. Any
-    /// controller responds.
+    /// Asks whether the sender was removed or the CA was rotated. `ca` is the digest of the CA that
+    /// the sender trusts. Any controller responds, with a [`RemovalOrCaChangeReply`].
     Standing { ca: HexBytes32 },
 }
 
@@ -73,8 +73,8 @@ pub enum ControlRequest {
 pub enum RemovalOrCaChangeReply {
     Unchanged,
     Removed(HostRemovalRecord),
-    /// The CA was rotated: the new CA, including its key for a manager, and a host certificate
-    /// issued by it.
+    /// The CA was rotated. Holds the new CA, and a host certificate issued by it. The CA includes
+    /// its private key if the recipient is a manager.
     Replaced {
         ca: FabricCa,
         certificate: String,

@@ -91,8 +91,8 @@ pub(super) fn recover_as_sole_voter(
     // The controller deletes the request file once the member runs as the only voter.
     while FabricFileName::Recover.path(state_dir).exists() {
         if !retry_timer.sleep_before_retry()? {
-            // Leave the request file in place: a member that is merely slow must still tell the
-            // former voters to stop.
+            // Time out, but leave the recovery request file in place. If the store member is merely
+            // slow to start, it must still tell the former voters to stop.
             let error = Error::failed(
                 "this host's member of the store has not started yet, and the agent keeps trying",
             )

@@ -151,7 +151,8 @@ impl FabricPreflightConfig {
     }
 
     fn find_missing_rules(&self, ctx: &Context, peers: &[IpAddr]) -> Result<MissingFirewallRules> {
-        // The check needs a membership, so use a trial one on a host that is in no fabric yet.
+        // The firewall check needs a fabric membership, so build a provisional one if this host is
+        // in no fabric yet.
         let is_ipv6 = peers.iter().any(IpAddr::is_ipv6);
         let mut fabric_ctx = ctx.clone();
         if fabric_ctx.membership.is_none() {

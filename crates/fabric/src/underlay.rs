@@ -375,13 +375,14 @@ pub fn probe_path_mtu(local: IpAddr, peers: &[(IpAddr, u32)]) -> Result<u32> {
     Ok(narrowest.unwrap_or(link_mtu))
 }
 
-/// How often a host overwrites a different address in its published record before it assumes that
-/// it is a clone of the other machine that writes the record.
+/// How many times a host overwrites a different address in its published record. After that, it
+/// assumes that a clone of this machine is writing the same record.
 const MAX_ADDRESS_OVERWRITES: usize = 5;
 
-/// Returns the underlay address and MTU to use: the originally chosen or else the current ones, if
-/// the host has that address, and otherwise the values for the route to the other hosts. Returns
-/// `None` if there is no usable route, or if the host must wait for its pinned address.
+/// Returns the underlay address and MTU that the host should use. Prefers the originally chosen
+/// address, then the current one, if the host still has it. Otherwise takes both values from the
+/// route to the other hosts. Returns `None` if there is no usable route, or if the host must wait
+/// for its pinned address to return.
 pub fn desired_address_and_mtu(
     membership: &FabricMembership,
     hosts: &FabricHosts,

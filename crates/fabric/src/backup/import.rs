@@ -131,7 +131,8 @@ impl FabricAdminClient {
             self.add_host_if_missing(name, records)?;
         }
 
-        // The host name is empty, because each deletion names its host itself.
+        // Give the registry an empty host name. None is needed, because each deletion below passes
+        // its host explicitly.
         let registry = Registry::new(&self.kv, "");
         for (name, (node, _)) in &contents.backup.hosts().0 {
             let is_taken_over = name == local_host && contents.newcomer.is_some();

@@ -211,7 +211,8 @@ impl<'a> RestoreStagingDir<'a> {
             self.start_controller_require_store_down(&membership, &hosts)?;
         }
 
-        // Begin a new epoch whose generation is later than any that a host has seen.
+        // Give the restored fabric record a generation above any that a host has seen, by beginning
+        // a new epoch.
         let generations = responses
             .values()
             .map(|response| response.fabric.generation);

@@ -142,8 +142,9 @@ impl HostOutageAndStartupTimers {
                 self.member_startups
                     .update_and_classify(node.key, node.manager, member, now);
 
-            // Ignore the only voter's failure report: it responds to this manager, so it has
-            // recovered, and a replacement would be no safer.
+            // If a host is the only voter, ignore its report that its store member fails. That
+            // member responds to this manager, so it has recovered, and a replacement would be no
+            // safer.
             let is_sole_voter = voters == 1 && member.is_some_and(|member| member.votes);
             let is_broken = startup != NewRaftMemberStartupLateness::Fine
                 || (vtep.member_fails && !is_sole_voter);
@@ -266,9 +267,9 @@ fn manager_addresses(hosts: &FabricHosts, members: Option<&[RaftMemberStatus]>) 
     managers.map(|(_, vtep)| vtep.address).collect()
 }
 
-/// Dismisses a manager, unless the managers have changed since `snapshot`. Two managers act at once
-/// while an agent restarts, and if each dismissed the other, none would be left to appoint a new
-/// one.
+/// Takes the manager role from host `name`, unless a manager's record has changed since `snapshot`.
+/// While an agent restarts, two managers may act at once. If each dismissed the other, none would
+/// be left to appoint a new manager.
 fn clear_manager_flag_if_unchanged(
     admin: &FabricAdminClient,
     name: &str,

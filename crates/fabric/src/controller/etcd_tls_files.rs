@@ -16,14 +16,16 @@ use netpipe_registry::fabric;
 const RETRY_AFTER: Duration = Duration::from_secs(30);
 
 pub(super) struct RejectedTlsFiles {
-    /// Each copy that would have changed, with its new content.
+    /// The rejected update: each of the fabric's TLS files that it would have changed, with the new
+    /// content.
     changes: Vec<(FabricFileName, String)>,
     /// When etcd rejected the files.
     at: Instant,
 }
 
-/// Copies changed TLS files, but only if etcd accepts them: the matching key may not be written
-/// yet, and on a joined host the same path may serve another purpose.
+/// Copies the external etcd's renewed TLS files into the fabric's directory, but only if etcd
+/// accepts them. A renewed certificate's key may not be written yet, and on a host that has joined,
+/// the same path may hold an unrelated file.
 pub(super) fn copy_renewed_client_certs_if_accepted(
     state_dir: &Path,
     membership: &FabricMembership,

@@ -11,20 +11,22 @@ use netpipe_spec::HexBytes32;
 /// How long a new store member may take to start, from when it was first seen.
 const START_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// How long a host whose member did not start may not be a manager again. This time also counts
-/// from when the member was first seen.
+/// How long a host is barred from being a manager after its store member failed to start. The time
+/// counts from when that member was first seen.
 const COOLDOWN: Duration = Duration::from_mins(10);
 
-/// How often the time until `Overdue` may double. It doubles after each overdue member of a host,
-/// because the store's snapshot may just be slow to arrive. The time until `Stuck` is fixed.
+/// The maximum number of doublings of the timeout after which a new store member counts as
+/// `Overdue`. The timeout doubles each time a host's member is overdue, because the store's
+/// snapshot may just be slow to arrive. The timeout for `Stuck` is fixed.
 const MAX_TIMEOUT_DOUBLINGS: u32 = 6;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NewRaftMemberStartupLateness {
     Fine,
-    /// The member is late, so another host should take this host's place.
+    /// The store member is late in starting, so another host should take its host's place.
     Stuck,
-    /// The member is very late: if no other host can take over, this host should get a new member.
+    /// The store member is very late in starting. If no other host can take over, its host should
+    /// get a new member.
     Overdue,
 }
 

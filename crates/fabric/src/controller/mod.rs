@@ -79,7 +79,7 @@ struct Controller {
     /// Starts the next round early.
     wake: SyncSender<()>,
     caches: Option<StoreWatchCaches>,
-    /// The fabric's hosts, as last read from the store or the saved mesh.
+    /// The fabric's hosts, as last read from the store or from the copy of their records on disk.
     hosts: FabricHosts,
     /// The running store member, and when it was started.
     member: Option<(MemberProcess, Instant)>,
@@ -225,7 +225,8 @@ fn spawn_route_file_and_clock_watchers(
         {
             let events = files.read_events().unwrap_or_default();
             let mut names = events.into_iter().filter_map(|event| event.name);
-            // Ignore changes of the saved mesh, and of hidden temporary files.
+            // Ignore changes to the `mesh` files, which are the saved copy of the other hosts'
+            // records, and to hidden temporary files.
             let is_irrelevant = |name: &[u8]| name.starts_with(b"mesh") || name.starts_with(b".");
             let has_relevant_file_change =
                 names.any(|name| !is_irrelevant(name.as_encoded_bytes()));
@@ -395,8 +396,9 @@ impl Controller {
         let is_listed_voter = membership.etcd.is_none()
             && node.member.is_some()
             && fabric.managers.contains(&address);
-        // Detect a member of a superseded store: an earlier netpipe release records the newer
-        // epoch, but keeps running its old store member.
+        // Detect that this host's store member belongs to a store that a newer one has replaced. In
+        // that case, an earlier netpipe release records the newer store's epoch, but keeps the old
+        // member running.
         let is_stale = fabric.epoch() < membership.fabric.epoch()
             && membership.etcd.is_none()
             && !membership.fabric.managers.contains(&membership.address)
@@ -524,8 +526,9 @@ impl Controller {
         self.admin.take().map_or_else(open, Ok)
     }
 
-    /// Archives a store member that the store no longer has. Unless this host is still a manager,
-    /// also deletes its manager credentials.
+    /// Stops this host's store member and archives its data, because the member is no longer part
+    /// of the store's cluster. Unless this host is still a manager, also deletes its manager
+    /// credentials.
     fn give_up_obsolete_member(
         &mut self,
         membership: &mut FabricMembership,
@@ -557,7 +560,8 @@ impl Controller {
     ) -> Result<Duration> {
         let state_dir = self.state_dir.clone();
         let has_ca_key = FabricFileName::CaKey.path(&state_dir).exists();
-        // This host's member or CA key is obsolete if its record no longer assigns them.
+        // Check whether this host still has a store member or the CA's key although its node record
+        // no longer assigns it one.
         let is_obsolete = match node.member {
             None => {
                 FabricFileName::Member.path(&state_dir).exists() || (has_ca_key && !node.manager)
