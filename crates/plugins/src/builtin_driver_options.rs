@@ -269,9 +269,9 @@ pub(super) fn require_subnets_in_network(
     Err(Error::usage(message).with_hint(format!("pass {hint_prefix}{}", subnet_args.join(" "))))
 }
 
-/// Returns the first of `subnets` that lies outside `network_subnets`. A subnet of an address
-/// family that the network lacks is accepted if another subnet fits, or if the network has no
-/// subnets.
+/// Returns the first of `subnets` that lies outside `network_subnets`. A subnet is exempt if
+/// `network_subnets` has none of its address family, provided that `network_subnets` is empty or
+/// contains another of `subnets`.
 fn find_subnet_outside_network(
     network_subnets: &[IpNetwork],
     subnets: &[IpNetwork],

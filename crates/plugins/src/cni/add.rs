@@ -154,8 +154,8 @@ impl AddOperation<'_> {
         let engine_sets_routes = self.is_managed
             && (self.network.keys.masquerades
                 || cni_ipmasq::is_ipmasq_network(ctx, &network_name)?);
-        // For `default-route`, a link that was created before the IPAM call does not discover its
-        // router, so the default routes must use the IPAM result's gateways.
+        // If the link was created before the IPAM call, `default-route` does not discover its
+        // router. In that case, add default routes via the gateways of the IPAM result.
         let needs_router = self.is_connected && args.options.default_route;
         let gateway = self.network.keys.gateway;
         if needs_router || gateway.is_some_and(|gateway| gateway.is_default) {
@@ -332,7 +332,8 @@ impl AddOperation<'_> {
                 .build_attach_request(self.ctx, args_without_addresses(args))?;
             engine_network::attach_for_plugin_call(self.ctx, &request)?;
             self.is_connected = true;
-            // Once a NIC has moved into the container, the host cannot find it by its MAC.
+            // From now on, refer to the NIC by its resolved link: once it has moved into the
+            // container, the host cannot find it by its MAC.
             if matches!(args.link, LinkArg::Nic(..)) {
                 args.link = LinkArg::Link(request.link);
             }
@@ -369,8 +370,8 @@ impl AddOperation<'_> {
             vlan => vlan.clone(),
         };
 
-        // Add the gateway addresses to the bridge if possible. Otherwise choose the hint for a
-        // failure.
+        // Add the gateway addresses to the bridge and return, if netpipe can do that. Otherwise
+        // pick the hint to show if the host turns out to lack those addresses.
         let unsupported_hint = match bridge {
             None => "netpipe gives the gateway's address to a Linux bridge only: omit the key",
             Some(_) if is_leased => "the DHCP server specifies another router: omit the key",

@@ -130,7 +130,8 @@ pub fn run_keeping_error_code<T>(
     warn: WarningPrinter<'_>,
     work: impl Fn(&Context) -> Result<T, CniError>,
 ) -> Result<T, CniError> {
-    // `run_final_operation` passes on only a plain `Error`, so keep the code outside of it.
+    // Save the CNI error code in a variable, because `run_final_operation` returns only a plain
+    // `Error`, which has no code.
     let mut code = 0;
     let work = |ctx: &Context| {
         work(ctx).map_err(|cni_error| {

@@ -48,8 +48,8 @@ impl<'a> IpamDelegate<'a> {
     }
 
     /// Returns whether the IPAM plugin may need the container's interface to exist, as `dhcp` does.
-    /// An unknown plugin is assumed to need it. Other plugins are called before the link is
-    /// created, so that the link and its addresses are created in one transaction.
+    /// An unknown plugin is assumed to need it. A plugin that does not need it is called first, so
+    /// that the link and its addresses are created in one transaction.
     pub fn needs_existing_link(&self) -> bool {
         !IPAM_PLUGINS_NEEDING_NO_LINK.contains(&self.kind)
     }

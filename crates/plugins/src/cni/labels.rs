@@ -22,8 +22,8 @@ struct Label {
     value: String,
 }
 
-/// The index of the configuration's dotted keys in the result of
-/// `collect_label_maps_by_precedence`.
+/// The position, in the result of `collect_label_maps_by_precedence`, of the labels that come from
+/// configuration keys with a dot in their name.
 const DOTTED_KEYS_INDEX: usize = 3;
 
 /// Returns the labels from each place where runtimes put them, highest precedence first.
@@ -74,7 +74,8 @@ pub(super) fn read_container_labels(
         .transpose()?
         .unwrap_or_default();
     let mut sources = Vec::from(collect_label_maps_by_precedence(cni_env, config)?);
-    // Podman's labels take precedence over the configuration's dotted keys.
+    // Podman's labels override the labels set as keys of the CNI configuration, so insert them just
+    // before those.
     sources.insert(DOTTED_KEYS_INDEX, BTreeMap::clone(&podman_container.labels));
 
     // A mistake in an access list is an error even if another source overrides that list.

@@ -105,7 +105,7 @@ fn lock_and_select_ports(
     network: &NetworkSpec,
     options: &mut AttachLinkOptions,
 ) -> Result<Option<FileLock>, CniError> {
-    // Invalid mappings are an error only on a network that would publish them.
+    // Defer a parse error: invalid port mappings matter only on a network that publishes ports.
     let mappings = parse_port_mappings(config);
     if mappings.as_ref().is_ok_and(Vec::is_empty) {
         return Ok(None);
@@ -192,9 +192,9 @@ pub(super) fn ensure_nat_network(
     Ok(result.map_err(|error| error.with_prefix("`ipMasq`"))?)
 }
 
-/// Returns whether the host may use the gateway addresses although `isGateway` is not set. On an
-/// existing bridge that netpipe did not create, the addresses may belong to a router, so the host
-/// must have them already.
+/// Returns whether the host may act as the gateway on `bridge` although `isGateway` is not set. It
+/// may if the bridge is missing or was created by netpipe. On any other bridge, `gateways` may
+/// belong to a router, so the host must have these addresses already.
 fn may_host_take_gateway_ips(
     ctx: &Context,
     bridge: &IfName,

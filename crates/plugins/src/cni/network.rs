@@ -299,8 +299,8 @@ impl<'a> CniNetworkOptions<'a> {
             .iter()
             .filter_map(ip_if_static_address)
             .collect();
-        // Each inline subnet must yield an address, so use `auto` for the inline subnets that
-        // contain no requested address.
+        // The container needs an address in every subnet that the configuration specifies. Add
+        // `auto` to allocate in the subnets that contain no requested address.
         if !requested_texts.is_empty() {
             pool.subnets
                 .retain(|subnet| static_ips.iter().all(|ip| !subnet.contains(ip.ip())));

@@ -60,10 +60,11 @@ const DEFAULT_VLAN: u16 = 1;
 /// Selects a host interface that the configuration does not name directly.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum UplinkOrSysfsDeviceSelector {
-    /// A link of this kind on the interface of the host's default route.
+    /// Attaches the container through a link of this kind, on the interface that has the host's
+    /// default route.
     OnUplink(LinkKind),
-    /// The interface of a device: the configuration key that names the device, and the device's
-    /// sysfs directory.
+    /// Uses the network interface of a hardware device. Holds the configuration key that names the
+    /// device, and the device's sysfs directory.
     SysfsDevice(&'static str, PathBuf),
 }
 
@@ -219,8 +220,8 @@ impl ReferencePluginOptions {
         let link = take_nic_link(section, kind, netpipe_key)?;
         let device_selector = take_device_selector(section, device)?;
 
-        // A device counts only if nothing else names the link, because Multus adds `pciBusID` to
-        // the configuration of any plugin that has a device.
+        // Use the device only if no other key names the link, because Multus adds `pciBusID` to the
+        // configuration of any plugin that has a device.
         let is_link_named = link.is_some() || netpipe_key.is_some() || has_network;
         if !is_link_named {
             self.link_selector = if is_nic_config {

@@ -149,8 +149,8 @@ impl CniResult {
         gateways
     }
 
-    /// Adds a default route for each address family that has a gateway, but no default route
-    /// outside of an explicit `table`.
+    /// Adds a default route via the gateway of each address family. Skips a family that has no
+    /// gateway, or that already has a default route without a `table` attribute.
     pub fn add_default_routes(&mut self) {
         for is_ipv4 in [true, false] {
             let Some(gateway) = self.gateway_for_family(is_ipv4) else {

@@ -179,8 +179,9 @@ pub fn merge_ipam_routes_into_options(
             .map(|used| used.metric)
             .max();
 
-        // Express a plain default route as the `gateway` option, if it is the container's first in
-        // its address family, or if the options decide its priority.
+        // Turn a default route without extra attributes into the `gateway` option. Do so only if it
+        // is the container's first default route in its address family, or if `default-route` or
+        // `metric` sets its priority.
         let fits_gateway_option = is_default
             && spec.has_no_extra_options()
             && (highest_metric.is_none() || options_set_default_priority(options, key.destination));

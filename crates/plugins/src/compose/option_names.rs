@@ -139,7 +139,7 @@ impl<T: CliToComposeOptionRenames> FromArgMatches for CliOptionsParsedFromCompos
         let mut values = BTreeMap::new();
         let mut compose_names = BTreeMap::new();
 
-        // Parse the values under their command-line names.
+        // Collect the given values under the options' command-line names, and parse them into `T`.
         for (cli_arg, compose_arg) in &args {
             let id = compose_arg.get_id().as_str();
             let Some(texts) = matches.get_raw(id) else {
@@ -158,7 +158,8 @@ impl<T: CliToComposeOptionRenames> FromArgMatches for CliOptionsParsedFromCompos
             .take_options::<T>()
             .map_err(|error| clap::Error::raw(ErrorKind::InvalidValue, error))?;
 
-        // Record the parsed values under their Compose names.
+        // Record the parsed options as `name=value`, using the names that they have in a Compose
+        // service.
         let mut option_pairs = Vec::new();
         for option in collect_given_option_values(&options) {
             match compose_names.get(option.key.as_str()) {

@@ -65,9 +65,9 @@ impl OptionParserAndNetworkUpdater for ClapOptionParserAndNetworkUpdater {
     }
 }
 
-/// Releases the attachments of removed containers from a service's bridge and network, except those
-/// of other Compose projects. The agent would keep the attachments for a while, in case the
-/// containers are recreated.
+/// Releases the attachments that removed containers left on a service's bridge and network. Skips
+/// the attachments of other Compose projects. Without this call, the agent would keep them for a
+/// while, in case the containers are recreated.
 pub(super) fn free_attachments_of_deleted_containers(
     ctx: &Context,
     service: &ComposeServiceRecord,

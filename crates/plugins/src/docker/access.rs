@@ -81,16 +81,16 @@ pub(super) fn apply_acls_and_dns_names_at_join(
         parsed_labels.lists?
     };
 
-    // Skip the update if there is nothing to enforce and Docker's start event will supply the DNS
-    // names. While Docker itself is starting, it reports no container until all containers have
-    // started, so the names must be recorded now.
+    // Leave the record unchanged if there is nothing to enforce and Docker's API responds: the
+    // container's start event will supply the DNS names. A Docker daemon that is still starting
+    // reports no container until all have started, so in that case the names are recorded now.
     let has_services_or_ports = labels.has_services_or_ports();
     if lists.is_empty() && !has_services_or_ports && !can_enforce_lists && api_responds {
         return Ok(None);
     }
 
-    // These names are replaced on Docker's start event, so they do not outlive a later rename of
-    // the container.
+    // Collect provisional DNS names. They are replaced on Docker's start event, so they do not
+    // outlive a later rename of the container.
     let names = collect_container_dns_names(ctx, &starting, record, network_id, api_responds);
     let service = compose_dns_alias(labels);
     let dns = ContainerDnsNamesAndServers {
@@ -281,7 +281,8 @@ pub(super) fn apply_access_lists_after_start(
         return Ok(record.clone());
     }
 
-    // Where lists cannot be enforced, the agent reports the labels as having no effect.
+    // Do nothing if the network cannot enforce access lists. The agent then reports that the
+    // container's labels have no effect.
     let Some(network) = network_if_lists_enforceable(ctx, record)? else {
         return Ok(record.clone());
     };

@@ -117,8 +117,8 @@ pub fn handle_request_address(
 
 /// Handles a request for an `--aux-address`, which no container may get.
 fn reserve_auxiliary_address(ctx: &Context, pool: &DockerPool, ip: IpAddr) -> Result<IpNetwork> {
-    // A placeholder pool has no network in which to reserve the address, but `CreateNetwork` passes
-    // the address again.
+    // Skip the reservation if the pool has no real network yet. Docker passes the address again in
+    // `CreateNetwork`.
     if pool.has_placeholder_network() {
         return Ok(IpNetwork::new(ip, pool.subnet.prefix()).unwrap_or(ip.into()));
     }
@@ -166,8 +166,9 @@ fn allocate_container_address(
             None => find_ip_retained_for_container(&reservations, &new_holder, requester),
         };
         if let Some((reservation, holder)) = previous {
-            // The transfer fails if another starting container was mistaken for this container, and
-            // got the address first. The next attempt can distinguish the two containers.
+            // Move the reserved address to this container, and retry if that fails. It fails if
+            // another starting container was mistaken for this one and got the address first; the
+            // next attempt can tell the two apart.
             if !reservation.transfer_to_owner(ctx, &holder)? {
                 continue;
             }
@@ -252,9 +253,10 @@ fn reserve_requested_ip(
     address_with_subnet_prefix(spec, &pool.network, ip)
 }
 
-/// Probes a retained address that was just transferred to `holder`, and returns whether no other
-/// machine uses it. If another machine does, frees the reservation. If the container requested
-/// exactly that address, or the probe itself fails, restores the previous owner and fails.
+/// Probes an address that was kept from an earlier start and has just been transferred to `holder`.
+/// Returns `true` if no other machine uses it, and otherwise frees the reservation. If the address
+/// is in use but fixed (`--ip`), or the probe itself fails, restores the previous owner and returns
+/// the error.
 fn probe_retained_ip_and_free_if_taken(
     ctx: &Context,
     spec: &NetworkSpec,
@@ -391,8 +393,8 @@ fn pick_likeliest_container(
         .find(|(_, name)| is_only_candidate || has_retained_address(name))
 }
 
-/// Returns the reservation that is retained for the starting container, and the owner to transfer
-/// it to.
+/// Finds the address that was kept reserved for the starting container while it was stopped.
+/// Returns that reservation, and the new owner to write into it.
 fn find_ip_retained_for_container<'h>(
     reservations: &'h [ContainerIpReservation],
     starting: &DockerContainerReservation,

@@ -296,8 +296,8 @@ pub fn free_or_pass_to_successor(
     Ok(freed)
 }
 
-/// Lists the containers that may use or inherit `reservations`. That is any container if an address
-/// is in use, and otherwise only a container with an owner's name.
+/// Lists the containers that may use or inherit the reserved addresses. If any of the addresses is
+/// in use, lists all containers. Otherwise lists only those named like the owner of a reservation.
 fn list_possible_users(
     ctx: &Context,
     reservations: &[ContainerIpReservation],

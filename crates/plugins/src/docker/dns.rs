@@ -127,7 +127,8 @@ pub fn set_up_after_join(
     let endpoint = records::endpoint_id_of_attachment(record);
     driver.sandboxes.write_attachment(endpoint, record, dns);
 
-    // Try to answer inside the container, at the address of Docker's embedded server.
+    // Try to make netpipe's DNS server answer inside the container, at the address of Docker's
+    // embedded DNS server.
     let request = DnsControlRequest::Endpoint(endpoint.into());
     if starting.is_none() || !is_dns_enabled_on_host(ctx) {
         agent::connect_and_write_dns_request(&ctx.state_dir, &request);
@@ -221,7 +222,8 @@ pub fn refresh_container_nameserver(
         return Ok(());
     }
 
-    // Try to answer inside the container, at the address of Docker's embedded server.
+    // Try to make netpipe's DNS server answer inside the container, at the address of Docker's
+    // embedded DNS server.
     let records = ctx
         .registry()?
         .attachments_of_target(&Target::Container(inspected.name))?;
@@ -259,8 +261,9 @@ pub fn refresh_container_nameserver(
             .as_ref()
             .map_or(!has_new_link, is_reachable);
         if answers_inside {
-            // Keep a nameserver line that names a process: it was written for a device or by
-            // `attach`, and netpipe needs the process to find the container.
+            // Remove netpipe's line from resolv.conf, unless the line also records a process. Such
+            // a line was written for a device or by `attach`, and netpipe needs the process to find
+            // the container.
             conf.netpipe_server
                 .take_if(|listed| listed.process.is_none());
         } else if conf.has_only_docker_nameserver() && !keeps_nameserver {

@@ -93,8 +93,8 @@ pub fn create(
     }
     let endpoint_options = EndpointOptions::parse(&option_map)?;
 
-    // Collect the addresses that Docker offers. In a declared network without netpipe's IPAM
-    // driver, they may be replaced below.
+    // Collect the addresses that Docker offers. They may be replaced below, if the network belongs
+    // to a tenant and does not use netpipe's IPAM driver.
     let mut offered_addresses = interface.addresses()?;
     let is_unaddressed = offered_addresses.is_empty();
     let tenant_network =
@@ -193,8 +193,9 @@ impl EndpointLinkRequest<'_> {
         offered: &[IpNetwork],
     ) -> Result<AttachmentRecord> {
         let local_address = tenant::addresses::docker_address_to_keep(ctx, spec, offered)?;
-        // A starting Docker loads the driver of a tenant's network only at `CreateEndpoint`, so
-        // endpoints from before Docker's restart may remain.
+        // While Docker is starting, first delete the endpoints that remain from before its restart.
+        // Docker could not have them deleted, because it loads the driver of a tenant's network
+        // only at `CreateEndpoint`.
         if !driver.api_responds.load(Ordering::Relaxed) {
             delete_endpoints_of_exited_containers(driver, ctx)?;
         }
@@ -361,9 +362,9 @@ pub fn handle_join(
     let managed_network = records::managed_network_of_attachment(ctx, &record)?;
     let routers = match &managed_network {
         Some(spec) if spec.internal => {
-            // Report no gateway: Docker would prefer this network's dual-stack gateway to another
-            // network's outbound single-family gateway. `finish_link_name_routes_and_dns` adds the
-            // default routes.
+            // Report no gateway for an internal network. If it had IPv4 and IPv6 gateways, Docker
+            // would prefer it to a network that has outside access in only one family.
+            // `finish_link_name_routes_and_dns` adds the default routes instead.
             network.internal = true;
             Vec::new()
         }
@@ -515,8 +516,9 @@ pub fn finish_join_on_oper_info(
 }
 
 /// Renames the link, and sets up its addresses, routes and DNS. Runs after Docker has moved the
-/// link, and before the container's process starts. `is_declared` means that the network is
-/// declared and does not use netpipe's IPAM driver, so Docker's addresses may need replacing.
+/// link, and before the container's process starts. `is_declared` means that the network has the
+/// `tenant` option and does not use netpipe's IPAM driver, so Docker's addresses may need
+/// replacing.
 fn finish_link_name_routes_and_dns(
     driver: &DockerDriver,
     ctx: &Context,
@@ -600,8 +602,8 @@ pub fn delete(driver: &DockerDriver, ctx: &Context, endpoint: &str) -> Result<()
             Ok(TargetState::Here(_))
         );
         let sandbox = match &record.sandbox {
-            // The recorded PID may have been reused, so use the namespace path of PID 0, which
-            // cannot exist.
+            // The container is not running, and its recorded PID may now belong to another process.
+            // Use the namespace path of PID 0 instead, which cannot exist.
             Some(_) if !is_running => Some("/proc/0/ns/net".parse()?),
             sandbox => sandbox.clone(),
         };

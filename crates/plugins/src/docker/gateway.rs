@@ -51,9 +51,9 @@ impl PlaceholderGateways {
         IpNetwork::new(first, subnet.prefix()).ok()
     }
 
-    /// Stops tracking if the released `subnet` has a placeholder gateway. Docker releases the pools
-    /// of a network that it fails to create. The next network may be another driver's, and needs a
-    /// real gateway.
+    /// Forgets the placeholder gateways if one of them is in `subnet`, which Docker has released.
+    /// Docker does that when it fails to create a network. The next network may belong to another
+    /// driver, and must then get a real gateway.
     pub fn clear_for_released_subnet(&self, subnet: IpNetwork) {
         lock_ignoring_poison(&self.0)
             .take_if(|(_, placeholders)| placeholders.iter().any(|ip| subnet.contains(*ip)));
@@ -79,8 +79,9 @@ pub(super) fn handle_gw_alloc_check(
         None => false,
     };
     if is_managed {
-        // A managed network has real gateways. Do not reset `placeholder_gateways`: the agent may
-        // create a managed network while a user is creating another network.
+        // Let Docker allocate both gateways, because a managed network has real ones. Leave
+        // `placeholder_gateways` unchanged: the agent may create a managed network while a user is
+        // creating another network.
         return Ok(json!({ "SkipIPv4": false, "SkipIPv6": false }));
     }
 
@@ -96,7 +97,8 @@ pub(super) fn handle_gw_alloc_check(
         }
     };
 
-    // Unless the host is the gateway, a gateway only keeps the subnet's first address free.
+    // If the host is not the gateway, the gateway that Docker allocates is only a placeholder. It
+    // keeps containers from getting the subnet's first address.
     let uses_placeholders = options.host_is_gateway.is_none() && (needs_ipv4 || needs_ipv6);
     placeholder_gateways.reset(uses_placeholders.then(Instant::now));
     Ok(json!({ "SkipIPv4": !needs_ipv4, "SkipIPv6": !needs_ipv6 }))
@@ -108,7 +110,8 @@ pub(super) fn handle_gw_alloc_check(
 enum FirstSubnetIpUsage {
     /// Whether the address is in use, as inferred from the network's gateway or from the link.
     IsUsed(bool),
-    /// Nothing is known, so a router is assumed, as in the usual LAN behind a NIC.
+    /// Nothing is known, so the first address is assumed to be a router's, as is usual on the LAN
+    /// behind a NIC.
     Assumed,
     /// The first addresses of the host's subnets on the link, which still have to be probed.
     NeedsProbe(Vec<IpAddr>),

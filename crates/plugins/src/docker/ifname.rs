@@ -63,8 +63,9 @@ pub(super) fn resolve_sandbox_target(sandbox: &str) -> Result<ResolvedTarget> {
     ResolvedTarget::from_sandbox(&sandbox, &sandbox, &ContainerWaitOptions::default())
 }
 
-/// Returns the name prefix for a link that will be renamed. The prefix is unique per endpoint,
-/// because the link returns to the host under Docker's name.
+/// Returns the temporary name prefix for a link that netpipe will rename. The prefix is unique per
+/// endpoint, so that names cannot collide when the link returns to the host under the name that
+/// Docker gave it.
 fn temporary_name_prefix(endpoint: &str) -> String {
     format!(
         "{TEMPORARY_NAME_PREFIX}{}",

@@ -19,8 +19,8 @@ use netpipe_spec::{LinkArg, NetworkName, NetworkSpec, join_with_commas};
 use netpipe_sys::lock::{self, FileLock};
 use netpipe_tenants::ipam::network;
 
-/// The label of a mirrored Docker network. Its value comes from
-/// [`format_subnets_and_gateways_label`].
+/// The label that marks a Docker network as the mirror (Docker's copy) of a netpipe network. Its
+/// value comes from [`format_subnets_and_gateways_label`].
 const MIRROR_LABEL: &str = "netpipe.kept";
 
 /// A name under which Docker neither lists nor creates a network.
@@ -43,9 +43,10 @@ fn format_subnets_and_gateways_label(spec: &NetworkSpec) -> String {
     format!("{subnets} via {gateways}{internal}")
 }
 
-/// Returns labels that make Compose replace a mirrored network with the network that its file
-/// declares, whose tenant netpipe then checks. Compose names networks `PROJECT_KEY`. Compose 2
-/// rejects a network without the key label, and Compose 5 uses another project's network unchecked.
+/// Returns labels that make Compose recreate a mirrored network from its Compose file, so that
+/// netpipe can check the tenant declared there. The project and key labels are derived from `name`,
+/// because Compose names networks `PROJECT_KEY`. Compose 2 rejects a network without the key label,
+/// and Compose 5 uses another project's network unchecked.
 fn build_labels_forcing_compose_recreate(name: &NetworkName) -> Vec<(&'static str, &str)> {
     let (project, key) = name.as_str().rsplit_once('_').unzip();
     let mut labels = vec![
@@ -141,8 +142,8 @@ pub fn sync_mirrored_network(
     socket: &Path,
     name: &NetworkName,
 ) -> Result<Option<UnrepairedProblemReport>> {
-    // Docker calls netpipe's drivers during the sync, so the drivers must never wait for these
-    // locks.
+    // Hold these locks for the whole sync. netpipe's Docker drivers must never wait for them,
+    // because Docker calls the drivers during the sync.
     let _suspend_lock =
         lock::acquire_shared(&ctx.state_dir, SUSPEND_LOCK_CLASS, "all", &ctx.interrupt)?;
     let _lock = lock::acquire_exclusive(&ctx.state_dir, "kept", name.as_str(), &ctx.interrupt)?;

@@ -132,8 +132,8 @@ pub struct DockerDriver {
     /// they conflict with its addresses.
     displaced_routes: Mutex<BTreeMap<String, Vec<RouteWithIfName>>>,
     placeholder_gateways: gateway::PlaceholderGateways,
-    /// When the driver started. A network whose creation began before that time is missing from
-    /// `pending`.
+    /// When the driver started. `pending` does not list networks whose creation began before that
+    /// time.
     started: Instant,
     /// The Docker networks with the `tenant` option that are still being created.
     pending: tenant::pending::PendingTenantNetworks,
@@ -254,7 +254,8 @@ impl DockerDriver {
             }
             "CreateEndpoint" => self.run_with_store_or_copy(|ctx| {
                 let request = parse_ids(body)?;
-                // A second attempt after a store outage also counts as a repetition.
+                // This closure runs again after a store outage. Treat that run as a retry, like a
+                // call that Docker repeats.
                 let is_retry = std::mem::replace(&mut is_repeated, true);
                 endpoint::create(self, ctx, &request, is_retry)
             })?,
@@ -321,7 +322,8 @@ impl DockerDriver {
             }
             "RequestAddress" => self.run_with_store_or_copy(|ctx| {
                 let request = parse_request(body)?;
-                // A second attempt after a store outage also counts as a repetition.
+                // This closure runs again after a store outage. Treat that run as a retry, like a
+                // call that Docker repeats.
                 let is_retry = std::mem::replace(&mut is_repeated, true);
                 address::handle_request_address(self, ctx, &request, is_retry)
             })?,
@@ -427,7 +429,8 @@ impl DockerDriver {
             DockerCleanupTask::Pool(pool) if pool.has_placeholder_network() => Ok(()),
             DockerCleanupTask::Pool(pool) => address_owner::free_ips_and_unregister_pool(ctx, pool),
             DockerCleanupTask::Addresses => {
-                // `true`: do not wait for a second check, if an address's owner is known.
+                // `true` frees or retains an unused address at once if its container is known,
+                // instead of waiting for a second check.
                 address_owner::free_or_retain_unused_addresses(ctx, &[], true).map(drop)
             }
         })

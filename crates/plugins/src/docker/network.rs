@@ -244,8 +244,9 @@ fn record_and_create_host_links(
     if let LinkArg::Link(LinkSpec { kind, name }) = &args.link
         && *kind == Some(LinkKind::Bridge)
     {
-        // Restore a recorded bridge first. Otherwise this network would claim another owner's
-        // bridge that is missing only because of a reboot.
+        // If netpipe has a record of this bridge, recreate it first. Otherwise a bridge that is
+        // missing only because of a reboot would be claimed by this network, although it has
+        // another owner.
         repair::recreate_if_missing(ctx, name)?;
         let is_missing = links::find(&mut ctx.open_host_netlink()?, name)?.is_none();
         network.bridge = is_missing.then(|| name.clone());
@@ -529,9 +530,9 @@ fn release_bridge_tunnel_or_network(
                 .is_removed_when_released_by(&user, is_creator);
             is_last_user && is_bridge_in_use(ctx, network, name, is_creator)?
         }
-        // Keep a tenant's network for now, unless a topology shares it:
-        // `docker_declared::remove_unused_networks` removes it once stopped containers have left it
-        // too.
+        // Do not delete a tenant's network yet, unless a topology also uses it.
+        // `docker_declared::remove_unused_networks` deletes it later, once no stopped container
+        // remains in it.
         NetworkBridgeOrTunnelName::Network(name) if network.declaration.is_some() => {
             let record = ctx.registry()?.network_record(name)?;
             record.is_none_or(|record| record.sharing.topologies.is_empty())

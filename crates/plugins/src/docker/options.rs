@@ -147,7 +147,8 @@ impl DockerNetworkOptions {
         let names_link = has_attach_point_option(&options) || has_tunnel;
         let mode = builtin_driver_options::get_nic_mode(&options);
 
-        // Take the options of a tenant's network.
+        // Remove and parse the options that only a tenant's network has: `tenant`, the access lists
+        // and `exit`.
         if bridge_name.is_some() && options.contains_key(TENANT_OPTION) {
             return Err(bridge_name_with_tenant_error());
         }

@@ -120,7 +120,8 @@ pub fn handle_request_pool(
         json!({ "PoolID": pool.to_string(), "Pool": subnet, "Data": {} })
     };
 
-    // A tenant's pool gets its network later, and may leave the choice of its subnet to netpipe.
+    // Answer with a placeholder network name, because the tenant's network is not known yet. If no
+    // subnet was requested, answer with a wildcard subnet, which leaves the choice to netpipe.
     if for_tenant && named_network.is_none() {
         let wildcard = parse_subnet(if request.v6 { "::/0" } else { "0.0.0.0/0" })?;
         if let Some(subnet) = requested_subnet
@@ -369,7 +370,8 @@ impl DockerPool {
                 }
             }
 
-            // The placeholder marks the network for `remove_unused_networks`.
+            // Remove this pool from the users. If it was the last, leave a placeholder user, which
+            // marks the network for deletion by `remove_unused_networks`.
             let had_users = !users.is_empty();
             users.retain(|user| *user != self.token);
             if had_users && users.is_empty() {
@@ -386,9 +388,9 @@ pub(super) fn is_gateway_or_excluded(spec: &NetworkSpec, ip: IpAddr) -> bool {
     spec.gateways.contains(&ip) || spec.exclude.iter().any(|range| range.contains(ip))
 }
 
-/// Sets the bridge and VLAN of each unmanaged network that was registered for an engine with
-/// `subnet` and has no bridge yet. Other attachments to that bridge then allocate from the same
-/// network.
+/// Records `bridge` and `vlan` in each unmanaged network that has `subnet`, has no bridge yet, and
+/// was registered on behalf of a container engine. Other containers on that bridge then get their
+/// addresses from the same network.
 pub fn set_network_bridge(
     ctx: &Context,
     subnet: IpNetwork,

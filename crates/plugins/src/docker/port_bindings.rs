@@ -21,8 +21,8 @@ const IPPROTO_SCTP: u8 = 132;
 /// How many times to choose host ports, if a chosen port turns out to be taken.
 const MAX_PUBLISH_ATTEMPTS: usize = 16;
 
-/// Up to this many automatically chosen ports are recorded individually, so that each is easy to
-/// find in a listing. More are merged into ranges.
+/// The maximum number of automatically chosen ports that are recorded one by one, which makes each
+/// easy to find in a list of ports. Beyond this number, the ports are merged into ranges.
 const MAX_UNMERGED_PORTS: usize = 16;
 
 /// A port to publish. The host port is chosen between `first.host_port` and `last`, or freely if

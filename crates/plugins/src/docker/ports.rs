@@ -77,8 +77,9 @@ pub(super) fn program_external_connectivity(
         partition_publishable_ports(&bindings, &record, &gateways, ipv6_elsewhere)?;
     if let Some(port) = unpublishable.first() {
         let error = port_needs_ipv6_error(port);
-        // Fail only during a start, and only if no later network can take the IPv6 port. After a
-        // disconnect, Docker merely logs an error, and the other ports would be lost too.
+        // An IPv6 port cannot be published here. Fail only if the container is starting, and no
+        // network that it joins later can take the port. After a disconnect, only warn: Docker
+        // would merely log the error, and the other ports would be lost too.
         if record.awaits_engine_move() && !may_later_join_ipv6_network(ctx, open_sandbox().as_ref())
         {
             return Err(error);
@@ -86,7 +87,8 @@ pub(super) fn program_external_connectivity(
         ctx.warn(error.to_string());
     }
 
-    // The endpoint that gets Docker's ports also gets the services and ports from the labels.
+    // Move the services and ports from the container's labels to this endpoint, since it gets the
+    // `-p` ports.
     if !ports.is_empty() {
         if has_container_exited(ctx, &record) {
             return Ok(());
@@ -114,9 +116,9 @@ fn has_container_exited(ctx: &Context, record: &AttachmentRecord) -> bool {
         )
 }
 
-/// Publishes like [`publish_ports_and_record_gateways`], but on a port conflict warns and publishes
-/// no ports. Used for an endpoint that cannot share its ports with a service's other backends, when
-/// Docker may still move the ports to the container's next endpoint.
+/// Publishes an endpoint's ports and records its gateways. On a port conflict, warns and publishes
+/// no ports instead of failing. This suits an endpoint that cannot be a service backend: Docker may
+/// still move the ports to a later endpoint, which can share them with the other backends.
 fn publish_or_warn_on_conflict(
     ctx: &Context,
     endpoint: &str,

@@ -26,9 +26,9 @@ pub struct PostRebootIpRetentionFlags {
 }
 
 impl PostRebootIpRetentionFlags {
-    /// Marks the addresses from an earlier boot as retained for their containers. Runs once per
-    /// boot, and must succeed before Docker gets any address, because a reservation does not record
-    /// its boot.
+    /// Keeps the addresses from an earlier boot reserved for their containers' next start. Runs
+    /// once per boot. It must succeed before Docker gets any address, because reservations do not
+    /// record in which boot they were made.
     pub fn retain_previous_boot_addresses(&self, ctx: &Context) -> Result<()> {
         let mut is_done = lock_ignoring_poison(&self.is_done);
         if *is_done {

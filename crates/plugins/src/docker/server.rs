@@ -118,7 +118,8 @@ pub fn start_plugin_server_thread(
     queue_cleanup: impl Fn(DockerCleanupTask) + Send + Sync + 'static,
     warn: impl Fn(&str) + Send + Sync + 'static,
 ) -> Result<DockerPluginServer> {
-    // A socket from systemd has no path, because the agent must not delete it.
+    // Choose the listening socket, and the file to delete on exit. A socket from systemd gets no
+    // path, because the agent must not delete its file.
     let socket = if let Some(path) = socket_path {
         Some((bind_unix_socket(path)?, Some(path)))
     } else if let Some(listener) = fd_store::socket_activated_listener() {

@@ -150,8 +150,8 @@ fn add_offer_to_joining_link(
         return Ok(());
     }
 
-    // Choose this link's share. The container's last link also takes whatever no earlier link has
-    // taken.
+    // Choose which of the labelled services and ports go on this link. The container's last link
+    // also takes all that no earlier link has taken.
     let links = list_other_attachments(ctx, record, &starting.container.id, cookie)?;
     let network = service_labels::read_network_with_internal_flag(ctx, record)?;
     let other_links = OtherContainerLink::from_records(ctx, &links)?;
@@ -184,9 +184,9 @@ fn add_offer_to_joining_link(
     Ok(())
 }
 
-/// Warns that a new backend gets no connections, if Docker's socket is unreachable. A starting
-/// Docker causes no warning: it already listens, but responds only after it has started its
-/// containers.
+/// Warns if nothing listens on Docker's socket, because the new service backend `container` then
+/// gets no connections. A Docker daemon that is still starting causes no warning: it already
+/// listens, although it responds only after it has started its containers.
 fn warn_if_docker_not_listening(ctx: &Context, container: &str) {
     let sockets = Vec::from_iter(engine_socket::find(ctx.engine.as_deref()));
     let is_listening = mirrored_network::running_docker_sockets(&sockets)
@@ -445,9 +445,10 @@ pub(super) fn move_services_and_ports_to(
     Ok(())
 }
 
-/// Applies the service and port labels of a running container that `Join` did not identify, or that
-/// has left the network in which it was a backend. It is too late to fail the start, so an error in
-/// applying a label becomes a warning, unless something is unreachable.
+/// Applies the service and port labels of a container that is already running. This is needed if
+/// `Join` did not identify the container, or if it has left the network in which it was a service
+/// backend. It is too late to fail the start, so a failure to apply a label is only a warning,
+/// unless its kind is `Unreachable`.
 pub(super) fn apply_to_running_container(ctx: &Context, container: &Container) -> Result<()> {
     if !container.labels.has_services_or_ports() {
         return Ok(());

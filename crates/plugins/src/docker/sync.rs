@@ -120,7 +120,8 @@ impl DockerDriver {
         mut endpoints: Vec<String>,
         keeps_addresses: impl FnOnce() -> bool,
     ) -> Result<Option<Duration>> {
-        // The previous comparison's findings are overdue once the grace period has passed.
+        // Load what the previous check found without a container. Once its grace period has passed,
+        // whatever is still unclaimed is freed below.
         let previous = lock_ignoring_poison(&self.unclaimed).remove(socket);
         let (mut overdue, waiting) = match previous {
             Some((since, previous)) if since.elapsed() >= UNCLAIMED_GRACE_PERIOD => {
@@ -145,7 +146,8 @@ impl DockerDriver {
             endpoints,
             addresses,
         };
-        // Keep findings that are still waiting, so that their grace period does not restart.
+        // If the previous check's grace period is still running, keep that check's result and time,
+        // so that the period does not restart.
         let (since, unclaimed) = waiting.unwrap_or((Instant::now(), unclaimed));
         let remaining = UNCLAIMED_GRACE_PERIOD.saturating_sub(since.elapsed());
         lock_ignoring_poison(&self.unclaimed).insert(socket.into(), (since, unclaimed));

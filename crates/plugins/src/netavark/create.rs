@@ -93,8 +93,8 @@ fn validate_and_fill_defaults(ctx: &Context, network: &mut NetavarkNetwork) -> R
         fill_missing_subnets_at_random(ctx, network, has_addresses)?;
     }
 
-    // Assume gateways as Podman's drivers do, unless a registered network or an option supplies
-    // them.
+    // Guess the missing gateways as Podman's built-in drivers do, unless a registered network or an
+    // option supplies them.
     let has_gateways = registered_network.is_some()
         || args
             .options
@@ -240,8 +240,8 @@ fn fill_default_bridge_or_parent(
     let overlap_and_uplink = host_overlap.as_ref().zip(uplink.as_ref());
     let is_in_lan = overlap_and_uplink.is_some_and(|((_, link), name)| link.name == name.as_str());
 
-    // Warn if Podman's bridge driver would make the host the gateway, but the bridge exists
-    // already.
+    // Warn that the host will not be the gateway if the bridge exists already, although Podman's
+    // bridge driver would make it the gateway.
     let is_managed = !(is_on_nic || translated.is_unmanaged || has_vlan || network.internal);
     let lacks_gateway = is_managed && host_overlap.is_none() && network.subnets().next().is_some();
     if lacks_gateway
@@ -277,7 +277,7 @@ fn fill_default_bridge_or_parent(
         (Some(name), None) => ("bridge", name.clone(), LinkChoice::OwnBridge),
         (None, None) => match bridge::name_for_network_id(&network.id) {
             Some(name) => ("bridge", name, LinkChoice::OwnBridge),
-            // The later validation of the request reports that no link is named.
+            // Set no link option. The network is validated later, which reports the missing link.
             None => return Ok(LinkChoice::Named),
         },
     };
@@ -323,7 +323,7 @@ fn fill_missing_subnets_at_random(
     let lacks = |is_ipv4: bool| {
         network.ipv6_enabled && subnets.iter().all(|subnet| subnet.is_ipv4() != is_ipv4)
     };
-    // Each family is represented by its `is_ipv4` value.
+    // The address families that need a subnet: `true` for IPv4, `false` for IPv6.
     let mut needed_families = Vec::new();
     if !has_addresses || lacks(true) {
         needed_families.push(true);

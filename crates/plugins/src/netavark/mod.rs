@@ -284,8 +284,9 @@ fn set_up_dns_and_build_response(
         return build_setup_response_json(record, Some(servers), None);
     }
 
-    // Otherwise the servers become the upstream servers of netpipe's DNS. To enforce an access list
-    // with domain names, the agent must resolve those names for the container itself.
+    // In all other cases, record the servers as the upstream servers of netpipe's DNS. The agent
+    // can enforce an access list with domain names only if it resolves those names for the
+    // container.
     if !servers.is_empty() {
         record_container_dns_servers(ctx, record, &servers, None);
     }
@@ -293,7 +294,8 @@ fn set_up_dns_and_build_response(
     build_setup_response_json(record, None, agent_server)
 }
 
-/// Creates the container's link, with its share of `offer`, the services and ports in its labels.
+/// Creates the container's link. `offer` holds all services and ports in the container's labels;
+/// the link gets those that belong on this network.
 fn connect_container(
     ctx: &Context,
     netavark_request: &ContainerRequest,

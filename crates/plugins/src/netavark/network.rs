@@ -124,8 +124,8 @@ impl NetavarkNetwork {
     pub fn translated_options(&self) -> Result<TranslatedOptions> {
         let mut options = self.options.clone().unwrap_or_default();
         if options.contains_key(TENANT_OPTION) {
-            // A tenant could never be cleaned up, because netavark does not notify a plugin when a
-            // network is removed.
+            // Reject the `tenant` option. netavark does not notify a plugin when a network is
+            // removed, so the tenant could never be cleaned up.
             return Err(Error::usage("a Podman network cannot create a tenant").with_hint(
                 "run `netpipe network add NAME --tenant TENANT`, which creates Podman's network \
                  too",
@@ -313,9 +313,10 @@ impl NetavarkNetwork {
         Ok((network.host, args))
     }
 
-    /// Adds the network's routes to `options`, and a default route via the first gateway of each
-    /// address family. A default route among the network's routes takes precedence over `gateways`,
-    /// which are ignored with `no_default_route` or `--internal`.
+    /// Adds the network's routes to `options`, and one default route per address family. The
+    /// default route comes from the network's routes if they have one, and otherwise goes via the
+    /// family's first address in `gateways`. With `no_default_route` or `--internal`, `gateways` is
+    /// ignored.
     fn add_routes_to_link_config(
         &self,
         options: &mut AttachLinkOptions,

@@ -37,10 +37,10 @@ const FALLBACK_NAMESERVERS_IPV4: &str = "nameserver 8.8.8.8\nnameserver 8.8.4.4\
 const FALLBACK_NAMESERVERS_IPV6: &str =
     "nameserver 2001:4860:4860::8888\nnameserver 2001:4860:4860::8844\n";
 
-/// Lists netpipe first in a starting container's resolv.conf, unless a label disables netpipe's
-/// DNS. A container with its own DNS servers keeps its file, and netpipe only replaces Docker's
-/// embedded server. If an outbound access list needs netpipe's DNS, netpipe becomes the only server
-/// regardless.
+/// Makes netpipe the first nameserver in a starting container's resolv.conf, unless a label
+/// disables netpipe's DNS. If the container has its own DNS servers, the file stays unchanged, and
+/// netpipe only replaces Docker's embedded server. If an outbound access list needs netpipe's DNS,
+/// netpipe becomes the only server in either case.
 pub fn set_agent_as_first_nameserver(
     ctx: &Context,
     starting: &StartingContainer,

@@ -206,7 +206,8 @@ pub(super) fn add_services_and_ports_to_requests(
         (request.services.is_empty(), !network.has_outbound_nat())
     });
 
-    // Give each link its share of what the earlier links have not taken.
+    // Give each link the labelled services and ports that fit its network, and that no earlier link
+    // has taken.
     for (request, network) in &mut links {
         let share = service_labels::select_for_link(offer, network, &other_links);
         if request.services.is_empty()

@@ -56,8 +56,8 @@ pub fn connect_starting_container(
 
     let labels = OciHookLabels::parse(&starting.container.labels);
     let has_lists = starting.container.labels.has_access_lists();
-    // A failure in netpipe must not stop a container that requests no link. Invalid labels count as
-    // a request.
+    // Determine whether the container requests any link; invalid labels count as a request. If it
+    // requests none, a failure in netpipe must not stop its start.
     let wants_links = network.is_some()
         || has_lists
         || !starting.devices.is_empty()
@@ -204,7 +204,8 @@ fn attach_requested_links(
         start_hook::attach_starting_container(ctx, &target, requests)
     };
 
-    // Attach the links. Unless the labelled ports are required, retry without them if they fail.
+    // Attach the links. If the ports from the labels cannot be published and are not required,
+    // attach again without those ports.
     let container_labels = &starting.container.labels;
     let needs_ports = container_labels.has_services_or_ports()
         && (starting.is_docker() || container_labels.is_annotation(PUBLISH_LABEL));

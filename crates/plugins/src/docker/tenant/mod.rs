@@ -49,9 +49,9 @@ fn record_declaration(
         return Err(Error::usage("the option `tenant` has no value"));
     };
 
-    // A creation that is not pending means that Docker is older than 28, and sent no
-    // `GwAllocCheck`. Those versions are unsupported, because they make no driver call between
-    // moving a link and starting the container.
+    // A `pending_count` of 0 means that Docker sent no `GwAllocCheck`, so it is older than 28.
+    // Reject those versions, because they make no driver call between moving a link and starting
+    // the container.
     let Some(other_pending) = pending_count.checked_sub(1) else {
         let hint = format!("instead, run: netpipe network add NAME --tenant {tenant}");
         return Err(Error::usage("the option `tenant` needs Docker 28 or later").with_hint(hint));
@@ -223,8 +223,9 @@ fn update_docker_network_record(
 /// cannot join.
 pub fn join_new_and_delete_gone_networks(ctx: &Context) -> Result<Vec<UnrepairedProblemReport>> {
     let mut problems = Vec::new();
-    // Read the records before Docker's list: a record gets its name only after Docker lists the
-    // network, so a named record missing from the list was deleted.
+    // Read the records before listing Docker's networks. A record gets its network name only after
+    // Docker has listed the network. So if a record has a name but Docker's list lacks the network,
+    // it was deleted.
     let mut recorded = ctx.registry()?.docker_networks()?;
     recorded.retain(|network| network.declaration.is_some());
     if recorded.is_empty() || ctx.records.up_to_date_registry()?.is_none() {

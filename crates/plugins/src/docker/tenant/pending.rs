@@ -41,8 +41,9 @@ impl PendingTenantNetworks {
     /// failed. Otherwise the new network's pools would be mistaken for a tenant's.
     pub(in super::super) fn mark_creation_started(&self, options: &DockerNetworkOptions) {
         let mut start_times = lock_ignoring_poison(&self.start_times);
-        // Ignore networks on a `net:` link, such as mirrors of netpipe's networks: the agent
-        // creates mirrors at any time, and their pools name their network.
+        // A network on a `net:` link, such as Docker's copy of a netpipe network, must not expire
+        // the pending entries. The agent creates such copies at any time, and their pools name
+        // their network explicitly.
         let is_mirror = options
             .link
             .as_ref()
