@@ -7,8 +7,8 @@ use netpipe_context::{Context, agent};
 use netpipe_registry::host::{self, AgentRecord};
 use netpipe_tenants::drain;
 
-/// Returns the store's hosts by name, including drained hosts and this host. Each has its agent's
-/// record if the agent is running.
+/// Returns all hosts that the store knows, including drained hosts and this host. Each host name
+/// maps to the record of the host's agent, or to `None` if no agent runs there.
 pub fn list_with_agents(ctx: &Context) -> Result<BTreeMap<String, Option<AgentRecord>>> {
     let kv = ctx.records.kv()?;
     let mut hosts: BTreeMap<_, _> = host::list_host_names(kv)?
@@ -24,7 +24,8 @@ pub fn list_with_agents(ctx: &Context) -> Result<BTreeMap<String, Option<AgentRe
     let agents = host::list_running_agents(kv)?;
     hosts.extend(agents.into_iter().map(|(name, agent)| (name, Some(agent))));
 
-    // With an embedded store, the agent holds no lease in the store, so query the agent directly.
+    // With an embedded store, the store does not show whether the local agent is running, so query
+    // the agent directly.
     let local_agent = hosts.entry(ctx.host.clone()).or_default();
     if local_agent.is_none()
         && !ctx.records.is_shared()

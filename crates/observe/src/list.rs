@@ -17,15 +17,16 @@ use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_tenants::lookup::open_router_netns;
 
-/// The state of an attachment's link in the kernel. The link examined is the attachment's end on
-/// the host or in the router if it has such an end, and otherwise the link inside the target.
+/// The state of an attachment's link in the kernel. If the attachment has a link on the host or in
+/// its tenant's router, that link is examined. Otherwise the link inside the target is examined.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KernelLinkState {
     /// The link is up and has carrier.
     Up,
     /// The link is down or has no carrier.
     Down,
-    /// The host end exists, but is not a port of its bridge.
+    /// The attachment's host-side link exists, but is not a port of the bridge that it should be
+    /// in.
     Unplugged,
     /// The link does not exist, or the target is not running.
     Missing,
@@ -165,9 +166,9 @@ struct RouterLinkCache {
 }
 
 impl RouterLinkCache {
-    /// Returns the state of a routed attachment's port in the tenant's router, which avoids a query
-    /// to the container engine. Returns `None` if the attachment has no router port, or the
-    /// router's links cannot be read.
+    /// Returns the state of a routed attachment's port in the tenant's router. Reading this port
+    /// avoids a query to the container engine. Returns `None` if the attachment has no router port,
+    /// or the router's links cannot be read.
     fn router_port_state(
         &mut self,
         ctx: &Context,
@@ -234,7 +235,8 @@ fn read_link_state_in_target(ctx: &Context, record: &AttachmentRecord) -> Kernel
         return KernelLinkState::Unknown;
     };
 
-    // A link that has the recorded name but is not the recorded link counts as missing.
+    // An unrelated link may have the recorded name. Treat the link as missing unless its MAC
+    // address or its owner mark also matches the record.
     let is_recorded_link = |link: &Link| {
         let (_, _, mac) = record.primary_link();
         link.matches_mac_or_owner_mark(mac, Some(&record.owner_mark()))

@@ -96,7 +96,8 @@ impl StatusSummary {
         let fabric_hosts = || fabric_status.iter().flat_map(|status| &status.hosts);
         let is_online = online_registry.is_some();
 
-        // Without a fabric's status, take the host names from the shared store.
+        // Take the host names from the fabric's status. If that status is unavailable, read them
+        // from the shared store.
         let mut host_names: BTreeSet<String> =
             fabric_hosts().map(|host| host.name.clone()).collect();
         if is_online && fabric_status.is_none() && ctx.records.is_shared() {

@@ -92,8 +92,8 @@ impl AccessGraphBuilder {
         })
     }
 
-    /// Creates an edge, or adds ports to an existing edge. Empty `ports` means all ports, and an
-    /// edge that has all ports keeps them. The ports may then contain duplicates.
+    /// Creates an edge, or adds `ports` to the existing edge without removing duplicates. An empty
+    /// port list means all ports, so the result is empty if either list is empty.
     fn add_or_merge_edge(
         &mut self,
         (from, to): (usize, usize),
@@ -202,8 +202,9 @@ impl AccessGraphBuilder {
     }
 }
 
-/// Returns the kind and name of the node for a flow's peer. With `merge_destinations`, a
-/// destination is named `lan` or `internet`.
+/// Returns the kind and name of the graph node for the other end of a logged flow. If
+/// `merge_destinations` is set, every destination maps to one of the two nodes `lan` and
+/// `internet`.
 fn peer_node_of_flow(
     flow: &DeniedFlowWithContainers<'_>,
     merge_destinations: bool,

@@ -27,9 +27,10 @@ pub(super) struct DeniedFlowWithContainers<'s> {
     pub peer_name: String,
     /// The client, if it is a container of the tenant.
     pub client: Option<&'s AttachmentWithAccessLists>,
-    /// Whether the client's address belongs to the tenant, but no container has it any more.
+    /// Whether the client was a container that no longer exists: its address is in the tenant, but
+    /// no container has that address now.
     pub is_client_removed: bool,
-    /// An upper bound of the packets in this flow that `netpipe trace` sent.
+    /// The maximum number of this flow's packets that may be test packets from `netpipe trace`.
     pub probe_packets: u64,
 }
 

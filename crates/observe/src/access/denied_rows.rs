@@ -43,8 +43,8 @@ pub struct DeniedTrafficRow {
     pub age: Option<u64>,
     /// Whether probes of `netpipe trace` account for all packets of this row.
     pub only_trace: bool,
-    /// Whether the host masqueraded the client's address, so that `entry` would admit the whole
-    /// internet.
+    /// Whether the host masqueraded the client's address. The only access list entry that allows
+    /// such a client is `internet`, which also admits every other internet client.
     #[serde(rename = "masqueraded", skip_serializing_if = "std::ops::Not::not")]
     pub is_masqueraded: bool,
 }
@@ -133,7 +133,8 @@ impl CollectedDenyLogs {
         self.aggregate_rows(|flow| target.is_none_or(|target| flow.involves_target(target)))
     }
 
-    /// Sums the still denied flows that `include` accepts into rows.
+    /// Builds the rows by summing the logged flows that the current access lists still deny. Only
+    /// flows for which `include` returns true are counted.
     fn aggregate_rows(
         &self,
         include: impl Fn(&DeniedFlowWithContainers<'_>) -> bool,

@@ -21,8 +21,8 @@ use netpipe_tenants::access::desired::{
 };
 use netpipe_tenants::{access, lookup};
 
-/// The maximum size of the encoded flows in a response. Every agent receives each response through
-/// its watch of the store.
+/// The maximum size of the encoded flows in a host's response to a deny log query. The size is
+/// limited because every agent receives each response through its watch of the store.
 const MAX_RESPONSE_BYTES: usize = 256 << 10;
 
 /// The maximum number of exited containers' records in a response.
@@ -61,8 +61,8 @@ pub(super) struct LoggedFlow {
     pub is_watched: bool,
     /// The seconds since the flow's last packet. `None` for DNS lookups.
     pub age: Option<u64>,
-    /// Whether the flow is a DNS lookup that may only result from a resolver appending a search
-    /// domain.
+    /// Whether the flow is a DNS lookup that the container's resolver may have produced by
+    /// appending a search domain to another name.
     #[serde(default)]
     pub is_searched: bool,
 }
@@ -155,8 +155,9 @@ impl HostDenyLog {
         }
     }
 
-    /// Adds a flow for each DNS name that an outbound list does not allow. If the list only
-    /// watches, omits a lookup whose name is also the destination of a logged connection.
+    /// Adds a flow for each DNS lookup that an outbound access list does not allow. If the list has
+    /// `watch` (it logs instead of blocking), skips names that already appear as the destination of
+    /// a logged connection.
     fn add_refused_lookups(&mut self, lookups: &[ClientResolvedAndRefusedNames]) {
         let mut connected_names = BTreeSet::new();
         for flow in &self.flows {
@@ -182,10 +183,11 @@ impl HostDenyLog {
         }
     }
 
-    /// Drops the flows and exited containers that do not fit into a response. The access lists take
-    /// turns adding a flow, so that a port scan of one container does not crowd out the other
-    /// containers. Each list adds its flows inside the tenant first, and busier flows before
-    /// quieter ones.
+    /// Drops the flows and exited containers that do not fit into a response.
+    ///
+    /// Flows are kept round-robin, one from each access list, so that a port scan of one container
+    /// does not crowd out the other containers. Within a list, flows from clients inside the tenant
+    /// come first, and then busier flows come before quieter ones.
     fn truncate_for_response(mut self) -> Self {
         let priority = |flow: &LoggedFlow| {
             let is_outside = !matches!(flow.peer, LoggedPeer::Member(_));
@@ -237,7 +239,8 @@ fn find_log_limit_hits(entries: &[DeniedFlowLogEntry]) -> Vec<Option<IpAddr>> {
             entry.is_from_outside,
         );
         *list_sizes.entry(list).or_insert(0) += 1;
-        // The router has one set for each address family, for traffic with and without a port.
+        // Count the entries of each nftables log set. The router has four: IPv4 and IPv6, each for
+        // traffic with and without a port.
         let is_portless = entry.port == 0;
         let log_set = (container_ip.is_ipv6(), is_portless);
         *set_sizes.entry(log_set).or_insert(0) += 1;

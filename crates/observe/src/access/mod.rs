@@ -90,9 +90,9 @@ impl CollectedDenyLogs {
             .push(HostWithIncompleteDenyLog { host, why: reason });
     }
 
-    /// Fetches the deny logs of the other hosts that have a running agent and containers in a
-    /// tenant with access lists. Only a host with an access list logs denials, but the remaining
-    /// hosts may have sent probes of `netpipe trace`.
+    /// Fetches the deny logs of other hosts. A host is queried if its agent is running and it has a
+    /// container in a tenant that uses access lists. This includes hosts with no access list of
+    /// their own, because their logs record the probes that `netpipe trace` sent.
     fn fetch_remote_logs(&mut self, ctx: &Context) -> Result<()> {
         let remote_attachments = || {
             self.attachments
@@ -113,7 +113,8 @@ impl CollectedDenyLogs {
             return Ok(());
         }
 
-        // Query the hosts through the store. A failed query becomes a gap, not an error.
+        // Query the hosts through the store. If the query fails, report the hosts' logs as missing
+        // instead of returning an error.
         let agents = host::list_running_agents(ctx.records.kv()?)?;
         queried_hosts.retain(|host| agents.contains_key(host));
         let (responses, failure) = match ctx.records.publish_query_and_wait(
@@ -132,7 +133,7 @@ impl CollectedDenyLogs {
             }
         }
 
-        // Record a gap for each host that has an access list but sent no readable log.
+        // Report a missing log for each host that has an access list but sent no readable log.
         for host in hosts_with_lists {
             if self.logs.contains_key(&host) {
                 continue;
@@ -176,7 +177,8 @@ impl CollectedDenyLogs {
         self.attachments.add_ended_containers(relevant);
     }
 
-    /// Adds a gap for each log that has reached a logging limit or was truncated to fit a response.
+    /// Marks a host's log as incomplete (in `gaps`) if the log has reached a logging limit, or was
+    /// truncated to fit into the host's response.
     fn add_log_limit_gaps(&mut self) {
         let mut gaps = BTreeSet::new();
         for (host, log) in &self.logs {

@@ -32,19 +32,20 @@ pub struct AccessListSuggestion {
     pub inbound: Option<InboundList>,
     #[serde(rename = "out")]
     pub outbound: Option<OutboundList>,
-    /// The command that sets the inbound list if the target is a host, which has no labels. `None`
-    /// for containers.
+    /// For a host, the `netpipe` command that sets the suggested inbound list. `None` for a
+    /// container, whose lists are set by labels.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub command: Option<String>,
     /// Notes on what the user should review before applying the lists.
     pub notes: Vec<String>,
-    /// Whether the suggestion only repeats a Compose service's current lists. Without the
-    /// repetition, a new override file would drop those lists.
+    /// Whether the suggestion only repeats a Compose service's current access lists. Unchanged
+    /// lists are included because a Compose override file written from the suggestions would
+    /// otherwise drop them.
     #[serde(skip)]
     pub is_repeated: bool,
 }
 
-/// The containers that share their labels, and the flows that their lists have logged.
+/// The containers of one service, and the flows that their access lists have logged.
 #[derive(Default)]
 struct ServiceGroup<'a> {
     attachments: Vec<&'a AttachmentWithAccessLists>,
@@ -78,8 +79,8 @@ impl CollectedDenyLogs {
                 continue;
             }
 
-            // A label applies to all of a container's links, so a service gets the same lists in
-            // each of its tenants.
+            // Make one suggestion for each tenant that the service is in. The suggested lists are
+            // identical, because a container's label applies to all of its links.
             let mut first_by_tenant = BTreeMap::new();
             for attachment in attachments {
                 first_by_tenant
@@ -98,8 +99,9 @@ impl CollectedDenyLogs {
     }
 }
 
-/// Suggests the lists of one service, whose tenant and name are those of `first_attachment`.
-/// Returns `None` if nothing is watched or logged and the service has no access labels to repeat.
+/// Suggests access lists for one service, whose tenant and name are taken from `first_attachment`.
+/// Returns `None` if no list has `watch`, no flow was logged, and the service's Compose labels set
+/// no access list.
 fn suggest_access_lists_for_service(
     first_attachment: &AttachmentWithAccessLists,
     attachments: &[&AttachmentWithAccessLists],
@@ -207,9 +209,10 @@ fn merge_current_lists_of_replicas<'l, E: Clone + PartialEq + 'l>(
     })
 }
 
-/// Returns whether a suggestion should allow this flow. Excludes trace probes, masqueraded clients,
-/// lookups that may come from a search domain, and removed clients, whose address may be given to
-/// any other container.
+/// Returns whether the suggested access list should allow this flow. These flows are excluded:
+/// probes of `netpipe trace`, flows from masqueraded clients, and DNS lookups that may result from
+/// a search domain. So are flows from removed containers, because any container may get their
+/// address next.
 fn should_suggest_flow(flow: &DeniedFlowWithContainers<'_>) -> bool {
     !flow.is_only_trace_probes()
         && !flow.is_client_removed
@@ -238,8 +241,8 @@ fn explain_left_out_flow(flow: &DeniedFlowWithContainers<'_>) -> (&'static str, 
 fn format_suggestion_caveats(flows: &[DeniedFlowWithContainers<'_>]) -> Vec<String> {
     let (suggested, left_out): (Vec<_>, Vec<_>) =
         flows.iter().partition(|flow| should_suggest_flow(flow));
-    // Any list entry for a peer also allows DNS lookups of that peer, and pings from the peer if it
-    // is a client. So these need no note if the peer also has a flow with a port.
+    // Collect the peers that have a flow with a port. Their pings and DNS lookups need no note: any
+    // list entry for a peer also allows DNS lookups of that peer and, for a client, its pings.
     let peers_with_ports: BTreeSet<_> = suggested
         .iter()
         .filter(|flow| flow.flow.traffic.ports().is_some())

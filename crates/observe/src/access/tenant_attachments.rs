@@ -27,7 +27,8 @@ const SHORT_CONTAINER_ID_LEN: usize = 12;
 #[serde(rename_all = "lowercase")]
 pub enum AccessVerdict {
     Allowed,
-    /// No entry allows the connection, but it passes because the list has `watch`.
+    /// No entry allows the connection, but the list has the keyword `watch`, so the connection is
+    /// only logged and not blocked.
     Watched,
     Denied,
 }
@@ -42,8 +43,8 @@ impl AccessVerdict {
     }
 }
 
-/// A keyword for clients outside the tenant. Only the container's own host knows which keywords
-/// match a given client.
+/// A group of clients outside the tenant, which an inbound access list names by a keyword. Only the
+/// destination container's host can determine which groups a client belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ExternalClientZone {
@@ -77,10 +78,11 @@ pub enum FlowClientOrDestination {
 }
 
 impl FlowClientOrDestination {
-    /// Builds a client that connects to a published port. The client's address is offered as a list
-    /// entry only if the client is on the internet. The address of a router's uplink is never
-    /// offered: all of the host's containers share that address, so the entry would allow more than
-    /// it seems to.
+    /// Describes a client outside the tenant that connects to a published port.
+    ///
+    /// Only a client on the internet can be suggested for an access list by its own address. The
+    /// address of a router's uplink is never suggested: all of the host's containers share it, so
+    /// the entry would allow more than it seems to.
     pub fn external_client(address: IpAddr, zones: &[ExternalClientZone]) -> Self {
         let is_public =
             zones == [ExternalClientZone::Internet] && !is_uplink_or_snat_address(address);
@@ -93,9 +95,9 @@ impl FlowClientOrDestination {
         })
     }
 
-    /// Returns whether the peer reached a published port from a masqueraded address, as a
-    /// masqueraded client or another container of the host does. Only the entry `internet` would
-    /// allow such a peer.
+    /// Returns whether the peer is a client whose real address was hidden by masquerading on the
+    /// way to a published port. This also happens to other containers of the same host. Only the
+    /// access list entry `internet` would allow such a client.
     pub fn is_masqueraded(&self) -> bool {
         let Self::Client(client) = self else {
             return false;
@@ -235,9 +237,9 @@ impl AttachmentWithAccessLists {
         sources
     }
 
-    /// Returns the key of the group of containers that share this container's labels. The group is
-    /// the container's Compose service across all tenants, or else its display name within its
-    /// tenant.
+    /// Returns the key by which containers are grouped into services. For a Compose container, the
+    /// key is its project and service, regardless of the tenant. For any other container, the key
+    /// is its tenant and display name.
     pub fn service_group_key(&self) -> (Option<&TenantName>, &str, &str) {
         match self.record.compose_project_and_service() {
             Some((project, service)) => (None, project, service),
@@ -351,9 +353,9 @@ impl TenantAttachmentIndex {
         self.qualify_duplicate_labels();
     }
 
-    /// Replaces each display name that is ambiguous within a tenant by its qualified form. This
-    /// applies to hosts, and to same-named services of different projects, which have separate
-    /// access lists.
+    /// Replaces each display name that is ambiguous within a tenant by `PROJECT-SERVICE` or
+    /// `host@NAME`. Hosts, and same-named services of different Compose projects, must be told
+    /// apart because they have separate access lists.
     fn qualify_duplicate_labels(&mut self) {
         let key = |attachment: &AttachmentWithAccessLists| {
             (attachment.tenant.clone(), attachment.label.clone())

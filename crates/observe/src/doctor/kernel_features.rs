@@ -87,8 +87,8 @@ fn qdisc_error_finding(discipline: QdiscKind, error: &KernelError) -> Finding {
 }
 
 fn probe_link_kind(feature: KernelLinkFeature, scratch: &mut ScratchNetns) -> Finding {
-    // A probe would load the module, and some modules then create links on the host (ip_gre: gre0,
-    // gretap0, erspan0).
+    // Skip the probe if the link kind's module is not loaded. The probe would load it, and some
+    // modules then create links on the host (ip_gre creates gre0, gretap0 and erspan0).
     if let Some(module) = kernel_module::find_unloaded_for_link_kind(feature.link_kind()) {
         return unloaded_module_finding(
             fatal_or_warning_code_if_missing(feature),
@@ -198,7 +198,8 @@ pub fn probe_required_nftables() -> Finding {
     let scratch =
         netns::create_unnamed().and_then(|fd| Netns::from_fd(fd, "the scratch namespace"));
     match scratch.and_then(|scratch| scratch.run_inside(find_rejected_feature)) {
-        // The "scratch namespace" finding already reports this error.
+        // The temporary namespace is unusable. A separate finding, "scratch namespace", already
+        // reports that error.
         Err(_) => Finding::info(TENANTS_CHECK_LABEL, "not tried"),
         Ok(Some((feature, error))) => nftables_error_finding(feature, &error),
         Ok(None) if unloaded.is_empty() => Finding::ok(

@@ -34,8 +34,8 @@ pub(super) fn new_finding_for_host(
     finding.with_default_host(host).with_fix(hint)
 }
 
-/// Returns a finding for each host that the local list of removed hosts names, but that is still in
-/// the store. This happens after a restore or an interrupted removal.
+/// Returns a finding for each host that is still in the store although this host's file of removed
+/// hosts lists it. This happens after a restore or an interrupted removal.
 pub(super) fn find_removed_hosts_still_recorded(ctx: &Context) -> Result<Vec<Finding>> {
     let removed = removed_hosts::read_removed_hosts_file(&ctx.state_dir).unwrap_or_default();
     if removed.0.is_empty() || ctx.records.is_offline() {
@@ -176,8 +176,9 @@ fn probe_manager_store_for_error(
     Some(probe_store_for_error(remote, &membership.name)?.to_string())
 }
 
-/// Returns the cause and a fix if a certificate that netpipe does not renew prevents this host from
-/// reaching its store.
+/// Tries to read from the store. If the read fails because of a TLS certificate, returns the
+/// error's text and a fix; otherwise returns `None`. Meant for certificates that netpipe does not
+/// renew itself.
 pub fn probe_store_and_explain_tls_failure(
     remote: &SharedStoreConfig,
     host: &str,
@@ -198,8 +199,8 @@ pub fn probe_store_and_explain_tls_failure(
         return Some((text, error.hints().join("; ")));
     }
 
-    // A store member that rejects the certificate may close the connection before its TLS alert is
-    // read.
+    // Treat a closed connection as a rejected client certificate too: the store may close the
+    // connection before this host has read the TLS alert.
     let refusal_messages = [
         "fatal alert",
         "broken pipe",
@@ -308,10 +309,10 @@ fn diagnose_store_outage(
         return diagnose_member_crash(state_dir, &error, &managers);
     }
 
-    // Look for a wrong clock. Query the last reachable manager, which is another host if possible:
-    // a wrong clock does not show when a manager connects to itself. A closed connection counts
-    // too, because a member that refuses this host's certificate may close the connection before
-    // its reason is read.
+    // Check whether a wrong clock makes a certificate appear expired or not yet valid. Query the
+    // last reachable manager, which is another host if possible: a host cannot detect its wrong
+    // clock by connecting to itself. A closed connection also counts, because the store may close
+    // it before this host has read the TLS alert.
     if etcd.is_none()
         && let Some(manager) = managers
             .iter()
@@ -460,7 +461,7 @@ pub(super) fn find_own_host_and_store_faults(
         add(FindingCode::AddressMissing, &detail, fix);
     }
 
-    // Report only the first of the store's faults that applies.
+    // Report at most one problem with the store: the first of the following that applies.
     if ctx.records.is_full() {
         add(
             FindingCode::StoreDown,
@@ -470,8 +471,8 @@ pub(super) fn find_own_host_and_store_faults(
     } else if ctx.records.is_offline() && !ctx.records.is_host_removed() {
         let OutageDiagnosis { code, detail, fix } = diagnose_store_outage(ctx, membership, hosts);
         add(code, &detail, &fix);
-        // Add a finding with a constant code, so that the outage counts as lasting even if its
-        // diagnosed cause changes between checks.
+        // Also add a finding whose code is always `StoreDown`. The diagnosed code can change
+        // between health checks, and the outage must still be recognised as one persistent problem.
         let effect = "without the store, traffic continues, but no new addresses can be assigned";
         add(
             FindingCode::StoreDown,

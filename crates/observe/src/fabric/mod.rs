@@ -79,8 +79,8 @@ pub struct FabricHostStatus {
     pub relay: Option<String>,
     /// Whether the host reports that its store member keeps exiting, or lags behind.
     pub member_fails: bool,
-    /// Whether the host's store member responds with the latest data. `None` if the host is not a
-    /// voter or was not queried.
+    /// Whether the host's member of the replicated store responds with the latest data. `None` if
+    /// the member has no vote in the store, or was not queried.
     pub member_keeps_up: Option<bool>,
     /// Whether the host's agent is running. `None` while the store is unreachable.
     pub agent: Option<bool>,
@@ -96,7 +96,7 @@ pub struct FabricHostStatus {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum FabricHostRole {
-    /// A manager whose member votes in the store.
+    /// A manager host whose member of the replicated store has a vote.
     Voter,
     /// A manager that has no vote in the store.
     Manager,
@@ -113,7 +113,7 @@ impl FabricHostRole {
     }
 }
 
-/// Which probes passed through the tunnel to a host and back.
+/// The results of the ping and TCP probes sent through the tunnel to another host.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize)]
 pub struct HostTunnelProbeResult {
     /// Whether a small ping returned. If not, nothing else was probed.
@@ -135,9 +135,9 @@ impl HostTunnelProbeResult {
     }
 }
 
-/// Probes the tunnel to the host that has `number` in the fabric. The calling thread must be in the
-/// hub's namespace. With `measure`, also measures the packet loss if full-size packets pass, or the
-/// path MTU if they do not.
+/// Probes the tunnel to the host that has `host_number` in the fabric. The calling thread must be
+/// in the hub, the network namespace that holds the fabric's links. With `measure`, also measures
+/// the packet loss if full-size packets pass, or the path MTU if they do not.
 fn probe_tunnel_to_host(host_number: u16, mtu: u32, measure: bool) -> HostTunnelProbeResult {
     let next_hop = names::overlay_next_hop_ip_of_host(host_number, IpFamily::V4);
     let Some(round_trip) = reachability::measure_unfragmented_rtt(next_hop, SMALL_PROBE_BYTES)
@@ -167,7 +167,8 @@ fn probe_tunnel_to_host(host_number: u16, mtu: u32, measure: bool) -> HostTunnel
 }
 
 /// Probes the tunnels to `hosts`, and stores each result in the host's `probe` field. Each host is
-/// paired with its number in the fabric. Does nothing if this host has no hub namespace.
+/// paired with its number in the fabric. Does nothing if the network namespace of the fabric's
+/// links (the hub) does not exist.
 fn probe_hosts_in_parallel(
     ctx: &Context,
     hosts: &mut [&mut (u16, FabricHostStatus)],
@@ -177,8 +178,8 @@ fn probe_hosts_in_parallel(
         return Ok(());
     };
 
-    // New threads inherit the network namespace of the thread that spawns them, so the probes run
-    // in the hub.
+    // Start the probe threads from inside the fabric's network namespace (the hub). A new thread
+    // inherits the namespace of the thread that spawns it.
     hub.run_inside(|| {
         for batch in hosts.chunks_mut(MAX_PARALLEL_PROBES) {
             probe_batch(batch, measure);

@@ -22,9 +22,10 @@ const AGENT_RESTART_GRACE: Duration = Duration::from_secs(5);
 /// How long after its creation a restored or recovered store counts as new.
 const NEW_STORE_SECS: u64 = 60;
 
-/// Returns whether the current faults may clear without intervention. That is so if the store is
-/// new (as after a restore or a recovery) and each host has a working tunnel or a running agent, or
-/// if all tunnels work and the voters are changing or have just changed.
+/// Returns whether the fabric's current faults may clear without intervention. This holds in two
+/// cases. Either the store was just created, restored or recovered, and every host has a working
+/// tunnel or a running agent. Or all tunnels work, and the store's voting members are changing or
+/// have just changed.
 pub fn is_store_restore_or_voter_change_recent(ctx: &Context, status: &FabricStatus) -> bool {
     let hosts = || status.hosts.iter();
     let membership_age = || {
@@ -35,8 +36,8 @@ pub fn is_store_restore_or_voter_change_recent(ctx: &Context, status: &FabricSta
         file.modified().ok()?.elapsed().ok()
     };
 
-    // Prefer the store's fabric record: its epoch is the store's creation time, which the local
-    // copy may not have yet.
+    // Read the fabric record from the store, and fall back to the local copy. The record's epoch is
+    // the store's creation time, and the local copy may still have an older epoch.
     let stored = ctx
         .records
         .kv()
@@ -100,7 +101,8 @@ pub fn shorten_timeout_if_no_quorum(settings: &mut ResolvedHostOptions) {
         return;
     };
 
-    // Connect to all managers at once. Each thread reports only a success.
+    // Connect to all managers in parallel. A thread sends a message only if its connection
+    // succeeds.
     let managers = membership.manager_addresses();
     let (sender, accepted) = mpsc::channel();
     for &ip in &managers {
@@ -114,8 +116,8 @@ pub fn shorten_timeout_if_no_quorum(settings: &mut ResolvedHostOptions) {
     }
     drop(sender);
 
-    // Even without a majority, make one short attempt: a manager that this host cannot reach may
-    // still reach the other managers.
+    // If no majority of the managers accepted a connection, shorten the timeout but still try the
+    // store. A manager that this host cannot reach may still reach the other managers.
     let has_majority = accepted.iter().nth(managers.len() / 2).is_some();
     remote.access.probe_timeout = Some(if has_majority {
         ELECTION_TIMEOUT

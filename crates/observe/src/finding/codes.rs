@@ -19,11 +19,12 @@ pub struct FindingCodeDefinition {
     /// as the name.
     pub check: &'static str,
     pub severity: Severity,
-    /// How long a finding must persist before it counts. Normal operation causes some findings
-    /// briefly.
+    /// How long a finding must persist before it is reported as a problem. Some findings appear
+    /// briefly during normal operation.
     pub min_duration: Duration,
-    /// The codes of root causes that hide this finding. A cause must be a problem, must be on the
-    /// same host (unless either finding has no host), and must have the same subject or no subject.
+    /// The codes of the possible root causes of this finding. The finding is hidden if a problem
+    /// with one of these codes exists for the same host and subject. A missing host on either side
+    /// matches any host, and a cause without a subject matches any subject.
     pub explained_by: &'static [FindingCode],
 }
 
@@ -115,7 +116,7 @@ define_finding_codes! {
     PacketsLost           "fabric"          Problem  3,
     ManagersFail          "fabric"          Problem  0,
     FabricAtRisk          "fabric"          Warning  0,
-    // A code that only another release knows. Such a finding carries its own check name and
-    // severity.
+    // Any unknown code, received from a host that runs another release of netpipe. Such a finding
+    // carries its own check name and severity.
     #[serde(other)] Other "fabric"          Problem  8,
 }

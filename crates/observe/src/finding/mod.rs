@@ -48,8 +48,8 @@ pub struct Finding {
     /// Whether the finding is relevant to how this host is used. `doctor` shows other findings only
     /// with `--all`.
     pub matters: bool,
-    /// Whether the check already knows that the problem has lasted long enough to count, so that no
-    /// recheck is needed.
+    /// Whether the problem is already known to be persistent, so that it is reported without
+    /// repeating the check.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_lasted: bool,
 }
@@ -57,8 +57,8 @@ pub struct Finding {
 /// The code, host and subject, which identify a finding across checks.
 pub type FindingId = (Option<FindingCode>, Option<String>, String);
 
-/// Supplies defaults for the fields that release 0.4.0 omits. That release sends no codes, and for
-/// a tunnel it sends only `host`, `what` and `hint`.
+/// Supplies defaults for the fields that are missing in findings received from netpipe 0.4.0. That
+/// release sends no codes, and for a tunnel it sends only `host`, `what` and `hint`.
 impl Default for Finding {
     fn default() -> Self {
         FindingCode::Other.finding("", "")
@@ -189,8 +189,8 @@ impl Finding {
         self
     }
 
-    /// Overrides the check's name. A check that shares its finding code with another check uses
-    /// this to keep the name that it had in earlier releases.
+    /// Overrides the name of the check that the finding is reported under. Checks that share a
+    /// finding code use this to keep their names from earlier releases.
     pub(crate) fn with_check_name(mut self, check: &str) -> Self {
         check.clone_into(&mut self.check);
         self

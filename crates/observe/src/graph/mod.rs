@@ -63,7 +63,8 @@ pub fn build_network_graph(ctx: &Context) -> Result<NetworkGraph> {
         builder.add_attachment_edge(record, GraphElementState::Recorded);
     }
     for broken in all_records.attachments.unreadable {
-        // `local_attachments` has already warned about this host's broken records.
+        // Skip this host's unreadable records, because `local_attachments` has already warned about
+        // them.
         let owner = broken.owner.as_ref();
         if owner.is_none_or(|owner| owner.host != ctx.host) {
             ctx.warn(broken.to_string());
@@ -133,8 +134,8 @@ impl<'a> GraphBuilder<'a> {
                 bridges.insert(link.name.clone());
             }
 
-            // netpipe manages both ends of a router's link, so for such a link a missing carrier
-            // counts as down too.
+            // A link to a tenant's router also counts as down if it has no carrier, because netpipe
+            // manages both of its ends. For any other link, only the administrative state counts.
             let is_router_link = link
                 .alias
                 .as_deref()

@@ -11,9 +11,8 @@ use netpipe_plan::router::names;
 use netpipe_spec::LinkKind;
 use netpipe_tenants::lookup::{host_needs_tenant_router, open_router_netns};
 
-/// Adds this host's routers with their networks, including networks without containers, and the
-/// uplinks of all routers and of this host's NAT bridges. An uplink is the connection to the
-/// outside.
+/// Adds this host's routers and their networks, including networks without containers. Also adds an
+/// uplink node, the connection to the outside, for the routers and for this host's NAT bridges.
 pub(super) fn add_routers_and_uplinks(ctx: &Context, builder: &mut GraphBuilder<'_>) {
     add_local_routers(ctx, builder);
     add_uplinks_of_remote_routers(builder);
@@ -130,8 +129,8 @@ impl GraphBuilder<'_> {
         self.ensure_bridge_node(self.local_host, name, kind)
     }
 
-    /// If a tenant's network is on a bridge's VLAN, adds the edge from the network's node `from` to
-    /// that VLAN.
+    /// If `network` is carried by a VLAN of a bridge, adds an edge from the network's node to that
+    /// VLAN's node. `from` is the ID of the network's node.
     fn add_vlan_link_edge(&mut self, ctx: &Context, from: &str, network: &TenantOrNatNetwork) {
         let (Some(bridge), Some(vlan)) = (&network.spec.bridge, network.spec.vlan) else {
             return;

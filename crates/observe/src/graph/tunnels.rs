@@ -161,7 +161,8 @@ pub(super) fn add_tunnel_nodes_and_edges(builder: &mut GraphBuilder<'_>, ends: &
             }
 
             for other in reached {
-                // Draw each pair of ends only once, from the end that comes first.
+                // If two tunnel ends point at each other, draw only one edge, from the end that is
+                // listed first.
                 let points_back = other
                     .remote_addresses()
                     .any(|ip| tunnel_reaches_end(other, ip, end, ends));

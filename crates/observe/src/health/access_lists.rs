@@ -35,8 +35,9 @@ pub fn find_ineffective_labels(ctx: &Context) -> Result<Vec<Finding>> {
     ))
 }
 
-/// Finds containers that Podman started during this boot, whose labels netpipe could not read, and
-/// that have no access lists otherwise.
+/// Finds Podman containers that may be unprotected: netpipe could not read their labels, and they
+/// have no access list of their own from another source. Considers only containers started during
+/// this boot.
 pub fn find_unread_podman_labels(ctx: &Context) -> Result<Vec<Finding>> {
     let fix = "restart it with its lists as options, or as annotations with a device: --network \
          NETWORK:in=LIST,out=LIST; `in=any` states that it needs none";

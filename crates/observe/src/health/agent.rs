@@ -152,8 +152,9 @@ fn failed_repair_finding(mut problem: UnrepairedProblemReport) -> Finding {
     report_to_finding(FindingCode::RepairFailed, problem, fix)
 }
 
-/// Converts a problem or warning that the agent reports. The finding needs no recheck if the agent
-/// has seen it for long enough, unless it concerns the store.
+/// Converts a problem or warning that the agent reports into a finding. If the agent has seen the
+/// problem for long enough, the finding is marked as confirmed (`has_lasted`). Problems with the
+/// store are never marked, so they are checked again.
 fn report_to_finding(
     code: FindingCode,
     report: UnrepairedProblemReport,

@@ -98,9 +98,9 @@ fn has_built_in_store(ctx: &Context) -> bool {
         .is_some_and(|membership| membership.etcd.is_none())
 }
 
-/// Checks the expiry of the certificates that the members of an external or separately run store
-/// present. The members' machines may not run netpipe, so nothing checks the files there. This
-/// host's own member is skipped, because its files are checked.
+/// Checks the expiry of the TLS certificates that the store's members present, unless the fabric
+/// runs its own store. The members' machines may not run netpipe, so nothing may check the
+/// certificate files there. Skips this host's member, whose files are checked directly.
 pub fn check_store_server_expiry(ctx: &Context, members: &[MemberCertsAndQuota]) -> Vec<Finding> {
     if has_built_in_store(ctx) {
         return Vec::new();
@@ -147,7 +147,8 @@ fn read_all_certificate_files(ctx: &Context) -> Vec<CertificateFile> {
         return files;
     };
 
-    // A fabric keeps its own copy of the client certificate for etcd, which needs another remedy.
+    // A fabric keeps its own copy of the etcd client certificate. For that file, the renewal hint
+    // must say to update the copy.
     let etcd_cert_copy = FabricFileName::EtcdCertificate.path(&ctx.state_dir);
     for file in files.iter_mut().filter(|file| file.path == etcd_cert_copy) {
         let source = membership

@@ -66,9 +66,10 @@ fn has_failed_hook(container: &ListedContainer) -> bool {
         && !is_one_off(&container.labels)
 }
 
-/// Finds a sidecar's latest run if hooks of an earlier run are still recorded, which means that the
-/// run has neither repeated nor undone them. A sidecar that has been running for less than a minute
-/// is ignored, because its hooks may still be running.
+/// Finds a run of a Compose sidecar that stopped before executing all its hooks. A sidecar's latest
+/// run is unfinished if hooks of an earlier run are still recorded, because a complete run repeats
+/// or undoes them. A sidecar that started less than a minute ago is ignored, because its hooks may
+/// still be running.
 fn find_unfinished_run<'h>(
     hooks: &'h [RecordedHook],
     containers: &[ListedContainer],
@@ -111,9 +112,9 @@ pub(super) fn list_hook_target_containers(
         }
     }
 
-    // Also use the sidecar's `depends_on`, because the record can be incomplete. It lacks the hooks
-    // that follow a failed hook (which stops the sidecar), and all hooks of Compose files from
-    // release 0.5.0.
+    // Also add the services in each sidecar's `depends_on`, because the recorded hooks can be
+    // incomplete. Hooks after a failed hook never run, and the Compose files of netpipe 0.5.0
+    // record no hooks.
     for container in containers {
         let is_rebooted = compose_project_and_service(&container.labels)
             .is_some_and(|(project, _)| rebooted_projects.contains(&project));

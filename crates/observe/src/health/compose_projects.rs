@@ -109,8 +109,8 @@ fn quote_all(names: &BTreeSet<&str>) -> String {
 fn find_shared_services(usage: &NameUsage<'_>) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (key, backing_projects) in &usage.backing_projects {
-        // A service's name takes precedence over containers with that name, so count their projects
-        // too.
+        // Also count the projects that have a container with the service's name, because the
+        // service hides those containers in DNS.
         let mut projects = backing_projects.clone();
         if let Some(shadowed_projects) = usage.projects_in_tenant.get(key) {
             projects.extend(shadowed_projects.iter().copied());
@@ -129,14 +129,15 @@ fn find_shared_services(usage: &NameUsage<'_>) -> Vec<Finding> {
     findings
 }
 
-/// Finds DNS names that resolve to several projects, or to copies with separate volumes.
+/// Finds DNS names that resolve to containers of several Compose projects, or to replicas on
+/// several hosts that each have their own volume.
 fn find_ambiguous_dns_names(usage: &NameUsage<'_>) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (key, projects) in &usage.projects_in_network {
         let (network, name) = *key;
-        // Report a clash only if one of the projects has another service in the network, which may
-        // be a client. On a proxy's network, many projects have a service `web`, but no container
-        // looks up that name.
+        // Report a name clash only if one of the projects has a second service in the network,
+        // which might look the name up. This avoids false alarms on a reverse proxy's network,
+        // where many projects have a service `web` that no container looks up.
         let has_client = projects
             .iter()
             .any(|project| usage.project_services[&(network, *project)].len() > 1);

@@ -37,7 +37,7 @@ pub fn find_crashed_or_unhealthy_containers(ctx: &Context) -> Result<Vec<Finding
     let hook_targets = list_hook_target_containers(ctx, &containers)?;
     findings.extend(find_failed_or_unfinished_hooks(ctx, &containers)?);
     for container in containers {
-        // Find out how the container relates to netpipe.
+        // Find out whether the container uses netpipe: through an attachment, a network or a label.
         let ListedContainer { name, status, .. } = &container;
         let target = name.parse::<Target>().ok();
         let is_of_container =
@@ -72,8 +72,8 @@ pub fn find_crashed_or_unhealthy_containers(ctx: &Context) -> Result<Vec<Finding
 
         match engine.query_run_state(&container.id, interrupt) {
             Err(error) if error.kind() == ErrorKind::NotFound => {}
-            // A stopped container that still has attachments is reported as a difference from the
-            // records instead.
+            // Collect a stopped container only if it has no attachments. Leftover attachments are
+            // reported by the check that compares the records with the kernel.
             Ok(ContainerRunState::Stopped) if attachments.is_empty() => {
                 stopped.push(container.name);
             }

@@ -6,13 +6,14 @@ use std::time::Duration;
 
 use crate::finding::{Finding, FindingCode, FindingId};
 
-/// Problems that appear within this time, or within the first `NEW_PROBLEM_ROUNDS` rounds, extend
-/// the wait. Without that limit, one transient problem after another could prolong the wait on a
-/// busy host.
+/// How long after the first round of checks a new problem still causes further rounds. New problems
+/// in the first `NEW_PROBLEM_ROUNDS` rounds always do. Without this limit, a series of transient
+/// problems on a busy host could keep the checks repeating.
 const NEW_PROBLEM_WINDOW: Duration = Duration::from_secs(10);
 const NEW_PROBLEM_ROUNDS: usize = 4;
 
-/// The bounds of the pause between rounds, which grows with the time already spent.
+/// The shortest pause between rounds of checks. The pause grows with the time already spent, up to
+/// `MAX_PAUSE`.
 const MIN_PAUSE: Duration = Duration::from_millis(300);
 const MAX_PAUSE: Duration = Duration::from_secs(2);
 
@@ -23,21 +24,22 @@ pub struct ProblemDebouncer {
     /// entry is removed when the problem clears.
     first_seen: BTreeMap<FindingId, Duration>,
     rounds: usize,
-    /// The time of the latest round whose new problems extend the wait. Later problems do not.
+    /// The cutoff for new problems, as the time since the first round. Only problems first seen by
+    /// this time cause further rounds of checks.
     last_admitted_round: Duration,
 }
 
 impl ProblemDebouncer {
-    /// Records a round of checks that ended `now` after the first round began. Returns the pause
-    /// before the next round, or `None` if the result is final. If the final round has only
-    /// problems that are too new to count, they become warnings.
+    /// Records the findings of one round of checks; `now` is the time since the first round began.
+    /// Returns the pause before the next round, or `None` if the result is final. If the last round
+    /// has only problems that are too recent to be confirmed, downgrades them to warnings.
     pub fn record_check_round(
         &mut self,
         findings: &mut [Finding],
         now: Duration,
     ) -> Option<Duration> {
-        // A round with a failed check is incomplete: it cannot show that a problem has cleared, and
-        // must not be the last round of a successful run.
+        // Treat the round as incomplete if a check could not run. An incomplete round cannot show
+        // that a problem has cleared, so it must not end the checks with a success.
         let incomplete_codes = [
             FindingCode::CheckFailed,
             FindingCode::AgentHangs,

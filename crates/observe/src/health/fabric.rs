@@ -10,8 +10,8 @@ use netpipe_tenants::{access, address_reuse};
 
 const CHECK_NAME: &str = "fabric";
 
-/// Finds hosts whose release does not enforce access lists, and hosts that block the reuse of
-/// addresses.
+/// Finds fabric hosts that run a netpipe release too old to enforce access lists. Also finds hosts
+/// that prevent freed IP addresses from being reused.
 pub fn find_old_hosts_and_ip_reuse_blocks(ctx: &Context) -> Result<Vec<Finding>> {
     let mut findings = Vec::new();
     if ctx.membership.is_none() {

@@ -27,9 +27,9 @@ pub fn find_blocked_traffic(ctx: &Context, has_store: bool) -> Result<Vec<Findin
         check_traffic_of_recorded_objects(ctx, &mut collector, &mut bridges)?;
     }
 
-    // Without a bridge, check a placeholder bridge. Its findings are hidden by default, because
-    // they concern only a bridge that may be added later. To tell them apart, remember the blockers
-    // found so far.
+    // If the host has no bridge, check a placeholder to see what the firewall would block on a
+    // future bridge. Those findings are hidden by default, so save the real blockers first to tell
+    // the two apart.
     let blockers_without_bridge = bridges.is_empty().then(|| collector.blockers.clone());
     if bridges.is_empty() {
         bridges.insert("BRIDGE".to_owned(), Vec::new());

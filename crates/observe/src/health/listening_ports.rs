@@ -51,9 +51,9 @@ pub fn probe_and_describe_closed_tcp_port(
     netns.run_inside(probe).ok()?
 }
 
-/// Returns a port that is certainly needed but has no listener, and why it is needed. Many
-/// containers publish or allow more ports than they use, so one closed port among several proves
-/// nothing.
+/// Returns a port on which the container should listen but does not, and the reason why it should.
+/// Many containers publish or allow more ports than they use, so a single closed port among open
+/// ones is normally not reported.
 fn find_port_without_listener(
     published: &[PortMapping],
     list: Option<&InboundList>,
@@ -68,7 +68,8 @@ fn find_port_without_listener(
         return Some((port, "it publishes"));
     }
 
-    // Skip a container without listeners: it may be a worker that shares its labels with a server.
+    // Do not check the allowed ports if the container listens on no port at all. It may be a worker
+    // that only shares its access list labels with a server.
     if listening.is_empty() {
         return None;
     }
@@ -76,8 +77,9 @@ fn find_port_without_listener(
     Some((port, "its list `in` allows"))
 }
 
-/// Returns a published port without a listener, if all published ports lack one or if the two ports
-/// of a mapping seem swapped.
+/// Returns the container port of a published mapping on which nothing listens. A port is returned
+/// only if nothing listens on any published port, or if the mapping's host port and container port
+/// seem swapped.
 fn find_closed_published_port(published: &[PortMapping], open_ports: &[u16]) -> Option<u16> {
     let is_closed = |mapping: &&PortMapping| {
         mapping.protocol == PortProtocol::Tcp

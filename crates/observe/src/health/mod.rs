@@ -67,7 +67,8 @@ impl HealthReport {
     pub fn collect(ctx: &Context, paths: &SetupPaths, check_scope: HealthCheckScope) -> Self {
         let settings = &*ctx.settings;
         let interrupt = &ctx.interrupt;
-        // The probe thread fills in the unreachable hosts for the query thread.
+        // The thread that probes the fabric stores the unreachable hosts here. The thread that
+        // queries the agents then waits less long for those hosts.
         let unreachable_hosts = &OnceLock::new();
         let open_context = || settings.build_context(StoreAccessMode::Report, interrupt.clone());
         let probe_fabric = |membership| {
@@ -179,8 +180,8 @@ impl HealthReport {
         Finding::from_check_result("host", health.map(|report| report.root_causes()))
     }
 
-    /// Returns a message with a fix for each problem. Skips the comparison of records, which the
-    /// calling command has just done.
+    /// Runs the health checks, and returns a message with a fix for each problem. Does not compare
+    /// the records with the kernel, because the calling command has just done that.
     pub fn collect_problem_messages(ctx: &Context) -> Vec<String> {
         let findings = Self::collect(
             ctx,
@@ -229,8 +230,8 @@ fn check_host_and_store_members(
     paths: &SetupPaths,
     check_scope: HealthCheckScope,
 ) -> (Vec<Finding>, AllServicesStatus) {
-    // Do not query the store's members for commands that only print these findings as warnings: a
-    // member that is down would delay the command.
+    // Do not query the store's members in the scope `WithoutRecords`. Commands that use this scope
+    // only print the findings as warnings, and a member that is down would delay them.
     let store_config = match check_scope {
         HealthCheckScope::WithoutRecords => None,
         _ => ctx.records.shared_store_config(),
@@ -257,8 +258,8 @@ fn group_remote_findings(
     responses: Result<HealthResponses>,
     fabric_status: Option<&FabricStatus>,
 ) -> Vec<Vec<Finding>> {
-    // Each thread has its own store connection, so a slow store may respond to only some of the
-    // threads. Count an outage of this thread's connection as a failed query.
+    // If this thread's store connection has had an outage, treat the query of the other hosts as
+    // failed. Each thread has its own connection, so a slow store may respond to only some threads.
     let responses = ctx.records.outage_error().map_or(responses, Err);
 
     match responses {

@@ -85,8 +85,8 @@ pub fn check_port_conflicts_and_default_route(ctx: &Context) -> Result<Vec<Findi
 /// Finds published ports that another NAT rule or a program of the host also uses.
 fn find_port_conflicts(mut records: Vec<AttachmentRecord>) -> Result<Vec<Finding>> {
     let dnat_ports = firewall::list_dnat_ports()?;
-    // A program may have bound a published port while no agent held the port. Skip CNI and netavark
-    // attachments, because their runtimes bind the ports themselves.
+    // Look for programs that bound a published port while no agent was reserving it. Skip CNI and
+    // netavark attachments, because their runtimes bind the ports themselves.
     records.retain(|record| record.engine_network.is_none() || record.is_docker_endpoint());
 
     let mut findings = Vec::new();

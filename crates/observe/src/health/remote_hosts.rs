@@ -19,8 +19,9 @@ use netpipe_registry::host::AgentRecord;
 use netpipe_registry::record::{RECORD_VERSION, decode, encode};
 use netpipe_spec::escape_and_truncate;
 
-/// How long to wait for the response of a host that no probe reaches. The host may still respond if
-/// only its tunnel is blocked, and its response then names the cause.
+/// How long to wait for the health report of a host that the tunnel probes cannot reach. If only
+/// its tunnel is blocked, the host can still respond through the store, and its report then names
+/// the cause.
 const UNREACHABLE_HOST_TIMEOUT: Duration = Duration::from_millis(1400);
 
 /// The maximum number of findings in a response's `checks`.
@@ -150,9 +151,11 @@ impl HealthResponses {
     }
 
     /// Returns a list of findings for each other host. `faults` are the fabric faults that this
-    /// host found itself. Omits the faults of tunnels to `local_host`, which this host probes
-    /// itself, and of tunnels from or to a host in `faults`. A host in `faults` that did not
-    /// respond gets no further finding.
+    /// host has already found.
+    ///
+    /// To avoid duplicates, omits the faults of tunnels to `local_host`, which probes them itself,
+    /// and of tunnels from or to a host in `faults`. A host in `faults` is also not reported for
+    /// failing to respond.
     pub fn into_findings_per_host(self, local_host: &str, faults: &[Finding]) -> Vec<Vec<Finding>> {
         let has_known_fault = |host: &str| {
             faults
@@ -206,8 +209,8 @@ impl HealthResponse {
             }
         }
 
-        // In a tunnel's fault, `host` names the remote end of the tunnel. Make that name the
-        // subject.
+        // In a tunnel's fault, `host` names the remote end of the tunnel. Move that name to
+        // `subject`, because `host` will name the host that reported the fault.
         for mut finding in self.tunnels {
             let peer = finding.host.take().unwrap_or_default();
             if is_redundant(&peer) {
@@ -225,7 +228,8 @@ impl HealthResponse {
     }
 }
 
-/// Marks a finding as that of another host, and makes its fix say where to run it.
+/// Marks a finding as coming from `host`, and adds to the suggested fix that it must be run on that
+/// host.
 fn attribute_to_remote_host(finding: Finding, host: &str) -> Finding {
     let remedy = finding.fix_hint();
     let names_its_host =

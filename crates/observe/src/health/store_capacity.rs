@@ -18,8 +18,8 @@ pub fn check_quota_usage(ctx: &Context, members: &[MemberCertsAndQuota]) -> Opti
         .filter_map(|member| member.usage)
         .map(|usage| 100.0 * usage.used / usage.quota)
         .fold(0.0, f64::max);
-    // Inside the agent, the records come from a cache, which notices an outage but cannot tell
-    // whether a full store caused it.
+    // In the agent, an unresponsive store may really be full: the agent's cache notices an outage,
+    // but not its cause. So also ask the store directly in that case.
     let is_unresponsive = ctx
         .settings
         .cache

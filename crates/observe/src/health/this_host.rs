@@ -158,9 +158,9 @@ pub fn run_all_checks(
         .collect()
 }
 
-/// Returns one finding for each kind of object that `netpipe check` would report. Unused objects,
-/// such as the links of stopped containers, get a separate finding. Ignores objects that already
-/// have a problem in `earlier_findings`.
+/// Compares the records with the kernel, as `netpipe check` does, and returns one finding for each
+/// kind of object that differs. Unused objects, such as the links of stopped containers, get a
+/// separate finding. Ignores objects that already have a problem in `earlier_findings`.
 fn check_records_against_kernel(
     ctx: &Context,
     scope: ReconcileScope<'_>,
@@ -176,8 +176,9 @@ fn check_records_against_kernel(
             .object
             .attachment_record()
             .map(|record| &record.owner.target);
-        // A crashed container has its own finding in `earlier_findings`. So a container that is
-        // stopped or missing here was stopped or removed by a user.
+        // Treat the link of a stopped or missing container as merely unused. A crashed container
+        // already has a finding in `earlier_findings`, so any other container was stopped or
+        // removed by a user.
         let is_unused = match diff.remedy {
             Some(DriftRemedy::Start(_)) => true,
             Some(DriftRemedy::Prune) => matches!(target, Some(Target::Container(_))),
@@ -228,10 +229,11 @@ fn check_records_against_kernel(
     Ok(findings.collect())
 }
 
-/// Checks the container engine. Also returns the scope of records that can be compared without
-/// starting the engine or waiting for it.
+/// Checks that the container engine responds. Also returns which records can be compared with the
+/// kernel without starting the engine or waiting for it.
 fn check_engine_responds(ctx: &Context) -> (Finding, ReconcileScope<'static>) {
-    // Podman needs no socket, and targets such as netns:NAME need no engine.
+    // A missing engine socket counts as an outage only if Docker's systemd unit is enabled. Podman
+    // needs no socket, and targets such as netns:NAME need no engine.
     let is_optional = !systemd::is_init_system() || !Path::new(DOCKER_ENABLED_SYMLINK).exists();
     let absent_code = FindingCode::EngineDown.replaced_if(is_optional, FindingCode::EngineAbsent);
     let engine = match ctx.connect_engine() {

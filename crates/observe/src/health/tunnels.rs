@@ -64,9 +64,9 @@ fn find_unrecorded_vlans(ctx: &Context) -> Result<Vec<Finding>> {
     Ok(findings)
 }
 
-/// Downgrades the finding of a silent tunnel to a warning, unless the remote host is in
-/// `examined_hosts` and reports no unused or differing link. Only in that case does silence prove a
-/// fault: a tunnel to a host whose containers are stopped is silent too.
+/// Downgrades the findings of silent tunnels to warnings, because a tunnel is also silent if the
+/// remote host's containers are merely stopped. A finding stays a problem only if the remote host
+/// is in `examined_hosts`, and reports no link that is unused or differs from its record.
 pub fn downgrade_unproven_silent_tunnels(
     findings: &mut [Finding],
     mut examined_hosts: Vec<Option<String>>,
@@ -100,7 +100,8 @@ fn probe_for_loops_and_broken_tunnels(
     snapshot: &TunnelAndBridgeSnapshot,
 ) -> Vec<TunnelFault> {
     let mut tunnel_remotes = snapshot.local_tunnels_per_remote(ctx);
-    // Skip links that are missing or down, which the comparison with the records reports.
+    // Skip tunnels whose links are missing or down. The check that compares the records with the
+    // kernel reports those.
     tunnel_remotes.retain(|remote| match remote.port {
         Some((_, port)) => port.link.iter().all(|link| link.up),
         None => remote.local_end.record.bridge.is_none(),
@@ -162,8 +163,9 @@ fn run_fault_probes_in_threads<T: Sync>(
         .collect()
 }
 
-/// Detects a bridging loop from the records alone, unless a bridge that the broadcast reaches has
-/// STP. Probes cannot find a loop while one of the hosts in the loop is off.
+/// Detects a bridging loop by simulating a broadcast on the recorded topology. Unlike a probe, this
+/// works while a host in the loop is off. Reports nothing if a bridge that the broadcast reaches
+/// has STP enabled.
 fn predict_loop_from_records(
     ctx: &Context,
     snapshot: &TunnelAndBridgeSnapshot,

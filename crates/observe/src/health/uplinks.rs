@@ -21,12 +21,13 @@ use netpipe_tenants::nat::uplink_addressing;
 
 const CHECK_NAME: &str = "uplinks";
 
-/// The shortest prefix of a route that can conflict with a tenant's NAT address. A wider route is
-/// ignored, because it is unlikely to have a machine at that address.
+/// The minimum prefix length at which a host route counts as conflicting with a tenant's NAT
+/// address. Wider routes are ignored, because a real machine is unlikely to use exactly that
+/// address.
 const MIN_CONFLICT_PREFIX_LEN: u8 = 16;
 
-/// Finds routing rules that miss a tenant's translated traffic, and host routes that overlap a
-/// tenant's SNAT address.
+/// Finds `ip rule` entries that fail to match a tenant's traffic because NAT has changed its source
+/// address. Also finds host routes that overlap a tenant's SNAT address.
 pub fn check_snat_range_route_conflicts(ctx: &Context) -> Result<Vec<Finding>> {
     let managed_networks = &lookup::read_managed_networks(ctx)?;
     if !managed_networks.nat_config().has_ipv4_tenant_uplinks() {

@@ -96,8 +96,8 @@ impl AllServicesStatus {
             }
         }
 
-        // Check the local backends' links: without an agent, or after a reboot, the records still
-        // list containers that no longer exist.
+        // Mark a local backend as stopped if its link is missing. Without an agent, or after a
+        // reboot, the records still list containers that no longer exist.
         for attachment in list::read_attachment_link_states(ctx, local_backends)? {
             if attachment.kernel == KernelLinkState::Missing {
                 states.insert(attachment.record.owner, BackendState::Stopped);
@@ -212,9 +212,9 @@ impl AllServicesStatus {
         Ok(())
     }
 
-    /// Queries hosts for their connection counts and port conflicts, and warns about each host that
-    /// does not respond, unless the store is offline. Only the backends' hosts are queried, unless
-    /// a port is published on all hosts.
+    /// Queries hosts for their connection counts and port conflicts. Only hosts with backends are
+    /// queried, unless a port is published on all hosts. Warns about each host that does not
+    /// respond, unless the store is offline.
     pub fn fetch_host_reports(&mut self, ctx: &Context) -> Result<()> {
         let backends = self.all.iter().flat_map(|service| &service.backends);
         let mut hosts = BTreeSet::from_iter(backends.map(|backend| backend.host.clone()));

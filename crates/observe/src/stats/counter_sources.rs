@@ -134,8 +134,9 @@ const LXC_CGROUP_PREFIX: &str = "lxc.payload.";
 /// `cgroup:NAME` for LXC. Returns `None` for any other cgroup.
 fn cgroup_to_container_key(group: &Path) -> Option<String> {
     let name = group.file_name()?.to_str()?;
-    // Slices and services are not containers: a Podman pod or a unit has its containers below it,
-    // and Podman's health checks are units named after the container's id.
+    // Skip systemd slices and services, even if their name contains an ID. A Podman pod or a unit
+    // only has containers below it, and Podman names its health check units after the container's
+    // ID.
     if name.ends_with(".slice") || name.ends_with(".service") {
         return None;
     }
@@ -155,9 +156,9 @@ fn cgroup_to_container_key(group: &Path) -> Option<String> {
     (!name.contains("conmon")).then(|| id.to_owned())
 }
 
-/// Returns whether `group` is the cgroup of a Podman pod, which the cgroupfs manager names after
-/// the pod's ID. Docker's many cgroups have similar names, and are ruled out by their path, without
-/// listing their children.
+/// Returns whether `group` is the cgroup of a Podman pod. With the cgroupfs manager, such a cgroup
+/// is named after the pod's ID and has `libpod-…` children. Docker's many cgroups have similar
+/// names, so they are ruled out by their path first, to avoid listing their children.
 fn is_podman_pod_cgroup(root: &Path, group: &Path) -> bool {
     let is_member = |child: &PathBuf| {
         let name = child.file_name().and_then(|name| name.to_str());
@@ -429,9 +430,9 @@ impl CounterSnapshot {
 const CONTAINERS_PER_THREAD: usize = 64;
 const MAX_THREADS: usize = 8;
 
-/// Maps `work` over `items` in parallel, and returns the results in any order, together with the
-/// result of `first`. The calling thread runs `first`, and then takes part in the mapping. Threads
-/// help because the kernel sums its counters on each read, which is slow.
+/// Applies `work` to all `items` in parallel, and returns the results in any order. The calling
+/// thread first runs the separate task `first`, whose result is also returned, and then helps with
+/// the items. Threads pay off because the kernel is slow to sum its counters on each read.
 fn parallel_map<T: Sync, U: Send, V>(
     items: &[T],
     work: impl Fn(&T) -> U + Sync,

@@ -163,7 +163,7 @@ const ANONYMOUS_DEVICE_FS_TYPES: [&str; 3] = ["bcachefs", "btrfs", "zfs"];
 /// network file system may hang, and `statvfs` would trigger an automount.
 fn read_filesystem_stats(with_tmpfs: bool) -> Vec<FilesystemStats> {
     let mounted = mounts::list().unwrap_or_default();
-    // A later mount at the same path hides the earlier one.
+    // Keep only the last mount at each path, because it hides the earlier mounts.
     let visible_ids: HashMap<_, _> = mounted
         .iter()
         .map(|mount| (&mount.point, mount.id))

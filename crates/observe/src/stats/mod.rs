@@ -206,8 +206,8 @@ pub struct StatsSampler<'a> {
     files: Arc<OpenFileCache>,
     /// The previous sample, from which the rates are computed.
     previous: Option<CounterSnapshot>,
-    /// A sample taken while the engines were queried, which the current report uses as its second
-    /// sample.
+    /// The current counters, if they were already read while waiting for the container engines. The
+    /// report then uses this sample instead of taking another.
     early_sample: Option<CounterSnapshot>,
     /// The containers for which all counters are read; for the rest, only CPU time is read. `None`
     /// means all containers.
@@ -373,7 +373,9 @@ impl<'a> StatsSampler<'a> {
         self.targets.is_empty() && self.mode == SamplingMode::Stats
     }
 
-    /// Takes a sample while the engines are being queried, if that sample will be usable.
+    /// Reads the counters while waiting for the container engines to respond, to save time. Does
+    /// nothing if the sample could not be used, for example because the previous sample is too
+    /// recent.
     fn sample_early(&mut self, sources: &CounterSourcesByContainer) {
         let read_snapshot = || {
             CounterSnapshot::read(sources, &self.controllers, self.mode, &self.files, &|_| {

@@ -185,8 +185,9 @@ impl AccessListCheck<'_> {
         }
     }
 
-    /// Returns probe log entries for the probes that this access list will log. If the path is
-    /// denied (`is_denied`), only the traced traffic is sent; otherwise pings are sent too.
+    /// Returns an entry for each probe that this access list will log, so that `netpipe denied` can
+    /// recognise the probes. Pings are included in addition to the traced traffic, unless an access
+    /// list denies the path (`is_denied`).
     fn probe_log_entries(&self, is_denied: bool) -> Vec<SentTraceProbe> {
         let pings = (!is_denied && self.traffic != TrafficProtocolPort::Ping)
             .then_some(TrafficProtocolPort::Ping);
@@ -198,7 +199,8 @@ impl AccessListCheck<'_> {
                 }
                 (AccessVerdict::Watched, _) => MAX_TCP_PROBE_PACKETS,
                 (AccessVerdict::Denied, TrafficProtocolPort::Ping) => reachability::ECHO_ATTEMPTS,
-                // The router refuses an outbound connection at once.
+                // Only one packet is logged, because the router rejects an outbound connection at
+                // once and the client does not retry.
                 (AccessVerdict::Denied, _) if self.peer.direction() == AccessDirection::Out => 1,
                 (AccessVerdict::Denied, _) => reachability::TCP_PROBE_SYN_COUNT,
             };
@@ -238,7 +240,8 @@ impl<'a> AccessListsOnPath<'a> {
         Some(Blockage::new(at, check.missing_entry_message(), hint).without_drift_repair_hint())
     }
 
-    /// Returns whether pings can test the path. An outbound entry with a port allows no pings.
+    /// Returns whether all access lists on the path let pings pass. For example, an outbound entry
+    /// that names a port does not allow pings.
     pub fn allow_pings(&self) -> bool {
         let denies = |check: &AccessListCheck<'_>| {
             check
@@ -249,9 +252,10 @@ impl<'a> AccessListsOnPath<'a> {
         !self.0.iter().any(denies)
     }
 
-    /// Returns the missing entry of the list that denied the connection, or else of a list that
-    /// would deny the connection without `watch`. If the probes have passed (`has_passed`), only a
-    /// watching list counts.
+    /// Returns the access list entry that would have to be added to allow the connection. The first
+    /// list that denied the connection is used, or else the first list that only logged it because
+    /// of `watch`. If the probes got through (`has_passed`), only lists with `watch` are
+    /// considered.
     pub fn find_missing_entry(&self, has_passed: bool) -> Option<MissingAccessEntry> {
         let denying = if has_passed {
             None
@@ -395,7 +399,8 @@ impl<'a> PathWalker<'a> {
     ) -> Option<AccessListCheck<'a>> {
         let topology = self.topology;
         let client = if !self.from.is_host {
-            // The host masquerades its containers behind its own end of the tenant's uplink.
+            // The host masquerades connections from its containers, so the access list sees the
+            // address of the host's end of the tenant's uplink as the client.
             let [uplink_address, _] = names::uplink_address_pair(
                 topology.managed_network_of(record)?.tenant_number?,
                 IpFamily::from_ip(inner.ip()),

@@ -207,8 +207,8 @@ impl PathWalker<'_> {
             })
     }
 
-    /// Detects endpoints on different bridges or in different VLANs. That separation may be
-    /// intended.
+    /// Returns a blockage if the source and the destination are on different bridges or in
+    /// different VLANs. The user may have separated them on purpose.
     fn check_same_segment(
         &self,
         source_segment: &TracedL2Segment,

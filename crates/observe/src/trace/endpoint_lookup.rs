@@ -192,7 +192,8 @@ fn resolve_name_to_destinations(
             .collect();
     }
 
-    // Nothing that is running has this name, unless it is this host's own name.
+    // No running container has this name. Report a stopped container of that name, or else try the
+    // name as this host's own name.
     if let Some(stopped_error) = name_lookup::stopped_container_error(topology, target, from) {
         return Err(stopped_error);
     }
@@ -281,7 +282,8 @@ fn pick_attachment_nearest_source(
             .any(|source_record| attachments_likely_share_network(source_record, record));
         let is_remote = record.owner.host != topology.ctx.host;
 
-        // `false` sorts first, and earlier elements weigh more.
+        // The smallest key wins, and `false` sorts first. So a shared or routed network matters
+        // most, then a probably shared link, and then being on this host.
         (!is_shared && !is_routed, !is_likely_shared, is_remote)
     })
 }
@@ -321,7 +323,8 @@ fn pick_nearest_endpoint_address(
     })
 }
 
-/// The reasons against tracing to one of an endpoint's addresses. Earlier fields weigh more.
+/// Ranks an endpoint's addresses as destinations of a trace. The smallest value is the best: each
+/// `true` counts against the address, and earlier fields count more.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct AddressDistance {
     /// The address belongs to a tenant that the source's packets do not enter.

@@ -101,8 +101,9 @@ impl PathWalker<'_> {
         }
     }
 
-    /// Builds the flow of routed packets. For a direct route, the firewall's allow rule is scoped
-    /// to the route's subnet.
+    /// Describes the packets that the host forwards, for the simulation of its firewall. If the
+    /// destination is behind a `direct-route`, an allow rule for this flow covers that route's
+    /// whole subnet.
     fn build_forwarded_flow(
         &self,
         ingress_name: &str,
@@ -156,7 +157,8 @@ impl PathWalker<'_> {
             .into_iter()
             .map(key)
             .filter_map(|key| sysctl::get(&key)?.parse::<u8>().ok());
-        // The kernel uses the larger value; 2 is loose mode.
+        // The kernel uses the larger of the interface's and the `all` value of `rp_filter`: 1 is
+        // strict mode, 2 is loose mode.
         let is_strict = settings.max() == Some(1);
         if !is_strict || !source.is_ipv4() {
             return Ok(None);
@@ -204,8 +206,8 @@ impl PathWalker<'_> {
             Err(blockage) => return Some(blockage),
         };
 
-        // A macvlan does not answer the host on its own parent NIC. Keep that explanation in case
-        // no reply arrives.
+        // The host cannot reach a macvlan through the macvlan's own parent NIC. Save that
+        // explanation, to report it if no reply arrives.
         let host_link = &egress.link;
         if egress.gateway.is_none()
             && topology
@@ -291,8 +293,8 @@ impl PathWalker<'_> {
 
         let record = self.topology.attachment_of_link(self.from, &egress.link);
         if record.is_some_and(|record| self.topology.managed_network_of(record).is_some()) {
-            // netpipe has its own NAT rules for managed networks, and the caller compares those
-            // rules with the records.
+            // Report nothing for a network that netpipe manages. netpipe installs the NAT rules of
+            // such a network itself, and the caller compares them with the records.
             return None;
         }
 

@@ -282,8 +282,9 @@ impl<'a> HostTopology<'a> {
         })
     }
 
-    /// Returns the Open vSwitch bridges, for finding the port `name`, which belongs to `record` if
-    /// given.
+    /// Returns the Open vSwitch bridges, querying the database on first use. The database is the
+    /// one in `record` if it names one, or else the default. `name` is the port being looked for,
+    /// and appears only in the error.
     fn read_ovs_bridges(
         &self,
         name: &str,

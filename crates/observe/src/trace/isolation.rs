@@ -161,7 +161,8 @@ impl PathWalker<'_> {
         if topology.is_in_same_address_space(from, destination, ip) {
             return None;
         }
-        // The source is in the destination's tenant too, but its packets leave by another link.
+        // If the source also has an attachment in the destination's tenant, its packets leave by
+        // the wrong link. Report that, unless the tenant's router is missing.
         let mut source_attachments = topology.attachments_of(from);
         if let Some(source) = source_attachments.find(|source| source.tenant == destination.tenant)
         {
@@ -236,7 +237,8 @@ impl PathWalker<'_> {
         Some(Blockage::new(name, reason, hint).without_drift_repair_hint())
     }
 
-    /// Explains packets that do not leave by the source's link into the destination's tenant.
+    /// Returns the blockage for a source that has a link into the destination's tenant, but sends
+    /// the packets out of another link. The cause is either that link's state or a missing route.
     fn wrong_egress_link_blockage(
         &self,
         source: &AttachmentRecord,

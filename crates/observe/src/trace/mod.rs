@@ -118,12 +118,13 @@ pub struct Blockage {
     pub proof: Option<String>,
     /// A command that fixes the blockage.
     pub hint: String,
-    /// Whether the cause is independent of the endpoints' attachments, so that `hint` is kept even
-    /// if an endpoint differs from its record.
+    /// Whether `hint` must be kept. Otherwise it is replaced by a repair command if an endpoint's
+    /// attachment differs from its record.
     #[serde(skip)]
     keeps_own_hint: bool,
-    /// Whether the cause is more specific than a rule's drop counter would be, as for a
-    /// default-deny firewall or a tunnel's port.
+    /// Whether this explanation takes precedence over one derived from a firewall rule's drop
+    /// counter. This is set for more specific causes, such as a default-deny firewall or a blocked
+    /// tunnel port.
     #[serde(skip)]
     is_certain: bool,
 }
@@ -146,7 +147,8 @@ impl Blockage {
         Self::new(at, reason, "netpipe check --repair").without_drift_repair_hint()
     }
 
-    /// Keeps this blockage's hint even if an endpoint differs from its record.
+    /// Marks this blockage's hint as final. Otherwise the hint is replaced by a repair command if
+    /// an endpoint's attachment differs from its record.
     fn without_drift_repair_hint(self) -> Self {
         Self {
             keeps_own_hint: true,
@@ -345,7 +347,8 @@ impl Tracer<'_> {
                     topology.host_address_for_port(from, destination.address, port);
             }
 
-            // The router may forward a port of its gateway address to this host.
+            // If the destination is a port on the gateway address that the router forwards to this
+            // host, trace to the host's address instead.
             let socket_address = port.map(|port| SocketAddr::new(destination.address, port));
             if let Some(socket_address) = socket_address
                 && let Some(host_address) =
@@ -445,7 +448,8 @@ impl Tracer<'_> {
             ),
         };
 
-        // Log the probes, refine the blockage, and drop the hops behind it.
+        // Log the probes for `netpipe denied`, improve the blockage's explanation and hint, and
+        // drop the hops that the packets do not reach.
         access_lists.append_to_probe_log(topology);
         let blockage = blockage.map(|blockage| {
             walker.with_other_tenant_explanation(walker.suggest_repair_if_drifted(blockage))
@@ -483,8 +487,8 @@ impl PathWalker<'_> {
         let leaves_source = predicted_blockage
             .as_ref()
             .is_none_or(|blockage| blockage.at != self.from.name);
-        // An intended blockage is only confirmed. If the lists allow no pings, only the TCP port is
-        // probed.
+        // Choose the probes. If the path is blocked on purpose, only confirm that nothing passes.
+        // If the access lists allow no pings, probe only the TCP port.
         let blockage = match (predicted_blockage, access_lists.first_denial(), port) {
             (Some(blockage), ..) if self.is_blocked_by_design => {
                 self.probe_intended_blockage(blockage, port)?
@@ -533,8 +537,9 @@ impl PathWalker<'_> {
         }
     }
 
-    /// Traces to one of the source's own addresses, so that the packets never leave its namespace.
-    /// That is a blockage if the destination is another container with the same address.
+    /// Handles a destination address that the source itself has, so that packets never leave the
+    /// source's namespace. Reports a blockage if the intended destination is another container with
+    /// the same address.
     fn trace_to_own_address(&mut self, link: &Link, port: Option<u16>) -> Result<Option<Blockage>> {
         let name = &self.from.name;
         let address = self.address;
@@ -633,8 +638,8 @@ impl PathWalker<'_> {
                 .iter()
                 .flatten()
                 .flat_map(|attachment| &attachment.drift);
-            // A missing accept rule for the bridge can explain only a drop by the firewall, so
-            // ignore that drift otherwise.
+            // Ignore a missing firewall accept rule for the bridge, unless the blockage may be a
+            // drop by the firewall. The missing rule cannot explain any other blockage.
             drift.any(|drift| blockage.is_certain || !matches!(drift, Drift::NoRule(_)))
         };
 

@@ -218,7 +218,8 @@ pub(super) fn check_source_can_resolve(
         return Ok(is_wrong(&hosts_file_addresses).then(|| to_blockage(reason, hint.into())));
     }
 
-    // Query the source's DNS servers, unless the name is neither in the records nor external.
+    // Query the source's DNS servers only if the name should resolve: either the records have an
+    // address for it, or it looks like an external name.
     let is_external_name = || {
         name.contains('.')
             && !name.contains('@')

@@ -23,9 +23,9 @@ impl PathWalker<'_> {
         self.check_port_security(to, &return_route.link, self.address)
     }
 
-    /// Looks for a container in the source's segment that has port security, and that has assigned
-    /// itself the destination address. Such an address has no record, so port security drops its
-    /// packets.
+    /// Detects a container on the source's bridge or VLAN that has configured the destination
+    /// address by itself, while port security is enabled on its link. Port security drops that
+    /// container's replies, because the address is not in its attachment's record.
     pub(super) fn check_unrecorded_address_owner(&self, egress: &EgressRoute) -> Option<Blockage> {
         if self.to.is_some() || self.remote_attachment.is_some() || egress.gateway.is_some() {
             return None;

@@ -35,7 +35,8 @@ pub(super) fn probe_path_and_explain_loss(
         };
     }
 
-    // A rule may drop pings and still allow the requested connection.
+    // The pings failed, but try the TCP port too: a firewall rule may drop pings and still allow
+    // the connection.
     let to = walker.address;
     let connect = |port| {
         walker
@@ -348,7 +349,8 @@ impl DropCause {
 /// show whether it belongs to netpipe, to Docker or to the user.
 fn drop_rule_to_blockage(at: &str, rule: &DropRule, walker: &PathWalker<'_>) -> Blockage {
     let chain = format!("chain `{}` of table `{}`", rule.chain, rule.table);
-    // Docker 28 and later drop packets to containers before routing.
+    // Recognise Docker's isolation rules. Since Docker 28, these include drops in the `raw` table's
+    // PREROUTING chain.
     let is_docker_bridge =
         |hop: &super::TraceHop| hop.link.starts_with("br-") || hop.link.starts_with("docker");
     let is_docker_raw_drop = rule.table == "raw"
@@ -486,8 +488,8 @@ fn probe_for_duplicate_address(
         ));
     }
 
-    // One machine answered. If that was not the destination, report the predicted blockage after
-    // all.
+    // At most one machine answered for the address. Check that it was the intended destination; if
+    // not, report the blockage that the configuration predicts, although the ping passed.
     let destination_mac = walker
         .to
         .and_then(|to| to.link_by_address(walker.address)?.mac);
@@ -663,8 +665,9 @@ fn diagnose_mtu_loss(walker: &PathWalker<'_>, egress: &EgressRoute) -> Result<Bl
     )
 }
 
-/// Returns the largest of the commonly used MTUs that passes and is less than `below`, or 576 if
-/// none does. Sizes are tried in ascending order, because only a lost ping takes time.
+/// Estimates the path MTU by pinging with commonly used MTU sizes smaller than `below`. Returns the
+/// largest size that passes, or 576 if none does. Sizes are tried in ascending order, because only
+/// a lost ping takes time.
 fn probe_path_mtu(walker: &PathWalker<'_>, below: u32) -> Result<u32> {
     const FALLBACK_MTU: u32 = 576;
     const COMMON_MTUS: [u32; 10] = [1200, 1280, 1350, 1400, 1420, 1450, 1476, 1492, 1500, 8950];

@@ -97,8 +97,9 @@ impl HostTopology<'_> {
         })
     }
 
-    /// Returns the host's address in the source's tenant, if `outer` is a port that the host has
-    /// opened at `host-gateway` or at a gateway address.
+    /// Returns the host's address in the source's tenant, if the tenant's router forwards `outer`
+    /// to the host. The router does so for ports that the host has opened at a gateway address or
+    /// at the address of `host-gateway`.
     pub fn find_host_behind_gateway(
         &self,
         from: &TraceEndpointNetns,
@@ -230,9 +231,9 @@ impl<'a> PathWalker<'a> {
         Ok(())
     }
 
-    /// Connects to the published port, and returns a blockage if that fails. If no cause was
-    /// predicted, then also connects from the container's gateway, which shows on which side of the
-    /// gateway the cause lies.
+    /// Connects to the published port, and returns a blockage if that fails. If the cause is
+    /// unknown, also connects to the container directly from its gateway. This shows whether the
+    /// fault lies before or behind the gateway.
     fn probe_published_port(
         &self,
         port: &TracedPortMapping<'_>,

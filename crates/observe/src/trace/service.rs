@@ -189,9 +189,9 @@ pub(super) fn trace_published_service_port(
     Ok(tag_first_trace_with_service(vec![trace], service))
 }
 
-/// Returns the name of the host that the source reaches at `ip`. Another host is returned only if
-/// the source is this host itself, because the other host's access lists would not see a
-/// container's own address.
+/// Returns the name of the host that the source reaches at `ip`. For a container as the source,
+/// only this host is considered, because another host's access lists would not see the container's
+/// own address.
 fn find_host_by_address(
     topology: &HostTopology<'_>,
     from: &TraceEndpointNetns,

@@ -10,7 +10,8 @@ use netpipe_tenants::exit::diagnose::ExitFault;
 use netpipe_tenants::{exit, lookup};
 
 impl PathWalker<'_> {
-    /// Returns the tenant's exit for the destination's IP family, if the tenant has one.
+    /// Returns the tenant's exit (its configured route to the outside) for the destination's IP
+    /// family, if the tenant has one.
     pub(super) fn find_tenant_exit(&self, tenant: &TenantName) -> Result<Option<ResolvedExit>> {
         let mut exits = exit::compare::read_and_resolve_exits(
             self.ctx,
@@ -22,8 +23,9 @@ impl PathWalker<'_> {
         }))
     }
 
-    /// Follows the path from the uplink through the host and out by the exit. Returns a blockage if
-    /// the exit is faulty, the host has no route, or the host's firewall blocks the traffic.
+    /// Follows the path from the tenant's router through the host and out by the tenant's exit, its
+    /// configured route to the outside. Returns a blockage if the exit is faulty, the host has no
+    /// route, or the host's firewall blocks the traffic.
     pub(super) fn walk_through_exit(
         &mut self,
         tenant_exit: &ResolvedExit,
@@ -31,7 +33,8 @@ impl PathWalker<'_> {
         let destination = self.address;
         let topology = self.topology;
         let host = self.ctx.host.as_str();
-        // If the exit has no usable path, its fault is certainly the cause.
+        // Check the exit, the tenant's configured route to the outside. If it has no usable path at
+        // all, its fault is certainly why the packets are lost.
         let fault = ExitFault::detect(tenant_exit).map(|fault| {
             Blockage::new(host, fault.message, fault.hint).without_drift_repair_hint()
         });

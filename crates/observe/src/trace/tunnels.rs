@@ -73,7 +73,8 @@ impl PathWalker<'_> {
             return Ok(None);
         }
 
-        // If the records say that a broadcast misses the destination, look for the cause in them.
+        // Simulate a broadcast on the recorded topology. If it does not reach the destination, look
+        // for a mismatch between the tunnels' records.
         let reached = snapshot
             .topology
             .simulate_broadcast(first_prober.local_end.host_bridge_vlan(vlan));
@@ -88,8 +89,8 @@ impl PathWalker<'_> {
             };
             let mut faults = Vec::from_iter(probers.iter().flat_map(compare));
             faults.retain(|fault| fault.vlan.is_none_or(|id| id == vlan));
-            // Keep faults that are only risks if the destination's attachment is known: only then
-            // can a risk explain why the destination is not reached.
+            // Drop the faults that are only warnings, unless the destination's attachment is known.
+            // Only then is it clear that the destination should have been reached.
             faults.retain(|fault| !fault.is_risk || self.remote_attachment.is_some());
             let remote_end = self
                 .destination_tunnel_end()
@@ -114,9 +115,9 @@ impl PathWalker<'_> {
             .iter()
             .find_map(|prober| self.check_underlay_firewall(prober).transpose());
 
-        // Prepare the explanation for the case that the probes get no reply. A missing remote end
-        // is only a guess, because the end may exist without a record: if it was created by hand,
-        // or by release 0.4.0 in Open vSwitch.
+        // Prepare the explanation to report if the probes get no reply. A remote tunnel end without
+        // a record is not reported at once, because it may still exist: ends created by hand, or by
+        // netpipe 0.4.0 in Open vSwitch, have no record.
         let unpaired_destination = self.remote_attachment.filter(|remote| {
             remote.kind == LinkKind::Bridge && self.destination_tunnel_end().is_none()
         });
@@ -231,8 +232,8 @@ impl PathWalker<'_> {
 
         let tunnel_topology = &self.topology.tunnels().topology;
         let reached = tunnel_topology.simulate_broadcast(attachment_host_bridge_vlan(source));
-        // Check whether the tunnels lead to the source's own network on the destination's host, or
-        // to another owner of the address.
+        // Check whether the tunnels lead somewhere other than the destination: to the source's own
+        // network on the destination's host, or to another container that has the same address.
         let mut reachable = reached
             .iter()
             .flat_map(|segment| tunnel_topology.attachments_in_vlan(*segment));

@@ -24,8 +24,8 @@ pub struct TunnelFault {
     pub is_risk: bool,
     /// The only local VLAN that the fault affects, or `None` if it affects all VLANs.
     pub vlan: Option<u16>,
-    /// Whether a reply through the tunnel would disprove the fault. The records omit anything
-    /// configured by hand, and do not show NAT.
+    /// Whether the fault is unconfirmed, so that a reply through the tunnel disproves it. The fault
+    /// was derived from the records, which show neither manual configuration nor NAT.
     pub is_doubtful: bool,
 }
 
@@ -59,17 +59,18 @@ impl TunnelFault {
 }
 
 impl TunnelTopology {
-    /// Returns the configuration mistakes between a tunnel and one of its remotes. A missing or
-    /// mismatched remote end is returned alone. Otherwise cross-connected networks come first,
-    /// followed by VLANs that do not cross.
+    /// Compares the records of a tunnel's two ends, and returns the configuration mistakes. If the
+    /// remote end is missing or has different settings, only that fault is returned. Otherwise the
+    /// result lists wrongly connected networks, followed by VLANs that cannot pass the tunnel.
     pub fn find_config_mismatches(
         &self,
         local_end: &TunnelEnd,
         remote: IpAddr,
     ) -> Vec<TunnelFault> {
         let Some(remote_end) = self.find_remote_end(local_end, remote) else {
-            // Skip hosts that use Open vSwitch without a tunnel record: release 0.4.0 did not
-            // record Open vSwitch's tunnels.
+            // No matching remote end is recorded. Do not report that if the remote host uses Open
+            // vSwitch and has no Open vSwitch tunnel record, because netpipe 0.4.0 did not record
+            // such tunnels.
             let uses_ovs = |host: &str| {
                 self.attachments
                     .iter()
@@ -157,9 +158,10 @@ impl TunnelTopology {
         TunnelFault::new(detail, hint)
     }
 
-    /// Detects a tunnel that joins two different networks, as happens when keys are swapped. Hosts
-    /// may use different VLANs and bridges for one network. So the fault is certain only if one of
-    /// the two networks also exists elsewhere on the other host, by name or VLAN.
+    /// Detects a tunnel that joins two different networks, as happens when tunnel keys are swapped.
+    /// Hosts may use different VLANs and bridges for the same network, so a difference alone is no
+    /// proof. The fault is certain only if one of the networks also exists elsewhere on the
+    /// opposite host, identified by its name or VLAN.
     fn check_cross_connected_networks(
         &self,
         local_end: &TunnelEnd,
@@ -180,8 +182,9 @@ impl TunnelTopology {
             return None;
         }
 
-        // Look for either network on the other host. Each match is `true` if it is proof: a
-        // matching bridge name alone is not, because unrelated bridges often have the same name.
+        // Look for each end's network on the opposite host. A match yields `true` if it proves the
+        // fault. A matching bridge name alone yields `false`, because unrelated bridges often have
+        // the same name.
         let evidence = self.attachments.iter().filter_map(|record| {
             let pairs = [(remote_segment.0, local), (local_segment.0, remote)];
             let (_, counterpart) = pairs.into_iter().find(|pair| pair.0 == record.owner.host)?;
@@ -212,8 +215,9 @@ impl TunnelTopology {
         )
     }
 
-    /// Detects a VLAN that one end carries and the other end does not accept. A host in a mesh
-    /// needs to carry only the VLANs that it uses.
+    /// Detects a VLAN that one tunnel end carries and the other does not accept. If an end has
+    /// several remotes, only VLANs with containers on both hosts are reported, because a host need
+    /// not carry the others.
     fn check_vlan_on_both_ends(
         &self,
         local_end: &TunnelEnd,
@@ -274,8 +278,9 @@ impl TunnelTopology {
         )
     }
 
-    /// Detects a host that is in the remote end's mesh, but that the local end does not reach. With
-    /// Linux VXLAN peers, this may be an intended hub-and-spoke layout.
+    /// Detects a third host that the remote end has a tunnel to, but that the local end does not
+    /// reach. This is only a warning unless the remote end is part of a full mesh, because the
+    /// layout may be an intended hub and spoke.
     pub fn check_missing_mesh_peer(
         &self,
         local_end: &TunnelEnd,
@@ -300,9 +305,9 @@ impl TunnelTopology {
         Some(missing_peer_fault(local_end, missing).warning_only_if(!remote_end.record.is_mesh()))
     }
 
-    /// Detects ends with different MTUs. Up to four bytes of difference are tolerated, because a
-    /// link also accepts a VLAN tag. If the containers' packets fit the smaller MTU, the fault is
-    /// only a risk, or with Open vSwitch at the larger end not reported.
+    /// Detects tunnel ends whose MTUs differ by more than four bytes, the room that a link allows
+    /// for a VLAN tag. If the containers' packets fit the smaller MTU, the fault is only a warning.
+    /// In that case it is not reported at all if the end with the larger MTU uses Open vSwitch.
     pub fn check_mtu_mismatch(
         &self,
         local_end: &TunnelEnd,

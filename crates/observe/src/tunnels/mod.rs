@@ -37,8 +37,8 @@ impl TunnelAndBridgeSnapshot {
         let mut local_records = tunnel::list_recorded_and_unrecorded_ovs(ctx)?;
         local_records.retain(|record| !record.is_unfinished());
 
-        // Complete the records from the kernel, because a bridge and peers may have been added by
-        // hand.
+        // Add each local tunnel's bridge and peers from the kernel. The record lacks them if they
+        // were configured by hand.
         for record in &mut local_records {
             let Ok(Some(link)) = link::find(&mut netlink, record.name.as_str()) else {
                 continue;
@@ -48,8 +48,8 @@ impl TunnelAndBridgeSnapshot {
                 .and_then(|index| link::get_by_index(&mut netlink, index).ok()?);
             record.bridge = record.bridge.take().or_else(|| master?.name.parse().ok());
 
-            // Treat a UDP tunnel as fragmenting if its `--mtu` is too large for the host's underlay
-            // link, because its packets are then fragmented implicitly.
+            // Mark a UDP tunnel as fragmenting if its MTU is too large for the host's underlay
+            // link. Its outer packets are then fragmented even if the user did not ask for that.
             let remote = record.remotes().next();
             let path = remote.and_then(|ip| resolve_for_tunnel_peer(&mut netlink, record, ip).ok());
             let underlay = path.and_then(|path| link::find(&mut netlink, &path.link).ok()?);

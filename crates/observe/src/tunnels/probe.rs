@@ -183,7 +183,8 @@ impl TunnelProber<'_> {
             None if has_reply.is_none() || self.remote_container_addresses().is_empty() => {
                 return None;
             }
-            // The containers may be behind a port that the spanning tree blocks.
+            // Report no fault if only containers could be probed and the bridge runs STP. The
+            // containers may be silent merely because the spanning tree blocks a port on the way.
             None if self.remote_host_probe_address().is_none()
                 && bridge.is_some_and(|link| link.stp) =>
             {

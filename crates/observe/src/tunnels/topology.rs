@@ -166,7 +166,9 @@ impl TunnelTopology {
                 .any(|local| local.pairs_with(end))
         };
         let has_same_name = |end: &TunnelEnd| end.record.name == local_end.record.name;
-        // Unrelated tunnels may share a multicast group, so require the same name there.
+        // Decide whether an end with different settings may still be the intended counterpart. For
+        // a multicast remote it must have the same tunnel name, because unrelated tunnels may share
+        // the group.
         let may_be_intended =
             |end| is_unpaired(end) && (!remote.is_multicast() || has_same_name(end));
 
@@ -201,8 +203,8 @@ impl TunnelTopology {
                 continue;
             }
 
-            // A bridge never forwards a frame back out of its ingress port, or from one isolated
-            // (mesh) port to another.
+            // A bridge never forwards a frame back out of its ingress port, or between two isolated
+            // ports. The tunnel ports of a full mesh are isolated.
             let is_blocked = |record: &TunnelRecord| {
                 ingress.is_some_and(|ingress| {
                     ingress.name == record.name || ingress.is_mesh() && record.is_mesh()

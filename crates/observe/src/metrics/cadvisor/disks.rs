@@ -89,8 +89,9 @@ const WHOLE_DISK_METRICS: [WholeDiskMetricDef; 9] = [
     }),
 ];
 
-/// Converts milliseconds to "seconds" with cAdvisor's mistake: cAdvisor treats the kernel's
-/// milliseconds as nanoseconds, and its dashboards expect those values.
+/// Converts milliseconds to the value that cAdvisor reports as seconds. cAdvisor wrongly treats the
+/// kernel's milliseconds as nanoseconds; this function does the same, because dashboards expect
+/// those values.
 fn millis_to_cadvisor_seconds(milliseconds: u64) -> f64 {
     milliseconds as f64 / 1e9
 }

@@ -68,7 +68,8 @@ impl<'a> CgroupMeasurements<'a> {
         // The empty path is the root cgroup.
         let mut usage = controllers.read_usage(files, Path::new(""));
         if usage.memory.usage == 0 {
-            // cgroup v2 reports no usage for the root.
+            // cgroup v2 reports no memory usage for the root cgroup, so add up anonymous memory and
+            // cache.
             usage.memory.usage = usage.memory.anonymous + usage.memory.cache;
         }
         usage.memory.limit = Some(host.memory.total_bytes);
@@ -308,7 +309,8 @@ fn append_page_fault_metrics(
             ("pgfault", memory.faults),
             ("pgmajfault", memory.major_faults),
         ] {
-            // cAdvisor reports the same value for both scopes.
+            // Report the same page fault count for both values of the `scope` label, as cAdvisor
+            // does.
             for scope in ["container", "hierarchy"] {
                 let labels = labels
                     .with_label("failure_type", kind)
@@ -416,7 +418,8 @@ fn append_machine_metrics(host: &HostStats, text: &mut MetricsTextBuilder) {
     let help = "Whether the hardware could not be read.";
     text.write_gauge(name, help, u8::from(cores.is_empty()));
 
-    // Dashboards discover their hosts by this metric.
+    // Export `cadvisor_version_info`, because cAdvisor dashboards use that metric to list the
+    // hosts.
     let versions = MetricLabels::from_pairs(&[
         (
             "cadvisorVersion",
