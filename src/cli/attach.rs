@@ -316,8 +316,8 @@ fn apply_exact_attachment(
             .with_hint("try again")
     })?;
 
-    // `attach --exact` reports an in-place change as `updated`. `netpipe apply` keeps `replaced`
-    // for compatibility.
+    // If the attachment was changed in place, report it as `updated` instead of `replaced`. Only
+    // `attach --exact` does this: `netpipe apply` still reports `replaced`, for compatibility.
     if outcome.change == AttachChangeKind::Replaced && outcome.changed_in_place.is_some() {
         outcome.change = AttachChangeKind::Updated;
     }
@@ -384,9 +384,8 @@ pub fn print_outcome(outcome: &AttachOutcome, out: &ConsolePrinter) {
     ));
 }
 
-/// Warns of the repairs, and the changes to access lists or services, that a real run would make. A
-/// dry run prints no commands for those changes, so its empty output could be mistaken for
-/// "unchanged".
+/// Warns if a real run would repair the attachment, or change its access lists or services. A dry
+/// run prints no commands for those changes, so its empty output could be mistaken for "unchanged".
 fn warn_of_changes_dry_run_omits(ctx: &Context, request: &AttachRequest) {
     let attachments =
         check::list_attachments_with_drift(ctx, &request.target, request.ifname.as_ref())

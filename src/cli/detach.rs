@@ -45,11 +45,11 @@ pub struct DetachCommand {
 
 /// The attachments that the arguments of `detach` select, or the reason why they select none.
 enum DetachScope {
-    /// A target and the selection of its interfaces.
+    /// Detach the selected interfaces of this target.
     Interfaces(Target, InterfaceSelector),
-    /// A target that has no interface matching the IFNAME argument.
+    /// Nothing is selected, because no interface of this target matches the IFNAME argument.
     NoInterface(Target),
-    /// An address or a host interface name that matches no attachment.
+    /// Nothing is selected, because no attachment has this address or host interface name.
     NoTarget(AttachmentSearchTerm),
 }
 

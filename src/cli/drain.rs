@@ -258,7 +258,7 @@ fn drain_for_shutdown(
         return print_unchanged("this host has no backend that another host can replace");
     }
 
-    // The boot ID limits the drain to this boot.
+    // Record the current boot ID with the drain, so that the drain ends when the host reboots.
     let changed = drain::begin_host_drain(ctx, &ctx.host, Some(ctx.boot_id()?))?;
     let remaining = wait_options.wait_until_drained(ctx, &ctx.host, replaceable_backends)?;
     if remaining.count() != Some(0) {

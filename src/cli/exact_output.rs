@@ -26,7 +26,8 @@ pub fn print_dry_run(
     out.print_dry_run_commands(Ok(dry_run.commands))
 }
 
-/// Prints the result for a bridge or a tunnel. `view` has the object's JSON fields.
+/// Prints whether `--exact` created, changed or kept a bridge or a tunnel, and which differences it
+/// corrected. `view` holds the object's fields for the `--json` output.
 pub fn print_bridge_or_tunnel_outcome(
     result: &ExactApplyOutcome,
     mut view: Value,

@@ -47,8 +47,8 @@ fn find_option_heading(subcommand: &str, option: &str) -> Option<&'static str> {
     })
 }
 
-/// Applies the help layout: examples come first, and long lists of options are grouped. Of the
-/// shared store's options, a subcommand's page shows only `--kv`.
+/// Applies the help layout: examples come first, and long lists of options are grouped. A
+/// subcommand's help shows `--kv`, but hides the other `--kv-…` options.
 pub fn with_help_layout(mut root: Command) -> Command {
     root.build();
     move_examples_before_options(root).mut_subcommands(with_grouped_options_examples_first)

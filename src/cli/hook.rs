@@ -66,7 +66,8 @@ pub fn log_if_ignorable_and_get_exit_code(
 
 impl OciHookCommand {
     pub fn run(self, global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
-        // With the hidden option, only edit the container's resolv.conf, as `json` describes.
+        // If the hidden resolv.conf option is given, connect nothing. Only edit the container's
+        // resolv.conf, as the option's JSON value describes.
         if let Some(json) = &self.listing {
             return oci_hook::run_deferred_resolv_conf_edit(json);
         }

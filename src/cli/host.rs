@@ -129,8 +129,8 @@ fn remove_host_and_its_records(
         removed_hosts = RemovedHosts::read(ctx.records.kv()?)?;
     }
 
-    // An interrupted removal has already revoked the host, so finish the removal even if the host's
-    // agent is running again.
+    // Check whether an earlier, interrupted removal has already revoked the host. Such a removal
+    // must be finished even if the host's agent is running again.
     let is_already_revoked = fabric_host
         .as_ref()
         .is_some_and(|(fabric_host, _)| removed_hosts.0.contains_key(&fabric_host.key));
@@ -207,9 +207,9 @@ fn remove_host_and_its_records(
     }
 }
 
-/// If the removed host has the key of the fabric's CA, rotates the CA with `force`, or prints a
-/// warning without `force`. Returns the result of the rotation as JSON, or null if the CA was not
-/// rotated.
+/// Handles the removal of a host that has the key of the fabric's certificate authority (CA). If
+/// `force` is set, rotates the CA; otherwise only prints a warning. Returns the result of the
+/// rotation as JSON, or null if the CA was not rotated.
 #[cfg(feature = "cluster")]
 fn rotate_exposed_ca_if_forced(
     ctx: &Context,

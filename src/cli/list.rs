@@ -82,8 +82,8 @@ impl ListAttachmentsCommand {
         self.tenant.is_none() || record.tenant == self.tenant
     }
 
-    /// Lists the attachments that TARGET matched as an alias. Without `--all-hosts`, only warns of
-    /// the matches on other hosts.
+    /// Lists `records`, the attachments that have the TARGET argument as an alias. Attachments on
+    /// other hosts are listed only with `--all-hosts`; otherwise a warning names those hosts.
     fn list_alias_matches(
         &self,
         ctx: &Context,

@@ -245,9 +245,9 @@ fn render_description(command: &Command) -> String {
     paragraphs.join("\n.PP\n") + "\n"
 }
 
-/// Converts a help footer to roff, with one section for each paragraph. The paragraph's text up to
-/// a line-ending colon is the heading ("Notes" if there is no such colon), and the other lines keep
-/// their layout.
+/// Converts a help footer to roff, with one section for each paragraph. The text before a
+/// line-ending colon becomes the section's heading; without such a colon, the heading is "Notes".
+/// The remaining lines keep their layout.
 fn help_footer_to_roff(text: &str) -> String {
     let mut page = String::new();
     for block in text.split("\n\n") {

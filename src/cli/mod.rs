@@ -144,10 +144,11 @@ trait RunCommand: Sized {
         Self::STORE_ACCESS
     }
 
-    /// Returns the host objects that this command requests, such as a bridge, a tunnel or a peer. A
-    /// Compose hook records the objects in order to remove them later; a command outside a hook
-    /// exempts them from that removal. Returns `None` if the command requests no such object or its
-    /// arguments are invalid.
+    /// Returns the host objects that this command requests, such as a bridge or a tunnel. Returns
+    /// `None` if the command requests none, or its arguments are invalid.
+    ///
+    /// If the command runs as a Compose hook, the objects are recorded so that they can be removed
+    /// later. If the command runs outside a hook, the objects are exempted from that removal.
     fn requested_objects(&self, _ctx: &Context) -> Option<HostObjectRequest> {
         None
     }

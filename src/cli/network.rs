@@ -159,8 +159,8 @@ impl RunCommand for NetworkCommand {
 }
 
 impl NetworkAddArgs {
-    /// Returns the network's tenant. Without `--tenant`, `--nat` and `--subnet`, that is a tenant
-    /// with the network's name; `--bridge` is then an error.
+    /// Returns the tenant that the network belongs to, if any. If none of `--tenant`, `--nat` and
+    /// `--subnet` is given, the tenant is named after the network, and `--bridge` is rejected.
     fn effective_tenant(&self) -> Result<Option<TenantName>> {
         if self.options.tenant.is_some() || self.options.nat || !self.options.subnets.is_empty() {
             return Ok(self.options.tenant.clone());
@@ -188,9 +188,9 @@ impl NetworkAddArgs {
             || self.options.ipv6
     }
 
-    /// Updates the default access lists, the exit or IPv6 of an existing network, and returns
-    /// whether anything changed. Returns `None` if the command specifies none of these settings, or
-    /// does not match an existing network.
+    /// Updates an existing network's default access lists, its `--exit` setting (the route to the
+    /// outside) or its IPv6 setting, and returns whether anything changed. Returns `None` if the
+    /// command specifies none of these settings, or does not match an existing network.
     fn update_existing_network(
         &self,
         ctx: &Context,
@@ -266,8 +266,8 @@ impl NetworkAddArgs {
             )?;
         }
 
-        // An attachment to a link uses the network that has the link's name, so a network that is
-        // named after a link is useful even without a bridge.
+        // Warn if the new network has no link, unless the network is named after one. Such a
+        // network is useful, because attachments to a link use the network of the same name.
         let name = self.name.as_str();
         let is_named_after_link =
             || name.starts_with("br") || std::path::Path::new("/sys/class/net").join(name).exists();
@@ -287,8 +287,8 @@ impl NetworkAddArgs {
         let requested_spec = request.spec.clone();
         let mut differences = Vec::new();
 
-        // Apply the request: with `--exact`, as an update of an existing network, or as a new
-        // network.
+        // Apply the request in one of three ways: make the network match exactly (`--exact`),
+        // update an existing network in place, or create the network.
         let action = if self.exact {
             request.spec.tenant = self.effective_tenant()?;
             if self.no_exit {
@@ -316,9 +316,9 @@ impl NetworkAddArgs {
             mirrored_network::sync_changed_networks(ctx, std::slice::from_ref(&self.name));
         }
 
-        // Warn of existing access lists and exits that the command omits and that were kept. Do not
-        // warn if the command specifies only settings that are updated in place: such a command is
-        // meant to keep the rest.
+        // Warn if the network keeps access lists or an `--exit` setting that the command did not
+        // mention. Skip the warning for a partial update, which is meant to keep the other
+        // settings.
         let is_partial = self.requests_in_place_update(&requested_spec)
             && !self.exact
             && requested_spec.eq_ignoring_access_and_exit(&NetworkSpec::default());

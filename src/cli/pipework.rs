@@ -115,8 +115,8 @@ impl PipeworkCompatCommand {
     }
 }
 
-/// Adds a hint in pipework's syntax to a conflict error, whose other hints refer to options of
-/// `netpipe attach`.
+/// Adds a hint in pipework's syntax if `error` is a conflict. The error's existing hints name
+/// options of `netpipe attach`, not of pipework.
 fn with_interface_conflict_hint(error: Error) -> Error {
     if error.kind() != ErrorKind::Conflict {
         return error;

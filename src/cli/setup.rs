@@ -102,10 +102,11 @@ impl SetupCommand {
         let paths = SetupPaths::under_root(&self.root);
         let interrupt = Interrupt::install_handlers()?;
         let manages_units = paths.is_host && !self.no_start && !self.dry_run;
-        // During an undo, this guard keeps the mirroring of networks to Docker suspended.
+        // With `--undo`, this guard stops netpipe from mirroring its networks into Docker until the
+        // function returns.
         let mut _mirroring_suspension = None;
 
-        // Plan the changes.
+        // Plan the installation or, with `--undo`, its removal.
         let plan = if self.undo {
             let plan_undo = || SetupPlan::plan_undo(global, paths.clone(), interrupt.clone());
             if manages_units && systemd::is_init_system() {
@@ -329,8 +330,9 @@ fn confirm_uninstall(out: &ConsolePrinter) -> Result<()> {
     Ok(())
 }
 
-/// Warns if running containers have their engine's DNS server blocked, because the undo lifts that
-/// block.
+/// Warns if netpipe blocks the container engine's DNS server for any running container.
+/// `setup --undo` lifts that block, and the engine then sends netpipe's names to public DNS
+/// servers.
 fn warn_if_engine_dns_returns(ctx: &Context, out: &ConsolePrinter) {
     let blocks = netpipe_host::dns::fallback::FallbackDnsBlockSymlinkDir::new(&ctx.state_dir);
     if !blocks.tracked_netns_cookies().is_empty() {

@@ -76,14 +76,16 @@ impl RunCommand for ShowAttachmentsCommand {
 }
 
 impl ShowAttachmentsCommand {
-    /// Returns the attachments that `target` refers to, each with its drift.
+    /// Returns the attachments that `target` refers to, each with the differences between its
+    /// record and the kernel's state.
     fn find_by_target(&self, ctx: &Context, target: &Target) -> Result<Vec<AttachmentDrift>> {
         // First try the target as an alias, and then as another name that `netpipe ls` prints.
         let mut matches = ctx.find_attachments_by_alias(target)?;
         if !matches.is_empty() && ctx.resolve_target(target, None).is_ok() {
-            // The name belongs to a local container. Keep only this host's links that the engine is
-            // not yet known to have moved into a container: their records get the container's name
-            // shortly after the start.
+            // The alias is also the name of a local container, so drop most alias matches. Keep
+            // only local attachments whose link the container engine may not have moved into its
+            // container yet: their records get the container's name only shortly after the
+            // container starts.
             matches.retain(|record| record.owner.host == ctx.host && record.awaits_engine_move());
         }
 
@@ -103,8 +105,8 @@ impl ShowAttachmentsCommand {
         let mut records = ctx.list_target_interfaces(target)?;
         filter_by_ifname_else_other_fields(&mut records, name);
         match name.to_ifname() {
-            // If at most the named interface matches, use `list_attachments_with_drift`, because it
-            // also reports an unreadable record.
+            // If no interface other than `ifname` matches, look that interface up by name. Unlike
+            // the listing above, this lookup also reports an unreadable record.
             Some(ifname) if records.iter().all(|record| record.owner.ifname == ifname) => {
                 check::list_attachments_with_drift(ctx, target, Some(&ifname))
             }
@@ -324,7 +326,8 @@ fn print_attachment(
     print_field("sysctls", comma_list_or_dash(&record.sysctls));
     print_field("shape", comma_list_or_dash(record.shape));
     print_field("rules", comma_list_or_dash(&record.rules));
-    // "replaced" lists the target's original routes that the attachment displaced.
+    // The `replaced` field lists the routes that the target had before the attachment replaced
+    // them.
     let replaced = record
         .saved
         .routes

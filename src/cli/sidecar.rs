@@ -104,8 +104,9 @@ pub fn enter_host_mount_namespace(options: &mut HostGlobalOptions) -> Result<()>
     Ok(())
 }
 
-/// Runs the sidecar's main process: waits for the last hook. Then, if this run defines the
-/// project's complete set of hooks, removes the objects that no hook requested.
+/// Runs the main process of the Compose sidecar container, which waits until the project's last
+/// hook has run. If this run included all of the project's hooks, then removes the objects that no
+/// hook requested.
 pub fn wait_for_hooks_then_prune(global: &GlobalOptions, out: &ConsolePrinter) -> Result<()> {
     let ctx = global.build_context(StoreAccessMode::RESTORE, Interrupt::install_handlers()?)?;
     let Some(session) = OwnComposeSidecarContext::find_for_own_container(&ctx)? else {
@@ -173,8 +174,9 @@ pub fn run_compose_hook(
         return run_and_print_warnings(ctx, out, |ctx| command.run(ctx, out));
     };
 
-    // A hook that is already recorded only restores its objects, and must work while the shared
-    // store is unreachable. So check for the record with a context that tolerates an outage.
+    // First check whether this hook is already recorded, using a context that tolerates an outage
+    // of the shared store. A recorded hook only restores its objects, which must also work during
+    // an outage.
     let is_read_only = command.store_access().is_read_only();
     let restore_mode = if is_read_only {
         StoreAccessMode::Report
@@ -218,8 +220,8 @@ pub fn run_compose_hook(
     })
 }
 
-/// Runs a command that is not recorded as a hook. If the command can remove objects, then deletes
-/// the records of the hooks that the command has undone.
+/// Runs a command in the Compose sidecar without recording it as a hook. If the command may have
+/// removed objects that earlier hooks created, also deletes the records of the undone hooks.
 fn run_unrecorded_command(
     command: Command,
     session: &OwnComposeSidecarContext,

@@ -67,8 +67,8 @@ impl TopologyApplyArgs {
         }
     }
 
-    /// Reads the topology file and resolves it for this host. Reports all mistakes that parsing
-    /// finds or, if there are none, all that validation finds.
+    /// Reads the topology file and resolves it for this host. Reports all parse errors at once. If
+    /// the file parses, reports all validation errors instead.
     pub fn load_topology(&self, ctx: &Context, out: &ConsolePrinter) -> Result<ResolvedTopology> {
         let parsed = Topology::parse(&self.read_file_text()?);
         let mut topology = parsed.map_err(|problems| self.report_problems(problems, out))?;
@@ -80,8 +80,9 @@ impl TopologyApplyArgs {
             .map_err(|problems| self.report_problems(problems, out))
     }
 
-    /// Returns a single problem as the error. If there are several, prints each and returns an
-    /// error that counts them.
+    /// Converts the problems found in the topology file into one error. A single problem is
+    /// returned directly. Several problems are printed here, and the returned error only counts
+    /// them.
     fn report_problems(&self, problems: FileProblems, out: &ConsolePrinter) -> Error {
         let file_name = self.file_display_name();
         let count = problems.count();

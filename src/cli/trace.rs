@@ -103,8 +103,9 @@ fn split_endpoint_and_port(text: &str) -> Option<(TraceEndpointArg, u16)> {
 }
 
 impl DestinationArg {
-    /// Picks one interpretation. If both are possible, the interpretation without a port wins only
-    /// if `exists` accepts its endpoint.
+    /// Splits the destination argument into an endpoint and an optional port. If the argument is
+    /// valid both with and without a port, it is taken as a whole only if `exists` confirms that
+    /// such an endpoint exists.
     fn into_endpoint_and_port(
         self,
         exists: impl Fn(&TraceEndpointArg) -> bool,

@@ -197,8 +197,8 @@ impl TunnelAddArgs {
             &[NetworkBridgeOrTunnelName::Tunnel(spec.name.clone())],
         )?;
 
-        // The kernel is not read again, so the view would call the tunnel `missing`. Override that
-        // state.
+        // Build the output from the new record, without reading the tunnel back from the kernel. An
+        // entry without kernel data would show the state `missing`, so set the state to `active`.
         let entry = TunnelListEntry {
             record: Some(added.record),
             kernel_tunnel: None,

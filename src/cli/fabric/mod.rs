@@ -309,13 +309,14 @@ fn init_fabric(
         warn_if_unencrypted_or_firewalled(&enrolment.ctx);
     }
 
-    // From here on, treat a recovered fabric like a new one.
+    // Report a recovered fabric like a newly created one, including the join token.
     if recover {
         enrolment.is_new = true;
     }
 
-    // Create no token for a text report on `init --mtu` in an existing fabric: `fabric status`
-    // suggests that command, and users paste its output into bug reports.
+    // Omit the secret join token if the command only changes the MTU of an existing fabric and
+    // prints text. `fabric status` suggests that command, and users paste its output into bug
+    // reports.
     let wants_token = enrolment.is_new || !changes_mtu || out.is_json();
     let token = if wants_token
         && let Ok(admin) = FabricAdminClient::open_for_command(&enrolment.ctx, "create a token")
@@ -531,7 +532,8 @@ fn probe_and_print_join_result(
         JOIN_PROBE_TIMEOUT,
     );
     let mut faults = probe_result.map(|status| status.faults).unwrap_or_default();
-    // Warn only of faults that are not attributed to this host.
+    // Drop the faults that are attributed to this host. The remaining faults are printed as
+    // warnings.
     faults.retain(|fault| fault.host.as_ref() != Some(&membership.name));
 
     for warning in ctx.take_warnings() {

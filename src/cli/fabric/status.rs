@@ -39,8 +39,8 @@ pub fn probe_and_print_fabric_status(global: &GlobalOptions, out: &ConsolePrinte
     }
 }
 
-/// Returns the fabric's part of a health report. Other problems that are root causes are added as
-/// warnings.
+/// Extracts the fabric's status from a health report. Problems that are not faults of the fabric
+/// are added to the status as warnings, unless they merely result from another problem.
 fn fabric_status_from_report(health: HealthReport, local_host: &str) -> Result<FabricStatus> {
     let mut other_problems = health.root_causes();
     let mut status = health.fabric.ok_or_else(not_in_fabric_error)??;

@@ -182,7 +182,8 @@ fn build_interface_rows(edge: &GraphEdge, is_peer_end: bool) -> Vec<InterfaceTex
     rows
 }
 
-/// Appends a row for each of the first items, and one row that counts the rest.
+/// Appends a row for each of the first `MAX_ADDRESSES_OR_PORTS_SHOWN` items. If there are more
+/// items, also appends the row "and N more".
 fn push_truncated_list(
     rows: &mut Vec<InterfaceTextRow>,
     items: &[String],

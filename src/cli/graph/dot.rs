@@ -73,7 +73,8 @@ fn format_style_for_state(colour: &str, state: GraphElementState) -> String {
     }
 }
 
-/// Formats an edge. An edge that leads nowhere ends at a point node, whose ID `index` makes unique.
+/// Formats an edge as Graphviz statements. An edge without a destination ends at an extra point
+/// node; `index` makes that node's ID unique.
 fn format_edge(
     index: usize,
     edge: &GraphEdge,

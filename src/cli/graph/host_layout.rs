@@ -33,14 +33,15 @@ const MIN_HOST_WIDTH_PX: i32 = 200;
 
 const PARENT_HEADER_HEIGHT_PX: i32 = 38;
 const MIN_PARENT_HEIGHT_PX: i32 = 44;
-/// The distance between a segment's box and the sides of its parent's box.
+/// The horizontal margin between a device's box and the boxes inside it, such as a bridge's VLANs.
 const SEGMENT_INSET_PX: i32 = 7;
 
 const PORT_HEIGHT_PX: i32 = 40;
 const MIN_PORT_WIDTH_PX: i32 = 84;
 const MAX_PORT_WIDTH_PX: i32 = 200;
 const PORT_COLUMN_GAP_PX: i32 = 44;
-/// The preferred y coordinate of a port that connects to no box. Such ports sort last.
+/// The preferred y coordinate of a tunnel, uplink, service or NIC that connects to no other box.
+/// The large value sorts such a node last in its column.
 const NO_PREFERRED_Y: i32 = i32::MAX / 2;
 
 /// The horizontal extent of a column of boxes.
@@ -242,7 +243,8 @@ impl<'g> HostDrawingBuilder<'g> {
                 y = area.bottom() + BOX_GAP_PX;
             }
 
-            // Below the last segment, leave the same inset as at the sides.
+            // Shrink the gap below the last inner box (segment), so that the bottom margin equals
+            // the side margins.
             let excess_gap = if parent.segments.is_empty() {
                 0
             } else {
@@ -319,7 +321,8 @@ impl<'g> HostDrawingBuilder<'g> {
                 let Some(peer_anchor) = find_anchor(to, &edge.peer_ifname) else {
                     continue;
                 };
-                // Each further arc bulges more to the left, as far as the margin allows.
+                // Make each veth pair's arc bulge further left than the previous arc, up to the
+                // width of the left margin.
                 veth_count += 1;
                 let bulge = -(20 + 10 * veth_count).min(left - 8) * 4 / 3;
                 self.draw_edge_line(edge, from, peer_anchor, (bulge, bulge));
@@ -354,8 +357,8 @@ impl<'g> HostDrawingBuilder<'g> {
         });
     }
 
-    /// Draws an arc from each router network that is on a VLAN to that VLAN's box, on the side away
-    /// from the containers.
+    /// Draws an arc between each network of a router and the VLAN that carries the network. The
+    /// arcs are on the right of the boxes, away from the containers.
     fn draw_router_vlan_links(&mut self) {
         for edge in edges_of_kind(self.graph, EdgeKind::RouterVlanLink) {
             let right_anchor = |id: &str| {
@@ -472,9 +475,9 @@ impl<'g> HostDrawingBuilder<'g> {
         }
     }
 
-    /// Draws the column of tunnels, uplinks, services and NICs without segments. Each is placed at
-    /// the height of the box that it connects to, if there is room. Returns the column's right and
-    /// bottom coordinates.
+    /// Draws the rightmost column of a host: its tunnels, uplinks, services and remaining NICs.
+    /// Each box is placed level with the box that it connects to, if there is room. Returns the
+    /// column's right and bottom coordinates.
     fn draw_port_column(&mut self, host: &'g str, parents_right: i32) -> (i32, i32) {
         let ports = self.list_ports_top_to_bottom(host);
         let Some(widest) = ports.iter().map(|(_, node)| port_box_width(node)).max() else {
@@ -670,9 +673,9 @@ fn collect_bridges_routers_and_nics<'g>(
     parents
 }
 
-/// Returns the two text lines of a segment's box. For a router's network, these are its name and
-/// its description. For any other segment, these are a label such as "VLAN 10" or "untagged", and
-/// the network, which is omitted if it has the parent's name.
+/// Returns the title and subtitle of a box inside a router, bridge or NIC. A router's network shows
+/// its name and description. Any other box shows a label such as "VLAN 10" or "untagged", and its
+/// network's name unless the parent device has the same name.
 fn format_vlan_or_network_labels(
     parent: &ParentDeviceBox<'_>,
     segment: &GraphNode,

@@ -90,7 +90,8 @@ pub fn lay_out_hosts_and_tunnels(graph: &NetworkGraph, palette: &NetworkPalette<
         }
     }
 
-    // Draw the tunnels and the peers in the lane, and size the diagram to fit everything.
+    // Draw the tunnels and their remote endpoints in the lane between the host columns. Then size
+    // the diagram to fit everything.
     let has_half_filled_row = row_height > 0;
     let bottom = if has_half_filled_row {
         y + row_height
@@ -162,7 +163,8 @@ fn draw_tunnels_and_peers<'g>(
     let mut sorted_peers: Vec<(i32, &GraphNode)> = peers.iter().map(with_preferred_y).collect();
     sorted_peers.sort_by(compare_by_y_then_name);
 
-    // Stack the peers' boxes in the lane, each as near to its tunnels as the boxes above allow.
+    // Stack the boxes of the remote tunnel endpoints from top to bottom. Place each box as close to
+    // the height of its tunnels as it can be without overlapping the previous box.
     let mut peer_areas: BTreeMap<&str, Rect> = BTreeMap::new();
     let mut y = diagram.height;
     for (preferred_y, peer) in sorted_peers {

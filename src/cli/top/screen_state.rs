@@ -51,8 +51,8 @@ pub(super) struct ScreenState {
     pub is_editing_filter: bool,
     /// The index of the selected row, counting only container rows.
     pub selected: usize,
-    /// The first warning of the latest sample that queried the engines or warned, such as an
-    /// unresponsive engine. `None` if that sample had no warning.
+    /// The warning to show on the screen, such as an unresponsive container engine, or `None`. It
+    /// is replaced whenever a sample produces a warning or queries the engines again.
     pub warning: Option<String>,
     /// The lines of the trace popup, which is shown until the next key press.
     pub popup: Option<Vec<String>>,
@@ -177,7 +177,8 @@ impl ScreenState {
     }
 
     /// Returns the value by which containers are sorted, highest first. Containers without a
-    /// measurement sort last. To sort by name, all values are equal.
+    /// measurement sort last. When sorting by name, returns 0 for every container, so that the
+    /// existing name order is kept.
     fn sort_value(&self, container: &ContainerStats) -> f64 {
         match self.sort {
             ContainerSortKey::Cpu => container.usage.map_or(-1.0, |usage| usage.cpu_percent),

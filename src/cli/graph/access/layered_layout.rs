@@ -14,19 +14,20 @@ const ARROW_END_SPACING_PX: i32 = 11;
 
 /// The free space above and below a box.
 const BOX_MARGIN_PX: i32 = 9;
-/// The free space above and below an arrow's slot.
+/// The free space above and below an arrow where it passes through a column.
 const ARROW_MARGIN_PX: i32 = 4;
 
-/// The height of an arrow's slot that has no label.
+/// The height reserved for an arrow in a column that it passes through without a label.
 const PASSING_ARROW_HEIGHT_PX: i32 = 4;
 
 const MIN_COLUMN_GAP_PX: i32 = 32;
 const MAX_COLUMN_GAP_PX: i32 = 110;
 
-/// The scale of the provisional y positions, which serve only to order the slots.
+/// The scale of the provisional y positions, which serve only to order the boxes and arrows within
+/// a column.
 const PROVISIONAL_Y_SCALE: i32 = 10_000;
 
-/// The number of passes that refine the order and the y positions of the slots.
+/// The number of passes that refine the order and the y positions of the boxes and arrows.
 const REFINEMENT_PASSES: usize = 24;
 
 pub struct LayoutNode {
@@ -37,8 +38,8 @@ pub struct LayoutNode {
     pub is_first: bool,
 }
 
-/// An arrow between two different nodes, given by index. To break a cycle, the layout reverses
-/// later edges rather than earlier ones.
+/// An arrow between two different nodes, which are given by their indices. If the edges form a
+/// cycle, the layout reverses the edge that comes last in the input.
 pub struct LayoutEdge {
     pub from: usize,
     pub to: usize,
@@ -222,8 +223,8 @@ fn compute_node_ranks(nodes: &[LayoutNode], edges: &[EdgeEnds]) -> Vec<usize> {
         ranks[edge.right] = ranks[edge.left] + 1;
     }
 
-    // Move each node with more outgoing than incoming edges next to its nearest successor, which
-    // shortens its arrows.
+    // If a node has more outgoing than incoming edges, move it to the column just left of its
+    // nearest successor. This shortens its arrows.
     let mut movable: Vec<usize> = (0..nodes.len())
         .filter(|index| !nodes[*index].is_first)
         .collect();
@@ -482,7 +483,8 @@ impl ColumnGrid {
     /// Aligns an arrow's slots at the same y, across as many consecutive columns as have room.
     fn straighten_arrow(&mut self, mut slots: &[usize]) {
         while let Some(last) = slots.last() {
-            // Going left from the last slot, find the longest run that has a free y in common.
+            // Starting at the arrow's last slot and going left, count the consecutive slots that
+            // can all move to the same y without overlapping other slots.
             let mut min_y = i32::MIN;
             let mut max_y = i32::MAX;
             let mut run_length = 0;
@@ -539,8 +541,8 @@ impl ColumnGrid {
             packed_ys.push(packed_y);
             packed_bottom += 2 * half_height;
 
-            // Merge with each group above that wants to shift further down than this one, because
-            // the two would overlap.
+            // Start a group with this slot. While the group above prefers a larger downward shift,
+            // the two groups would overlap, so merge them.
             let preferred_y = self.mean_neighbour_y(*index, &[Side::Left, Side::Right]);
             let mut group = SlotGroup {
                 shift_sum: preferred_y - packed_y,

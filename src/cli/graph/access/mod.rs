@@ -58,9 +58,9 @@ fn format_edge_label(edge: &AllowedOrDeniedEdge) -> String {
     }
 }
 
-/// Returns the lines below a node's name: the load-balanced services that the node is a backend of,
-/// its hosts, and those properties of its access lists that no arrow shows. Returns no lines for a
-/// client or a destination.
+/// Returns the text lines below a service node's name. They show the load-balanced services that
+/// the node is a backend of, the hosts that run it, and a summary of its access lists. Other kinds
+/// of node get no lines.
 fn format_node_hosts_and_access_lists(node: &AccessNode) -> Vec<String> {
     if node.kind != AccessNodeKind::Service {
         return Vec::new();
