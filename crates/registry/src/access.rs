@@ -111,7 +111,8 @@ impl AttachmentRecord {
     }
 
     /// Returns the name of the container or other named target. Until Docker has reported the
-    /// container's start, the record has the name only as its second DNS name, after the short ID.
+    /// container's start, the name is taken from the record's DNS names, where it follows the
+    /// container's short ID.
     pub fn container_name(&self) -> Option<&str> {
         if !self.awaits_engine_move() {
             return self.target_dns_name();
@@ -120,8 +121,8 @@ impl AttachmentRecord {
         Some(name.as_str())
     }
 
-    /// Returns the target through which the attachment's namespace can be found, even before Docker
-    /// has reported the container's start.
+    /// Returns the target in which to look for the attachment's namespace. This is the recorded
+    /// target, except that the container is looked up by name until Docker has reported its start.
     pub fn current_target(&self) -> Target {
         match self.container_name() {
             Some(name) if self.awaits_engine_move() => Target::Container(name.into()),

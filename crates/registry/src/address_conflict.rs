@@ -23,7 +23,8 @@ use netpipe_store::{Compare, Op, RangeRequest, Txn};
 use netpipe_sys::link::Link;
 
 impl AddressRecord {
-    /// Flattens the record into one record per owner: the first owner, followed by its rivals.
+    /// Returns one record per owner of the address, in order. An address that is claimed more than
+    /// once stores its further owners in the chain of `rival` fields.
     pub fn into_owners(mut self) -> Vec<Self> {
         let rival = self.rival.take();
         let mut owners = vec![self];
@@ -71,7 +72,8 @@ impl AddressRecord {
             && matches!(note, Some(ReservationNote::Docker(_, reservation)) if !reservation.in_use)
     }
 
-    /// Returns whether the first owner or any rival is on `host`.
+    /// Returns whether any owner of the address is on `host`. A disputed address has several
+    /// owners.
     pub fn has_owner_on_host(&self, host: &str) -> bool {
         self.owner_host() == Some(host)
             || self
@@ -80,7 +82,8 @@ impl AddressRecord {
                 .is_some_and(|rival| rival.has_owner_on_host(host))
     }
 
-    /// Returns whether the first owner or any rival is the attachment `owner`.
+    /// Returns whether the attachment `owner` is among the address's owners. A disputed address has
+    /// several owners.
     pub(super) fn has_owner(&self, owner: &AttachmentId) -> bool {
         self.owner.as_ref() == Some(owner)
             || self
@@ -89,8 +92,9 @@ impl AddressRecord {
                 .is_some_and(|rival| rival.has_owner(owner))
     }
 
-    /// Returns what remains of a single owner's record after removing `host`. If the owner on
-    /// `host` had borrowed a reservation that is not tied to that host, the reservation remains.
+    /// Removes the address's owner if that owner is on `host`, and returns what remains of the
+    /// record. If the owner was using a reservation that is not tied to `host`, the reservation
+    /// remains. `self` must have a single owner.
     pub(super) fn without_owner_on_host(self, host: &str) -> Option<Self> {
         if self.owner_host() != Some(host) {
             return Some(self);
@@ -209,9 +213,9 @@ impl Registry<'_> {
         Err(concurrent_change_error())
     }
 
-    /// Adds an attachment to the owners of each of its addresses, after any existing owners. If the
-    /// attachment requested the address with `--reserved` and it has an unused reservation, the
-    /// attachment borrows that instead.
+    /// Adds an attachment to the owners of each of its addresses, after any existing owners. If an
+    /// address was requested with `--reserved` and has an unused reservation, the attachment
+    /// becomes the user of that reservation instead of a further owner.
     pub fn add_as_address_owner(&self, record: &AttachmentRecord) -> Result<()> {
         let (Some(network), owner) = (&record.network, &record.owner) else {
             return Ok(());
@@ -293,7 +297,8 @@ impl Registry<'_> {
             }
         }
 
-        // Any other address is disputed if it has several owners, one of them on this host.
+        // Check the addresses in `other_keys`. Each is disputed if it has several owners and one of
+        // those owners is on this host.
         for key in &other_keys {
             if let Some(Some(address_record)) = stored.remove(key)
                 && let Some((network, ip)) = keys::parse_network_and_ip(key)
@@ -311,7 +316,8 @@ impl Registry<'_> {
         Ok(disputes)
     }
 
-    /// Returns the registered addresses of the finished attachments among `records`.
+    /// Returns the registered addresses of the attachments in `records`, skipping any attachment
+    /// with a change in progress.
     fn list_addresses_in_use<'r>(
         &self,
         records: &'r [AttachmentRecord],

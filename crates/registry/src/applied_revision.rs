@@ -16,8 +16,8 @@ pub struct AppliedRevisions {
     /// The revision up to which the host has applied changes to other hosts' network members, such
     /// as their names and service backends. The host has also saved that state for its next boot.
     pub members: Revision,
-    /// The revision up to which the host has applied network changes, including access lists, exits
-    /// and limits.
+    /// The store revision up to which the host has applied changes to network settings, including
+    /// access lists, `--exit` and limits.
     pub networks: Revision,
 }
 
@@ -31,7 +31,8 @@ impl AppliedRevisions {
     }
 }
 
-/// The applied revisions that all hosts have reported, together with the hosts' running agents.
+/// The store revisions that each host reports as applied, and the records of the hosts' running
+/// agents.
 pub struct AppliedRevisionsByHost {
     applied: BTreeMap<String, AppliedRevisions>,
     agents: BTreeMap<String, host::AgentRecord>,
@@ -48,8 +49,8 @@ impl AppliedRevisionsByHost {
                 continue;
             };
 
-            // A report can only name revisions from before it was written. Ignore any other report:
-            // it refers to the store before a restore.
+            // Accept a host's report only if the revisions in it are older than the report's own
+            // write. A higher revision must date from before the store was restored.
             if report.members.max(report.networks) < pair.mod_revision {
                 applied.insert(host, AppliedRevisions::new(report.members, report.networks));
             }

@@ -123,7 +123,8 @@ pub struct AttachmentRecord {
     /// unknown.
     #[serde(default)]
     pub host_cookie: u64,
-    /// The store ID in the link's owner mark. `None` in records written before stores had IDs.
+    /// The ID of the store, as written in the alias that marks the link as netpipe's. `None` in
+    /// records written before stores had IDs.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub store: Option<StoreId>,
     pub kind: LinkKind,
@@ -170,16 +171,16 @@ pub struct AttachmentRecord {
     /// The MAC of the interface in the target.
     pub mac: Mac,
     pub mtu: u32,
-    /// The MTU that the link was created with, if `mtu` has been lowered because a tunnel on the
-    /// bridge needs a smaller MTU.
+    /// The link's original MTU, if `mtu` has since been lowered to fit a tunnel on the same bridge.
+    /// Otherwise `None`.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub asked_mtu: Option<u32>,
     /// Whether the user chose the MTU, which otherwise follows the bridge's MTU. `None` in records
     /// of earlier releases.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub own_mtu: Option<bool>,
-    /// The minimum MTU of the host's veth end. Set if `mtu` is so small that a port with it would
-    /// make the bridge lose its IPv6 addresses.
+    /// A lower bound for the MTU of the host's veth end. Set only if `mtu` is so small that a
+    /// bridge port with that MTU would make the bridge lose its IPv6 addresses.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub least_port_mtu: Option<u32>,
     /// The network in which the attachment's addresses are registered. `None` with `--no-register`.
@@ -235,8 +236,8 @@ pub struct AttachmentRecord {
     /// The static and automatically allocated addresses. Leased addresses are in `leasing`.
     #[serde(default)]
     pub addresses: Vec<IpNetwork>,
-    /// The requested addresses that may already be reserved (`--reserved`). The attachment borrows
-    /// each existing reservation, and returns it when detached.
+    /// The addresses requested with `--reserved`. If such an address already has a reservation, the
+    /// attachment uses that reservation, which remains after the attachment is detached.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub reserved: Vec<IpAddr>,
     /// The entries of `addresses` that are still being added. Crash recovery removes them.
@@ -283,9 +284,9 @@ pub struct AttachmentRecord {
     /// Set while the link is being removed. Crash recovery finishes the removal.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub detaching: bool,
-    /// The record that this record replaces. In a pending record, this is the previous attachment,
-    /// which keeps its addresses and is restored unless the replacement completes. In an active
-    /// record, this is the state before an unfinished in-place update.
+    /// The earlier record that this record replaces. In a pending record, this is the previous
+    /// attachment, which keeps its addresses and is restored if the replacement does not complete.
+    /// In an active record, this is the state before an unfinished in-place update.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub replaces: Option<Box<AttachmentRecord>>,
     #[serde(default)]
@@ -307,7 +308,8 @@ pub struct AttachmentRecord {
     pub labels_unknown: bool,
 }
 
-/// The sysctl that must be 0, or else no link in the namespace gets a working IPv6 address.
+/// The sysctl that disables IPv6 on the loopback interface. Unless it is 0, no link in the
+/// namespace gets a working IPv6 address.
 pub const LO_DISABLE_IPV6_SYSCTL: &str = "net/ipv6/conf/lo/disable_ipv6";
 
 impl AttachmentRecord {
@@ -529,8 +531,8 @@ impl AttachmentRecord {
         }
     }
 
-    /// Returns the owner mark, which is stored as the alias of the interface that
-    /// [`AttachmentRecord::primary_link`] names.
+    /// Returns the text that marks the interface as belonging to this attachment. The text is
+    /// stored as the alias of the interface that [`AttachmentRecord::primary_link`] names.
     pub fn owner_mark(&self) -> String {
         let mark = format_owner_mark(self.store, &self.owner.to_string());
         match self.kind {

@@ -72,7 +72,8 @@ impl RecordCache {
         subscriber: impl FnMut(&RecordCacheEvent<'_>, &CacheContents) + Send + 'static,
     ) {
         let new_subscribers: [Subscriber; 1] = [Box::new(subscriber)];
-        // The replay for a late subscriber contains no per-key events, so the host name is unused.
+        // Pass `""` as the host name. The name is needed only for per-key events, and the initial
+        // replay to a new subscriber has none.
         let replay = |new_subscribers: &mut [Subscriber; 1],
                       change: KvCacheEvent<'_>,
                       contents: &CacheContents| {

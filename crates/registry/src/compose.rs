@@ -231,7 +231,8 @@ impl Registry<'_> {
         let mut unreserved_ips = BTreeMap::<_, Vec<_>>::new();
         let mut ops = vec![Op::put(after.key(), encode(after)?)];
 
-        // Take over each of the service's existing reservations. Any other address must be free.
+        // Reserve each address. An address that this service has already reserved is rewritten with
+        // its new note, and any other address must be free.
         for (address, note) in to_reserve {
             let key = address.key();
             let existing = self.read_compose_reservation(after, &key)?;
@@ -255,10 +256,11 @@ impl Registry<'_> {
             }
         }
 
-        // A newly reserved address must also be free in the segment's other address spaces.
+        // A newly reserved address must also be free in the other address spaces on the same layer
+        // 2 segment.
         for (network, ips) in unreserved_ips {
-            // The 2 leaves room for `guard`, and for the comparison that the store client adds to
-            // keep a change whose response was lost from being applied later.
+            // Leave room for two more comparisons. One is `guard`. The store client adds the other,
+            // so that a request whose response was lost cannot be applied later.
             let spare_compares = (MAX_TXN_OPS - 2).saturating_sub(compares.len());
             compares.extend(self.build_absence_guards(
                 &self.sibling_address_spaces(network)?,

@@ -18,8 +18,9 @@ pub struct ProjectHooksRecord {
     version: u32,
     host: String,
     pub project: ComposeName,
-    /// A fixed placeholder. `service`, `state` and `boot_id` let earlier releases read this record
-    /// as a provider service that claims nothing.
+    /// A fixed placeholder for a service name. With `service`, `state` and `boot_id` present,
+    /// earlier releases can decode this record as a Compose provider service that owns no
+    /// resources.
     service: String,
     state: RecordState,
     /// The boot in which hooks last ran.

@@ -43,8 +43,8 @@ impl ContainerDiscoveryRecord {
     }
 }
 
-/// The facts about a container that netpipe takes from its engine for discovery. No other fact can
-/// reach the store or a discovery client.
+/// The container details that netpipe copies from the engine for its discovery API. Any detail that
+/// is not a field here is never stored or shown to a discovery client.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ContainerDescription {
@@ -86,9 +86,9 @@ impl ContainerDescription {
         }
     }
 
-    /// Returns whether two containers are probably replicas: they are in the same Compose project
-    /// or in none, and have the same Compose service or, without one, the same image in any
-    /// version.
+    /// Returns whether two containers are probably replicas of each other. Both must be in the same
+    /// Compose project, or in none. They must also have the same Compose service; without a
+    /// service, their image names are compared, ignoring the tag.
     pub fn is_replica_of(&self, other: &Self) -> bool {
         fn replica_group_key(description: &ContainerDescription) -> (Option<&String>, &str) {
             let service = description

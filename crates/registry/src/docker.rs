@@ -16,7 +16,7 @@ use netpipe_spec::{
     NetworkSpec, TenantExitSelector, TenantName,
 };
 
-/// The prefix of a Docker network's entry in the `users` of a tenant's network.
+/// The prefix that identifies a Docker network in the `users` list of a tenant network's record.
 const NETWORK_USER_PREFIX: &str = "docker:";
 
 /// The placeholder for a tenant network's name, used until Docker has reported the real name.
@@ -43,9 +43,9 @@ pub struct DockerNetworkRecord {
     /// first container connects.
     #[serde(rename = "unsure", skip_serializing_if = "std::ops::Not::not", default)]
     pub gateways_unconfirmed: bool,
-    /// Whether unknown options are rejected when a container connects. Earlier releases ignored
-    /// unknown options, so the containers of networks that those releases created may still pass
-    /// such options.
+    /// Whether a container that connects with an unknown option is rejected. `false` for networks
+    /// created by earlier releases, which ignored unknown options, so that containers may still
+    /// pass them.
     #[serde(skip_serializing_if = "std::ops::Not::not", default)]
     pub strict: bool,
     /// Whether netpipe also allocates the network's addresses (`--ipam-driver netpipe`).
@@ -98,7 +98,8 @@ pub struct TenantNetworkDeclaration {
     /// The network's default access lists.
     #[serde(skip_serializing_if = "AccessLists::is_empty", default)]
     pub lists: AccessLists,
-    /// The exit for the tenant's outbound traffic, if the Docker network specifies an exit.
+    /// The host link or source addresses through which the tenant's outbound traffic leaves, if the
+    /// Docker network specifies them.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub exit: Option<TenantExitSelector>,
     /// Whether `lists` and `exit` have been applied to the network once. From then on,

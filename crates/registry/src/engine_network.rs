@@ -51,9 +51,10 @@ impl AttachmentRecord {
             .collect()
     }
 
-    /// Returns whether Docker manages the attachment's default routes, which Docker moves freely
-    /// between a container's networks. The exception is an internal tenant network: netpipe manages
-    /// its default routes, which have a metric, unlike Docker's.
+    /// Returns whether Docker manages the attachment's default routes, and so may move them to
+    /// another of the container's networks. This holds for every Docker endpoint except in an
+    /// internal tenant network. There netpipe manages the default routes, and gives them a metric,
+    /// which Docker's routes lack.
     pub fn is_routed_by_docker(&self) -> bool {
         let is_internal = self.tenant.is_some() && self.metric.is_some();
         self.is_docker_endpoint() && !is_internal

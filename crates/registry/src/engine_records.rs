@@ -14,8 +14,8 @@ use netpipe_store::{Compare, Op, RangeRequest, Txn};
 /// The records of Compose services and Docker networks.
 #[derive(Debug, Default)]
 pub struct ComposeAndDockerRecords {
-    /// The provider services. A project's hooks record appears here too, as a service with no
-    /// claims.
+    /// The records of Compose provider services. The record of a project's hooks is listed here
+    /// too, as a service that owns no resources.
     pub services: Vec<ComposeServiceRecord>,
     pub docker_networks: Vec<DockerNetworkRecord>,
     /// The raw text of records that could not be decoded, for example because another host runs a

@@ -228,10 +228,11 @@ impl FabricHosts {
             .collect()
     }
 
-    /// Fails if `old_hosts` is not empty. Call this for a `network` with default access lists or an
-    /// exit, which hosts on release 0.2.0 cannot read. Such a host would reuse the tenant's number,
-    /// and thus its VNI, for a new tenant, and after a reboot its Docker driver would start no
-    /// container on any network.
+    /// Fails if any host runs release 0.2.0, as listed in `old_hosts`. Call this for a `network`
+    /// with default access lists or `--exit`, because that release cannot read such a network.
+    ///
+    /// An old host would reuse the tenant's number, and thus its VNI, for a new tenant. After a
+    /// reboot, its Docker driver would also start no container on any network.
     pub fn require_access_list_support(old_hosts: &[String], network: &NetworkName) -> Result<()> {
         if old_hosts.is_empty() {
             return Ok(());
@@ -247,8 +248,8 @@ impl FabricHosts {
         )))
     }
 
-    /// Fails if there are `old_hosts`, because their routers would not know the address of
-    /// `service`.
+    /// Fails if any host runs an earlier release, as listed in `old_hosts`. The routers on such a
+    /// host would not know the address of `service`.
     pub fn require_service_support(old_hosts: &[String], service: &ServiceName) -> Result<()> {
         if old_hosts.is_empty() {
             return Ok(());

@@ -24,8 +24,9 @@ const SHORT_ID_LEN: usize = 12;
 /// are recorded as unknown.
 const MAX_OWNER_NAMES: usize = 64;
 
-/// The previous owners of a freed address, which some hosts may still have in their routers. An
-/// empty `host` and no `names` mean that the owners are unknown or were on several hosts.
+/// The previous owners of a freed IP address. They are recorded because the routers on some hosts
+/// may still associate the address with them. If `host` and `names` are empty, the owners are
+/// unknown or were on several hosts.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FreedIpPreviousOwners {
     version: u32,
@@ -61,8 +62,9 @@ impl FreedIpPreviousOwners {
         (self.names.len() <= MAX_OWNER_NAMES).then_some(self)
     }
 
-    /// Returns whether an attachment is on the previous owners' host and has all of their names,
-    /// and thus all of their access rights, as a restarted container does. False if the owners are
+    /// Returns whether the attachment `record` can count as the address's previous owner, as a
+    /// restarted container does. It must be on the same host and have all of the previous owners'
+    /// names, which gives it the same access rights. Returns `false` if the previous owners are
     /// unknown.
     pub fn is_previous_owner(&self, record: &AttachmentRecord) -> bool {
         self.host == record.owner.host

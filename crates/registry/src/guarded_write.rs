@@ -72,7 +72,9 @@ impl Registry<'_> {
             return Ok(true);
         }
 
-        // Replace the JSON comparisons by revision comparisons, unless a record has really changed.
+        // The transaction failed, perhaps only because another release encoded a record
+        // differently. Give up if a record has really changed, and otherwise compare revisions
+        // instead of JSON.
         txn.compares.truncate(caller_compare_count);
         let mut has_other_encoding = false;
         for guard in guards {
@@ -89,7 +91,8 @@ impl Registry<'_> {
             txn.compares.push(unchanged);
         }
 
-        // If all records have the expected JSON, a comparison of the caller failed. Do not retry.
+        // If every record had exactly the expected JSON, one of the caller's own comparisons
+        // failed, so a retry is pointless.
         if !has_other_encoding {
             return Ok(false);
         }

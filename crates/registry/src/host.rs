@@ -32,8 +32,8 @@ pub struct AgentRecord {
     /// The ID of the boot in which the agent runs. `None` for agents of earlier releases.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     boot: Option<String>,
-    /// Whether another boot of this host has sent a liveness probe, which the agent answers by
-    /// rewriting this record.
+    /// Whether a process with this host name but another boot ID is checking that the agent is
+    /// alive. The agent answers by rewriting this record.
     #[serde(rename = "asked", skip_serializing_if = "std::ops::Not::not", default)]
     pub is_probed: bool,
     /// Whether the agent reports the revisions that it has [applied](crate::applied_revision).
@@ -120,8 +120,8 @@ impl Registry<'_> {
         let mut range_start = index_prefix.clone();
         let mut ranges = Vec::new();
 
-        // Read the whole index except the ranges of other machines' hosts, which hold most of the
-        // keys.
+        // Read the index of attachments by link, but skip the key ranges of hosts that are known to
+        // be on other machines. Those ranges hold most of the keys.
         for (prefix, local_host) in self.link_user_prefixes_by_host()? {
             ranges.push(RangeRequest::for_range(range_start, prefix.clone()));
             range_start = prefix_range_end(&prefix);

@@ -64,8 +64,8 @@ impl HostLinkId {
         }
     }
 
-    /// Returns the segment of the link's addresses. The host itself is in the bridge's default
-    /// VLAN.
+    /// Returns the layer 2 segment that the link's addresses are on. The segment has no VLAN,
+    /// because the host itself is in the bridge's default VLAN.
     pub fn segment(&self) -> Segment {
         Segment::new(&self.link, None)
     }
@@ -206,9 +206,10 @@ impl Registry<'_> {
             .collect())
     }
 
-    /// Writes the address entries that are missing because an earlier release wrote the link
-    /// records, for this host or for all hosts. Other owners of an address are not checked: every
-    /// owner keeps its address, and `netpipe check` reports any conflict.
+    /// Writes the missing address entries for the addresses in bridge, port and tunnel records, of
+    /// this host or of all hosts. Earlier releases wrote those records without address entries.
+    /// Conflicts are not checked: every owner keeps its address, and `netpipe check` reports any
+    /// conflict.
     pub fn add_missing_host_addresses(&self, for_all_hosts: bool) -> Result<()> {
         let all_hosts_prefixes = [
             keys::all_bridges_prefix(),
@@ -230,8 +231,8 @@ impl Registry<'_> {
             let mut missing = ips_in_bridge_port_or_tunnel_record(&pair);
             missing.retain(|address| !existing_keys.contains(&address.key()));
             for address in missing {
-                // Skip the write if the record has changed meanwhile: its writer has updated the
-                // entries too.
+                // Write the address entry only if the link's record is unchanged. A process that
+                // changed the record has also updated its address entries.
                 let record_unchanged =
                     Compare::mod_revision_equals(pair.key.clone(), pair.mod_revision);
                 self.kv
@@ -241,9 +242,10 @@ impl Registry<'_> {
         Ok(())
     }
 
-    /// Returns whether an address entry is stale, meaning that no record lists it. Earlier releases
-    /// remove a bridge without its entries. With `free`, a stale entry is also deleted, and the
-    /// result is `false` if the record changed meanwhile.
+    /// Returns whether an address entry is stale, meaning that its link's record is missing or no
+    /// longer lists the address. This happens because earlier releases delete a bridge but not its
+    /// address entries. With `free`, a stale entry is also deleted, and the result is `false` if
+    /// the record changed meanwhile.
     pub fn find_or_free_stale_address(&self, entry: &HostAddress, free: bool) -> Result<bool> {
         let key = entry.owner.record_key();
         let record_unchanged = match self.kv.get(&key)? {

@@ -86,9 +86,9 @@ impl StoredHostRegistration {
         self.restored.map_or(0, |restored| restored.at)
     }
 
-    /// Returns whether [`StoredHostRegistration::claim_host_name`] has nothing to do: `claimant`
-    /// owns the name or has no machine ID, and no agent of another boot is registered. Fails if
-    /// another machine owns the name.
+    /// Returns whether the host name needs no further claiming. That is so if the claimant's
+    /// machine owns the name (or has no machine ID), and no agent from another boot is registered
+    /// under the name. Fails if another machine owns the name.
     pub fn is_claimed_by(&self, claimant: &HostNameClaimant<'_>) -> Result<bool> {
         let has_name = self.check_name_ownership(claimant)?;
         Ok(has_name && decode_other_boot_agent(self.agent.as_ref(), claimant).is_none())
@@ -123,8 +123,8 @@ impl StoredHostRegistration {
         )
     }
 
-    /// Claims the host name permanently for the claimant's machine, if that has an ID. Deletes the
-    /// key of a dead agent from another boot.
+    /// Permanently registers the host name as belonging to the claimant's machine, unless the
+    /// machine has no ID. Also deletes the key of a dead agent from another boot.
     ///
     /// # Errors
     /// A conflict if another machine owns the name, or if another boot of this machine is still

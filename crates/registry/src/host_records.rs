@@ -77,9 +77,12 @@ pub fn get_given_keys_in_batches(kv: &dyn Kv, keys: &[Vec<u8>]) -> Result<Vec<Ke
     Ok(pairs)
 }
 
-/// Reads a host's records and addresses, all networks and services, and the revision of that read.
-/// The addresses are read afterwards, so they may be newer. No record points to the addresses that
-/// the host's engines have reserved, so these are searched for among `candidate_keys`.
+/// Reads everything that belongs in a host's local copy: its records and addresses, and all
+/// networks and services. Also returns the revision of the read; the addresses are read afterwards,
+/// so they may be newer.
+///
+/// No record refers to the addresses that the host's container engines have reserved. The caller
+/// must pass their possible keys in `candidate_keys`.
 pub fn read_records_for_local_copy(
     kv: &dyn Kv,
     host: &str,
@@ -147,8 +150,8 @@ pub fn is_reserved_by_host(host: &str, record: &AddressRecord) -> bool {
         .is_some_and(|note| note.starts_with(&reservation_comment_prefix_for_host(host)))
 }
 
-/// The cheaply detectable differences between a local copy and what [`read_records_for_local_copy`]
-/// would return now.
+/// The changes that bring a host's local copy up to date with the shared store, as far as they can
+/// be found without a full read by [`read_records_for_local_copy`].
 pub struct LocalCopyDelta {
     /// The shared store's revision at the time of the read.
     pub revision: Revision,
@@ -161,10 +164,10 @@ pub struct LocalCopyDelta {
 impl LocalCopyDelta {
     /// Reads the changes in the shared store since the copy's revision `since`.
     ///
-    /// Revisions do not reveal deletions, and a host's addresses are mixed with all other hosts'
-    /// addresses. The caller therefore passes the keys that may have changed in these ways as
-    /// `touched`, and they are checked individually. Returns `None` if only
-    /// [`read_records_for_local_copy`] can bring the copy up to date.
+    /// A query by revision does not reveal deleted keys, and cannot separate this host's addresses
+    /// from those of other hosts. The caller therefore passes in `touched` the keys that may have
+    /// been deleted and the address keys that may have changed, and each is read individually.
+    /// Returns `None` if a full read with [`read_records_for_local_copy`] is needed.
     pub fn read(
         shared: &dyn Kv,
         copy: &dyn Kv,
@@ -197,7 +200,8 @@ impl LocalCopyDelta {
         let counts = ranges.into_iter().zip(counts).collect();
         let current: Vec<_> = responses.into_iter().flat_map(|range| range.kvs).collect();
 
-        // Collect the addresses that these records own, in their old or their new version.
+        // Collect the keys of the addresses that the changed records own, before or after the
+        // change.
         let mut copied_pairs: Vec<_> = current
             .iter()
             .filter_map(|pair| read_from_copy(&pair.key))
@@ -208,8 +212,8 @@ impl LocalCopyDelta {
         let owned_at_any_time = &owned_before | &owned_now;
         let address_keys = Vec::from_iter(&owned_at_any_time | &new_address_keys);
 
-        // Check the owner again: another attachment on this host may have taken over a released
-        // address.
+        // Keep an address if a changed record owns it now, or if its stored owner is on this host.
+        // Another attachment on this host may have taken over a released address.
         let is_own = |pair: &KeyValue| {
             owned_now.contains(&pair.key) || is_address_held_on_host(host, &pair.key, &pair.value)
         };
@@ -219,7 +223,8 @@ impl LocalCopyDelta {
             .collect();
         current.retain(|pair| !is_address_key(&pair.key) || is_own(pair));
 
-        // Every key involved counts as deleted, unless it has a current value.
+        // Mark all affected keys as deleted, and then fill in the values of the keys that still
+        // exist.
         let old_keys = copied_pairs
             .into_iter()
             .map(|pair| pair.key)
@@ -227,8 +232,8 @@ impl LocalCopyDelta {
         let mut pairs: BTreeMap<_, _> = old_keys.map(|key| (key, None)).collect();
         pairs.extend(current.into_iter().map(|pair| (pair.key, Some(pair.value))));
 
-        // A revision older than the copy's means that the store was restored from a backup, so a
-        // delta is not enough.
+        // Return `None` if the store's revision is older than the local copy's. The store was then
+        // restored from a backup, and the copy needs a full read.
         Ok((revision >= since).then_some(Self {
             revision,
             pairs,

@@ -10,7 +10,8 @@ use netpipe_base::Result;
 use netpipe_store::state::MAX_TXN_OPS;
 use netpipe_store::{Compare, KeyValue, Kv, Op, Revision, Txn};
 
-/// A host's local knowledge of its part of the store.
+/// A host's local copy of its own records, from which the host writes them back to the shared
+/// store.
 #[derive(Clone, Copy)]
 pub struct LocalRecordSnapshot<'a> {
     pub host: &'a str,
@@ -19,7 +20,8 @@ pub struct LocalRecordSnapshot<'a> {
     /// Whether the host has seen all of its own records in the store. If so, a stored record that
     /// is missing from `pairs` has been deleted by the host.
     pub is_complete: bool,
-    /// The revision of the host's last change that the store has, or the revision of the restore.
+    /// The revision of this host's latest change that is present in the store, or the revision at
+    /// which the store was restored.
     pub position: Revision,
     /// The freshness of the backup, if `fabric restore` created the store.
     pub restored: Option<BackupFreshness>,
@@ -126,8 +128,9 @@ fn decode_address_owners(key: &[u8], value: Option<&Vec<u8>>) -> Result<Vec<Addr
 }
 
 impl LocalRecordSnapshot<'_> {
-    /// Returns whether the host's knowledge is newer than a stored key: the key is unchanged since
-    /// the restore, and the host read the store after the backup was taken.
+    /// Returns whether this host's local records are newer than the `stored` value. They are if the
+    /// value comes unchanged from a restored backup, and the host has read the store since that
+    /// backup was taken.
     pub fn is_newer_than_stored(&self, stored: &KeyValue) -> bool {
         self.restored.is_some_and(|backup| backup.is_outdated)
             && stored.mod_revision <= self.position
@@ -205,9 +208,9 @@ impl LocalRecordSnapshot<'_> {
 
         local.retain(is_own);
         if let Some(backup) = self.restored {
-            // Drop another host's owner if it comes from an outdated backup, because this host has
-            // taken the address since. A running container also takes precedence over a stopped
-            // container.
+            // Drop another host's claim to the address in two cases. Either the claim comes from an
+            // outdated backup, so this host has taken the address since. Or the claim is for a
+            // stopped container, while the address is in use on this host.
             let runs_here = !local.iter().all(AddressRecord::is_for_stopped_container);
             let is_from_outdated_backup = predates_data_loss && backup.is_outdated;
             let is_on_other_host =
@@ -217,14 +220,16 @@ impl LocalRecordSnapshot<'_> {
             };
             stored.retain(|owner| !(is_on_other_host(owner) && is_superseded(owner)));
 
-            // A stopped container on this host yields to any remaining owner on another host.
+            // If this host only keeps the address for a stopped container, give it up to any
+            // remaining owner on another host.
             if !runs_here && stored.iter().any(is_on_other_host) {
                 local.clear();
             }
         }
 
-        // Drop a stored reservation that belongs to no host if this host has borrowed it, or if it
-        // predates the data loss and so had ended before this host took the address.
+        // Drop a stored reservation that belongs to no host in two cases. Either an owner on this
+        // host is using the reservation. Or the reservation predates the store's data loss, and so
+        // must have ended before this host took the address.
         let reservation_ended = predates_data_loss || local.iter().any(|owner| owner.reserved);
         stored.retain(|owner| owner.owner_host().is_some() || !reservation_ended);
 
@@ -248,7 +253,8 @@ impl LocalRecordSnapshot<'_> {
             return local;
         }
 
-        // Only a complete snapshot proves that this host has released the address.
+        // Keep the stored owners if the local snapshot is incomplete. The address may be missing
+        // from the snapshot although this host has not released it.
         if !self.is_complete {
             return stored;
         }

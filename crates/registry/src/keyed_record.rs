@@ -160,8 +160,8 @@ impl Registry<'_> {
         };
 
         let txn = Txn::when([]).then([Op::put(before.key(), encode(before)?)]);
-        // `record` may already have been deleted with its entries, so also write the entries that
-        // both versions share.
+        // Restore the address entries of `before`. Also rewrite the entries that `before` shares
+        // with `record`, because `record` may already have been deleted together with its entries.
         let mut entries = host_address_diff_ops(Some(record), Some(before))?;
         let current_addresses = record.host_addresses();
         for address in before.host_addresses() {

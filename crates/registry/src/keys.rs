@@ -62,8 +62,8 @@ pub fn host_last_write_key(host: &str) -> Vec<u8> {
     build_key(["marks", host])
 }
 
-/// Returns the key that a host writes with each change under its agent's lease. Such changes are
-/// not part of the host's records.
+/// Returns the key that a host updates whenever it changes a key under its agent's lease. These
+/// changes are tracked separately from changes to the host's records.
 pub fn agent_last_write_key(host: &str) -> Vec<u8> {
     build_key(["marks", host, "agent"])
 }
@@ -402,8 +402,8 @@ pub fn parse_network_and_ip(key: &[u8]) -> Option<(NetworkName, IpAddr)> {
     Some((network.parse().ok()?, ip.parse().ok()?))
 }
 
-/// Returns the prefix of each [`freed_address_key`]. The prefix is under `addresses` for the same
-/// reasons as [`services_ports_and_drains_prefix`].
+/// Returns the prefix of each [`freed_address_key`]. The prefix is under `addresses`, because every
+/// host of a fabric may write there and every agent watches those keys.
 pub fn freed_addresses_prefix() -> Vec<u8> {
     build_key(["addresses", "~freed", ""])
 }

@@ -110,7 +110,8 @@ pub struct AddressConflict {
 }
 
 impl AddressConflict {
-    /// Returns the conflicting address as a host's own address, if a host's link owns it.
+    /// Returns the conflicting address as a `HostAddress` if its owner is a link of a host, such as
+    /// a bridge. Returns `None` for other owners.
     pub fn as_host_address(&self) -> Option<host_address::HostAddress> {
         Some(host_address::HostAddress {
             owner: self.existing.host_link.clone()?,
@@ -251,10 +252,11 @@ struct ReservationTxn {
     txn: Txn,
 }
 
-/// Returns how many transaction operations reserving `record` takes, out of the 128 that etcd
-/// allows. Writes to the segment's other address spaces are not counted.
+/// Returns how many transaction operations are needed to reserve `record`; etcd allows 128. The
+/// count omits the extra writes to other address spaces on the same layer 2 segment.
 pub fn reservation_op_count(record: &AttachmentRecord) -> usize {
-    // The record itself, and its entry in the index of the link's users.
+    // Two writes are always needed: the attachment's record, and its entry in the index of
+    // attachments by link.
     const FIXED_OPS: usize = 2;
     let veth_index_ops = usize::from(record.peer.is_some());
     FIXED_OPS + record.all_addresses().count() + veth_index_ops
@@ -314,7 +316,8 @@ impl<'a> Registry<'a> {
         }
         ops.extend(veth_index::build_update_ops(previous, record)?);
 
-        // Claim each new address, which must be free or have a reservation to borrow.
+        // Claim each new address. The address must be free, or have an existing reservation that
+        // this attachment may use.
         let Some(network) = &record.network else {
             return Ok(());
         };
@@ -352,9 +355,10 @@ impl<'a> Registry<'a> {
             .collect())
     }
 
-    /// Reads the key-value pairs of several ranges. For a shared store without a cache, which is
-    /// when `local_copy` is set, the reads are batched into transactions to save round trips.
-    /// Otherwise a transaction would bypass the cache, or fail on a read-only embedded store.
+    /// Reads the key-value pairs of several key ranges. On a shared store without a cache
+    /// (`local_copy` is set), the reads are batched into transactions to save round trips. Other
+    /// stores are read range by range, because a transaction would bypass the cache, or fail on a
+    /// read-only embedded store.
     fn read_ranges(
         &self,
         requests: impl IntoIterator<Item = RangeRequest>,
@@ -388,8 +392,8 @@ impl<'a> Registry<'a> {
         network: &NetworkName,
         ip: IpAddr,
     ) -> AddressConflict {
-        // The owning attachment may have moved to another network since the address record was
-        // written.
+        // Report the network that the owning attachment is in now. The attachment may have moved
+        // since the address record was written.
         if existing.actual_network.is_some()
             && let Some(owner) = &existing.owner
             && let Ok(Some(record)) = self.attachment(owner)
@@ -483,14 +487,15 @@ impl<'a> Registry<'a> {
             return Err(Error::usage(message).with_hint(hint));
         }
 
-        // Make sure that the addresses are also free in the segment's other address spaces.
+        // Other networks on the same layer 2 segment have their own address records. Require the
+        // addresses to be free there too.
         let spare_compares = remaining_txn_compares(&reservation);
         let uniqueness = self
             .build_uniqueness_guards(&[(record, new_ips)], spare_compares)?
             .unwrap_or_default();
         reservation.txn.compares.extend(uniqueness.compares);
-        // If the extra writes do not fit into the transaction, the addresses are recorded only in
-        // the network's own address space.
+        // Also record the addresses in the segment's other address spaces, if those writes fit into
+        // the transaction. Otherwise the addresses are recorded only under this network.
         if reservation.txn.success.len() + uniqueness.ops.len() < MAX_TXN_OPS {
             reservation.txn.success.extend(uniqueness.ops);
         }
@@ -513,8 +518,9 @@ impl<'a> Registry<'a> {
             return Err(concurrent_change_error());
         };
 
-        // Check the other address spaces first. In the network's own space, the loop below would
-        // blame a reservation that the attachment may borrow.
+        // Look for a conflict in the segment's other address spaces first. The loop below checks
+        // this network's own addresses, and could wrongly report a reservation that the attachment
+        // is allowed to use.
         if let Some(conflict) = self.find_sibling_space_conflict(&[(record, new_ips)])? {
             return Ok(ReservationOutcome::AddressInUse(Box::new(conflict)));
         }

@@ -94,9 +94,9 @@ impl RecordLifecycle {
         }
     }
 
-    /// For a record that is being restored, returns its state before the restore began: active, but
-    /// with an empty boot ID, so that it counts as from an earlier boot. Returns `None` in other
-    /// phases.
+    /// Returns the state from before a repair began to recreate the object, or `None` unless the
+    /// phase is `Restoring`. The result is active, but has an empty boot ID, so that the object
+    /// counts as created in an earlier boot.
     pub fn state_before_restore(&self) -> Option<Self> {
         (self.phase() == LifecyclePhase::Restoring).then(|| Self {
             boot_id: String::new(),

@@ -11,8 +11,8 @@ use crate::segment::Segment;
 use netpipe_spec::{IfName, NetworkName, NetworkSpec, PortVlans, VlanId};
 use netpipe_sys::link::Link;
 
-/// The alternative names of the host links that have been looked up so far, and the decoded
-/// networks that may belong to their segments.
+/// A cache used to find out which names refer to the same layer 2 segment. It holds the alternative
+/// names of the host links looked up so far, and decoded network records.
 #[derive(Debug, Default)]
 pub struct LinkAltnameCache {
     links: RefCell<LinkNameMaps>,
@@ -126,7 +126,8 @@ impl LinkAltnameCache {
         }
     }
 
-    /// Returns the address spaces that are named after any name of a canonical segment's link.
+    /// Returns the address spaces that are named after the segment's link, under its primary name
+    /// or any alternative name. `segment` must be in canonical form.
     pub(super) fn link_address_spaces(&self, segment: &Segment, host: &str) -> Vec<NetworkName> {
         let mut spaces = Vec::new();
         for name in self.name_and_altnames(&segment.link) {

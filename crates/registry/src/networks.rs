@@ -100,8 +100,8 @@ impl Registry<'_> {
     }
 
     /// Reserves an address with an optional note. Returns `false` if the address is already in use
-    /// on the network's segment. A user's own reservation may name an address that a host has on
-    /// its link.
+    /// on the network's layer 2 segment. As an exception, a user may manually reserve an address
+    /// that a host has on one of its links.
     pub fn add_reservation(
         &self,
         network: &NetworkName,
@@ -225,8 +225,8 @@ impl Registry<'_> {
         })
     }
 
-    /// Removes `owner` from the owners of an address that its attachment no longer lists. Returns
-    /// whether the owner was removed.
+    /// Removes the attachment `owner` from the owners of `ip`, unless the attachment's record still
+    /// lists the address. Returns whether the owner was removed.
     pub fn free_orphan_address(
         &self,
         network: &NetworkName,
@@ -234,8 +234,8 @@ impl Registry<'_> {
         owner: &AttachmentId,
     ) -> Result<bool> {
         let key = keys::address_key(network, ip);
-        // The address is no orphan if the owner's record still lists it. That includes the
-        // addresses of a replaced attachment, until the replacement is complete.
+        // Keep the address if the owner's record still lists it. While one attachment replaces
+        // another, the record also lists the replaced attachment's addresses.
         match self.attachment(owner)? {
             Some(record) if attachment_address_keys(&record).contains(&key) => Ok(false),
             _ => self.remove_address_owner(&key, owner),

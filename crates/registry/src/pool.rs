@@ -13,23 +13,24 @@ use netpipe_base::{Error, Result};
 use netpipe_spec::{AddressRange, NetworkName, NetworkSpec, check_assignable_address};
 use netpipe_store::{KeyValue, RangeRequest};
 
-/// How far above the start of an IPv6 range addresses are considered, which is as far as in an IPv4
-/// /16.
+/// The maximum number of addresses, counted from the start of an IPv6 range, that are candidates
+/// for allocation. This equals the size of an IPv4 /16.
 const MAX_IPV6_CANDIDATES: u128 = 1 << 16;
 
-/// The limit, as a power of two, on how many free addresses the random choice is made from. That
-/// number doubles with each lost race, up to 2^10 = 1,024.
+/// Limits the random choice of a free address to 2^10 = 1,024 candidates. The number of candidates
+/// doubles each time another host reserves the chosen address first.
 const MAX_RANDOM_SPREAD_BITS: u32 = 10;
 
-/// The limit of the first read of an address space. That read mainly serves to learn the total
-/// number of addresses.
+/// The maximum number of keys returned by the first read of an address space. The limit is small,
+/// because that read mainly serves to learn how many addresses are in use.
 const FIRST_READ_LIMIT: i64 = 4;
 
 /// An address space with at most this many used addresses is read in full, so that the lowest free
 /// address is known. Any /24 qualifies.
 const MAX_FULL_READ_ADDRESSES: i64 = 256;
 
-/// In a larger address space, the number of random candidates looked up per round.
+/// The number of random candidate addresses looked up per round, if the address space is too large
+/// to read in full.
 const LOOKUPS_PER_ROUND: usize = 6;
 /// The number of rounds of random lookups before falling back to reading all addresses.
 const MAX_LOOKUP_ROUNDS: usize = 4;
@@ -44,8 +45,9 @@ pub struct AddressPool<'a> {
     pub used: &'a [IpAddr],
     /// The attachment whose current addresses may be chosen again, if any.
     pub reusing_owner: Option<&'a AttachmentId>,
-    /// Whether to choose the highest free address: for a service, or because the store may have
-    /// lost records of the lowest addresses. In IPv6, the top is limited by `MAX_IPV6_CANDIDATES`.
+    /// Whether to choose the highest free address instead of the lowest. This is done for a
+    /// service's address, and if the store may have lost the records of the lowest addresses. In
+    /// IPv6, `MAX_IPV6_CANDIDATES` limits how high the address can be.
     pub from_top: bool,
 }
 
@@ -70,10 +72,10 @@ impl<'a> AddressPool<'a> {
         }
     }
 
-    /// Chooses one free address from each of the network's subnets. Nothing is reserved yet: the
+    /// Chooses one free address from each of the network's subnets, without reserving it. The
     /// caller reserves the addresses by compare-and-swap, and calls again if another host was
-    /// faster. With each of these `lost_races`, the choice is made at random among more addresses,
-    /// so that concurrent hosts do not all try the same address.
+    /// faster. `lost_races` counts those retries: the higher it is, the more addresses the random
+    /// choice is spread over, so that concurrent hosts pick different addresses.
     ///
     /// # Errors
     /// A usage error if the network has no subnet, and a conflict if a subnet is full.
@@ -130,7 +132,8 @@ impl<'a> AddressPool<'a> {
         mut known_used: KnownUsedAddresses<'a>,
         lost_races: u32,
     ) -> Result<Option<IpNetwork>> {
-        // An address space that was too large to read may have few addresses in this subnet.
+        // Try again to read each address space that was too large, this time only within this
+        // subnet, where it may have few addresses.
         for (space, _) in std::mem::take(&mut known_used.unread_spaces) {
             let prefix = keys::subnet_addresses_prefix(space, subnet);
             self.read_used_addresses(registry, space, &prefix, &mut known_used)?;
@@ -220,10 +223,12 @@ impl<'a> AddressPool<'a> {
             .collect()
     }
 
-    /// Finds a free address by looking up single candidates. With N addresses in use, it first
-    /// tries the owner's current addresses and, unless a race was lost, the candidate after the
-    /// first N, which is the lowest free address unless there are gaps. Then it tries random
-    /// candidates among the first 2N. Returns `None` if all lookups hit used addresses.
+    /// Finds a free address by looking up single candidates instead of reading all used addresses.
+    /// Returns `None` if every candidate tried is in use.
+    ///
+    /// The current addresses of `reusing_owner` are tried first. Next, if N addresses are in use
+    /// and no race was lost, comes candidate N + 1, which is the lowest free address unless there
+    /// are gaps. Random candidates among the first 2N follow.
     fn find_free_by_sampling(
         &self,
         registry: &Registry<'_>,

@@ -289,9 +289,9 @@ impl Registry<'_> {
         self.search_attachments(&is_user, &|_| true, usize::MAX)
     }
 
-    /// Finds up to `limit` attachments of this host that pass both `may_match` and `accepts`. With
-    /// a local copy, the shared store sends only the records that are newer than the copy, and the
-    /// records whose copy passes `may_match`.
+    /// Finds up to `limit` attachments of this host. `may_match` filters the raw records, and
+    /// `accepts` the decoded records. If the host has a local copy of its records, only the copy's
+    /// matches and any newer records are fetched from the shared store.
     fn search_attachments(
         &self,
         may_match: &dyn Fn(&KeyValue) -> bool,
@@ -317,14 +317,14 @@ impl Registry<'_> {
             request.clone(),
             since,
         ))?;
-        // A revision older than the copy's means that the store was restored from a backup, so the
-        // copy cannot be used.
+        // Read all records from the store if its revision is older than the local copy's. The store
+        // was then restored from a backup, so the copy cannot be used.
         if newer.revision < since {
             return Ok(decode_matches(&self.kv.range(&request)?.kvs));
         }
 
-        // Take the newer records as they are. Read the copy's other candidates from the store,
-        // which may have deleted them.
+        // Use the records that are newer than the local copy directly. Fetch the copy's remaining
+        // matches from the store, because they may have been deleted there.
         let mut records = decode_matches(&newer.kvs);
         let is_unchanged = |key: &Vec<u8>| {
             newer

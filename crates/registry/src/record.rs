@@ -29,7 +29,7 @@ pub enum NetnsSide {
 
 pub const RECORD_VERSION: u32 = 1;
 
-/// The record version of a network with access lists or an exit. Release 0.2.0 ignores unknown
+/// The record version of a network with access lists or `--exit`. Release 0.2.0 ignores unknown
 /// fields, so without the higher version it would start the network's containers unprotected.
 const VERSION_WITH_ACCESS_LISTS: u32 = 2;
 
@@ -38,8 +38,8 @@ const VERSION_WITH_PORT_SECURITY: u32 = 3;
 
 const VERSION_1_JSON_PREFIX: &[u8] = br#"{"version":1,"#;
 
-/// The owner mark of a bridge created by `netpipe bridge add`. Such a bridge stays until
-/// `bridge del`.
+/// The interface alias that marks a bridge as created by `netpipe bridge add`. Such a bridge stays
+/// until `bridge del`.
 pub const PERMANENT_BRIDGE_OWNER_MARK: &str = "netpipe:bridge";
 
 /// Returns the owner mark of a bridge that was created for an attachment, and is deleted with its
@@ -127,11 +127,12 @@ pub struct AddressRecord {
     /// with `netpipe:`.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub note: Option<String>,
-    /// The network that the address really belongs to, if this entry only blocks the address in its
-    /// link's address space.
+    /// The network that the address is allocated in. Set only in an extra entry that is stored
+    /// under the link's address space, to keep other networks on that link from using the address.
     #[serde(rename = "of", skip_serializing_if = "Option::is_none", default)]
     pub actual_network: Option<NetworkName>,
-    /// The address's next owner, if a store that had lost records allocated the address twice.
+    /// A further owner of the same address. This occurs if the store lost records, and the address
+    /// was then allocated a second time.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub rival: Option<Box<AddressRecord>>,
     /// The host's bridge, port or tunnel that has the address, if the address belongs to a host.
@@ -284,9 +285,9 @@ impl NetworkRecord {
         self.users.iter().any(|user| user == Self::CNI_USER)
     }
 
-    /// Returns whether Docker and Podman get a network with the same name, which applies to managed
-    /// networks (with a tenant or NAT). A network that was added for one engine is not mirrored,
-    /// because a mirror in another engine would prevent its deletion when the first engine's last
+    /// Returns whether netpipe creates Docker and Podman networks with this network's name. It does
+    /// so for managed networks (with a tenant or NAT), unless the network was added for a container
+    /// engine. A copy in another engine would keep such a network from being deleted when its last
     /// container leaves.
     pub fn is_mirrored_to_engines(&self) -> bool {
         self.spec.is_managed() && self.users.is_empty()

@@ -57,8 +57,8 @@ impl Registry<'_> {
                 let mut record: AttachmentRecord = decode(&pair.key, &pair.value)?;
                 if !record.detaching {
                     record.detaching = true;
-                    // Drop the discovery listing: a whole batch of listings would not fit into one
-                    // transaction.
+                    // Drop the container's description for the discovery API. A whole batch of
+                    // records with these descriptions would not fit into one transaction.
                     record.listing = None;
                     compares.push(Compare::mod_revision_equals(
                         pair.key.clone(),
@@ -117,9 +117,9 @@ impl Registry<'_> {
         Err(concurrent_change_error())
     }
 
-    /// Returns the subset of [`attachment_address_keys`] that the record needs. An attachment's
-    /// addresses are recorded in its link's per-host address space only if its network is on
-    /// another segment.
+    /// Returns the keys from [`attachment_address_keys`] that the record still needs. The keys in
+    /// the link's per-host address space are left out, unless the network is on another segment
+    /// than the link, or the record replaces another record.
     fn needed_address_keys(&self, record: &AttachmentRecord) -> Result<BTreeSet<Vec<u8>>> {
         let mut keys = attachment_address_keys(record);
         if record.replaces.is_none() && !self.is_network_on_other_segment(record)? {
@@ -192,8 +192,8 @@ impl Registry<'_> {
 
         let mut owned =
             self.read_owned_addresses(&attachment_address_keys(record), &record.owner)?;
-        // An address counts as lost if the attachment is only a rival, a later owner of a doubly
-        // allocated address. A rival keeps its existing link, but gets no new link.
+        // If an address was allocated twice, only its first owner counts as owning it. A later
+        // owner keeps its existing link, but gets no new link.
         owned.retain(|entry| entry.record.owner.as_ref() == Some(&record.owner));
 
         let ips = record.all_addresses().map(ipnetwork::IpNetwork::ip);

@@ -25,8 +25,8 @@ pub struct RestoreRecord {
     /// The revision at which the backup was taken, in the store that it was taken from.
     #[serde(default)]
     pub revision: Revision,
-    /// When the store that the backup was taken from had itself been restored, or 0 if never.
-    /// Together with `revision`, this is the moment of the backup.
+    /// The time of the last restore before the backup was taken, or 0 if there was none. Together
+    /// with `revision`, this identifies the backup's point in the store's history.
     #[serde(default)]
     pub previous: u64,
     /// The revision of the restored store at which this record was written. A key that has not
@@ -47,8 +47,9 @@ impl RestoreRecord {
         Self::decode(&pair.value).map(|record| Self { written, ..record })
     }
 
-    /// Returns whether the backup predates the given moment, so that a host that read the store at
-    /// that moment knows more than the backup.
+    /// Returns whether the backup is older than a point in the store's history, given as the last
+    /// restore time and a revision. If so, a host that read the store at that point has newer data
+    /// than the backup.
     pub fn backup_is_older_than(&self, (restored_at, revision): (u64, Revision)) -> bool {
         (self.previous, self.revision) < (restored_at, revision)
     }
@@ -65,7 +66,8 @@ pub fn decode_restore_time(value: Option<impl AsRef<[u8]>>) -> u64 {
 /// host then republishes its records. A host of an earlier release does so too, because this
 /// function deletes the key that marks that host's last write.
 pub fn finalize_restored_store(kv: &dyn Kv, backup_at: u64, revision: Revision) -> Result<()> {
-    // The backup's own restore record, if it had one, is in the store now.
+    // Read the time of the previous restore. Any restore record that is in the store now came from
+    // the backup.
     let previous = decode_restore_time(kv.get(&keys::last_restore_key())?.map(|pair| pair.value));
     let restored_at = unix_now_secs().max(previous + 1);
 
@@ -84,9 +86,9 @@ pub fn finalize_restored_store(kv: &dyn Kv, backup_at: u64, revision: Revision) 
         Ok(())
     })?;
 
-    // Delete the hosts' marks and agent keys, one by one. Skip the last-write key of the restoring
-    // client, which has the name `@managers`: the client may add that key to any transaction, which
-    // then must not also delete it.
+    // Delete the hosts' keys under `marks` and their agents' keys, one by one. Skip the last-write
+    // key of the restoring client (`@managers`). The client may write that key in any transaction,
+    // and a transaction must not both write and delete a key.
     for prefix in [
         keys::all_hosts_marks_and_queries_prefix(),
         keys::running_agents_prefix(),

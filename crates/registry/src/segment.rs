@@ -101,9 +101,9 @@ impl AddressUniquenessCheck<'_> {
         Compare::key_missing(first).with_range_end(end)
     }
 
-    /// Returns whether an existing record for the address is not a conflict. The attachment may
-    /// already own the address in this space, from the record that it replaces, or may use a
-    /// reservation with `--reserved`.
+    /// Returns whether the attachment may take the address despite its `existing` record. It may if
+    /// it already owns the address, as when it replaces its earlier record, or if it requested the
+    /// reserved address with `--reserved`.
     fn is_compatible_with(&self, existing: &AddressRecord) -> bool {
         self.record.is_some_and(|record| match &existing.owner {
             Some(owner) => *owner == record.owner,
@@ -111,8 +111,8 @@ impl AddressUniquenessCheck<'_> {
         })
     }
 
-    /// Returns whether an existing record could be compatible with this check, and so has to be
-    /// read.
+    /// Returns whether the attachment might be allowed to take the address even if the address
+    /// already has a record. Only then does that record have to be read.
     fn may_accept_existing_record(&self) -> bool {
         self.record.is_some_and(|record| {
             record.replaces.is_some() || record.restoring || record.reserved.contains(&self.ip)
@@ -180,9 +180,9 @@ impl<'a> Registry<'a> {
         spaces
     }
 
-    /// Returns the networks whose bridge and VLAN form the segment with the default address space
-    /// `space`. A VLAN interface with the conventional name, such as `br0.10`, shares that space
-    /// with the bridge's VLAN.
+    /// Returns the networks on one layer 2 segment, which is identified by its default address
+    /// space `space`. A VLAN interface named like `br0.10` has the same default space as VLAN 10 of
+    /// the bridge `br0`.
     fn networks_on_segment(
         &self,
         space: &NetworkName,
@@ -373,8 +373,9 @@ impl<'a> Registry<'a> {
             let mut spaces = self.segment_address_spaces(&segment, &networks);
             let is_network_on_other_segment = !spaces.contains(network);
 
-            // Use the per-host space that is named after the link as the record spells it, because
-            // the address is later freed under that name.
+            // A link may have several names, each with its own per-host address space. Choose the
+            // space for the name in the attachment's record, because the address is later freed
+            // under that name.
             let record_spaces = attachment_address_spaces(record);
             let host_space = spaces
                 .iter()
@@ -511,8 +512,9 @@ fn default_address_space(record: &AttachmentRecord) -> Option<NetworkName> {
     Segment::from_attachment(record).map(|segment| segment.default_address_space())
 }
 
-/// Returns the address spaces that may hold an attachment's addresses. The link's per-host space is
-/// included with and without the VLAN, because its name omits the ports' default VLAN.
+/// Returns the address spaces that may hold an attachment's addresses: its network, and its link's
+/// per-host space. The per-host space is listed both with and without the VLAN in its name, because
+/// the name omits the VLAN if that is the bridge's default VLAN.
 pub(super) fn attachment_address_spaces(record: &AttachmentRecord) -> BTreeSet<NetworkName> {
     let Some(network) = &record.network else {
         return BTreeSet::new();
@@ -530,9 +532,9 @@ pub(super) fn attachment_address_spaces(record: &AttachmentRecord) -> BTreeSet<N
     spaces
 }
 
-/// Returns how many more comparisons fit into a reservation's transaction. One comparison is left
-/// for the shared store's client, which uses it to prevent a change whose response was lost from
-/// being applied later.
+/// Returns how many more comparisons fit into a reservation's transaction. One slot is left free:
+/// the store client adds a comparison so that a request whose response was lost cannot be applied
+/// later.
 pub(super) fn remaining_txn_compares(reservation: &ReservationTxn) -> usize {
     (MAX_TXN_OPS - 1).saturating_sub(reservation.txn.compares.len() + reservation.guards.len())
 }

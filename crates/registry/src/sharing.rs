@@ -12,8 +12,8 @@ pub struct SharedObjectOwnership {
     /// Whether a user has also added the object with a command, so that only a command removes it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub permanent: bool,
-    /// Whether the object's creator has left it to other users. The last of those users removes the
-    /// object.
+    /// Whether the object's creator no longer needs the object, but other users still do. The last
+    /// of those users removes the object.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub inherited: bool,
     /// The topologies that need the object but do not own it.

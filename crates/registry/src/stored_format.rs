@@ -198,7 +198,8 @@ fn deserialize_subnet<'de, D: Deserializer<'de>>(input: D) -> Result<RuleSubnet,
     RuleSubnet::new(IpNetwork::deserialize(input)?).map_err(D::Error::custom)
 }
 
-/// A kernel adapter's type that records store in lists, through its mirror type in this module.
+/// A type that describes kernel state, and that records store in lists. It is serialised through a
+/// matching type in this module, which defines the stored format.
 pub trait StoredFormat: Sized {
     fn serialize_stored<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error>;
     fn deserialize_stored<'de, D: Deserializer<'de>>(input: D) -> Result<Self, D::Error>;

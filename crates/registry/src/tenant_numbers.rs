@@ -15,8 +15,9 @@ use netpipe_store::{Compare, Op, Txn};
 /// The highest valid tenant number.
 pub const MAX_TENANT_NUMBER: u16 = 8191;
 
-/// The seconds after which every host whose agent still has its lease has learned of a tenant's
-/// removal. This is far longer than a lease, and than the expected difference between clocks.
+/// How many seconds to wait before a removed tenant's number is reused. By then, every host whose
+/// agent still holds its lease has seen the removal. The delay is far longer than a lease, and than
+/// the expected difference between clocks.
 pub const REUSE_DELAY_SECS: u64 = 15 * 60;
 
 /// A set of tenant numbers, stored as a list of inclusive ranges.
@@ -100,10 +101,11 @@ impl UsedOrRetiredTenantNumbers {
         self.mark_used(free.iter().copied().take(count.min(free.len() / 2)));
     }
 
-    /// Frees the numbers of removed tenants, once more than half of all numbers are used. `used`
-    /// holds the numbers of the existing tenants. Freeing takes two calls at least
-    /// [`REUSE_DELAY_SECS`] apart, and `all_hosts_follow` must confirm at the second call that
-    /// every host receives the store's changes.
+    /// Makes the numbers of removed tenants reusable, but only if more than half of all numbers are
+    /// taken. `used` holds the numbers of the existing tenants.
+    ///
+    /// One call starts a waiting period of [`REUSE_DELAY_SECS`]. A later call frees the numbers, if
+    /// `all_hosts_follow` confirms that every host receives the store's changes.
     pub fn free_removed_tenant_numbers(
         &mut self,
         used: &BTreeSet<u16>,

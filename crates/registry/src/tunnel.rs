@@ -105,9 +105,9 @@ impl TunnelRecord {
         self.remotes().any(|remote| remote == host)
     }
 
-    /// Returns whether the tunnel has a separate bridge port for each of several hosts. These ports
-    /// are isolated from each other, so that frames cannot loop. The kernel's VXLAN needs no mesh,
-    /// because one port reaches all hosts.
+    /// Returns whether the tunnel is a mesh, which has a separate bridge port for each of several
+    /// remote hosts. These ports are isolated from each other, so that frames cannot loop. A kernel
+    /// VXLAN tunnel is never a mesh, because one port reaches all hosts.
     pub fn is_mesh(&self) -> bool {
         !self.peers.is_empty() && (self.ovs || self.encap.kind != TunnelKind::Vxlan)
     }
@@ -127,7 +127,8 @@ impl TunnelRecord {
         std::iter::once(first.clone()).chain(peer_links).collect()
     }
 
-    /// Derives the record of a mesh's link to `peer` from the record of its first link.
+    /// Builds the record of the link to `peer`, for a tunnel that has one link per remote host. The
+    /// record is a copy of `self` with its own name, remote address and MAC.
     fn copy_for_peer(&self, peer: IpAddr) -> Option<Self> {
         let mut link = self.clone();
         link.name = peer_link_name(self.name.as_str(), peer).parse().ok()?;
@@ -179,10 +180,10 @@ impl TunnelRecord {
         format_owner_mark(Some(self.store), &self.owner_id())
     }
 
-    /// Returns the interface group in which the tunnel's link is created. The group proves
-    /// ownership until the link gets its owner mark and leaves the group. The kernel accepts no
-    /// alias in the message that creates a link (`rtnl_create_link` in net/core/rtnetlink.c), and
-    /// layer 3 tunnels have no MAC to identify them.
+    /// Returns the interface group in which the tunnel's link is created. The group identifies the
+    /// link as netpipe's until the link gets its alias and leaves the group. This is needed because
+    /// the kernel accepts no alias in the message that creates a link (`rtnl_create_link` in
+    /// net/core/rtnetlink.c), and layer 3 tunnels have no MAC to identify them.
     pub fn creation_group(&self) -> u32 {
         let digest = Md5::digest(self.owner_mark().as_bytes());
         // Stay clear of the groups that `link::find_unused_group` picks, whose links are deleted
@@ -221,7 +222,7 @@ impl KeyedRecord for TunnelRecord {
     }
 }
 
-/// Returns the name of a mesh tunnel's link to one peer.
+/// Returns the name of the link to `peer`, for a tunnel that has one link per remote host.
 pub fn peer_link_name(tunnel: &str, peer: IpAddr) -> String {
     let digest = format!("{:x}", Md5::digest(format!("{tunnel} {peer}")));
     format!("{}-{digest:.6}", &tunnel[..tunnel.floor_char_boundary(8)])
@@ -282,15 +283,17 @@ impl Registry<'_> {
         self.get_record(&keys::tunnel_key(self.host, name))
     }
 
-    /// Deletes a tunnel's record. The caller must hold the locks of the tunnel and its bridge. If
-    /// another tunnel was added after this tunnel lowered the bridge's MTU, that tunnel inherits
-    /// the record of the original MTU.
+    /// Deletes a tunnel's record. If this tunnel lowered the bridge's MTU, the saved original MTU
+    /// passes to a tunnel that joined the bridge later, if there is one. The caller must hold the
+    /// locks of the tunnel and its bridge.
     pub fn delete_tunnel(&self, record: &TunnelRecord) -> Result<()> {
-        // An heir is a tunnel on the same bridge that can take over `bridge_mtu`.
+        // Look for another tunnel on the same bridge that can take over the bridge's saved original
+        // MTU (`bridge_mtu`).
         let is_heir = |other: &TunnelRecord| {
             other.name != record.name
                 && other.bridge == record.bridge
-                // A tunnel without `bridge_mtu` found the bridge's MTU already lowered.
+                // The other tunnel qualifies if it did not lower the bridge's MTU itself, or
+                // lowered it further from this tunnel's MTU.
                 && other.bridge_mtu.is_none_or(|mtu| mtu == record.mtu)
         };
         let tunnels = match record.bridge_mtu {

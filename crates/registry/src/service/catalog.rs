@@ -161,7 +161,8 @@ impl AttachmentRecord {
     /// Returns whether the record allows the backend to get new connections. Its host may still be
     /// drained or unreachable.
     pub fn is_healthy_backend(&self) -> bool {
-        // The flags assume a host that is neither drained nor unreachable.
+        // The two `false` arguments assume that the backend's host is neither drained nor
+        // unreachable.
         BackendState::from_attachment(self, false, false) == Some(BackendState::Healthy)
     }
 }

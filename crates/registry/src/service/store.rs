@@ -37,8 +37,9 @@ struct StoredService {
 }
 
 impl StoredService {
-    /// Returns whether this is the service `id` with other `addresses`, or another service of the
-    /// same tenant that has one of the `addresses`.
+    /// Returns whether this stored service conflicts with the service `id` that has `addresses`. It
+    /// does if it has the same ID but different addresses, or if it is another service of the same
+    /// tenant and has one of the `addresses`.
     fn conflicts_with(&self, id: &ServiceId, addresses: &[IpAddr]) -> bool {
         if *id == self.id {
             return self.record.addresses != addresses;
@@ -341,16 +342,16 @@ impl Registry<'_> {
         self.commit_txn(&txn, DiskSyncMode::Now)
     }
 
-    /// Republishes the services of this host's backends to a store that has lost changes, provided
-    /// that the services' addresses are free. Also removes contradicted services, and republishes
-    /// drains. Returns the number of changes.
+    /// Writes the services of this host's backends back to a store that has lost changes, provided
+    /// that the services' addresses are free. Also removes stored services that conflict with newer
+    /// data, and writes back the records of drained hosts. Returns the number of changes.
     ///
     /// If the host's snapshot is newer than the store, the other services in the snapshot are
     /// republished too. Their backends may be on a host that has not returned yet, and no container
     /// may get their addresses meanwhile.
     pub fn republish_services(&self, snapshot: &LocalRecordSnapshot<'_>) -> Result<usize> {
-        // The snapshot knows about lost changes if it is newer than the restored backup or, without
-        // a restore, complete.
+        // Decide whether the local snapshot has changes that the store has lost. After a restore,
+        // the snapshot must be newer than the backup. Otherwise it must be complete.
         let knows_lost_state = snapshot
             .restored
             .map_or(snapshot.is_complete, |backup| backup.is_outdated);
@@ -368,7 +369,8 @@ impl Registry<'_> {
             }
         }
 
-        // Remove the outdated services that this host's services contradict.
+        // Remove the outdated stored services whose names or addresses conflict with the services
+        // of this host's backends.
         let is_superseded = |old: &StoredService| {
             let is_outdated = knows_lost_state && old.revision <= snapshot.position;
             is_outdated
