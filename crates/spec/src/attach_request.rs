@@ -15,9 +15,9 @@ use crate::{
 };
 use netpipe_base::{Error, Result};
 
-/// The maximum number of addresses in one request. All addresses are reserved in one transaction,
-/// which may have 128 operations (etcd's `--max-txn-ops`). The record and its link index entries
-/// take three operations, and one is spare.
+/// The maximum number of addresses in one request. All addresses are reserved in one etcd
+/// transaction, which may have 128 operations (`--max-txn-ops`). Writing the attachment's record
+/// and its link index entries takes three of these operations, and one more is left spare.
 const MAX_ADDRESSES: usize = 124;
 
 /// The arguments and options of `netpipe attach`. Each field is well-formed, but only `validated`
@@ -28,7 +28,7 @@ pub struct AttachRequest {
     pub target: Target,
     /// What the new interface is plugged into, such as a bridge or a NIC of the host.
     pub link: LinkSpec,
-    /// The addresses in the order given.
+    /// The ADDRESS arguments for the new interface, in the order in which the user gave them.
     pub addresses: Vec<AddressSpec>,
     /// The link options. Through `Deref`, they are also accessible as fields of the request.
     pub config: AttachLinkOptions,
@@ -50,8 +50,8 @@ pub struct AttachRequest {
     pub exclude: Vec<AddressRange>,
     /// The traffic shaping for packets that a newly created link sends.
     pub shape: Option<TrafficShape>,
-    /// The attach arguments with which the container itself requests this attachment at each start.
-    /// `None` if the request came from elsewhere.
+    /// The attach arguments, if the container itself declares this attachment so that it is created
+    /// at each container start. `None` for any other request.
     pub at_start: Option<String>,
     /// Whether to remove an existing link from its services. Without this flag, a request that
     /// names no service leaves the link's services unchanged.

@@ -79,7 +79,8 @@ impl FromStr for DhcpClientId {
         if text.contains(':') {
             let octets: Option<Vec<u8>> = text.split(':').map(parse_octet).collect();
             return match octets {
-                // A type and at least one octet (RFC 2132 section 9.14).
+                // A client ID needs a type octet and at least one value octet (RFC 2132 section
+                // 9.14).
                 Some(octets) if (2..=Self::MAX_BYTES).contains(&octets.len()) => Ok(Self(octets)),
                 Some(_) => invalid("it needs 2 to 128 octets"),
                 None => invalid("with colons it is octets of two hex digits"),

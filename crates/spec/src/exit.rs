@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 use crate::{IfName, invalid_value_error};
 use netpipe_base::{Error, Result};
 
-/// The maximum number of exit addresses: enough for an IPv4 and an IPv6 address on each host of a
-/// large fabric.
+/// The maximum number of source addresses that can be listed for a tenant's outbound traffic. This
+/// allows an IPv4 and an IPv6 address for each of 256 hosts.
 const MAX_ADDRESSES: usize = 512;
 
 const EXIT_SYNTAX_HINT: &str =
@@ -63,8 +63,8 @@ impl TenantExitSelector {
         }
     }
 
-    /// Parses one item of an exit: an IP address that is usable as a source, or a link name other
-    /// than `lo`.
+    /// Parses one value that selects how outbound traffic leaves the host: either a usable source
+    /// IP address, or a link name other than `lo`.
     fn parse_link_or_address(text: &str) -> Result<Self> {
         let invalid = |reason: &str| {
             Err(invalid_value_error(

@@ -75,7 +75,7 @@ impl FabricTransport {
     pub fn outer_tunnel_overhead(self, over_ipv6: bool) -> u32 {
         match self {
             Self::Vxlan => 0,
-            // `true`: the GRE header includes a key.
+            // The argument `true` counts the GRE header's optional key field in the overhead.
             Self::Gre => TunnelKind::Gre.overhead(over_ipv6, true),
             Self::Wireguard if over_ipv6 => {
                 IPV6_HEADER_BYTES + UDP_HEADER_BYTES + WIREGUARD_FRAMING_BYTES

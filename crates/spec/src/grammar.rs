@@ -49,9 +49,9 @@ pub fn first_duplicate<T: PartialEq>(items: impl IntoIterator<Item = T>) -> Opti
     None
 }
 
-/// Returns the name that the user most likely meant by `input`, for a "did you mean" hint. Ignoring
-/// case, a name matches if it is at most one edit away (two for inputs over four bytes), or has the
-/// input as a component, as `shop-web-1` has `web`.
+/// Returns the name that the user most likely meant by `input`, for a "did you mean" hint. Case is
+/// ignored. A name matches if it is at most one edit away from the input (two edits for inputs over
+/// four bytes). It also matches if the input is one of its words, such as `web` in `shop-web-1`.
 pub fn find_similar_name<'n>(
     input: &str,
     names: impl IntoIterator<Item = &'n str>,

@@ -78,7 +78,8 @@ impl FromStr for LinkArg {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        // Try the prefixes that name a link indirectly.
+        // Try `veth:`, `net:` and `mac:` first. These prefixes are followed by a target, a network
+        // or a MAC address instead of a link name.
         if let Some(target) = text.strip_prefix("veth:") {
             return target.parse().map(Self::Veth);
         }
@@ -115,7 +116,8 @@ impl FromStr for LinkArg {
         }
 
         text.parse().map(Self::Link).map_err(|error: Error| {
-            // A network's name may be longer than a link's.
+            // The text is not a valid link name, but may be a network name, which can be longer. If
+            // so, suggest `net:NAME`.
             match text.parse::<NetworkName>() {
                 Ok(name) => error.with_hint(format!("for a network, write `net:{name}`")),
                 Err(_) => error,

@@ -213,9 +213,9 @@ impl AttachLinkOptions {
         (self.port_security || self.no_port_security).then_some(self.port_security)
     }
 
-    /// Rejects an explicit `--port-security` where it cannot work: on a trunk, on a link kind whose
-    /// frames pass no bridge port of the host, and with a link-local address that is not derived
-    /// from the MAC. `kind` is `None` if the link kind is not known yet.
+    /// Rejects an explicit `--port-security` where it cannot work. Port security needs a veth end
+    /// on the host, a port that is not a trunk, and a link-local address derived from the MAC.
+    /// `kind` is `None` if the link kind is not known yet.
     pub fn check_port_security(&self, kind: Option<LinkKind>) -> Result<()> {
         if !self.port_security {
             return Ok(());
@@ -329,8 +329,8 @@ impl AttachmentDiff {
         self.add_conflict_if_different("mode", &request.nic_mode(), &actual.nic_mode(), "none");
         self.add_conflict_if_different("provider's VLAN", &request.svlan, &actual.svlan, "none");
 
-        // A request with a VLAN but no `--svlan` asks for no outer VLAN, so an existing one
-        // conflicts.
+        // A request with a VLAN but no `--svlan` asks for no outer (provider) VLAN tag. Report a
+        // conflict if the attachment has an outer VLAN.
         if let (Some(_), None, Some(outer_vlan)) = (&vlan, request.svlan, actual.svlan) {
             self.conflicts.push(format!("its provider's VLAN is {outer_vlan}, not none"));
         }
@@ -367,7 +367,8 @@ impl AttachmentDiff {
         self.add_unrequested_as_extras(&request.aliases, &actual.aliases, "it has the alias `{}`");
         self.add_unrequested_as_extras(&request.sysctls, &actual.sysctls, "it has the sysctl {}");
 
-        // A lease may bring its own default route.
+        // Report unrequested default routes only if the request wants no lease, because a lease may
+        // bring its own default route.
         if !request.wants_lease() {
             if !request.default_route {
                 self.add_unrequested_as_extras(&request.all_gateways(), &actual.gateways, "it has a default route via {}");
@@ -447,8 +448,9 @@ impl AttachmentDiff {
     }
 }
 
-/// Returns whether the request and the attachment are both veth pairs between two targets. Only then
-/// are the peers compared: otherwise the differing link is the only conflict worth reporting.
+/// Returns whether the request and the attachment are both veth pairs between two targets. Callers
+/// compare the pairs' other ends only in that case. Otherwise the links already differ, and no
+/// further conflict is worth reporting.
 fn both_are_veth(request: &AttachRequest, actual: &AttachLinkOptions) -> bool {
     request.peer.is_some() && actual.peer_ifname.is_some()
 }

@@ -108,7 +108,8 @@ impl NetworkSpec {
         self.exit.is_some() && self.has_outbound_nat()
     }
 
-    /// Returns whether the network has access lists or an exit, which release 0.2.0 would ignore.
+    /// Returns whether the network has access lists or an `--exit` for its outbound traffic.
+    /// netpipe 0.2.0 would ignore both settings.
     pub fn has_access_lists_or_exit(&self) -> bool {
         self.has_access_lists() || self.exit.is_some()
     }

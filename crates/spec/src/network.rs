@@ -19,7 +19,8 @@ use netpipe_base::{Error, Result};
 
 const MAX_NAME_BYTES: usize = 63;
 
-/// The bytes that a shortened name keeps, which leaves room for `-` and eight hex digits.
+/// The number of leading bytes that are kept when an overlong network name is shortened. The rest
+/// of the name is `-` and eight hex digits of a hash.
 const SHORTENED_PREFIX_BYTES: usize = MAX_NAME_BYTES - 9;
 
 validated_string_type! {
@@ -60,8 +61,8 @@ impl NetworkName {
         }
     }
 
-    /// Returns the name of the address space for the IP addresses that hosts have on their own
-    /// interface named `link`.
+    /// Returns `<LINK>@`, the name of the address space that holds the hosts' own IP addresses on
+    /// the interface `link`.
     pub fn for_host_addresses(link: &IfName) -> Self {
         Self(format!("{link}@"))
     }
@@ -71,8 +72,9 @@ impl NetworkName {
         self.0.ends_with('@')
     }
 
-    /// Returns the name of a per-host address space, `<NETWORK>@<HOST>`. Links with the same name
-    /// on two hosts may be on different segments. The host name is truncated to 40 characters.
+    /// Returns `<NETWORK>@<HOST>`, the name of an address space for one host only. Such a space is
+    /// needed because links with the same name on two hosts may be on different segments. The host
+    /// name is truncated to 40 characters.
     #[must_use]
     pub fn with_host_suffix(&self, host: &str) -> Self {
         let replace_invalid = |c: char| if c.is_ascii_alphanumeric() { c } else { '-' };
@@ -312,9 +314,9 @@ impl NetworkSpec {
         })
     }
 
-    /// Returns the network with the subnets of a container engine's address `pool`, and with the
-    /// pool's ranges if it has any. The gateways and excluded ranges of the network and the pool
-    /// are combined.
+    /// Applies a container engine's address `pool` to this network. The pool's subnets replace the
+    /// network's, and so do its allocation ranges if it has any. The pool's gateways and excluded
+    /// ranges are added to the network's.
     #[must_use]
     pub fn with_pool(mut self, pool: &Self) -> Self {
         self.subnets.clone_from(&pool.subnets);

@@ -122,7 +122,8 @@ impl From<NetworkSpec> for NetworkAddOptions {
 
             vlan: spec.vlan.map(VlanIdOrAuto::Id),
             exit: Vec::from_iter(spec.exit),
-            // If `--ipv6` allocated a subnet, that subnet is already in `subnets`.
+            // Leave `--ipv6` off: any IPv6 subnet that the option allocated is already listed in
+            // `subnets`.
             ipv6: false,
         }
     }
@@ -171,7 +172,7 @@ impl NetworkSpec {
 
 impl NetworkRequest {
     /// Returns whether the registered network has every setting that the request specifies. Access
-    /// lists and the exit are not compared.
+    /// lists and the `--exit` option are not compared.
     pub fn is_satisfied_by(&self, registered: &NetworkSpec) -> bool {
         for (requested, actual) in self.spec.zip_options_with(registered) {
             let has_values = requested
@@ -184,7 +185,8 @@ impl NetworkRequest {
         }
 
         let satisfies_auto_vlan = !self.auto_vlan || registered.vlan.is_some();
-        // An IPv6 subnet can be added later to any managed network.
+        // Any managed network satisfies a request for `--ipv6`, because an IPv6 subnet can be added
+        // to it later.
         let satisfies_ipv6 = !self.ipv6 || registered.is_managed();
         satisfies_auto_vlan && satisfies_ipv6
     }

@@ -151,7 +151,8 @@ impl AttachLinkOptions {
             };
         };
 
-        // The mode must belong to the link kind, and must let a requested host shim reach the link.
+        // Check that the mode belongs to the link kind (macvlan or ipvlan), and that it supports
+        // `--host-shim` if that option is given.
         let mode = self.nic_mode().unwrap_or(default_mode);
         if mode.link_kind() != kind {
             return Err(Error::usage(format!(

@@ -115,7 +115,8 @@ fn is_safe_path_component(name: &str, max_length: usize) -> bool {
 #[test]
 fn names_are_bounded_and_round_trip() {
     fuzz_with_samples(&|text| {
-        // Names become parts of paths and store keys.
+        // Check that every accepted name is safe as a path component, because names become parts of
+        // paths and store keys.
         assert_json_round_trip::<IfName>(text, |name| {
             is_safe_path_component(name.as_str(), MAX_IFNAME_BYTES)
         });
@@ -218,7 +219,8 @@ fn addresses_are_valid_and_round_trip() {
             assert_display_parses_back(&mac);
         }
 
-        // The addresses of servers.
+        // Check the parsers of server addresses, such as an OVSDB socket or a member's endpoint
+        // URL.
         assert_json_round_trip::<OvsdbRemote>(text, |remote| match remote {
             OvsdbRemote::Unix(path) => {
                 path.is_absolute() && path.as_os_str().len() <= MAX_SOCKET_PATH_BYTES
@@ -227,7 +229,8 @@ fn addresses_are_valid_and_round_trip() {
         });
         assert_text_round_trip::<MemberEndpointUrl>(text, |url| url.to_string().len() < 600);
 
-        // Plain addresses and subnets.
+        // Check that `parse_ip` agrees with the standard library, and that printed subnets parse
+        // back.
         assert_eq!(
             parse_or_assert_usage_error(text, parse_ip),
             text.parse().ok()
@@ -243,7 +246,8 @@ fn addresses_are_valid_and_round_trip() {
 #[test]
 fn numbers_and_keywords_round_trip() {
     fuzz_with_samples(&|text| {
-        // Parameters of links and tunnels.
+        // Check that numeric link and tunnel parameters stay within their bounds and survive a JSON
+        // round trip.
         assert_json_round_trip::<Vni>(text, |Vni(vni)| (1..=MAX_VNI).contains(vni));
         assert_json_round_trip::<TunnelKey>(text, |_| true);
         assert_json_round_trip::<UdpPort>(text, |UdpPort(port)| *port != 0);
@@ -253,7 +257,8 @@ fn numbers_and_keywords_round_trip() {
         });
         assert_json_round_trip::<Pkey>(text, |key| key.number() > PKEY_FULL_MEMBER_BIT);
 
-        // VLANs.
+        // Check that VLAN IDs, sets and trunks are valid when accepted, and survive a JSON round
+        // trip.
         assert_json_round_trip::<VlanId>(text, |id| (1..=4094).contains(&id.get()));
         match parse_or_assert_usage_error(text, VlanIdOrAuto::from_str) {
             Some(VlanIdOrAuto::Auto) => assert_eq!(text, "auto"),
@@ -266,7 +271,7 @@ fn numbers_and_keywords_round_trip() {
         });
         assert_json_round_trip::<PortVlanMode>(text, |port| !PortVlans::from(port).is_empty());
 
-        // The values of traffic shaping.
+        // Check that traffic shaping values stay within their bounds and survive a JSON round trip.
         assert_json_round_trip::<BytesPerSecond>(text, |BytesPerSecond(rate)| {
             (ONE_KBIT_IN_BYTES..=ONE_TBIT_IN_BYTES).contains(rate)
         });
@@ -279,7 +284,8 @@ fn numbers_and_keywords_round_trip() {
                 && Percent::from_netem_probability(share.to_netem_probability()) == *share
         });
 
-        // The number that means `inherit` to the kernel must be accepted only as the keyword.
+        // The kernel reads TTL 0 and TOS 1 as "inherit". The parsers must yield these values only
+        // for the keyword `inherit`, never for a number.
         let is_inherit = text == "inherit";
         if let Some(TunnelTtl(ttl)) = parse_or_assert_usage_error(text, TunnelTtl::from_str) {
             assert_eq!(ttl == 0, is_inherit);
@@ -288,7 +294,7 @@ fn numbers_and_keywords_round_trip() {
             assert_eq!(tos == 1, is_inherit);
         }
 
-        // Keywords have no bounds.
+        // Keyword enums have no bounds to check, so only their round trip is tested.
         assert_json_round_trip::<VlanProtocol>(text, |_| true);
         assert_json_round_trip::<PortProtocol>(text, |_| true);
         assert_json_round_trip::<LinkKind>(text, |_| true);

@@ -15,9 +15,9 @@ use netpipe_base::{Error, Result};
 /// belongs to.
 pub const OWNER_MARK_PREFIX: &str = "netpipe:";
 
-/// Identifies a store among all stores that netpipe uses in one host namespace, as eight hex
-/// digits. Owner marks include the ID, so that links of another state directory are not mistaken
-/// for links that lost their record.
+/// The ID of a record store, written as eight hex digits. Several stores (state directories) may be
+/// in use in one host namespace. The alias that marks a link as netpipe's includes this ID, so that
+/// another store's link is not mistaken for a link that lost its record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct StoreId(u32);
 
@@ -35,12 +35,13 @@ impl StoreId {
     }
 }
 
-/// Returns the interface group in which to create a link that will get the owner mark `mark`.
+/// Returns the interface group number in which to create a link. The number is derived from `mark`,
+/// the alias that will identify the link's owner.
 ///
 /// The kernel accepts a group in the message that creates a link, but an alias only in a later
-/// message (`rtnl_create_link` in net/core/rtnetlink.c). Until the alias is set, the group shows
-/// who created the link, for links that cannot be recognised by their MAC. Setting the mark also
-/// resets the group to the default, 0.
+/// message (`rtnl_create_link` in net/core/rtnetlink.c). If a link has no alias yet and cannot be
+/// recognised by its MAC, the group shows who created it. Setting the alias also resets the group
+/// to the default, 0.
 pub fn link_creation_group_for_owner_mark(mark: &str) -> u32 {
     let digest = Md5::digest(mark.as_bytes());
     // Set the top bit to stay above the group numbers that people define in /etc/iproute2/group.

@@ -77,8 +77,9 @@ impl FromStr for TargetArg {
             return Ok(Self::HostWord);
         }
 
-        // `netpipe denied` prints a host that is a network member as `host@NAME`, so accept that
-        // form. It is kept as a container name, which no real container can have.
+        // Accept `host@NAME`, which is how `netpipe denied` prints a host that has joined a
+        // network. The text is stored as a container name. No real container can have such a name,
+        // so there is no clash.
         if let Some(host_name) = text.strip_prefix("host@")
             && is_valid_name(host_name, MAX_HOST_NAME_BYTES, "._-", "._-")
         {

@@ -247,7 +247,8 @@ impl TunnelSpec {
         Ok(())
     }
 
-    /// Checks the options that require a bridge, and those that a bridge port cannot have.
+    /// Checks the tunnel's options against `--bridge`. For example, VLAN options require a bridge,
+    /// and a tunnel that is a bridge port cannot have addresses.
     fn check_bridge(&self) -> Result<()> {
         let Self { kind, bridge, .. } = self;
         if bridge.is_some() && !kind.carries_ethernet() {

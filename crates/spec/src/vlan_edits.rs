@@ -75,8 +75,9 @@ impl VlanEdits {
         }
     }
 
-    /// Returns the edits updated for a VLAN command that named `named_vlans` and left the port with
-    /// the membership `current`.
+    /// Returns these recorded edits, brought up to date after a command has changed the port's
+    /// VLANs. `named_vlans` are the VLANs given to the command, and `current` is the port's
+    /// membership afterwards.
     #[must_use]
     pub fn updated_for_vlan_command(
         &self,
@@ -84,16 +85,17 @@ impl VlanEdits {
         current: &PortVlans,
         default_pvid: Option<VlanId>,
     ) -> Self {
-        // The port counts as removed from the default VLAN if that VLAN is no longer its untagged
-        // PVID, or if earlier edits removed the VLAN and then added it again.
+        // Decide whether the port counts as removed from the bridge's default VLAN. It does if the
+        // default VLAN is no longer the port's untagged PVID, or if earlier edits removed that VLAN
+        // and then added it again.
         let is_untagged_pvid = |id| current.pvid == Some(id) && current.untagged.contains(id);
         let was_added_again = |id| self.no_default && self.added.contains(id);
         let no_default =
             default_pvid.is_some_and(|id| !is_untagged_pvid(id) || was_added_again(id));
 
         let mut edited_vlans = self.added.all_vlans().union(named_vlans);
-        // If the port left the default VLAN, also record the default VLAN's new state and the PVID
-        // that replaced it, which untagged frames need.
+        // If the port left the default VLAN, also count the default VLAN and the port's current
+        // PVID as edited. The PVID must be recorded because untagged frames need it.
         if no_default {
             edited_vlans.insert_all(&default_pvid.into_iter().chain(current.pvid).collect());
         }

@@ -12,16 +12,18 @@ use super::{
 };
 use crate::PortProtocol;
 
-/// The port written into an inbound list for a client that only sent pings. Any entry allows its
-/// clients to ping, and an entry without ports would open all ports.
+/// The placeholder port in a generated inbound entry for a client that only sent pings. Every entry
+/// allows ping, whatever its ports. The entry still needs some port, because an entry without ports
+/// would open all ports.
 pub const PING_PLACEHOLDER_PORT: u16 = 7;
 
 /// If more public addresses than this connect to one port, the port is opened to `internet` instead
 /// of to each address.
 const MAX_LISTED_PUBLIC_CLIENTS: usize = 3;
 
-/// The combinations of name width and port merging, in the order in which they are tried until the
-/// extended list fits the size limits.
+/// The ways to generate access list entries for observed traffic, starting with the most precise.
+/// Each pair says how broadly peers are named and how ports are merged. The pairs are tried in
+/// order until the list fits its size limits.
 const WIDENING_LEVELS: [(NameWidth, PortMerging); 8] = [
     (NameWidth::Narrowest, PortMerging::Adjacent),
     (NameWidth::Wider, PortMerging::Adjacent),
@@ -33,34 +35,37 @@ const WIDENING_LEVELS: [(NameWidth, PortMerging); 8] = [
     (NameWidth::CatchAll, PortMerging::PerProtocol),
 ];
 
-/// Which of a peer's names an entry uses. A wider name covers more peers with one entry.
+/// How broadly a generated access list entry names a peer (a client or a destination). A broader
+/// name covers more peers with one entry.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum NameWidth {
     /// The peer's preferred name, such as a container name, a domain or an address.
     Narrowest,
-    /// `internet` for a public client, and `lan` or `internet` for a destination without a domain.
+    /// Names a public client as `internet`, and a destination without a domain as `lan` or
+    /// `internet`.
     Wider,
-    /// The client's widest matching source, such as its network, or the wildcard of a parent
-    /// domain.
+    /// Names a client by the broadest source that matches it, such as its network. Names a domain
+    /// by the wildcard of its parent domain.
     Widest,
-    /// `any` for a client, and `lan` or `internet` for a destination.
+    /// Names every client as `any`, and every destination as `lan` or `internet`.
     CatchAll,
 }
 
 /// Which of a peer's ports are merged into a range.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum PortMerging {
-    /// Only consecutive ports.
+    /// Merges only consecutive ports into a range.
     Adjacent,
-    /// All ports of one protocol, including the gaps between them.
+    /// Merges all ports of one protocol into a single range, which also opens the ports between
+    /// them.
     PerProtocol,
 }
 
 /// How closely an extended access list matches the observed traffic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ListExtensionPrecision {
-    /// The list did not have to be widened to fit. A port with many public clients is still opened
-    /// to `internet`.
+    /// The new entries fit within the size limits without being made broader. Even so, a port with
+    /// many public clients is opened to all of `internet`.
     Exact,
     /// Exact entries would exceed the size limits, so the list allows more than was observed.
     Widened,
@@ -244,8 +249,9 @@ fn parent_domain_wildcard(domain: &DomainPattern) -> Option<OutboundDestination>
     }))
 }
 
-/// Extends `list` at the first widening level that yields a valid list. `incidental` is the traffic
-/// that any entry allows, and that therefore needs no port.
+/// Adds entries for the `observed` traffic to `list`, trying ever broader entries until the list
+/// fits its size limits. `incidental` is traffic, such as ping, that needs no port because any
+/// entry allows it.
 fn build_narrowest_extended_list<Name: Ord + Clone, E: AccessEntryGrammar>(
     list: &AccessList<E>,
     observed: &[ObservedTraffic<Name>],

@@ -10,9 +10,9 @@ use super::{
 };
 
 impl<E: AccessEntryGrammar> AccessList<E> {
-    /// Returns the list that takes effect when `overriding` is set on top of `replaced`. If only
-    /// one list is set, that list applies. Otherwise the result is `overriding`, or the
-    /// intersection of both lists if `overriding` may only narrow.
+    /// Returns the access list that takes effect when `overriding` is set on top of `replaced`. If
+    /// only one list is set, that list applies. If both are set, `overriding` wins, unless its
+    /// `only_narrows` flag is set: then the two lists are intersected.
     pub fn effective_list(overriding: Option<&Self>, replaced: Option<&Self>) -> Option<Self> {
         let (Some(overriding), Some(replaced)) = (overriding, replaced) else {
             return overriding.or(replaced).cloned();

@@ -11,8 +11,9 @@ use netpipe_base::{Error, Result};
 /// these words are rejected.
 const NEGATION_WORDS: &str = "not except but without excluding unless";
 
-/// Words that suggest excluding a client, but may also be a container's name. They get a warning
-/// when another client follows, and are rejected if that client may be outside the tenant.
+/// Words that may be either an attempt to exclude a client or a container's name. In an inbound
+/// list, such a word causes a warning if another client follows it. The list is rejected if that
+/// following client may be outside the tenant.
 const AMBIGUOUS_NEGATION_WORDS: &str = "no never minus exclude block drop reject disallow forbid";
 
 /// Keywords of other rule languages, and YAML literals. An inbound list reads these words as
@@ -106,7 +107,8 @@ pub(super) fn misleading_inbound_entry_warnings(entries: &[InboundEntry]) -> Vec
         }
     }
 
-    // Warn about `80 from a, b`, in which the port does not apply to `b`.
+    // Warn about a list such as `80 from a, b`. The comma starts a new entry, so `b` may connect to
+    // all ports, and not only to port 80.
     for [previous, entry] in entries.array_windows() {
         if !previous.ports.is_empty() && entry.ports.is_empty() {
             warnings.push(format!(

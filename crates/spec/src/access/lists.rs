@@ -43,13 +43,15 @@ impl AccessLists {
         }
     }
 
-    /// Returns provisional lists for a link that belongs to one of several starting containers,
-    /// before netpipe knows which container. The resulting lists only narrow.
+    /// Returns provisional access lists for a link whose container is not known yet. `candidates`
+    /// are the lists of the containers that are currently starting. The resulting lists can only
+    /// restrict the network's default lists.
     ///
-    /// The inbound list allows only clients that every candidate allows: it drops packets, so a
-    /// blocked client retries. The outbound list allows whatever any candidate allows, because it
-    /// rejects connections immediately. netpipe does not answer DNS for the link yet, so a domain
-    /// name is widened to any address, and DNS queries are allowed.
+    /// The inbound list allows only clients that every candidate allows. That is harmless, because
+    /// inbound packets are dropped and a blocked client retries. The outbound list allows whatever
+    /// any candidate allows, because outbound connections are rejected immediately. netpipe does
+    /// not answer DNS for the link yet, so a domain name is widened to any address, and DNS queries
+    /// are allowed.
     pub fn provisional_for_starting(candidates: &[Self]) -> Self {
         Self {
             inbound: provisional_inbound_list(candidates),
@@ -57,8 +59,9 @@ impl AccessLists {
         }
     }
 
-    /// Returns the direction (`in` or `out`) and the effective text of each list whose text changes
-    /// when the network's `defaults` are applied. Only a list that may only narrow can change.
+    /// Returns the lists that the network's `defaults` restrict further, each as its direction
+    /// (`in` or `out`) and its effective text. Only a list with `only_narrows` set is affected by
+    /// the defaults.
     pub fn narrowed_by_defaults(&self, defaults: Self) -> Vec<(&'static str, String)> {
         let effective = self.clone().with_defaults(defaults).text_by_direction();
         let mut narrowed = Vec::new();
@@ -243,7 +246,9 @@ fn provisional_outbound_list(candidates: &[AccessLists]) -> Option<OutboundList>
     })
 }
 
-/// Returns the entries that allow the traffic of `entry` while netpipe does not answer DNS queries.
+/// Rewrites an outbound `entry` so that it works while another DNS server than netpipe's answers
+/// the container. A domain becomes any address, and DNS queries are allowed unless the entry names
+/// a subnet.
 fn widen_for_foreign_dns(entry: &OutboundEntry) -> Vec<OutboundEntry> {
     const DNS_PORT: u16 = 53;
     let anywhere = |ports| OutboundEntry {

@@ -35,7 +35,8 @@ use netpipe_base::{Error, Result};
 /// the firewall rules that packets have to traverse.
 pub const MAX_ENTRIES: usize = 64;
 
-/// The hint that explains why a container's effective list allows less than the container's label.
+/// The hint shown when a container's effective access list allows less traffic than its label
+/// states.
 pub const IMAGE_LABEL_NARROWS_HINT: &str =
     "its image has the same label, which can only narrow the network's default";
 
@@ -202,7 +203,7 @@ fn parse_list<E: AccessEntryGrammar>(text: &str) -> Result<AccessList<E>> {
         }
     }
 
-    // Check the list as a whole.
+    // Check the list as a whole, starting with the rule that `none` must be its only entry.
     let count: usize = list.entries.iter().map(E::rule_count).sum();
     if has_none && count > 0 {
         return Err(

@@ -52,8 +52,8 @@ impl PartialInboundEntry {
     /// word completes to `entries`. Returns `None` if the word's role is uncertain.
     fn read_word(&mut self, word: &str, words: &[String], entries: &mut Vec<String>) -> Option<()> {
         if self.is_from_keyword(word) {
-            // Give up on a second `from`, or if a word before `from` is not a port: a word such as
-            // `icmp` was meant to narrow the entry.
+            // Suggest nothing after a second `from`, or if a word before `from` is not a port. Such
+            // a word, like `icmp`, was meant to restrict the entry.
             if self.has_from || !self.clients.is_empty() {
                 return None;
             }
@@ -84,8 +84,8 @@ impl PartialInboundEntry {
         entries: &mut Vec<String>,
     ) -> Option<()> {
         if PortRange::looks_like_ports(prefix) && self.clients.is_empty() {
-            // In `8080:80`, the first port is the published host port, and the list needs the
-            // container's port.
+            // In `8080:80`, the first port is the published host port. Keep only the second,
+            // because access lists name the container's port.
             self.ports.push(port.to_owned());
         } else if self.ports.is_empty() && words.iter().all(|word| word.contains(':')) {
             // In `api:80 db:81`, each word is a whole entry.
@@ -99,7 +99,7 @@ impl PartialInboundEntry {
     /// Reads a port, which may also start the next entry.
     fn read_port(&mut self, port: &str, words: &[String], entries: &mut Vec<String>) -> Option<()> {
         let is_before_clients = !self.has_from && self.clients.is_empty();
-        // As in `api 5432`.
+        // A port may also follow a single client, as in `api 5432`.
         let follows_only_client = !self.has_from && self.ports.is_empty() && words.len() == 2;
         let is_entry_complete = self.has_from && !self.ports.is_empty() && !self.clients.is_empty();
 

@@ -30,14 +30,14 @@ pub const COMPOSE_HOOK_LABEL: &str = "com.docker.compose.hook";
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AttachEntryPointKind {
     DockerNetwork,
-    /// The device `netpipe/net`, which runs netpipe's OCI hook. The hook gets Docker's labels and
-    /// Podman's annotations.
+    /// The container is given the device `netpipe/net`, which runs netpipe's OCI hook. The hook
+    /// reads Docker's labels or Podman's annotations.
     Device,
-    /// netpipe's Podman networks. Also applies to a Podman container's labels at any other entry
-    /// point.
+    /// The container joins a Podman network that uses netpipe's driver. This variant also governs
+    /// the labels of a Podman container that is attached in any other way.
     Podman,
     Cni,
-    /// `netpipe attach` and `apply`.
+    /// The container is attached by the command `netpipe attach` or `netpipe apply`.
     Attach,
 }
 
@@ -65,7 +65,7 @@ pub enum ImageLabelPolicy {
     Applies,
 }
 
-/// One row of the table of labels.
+/// Describes one container label that netpipe reads: its kind of value, and where it takes effect.
 #[derive(Debug, Clone, Copy)]
 pub struct LabelDefinition {
     pub name: &'static str,

@@ -23,9 +23,9 @@ pub use definitions::*;
 /// come from the image.
 const IMAGE_LABEL_PREFIX: &str = "image:";
 
-/// A container's parsed labels. The access lists and the services are parsed separately: an error
-/// in the access lists must never leave the container open, while some errors in the services and
-/// ports are only warnings.
+/// A container's parsed labels. The access lists and the services each have their own `Result`,
+/// because their errors are handled differently. An invalid access list must never leave the
+/// container unprotected, while some errors in the services and ports are only warnings.
 #[derive(Debug)]
 pub struct ContainerLabels {
     pub lists: Result<AccessLists>,
@@ -154,10 +154,10 @@ pub fn check_known_name_and_bool_value(name: &str, value: &str) -> Result<()> {
     unknown_label_error(name).map_or(Ok(()), Err)
 }
 
-/// Removes the labels that have no effect at a plugin's entry point, including all labels that
-/// netpipe does not read, and warns about unsupported or invalid netpipe labels. Errors in an
-/// access list, or in a backend's service or publish label, are left in place, so that they fail
-/// the container's start.
+/// Removes the labels that have no effect when a container is attached through the plugin
+/// `entry_point`, and warns about unsupported or invalid netpipe labels. Labels that netpipe does
+/// not read are removed too. An invalid access list stays, and so does a service backend's invalid
+/// service or publish label, so that the container's start fails.
 pub fn remove_unsupported_and_warn(
     labels: &mut BTreeMap<String, String>,
     entry_point: AttachEntryPointKind,
@@ -171,8 +171,9 @@ pub fn remove_unsupported_and_warn(
             return true;
         }
 
-        // Validate the value. A service label that only announces ports, and the ports of a one-off
-        // container, are dropped without a warning.
+        // Validate the label's value. Two labels are dropped without a warning: a service label
+        // that has only `NAME:PORT` entries, and the publish label of a `docker compose run`
+        // container.
         let definition = LabelDefinition::find(name);
         let validation = match definition.map(|definition| definition.value_kind) {
             Some(LabelValueKind::Services) => return is_backend,
@@ -219,10 +220,11 @@ pub fn is_label_shown_in_discovery(name: &str) -> bool {
     ) && !is_access_list_label(name)
 }
 
-/// Removes each label for which `is_from_image` and `is_distrusted_from_image` hold, because an
-/// image's author must not control networking on this host. The user may have set the same access
-/// list as the image, so a valid list is kept under a prefixed name, as a list that may only narrow
-/// the network's default list.
+/// Removes the distrusted labels that may come from the container's image, because an image's
+/// author must not control networking on this host.
+///
+/// A valid access list is renamed with the prefix `image:` instead of being removed, because the
+/// user may have set the same list. Such a list can only restrict the network's default list.
 pub fn strip_image_labels(
     labels: &mut BTreeMap<String, String>,
     is_from_image: impl Fn(&str, &str) -> bool,

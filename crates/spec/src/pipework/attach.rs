@@ -145,7 +145,6 @@ impl PipeworkAttachArgs {
             }
         }
 
-        // Build the request for that kind of link.
         let link = build_link_spec(kind, name);
         let mut request = AttachRequest::new(self.guest.clone(), link, Vec::new());
         request.ifname = Some(self.guest_ifname(kind)?);
@@ -259,9 +258,10 @@ impl PipeworkAttachArgs {
             }
             (LinkKind::Phys, Some(vlan_link)) => request.link = build_link_spec(kind, &vlan_link),
             (LinkKind::Phys, _) => {
-                // The script would create the VLAN link and move it. A passthru macvlan on the VLAN
-                // link is equivalent: it has exclusive use of the link and shares its MAC, and the
-                // VLAN link is deleted with the macvlan.
+                // The NIC's VLAN link does not exist. The pipework script would create it and move
+                // it into the container. Use a passthru macvlan on the VLAN link instead, which is
+                // equivalent: it has exclusive use of the link and shares its MAC, and the VLAN
+                // link is deleted with the macvlan.
                 request.link = build_link_spec(LinkKind::Macvlan, &request.link.name);
                 request.mode = Some(LinkMode::Nic(NicSubinterfaceMode::Passthru));
                 request.vlan = Some(text.parse()?);

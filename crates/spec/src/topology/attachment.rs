@@ -143,7 +143,7 @@ fn parse_attachment(
         .parse_one_with("wait", problems, parse_wait_as_bool_or_seconds)
         .flatten();
 
-    // Assemble the request.
+    // Build the attach request, unless the target or the link failed to parse.
     let target = target?;
     let link = link?;
     let is_host_word = target == TargetArg::HostWord;
@@ -160,9 +160,9 @@ fn parse_attachment(
         return None;
     }
 
-    // Validate as if `net:NAME` had `default-route` set. The key `metric` needs a default route,
-    // which a managed network (with a tenant or NAT) provides, and the file alone does not tell
-    // whether the network is managed.
+    // For a `net:NAME` link, set `default_route` temporarily so that validation accepts `metric`,
+    // which needs a default route. A network with a tenant or NAT provides that route, but the file
+    // alone does not show whether the network is of that kind.
     let requested_default_route = request.default_route;
     if matches!(link, LinkArg::Network(_)) {
         request.default_route = true;

@@ -128,8 +128,9 @@ impl<'t> NetworkIndex<'t> {
             return None;
         };
 
-        // The link's default network applies, unless the file declares exactly one network on this
-        // bridge and VLAN and none with the default name.
+        // If the file declares exactly one network on this bridge and VLAN, use that network. Use
+        // the link's default network (such as `br0.10`) in all other cases, or if the file declares
+        // a network with that default name.
         let vlan = item.request.vlan;
         let default_network = NetworkName::default_for_link(&link.name, vlan);
         let networks_on_link = self.by_bridge_and_vlan.get(&(&link.name, vlan));

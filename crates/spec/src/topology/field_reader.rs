@@ -113,7 +113,8 @@ pub(super) fn parse_mapping_with_known_keys<'n>(
             continue;
         };
 
-        // The YAML tree has no duplicate keys, so a repetition must be the key's other spelling.
+        // Report a key that is given in both its singular and its plural spelling. No other
+        // repetition is possible, because the YAML tree has no duplicate keys.
         if known_entries.iter().any(|(name, _)| *name == key.name) {
             let plural = key.plural.unwrap_or(key.name);
             let error = Error::usage(format!("both `{}` and `{plural}` are given", key.name))

@@ -377,7 +377,8 @@ impl TreeBuilder<'_> {
 
         collection.node_count += completed.node_count;
         collection.depth = collection.depth.max(completed.depth + 1);
-        // `open_collection` limits the written depth, but an alias can bring in a deep subtree.
+        // Check the depth again. `open_collection` limits only the nesting written in the file, but
+        // an alias (`*NAME`) can insert a deep subtree.
         if open_depth + completed.depth > MAX_DEPTH + 1 {
             return Err(too_deep_error(completed.node.position));
         }
