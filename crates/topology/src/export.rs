@@ -271,9 +271,10 @@ impl Exporter<'_> {
     }
 }
 
-/// Returns whether a Linux bridge needs an entry in the file. A bridge from `bridge add` always
-/// does, and another program's bridge never. An automatic bridge is recreated by its attachments
-/// and tunnels, so it needs one only if it has recorded port VLANs or NIC ports.
+/// Returns whether a Linux bridge needs an entry in the exported file. A bridge from `bridge add`
+/// always needs an entry, and another program's bridge never does. A bridge that netpipe created
+/// automatically is recreated by its attachments and tunnels, so it needs an entry only if it has
+/// recorded port VLANs or NIC ports.
 fn needs_bridge_entry(ctx: &Context, name: &IfName, linux_bridge: &LinuxBridge) -> Result<bool> {
     if linux_bridge.link.alias.as_deref() == Some(PERMANENT_BRIDGE_OWNER_MARK) {
         return Ok(true);
@@ -293,8 +294,9 @@ fn read_inheritable_mtus(ctx: &Context) -> Result<HashMap<String, u32>> {
 
     let mut mtus = HashMap::new();
     for link in links {
-        // An automatic bridge got its MTU from its first attachment, so count the bridge as having
-        // the default MTU. An attachment with another MTU then exports it explicitly.
+        // Treat an automatically created bridge as having the default MTU, because its actual MTU
+        // came from its first attachment. An attachment with any other MTU is then exported with an
+        // explicit `mtu`.
         let is_auto_bridge = link.alias.as_deref().is_some_and(is_auto_bridge_mark);
         let mtu = if is_auto_bridge {
             DEFAULT_MTU
@@ -355,7 +357,8 @@ fn linux_bridge_to_yaml(
 
     let link = &linux_bridge.link;
     let custom_mac = link.mac.filter(|mac| *mac != default_mac(ctx, name));
-    // A bridge that took over a NIC's addresses also took over its MAC.
+    // Do not export the MAC of a bridge that took over a NIC's addresses, because the MAC came from
+    // that NIC too.
     let mac = if moved_configs.is_empty() {
         custom_mac
     } else {

@@ -353,7 +353,8 @@ fn apply_one_attachment_change(
         undos.push(AttachmentUndo::Relist(Box::new(before.clone())));
     }
 
-    // Run the action.
+    // Attach, replace or repair the interface, as the task's action says. A change of services
+    // requires running the attach again.
     let require_record = || record.as_ref().ok_or_else(missing_record_error);
     let outcome = match &task.action {
         AttachmentAction::Rejected(error) => return Err(clone_error(error)),
@@ -386,9 +387,10 @@ fn apply_one_attachment_change(
     apply_traffic_shaping(ctx, task, outcome, undos)
 }
 
-/// Runs the attach again, which first recovers an interrupted replacement and then compares the
-/// record with the request. Services are changed by attaching too, because a new backend needs its
-/// container's health, and routes for its replies.
+/// Attaches an existing attachment again, with its new services if they change. The attach first
+/// recovers any interrupted replacement, and then compares the record with the request. Changing
+/// services needs an attach, because a new backend needs its container's health state, and routes
+/// for its replies.
 fn rerun_attach_and_update_services(
     ctx: &Context,
     task: &AttachmentTask,
@@ -457,7 +459,8 @@ fn apply_traffic_shaping(
     }
 
     let owner = outcome.record.owner.clone();
-    // A file without `shape` clears the existing shaping only for these actions.
+    // If the file gives no `shape`, clear the existing traffic shaping only when reshaping or
+    // replacing the attachment.
     let may_clear = matches!(
         task.action,
         AttachmentAction::Reshape | AttachmentAction::Replace
@@ -510,7 +513,8 @@ fn clone_error(error: &Error) -> Error {
 #[derive(Debug)]
 pub(super) enum AttachmentUndo {
     Detach(Target, IfName),
-    /// Removes the addresses that the second record has in addition to the first record.
+    /// Removes the addresses that were added to an attachment. Holds the records from before and
+    /// after the addition.
     Shorten(Box<AttachmentRecord>, Box<AttachmentRecord>),
     /// Restores this attachment, which was replaced.
     PutBack(Box<AttachmentRecord>),
@@ -688,8 +692,8 @@ fn ports_not_reassigned(
     record: &AttachmentRecord,
     requested_ports: &[(String, PortMapping)],
 ) -> Vec<PortMapping> {
-    // Backends of one service may share its ports, so the task's own ports are no conflict while
-    // its service stays the same.
+    // Backends of one service may share published ports. If this attachment stays in its service,
+    // keep each port that it still requests, even if another attachment requests that port too.
     let keeps_service = record.published_ports_service() == task.request.services.first();
     let is_shared = |port: &PortMapping| keeps_service && task.request.publish.contains(port);
 

@@ -146,8 +146,8 @@ fn build_attachment_task(
         Err(error) => (AttachmentAction::Rejected(error), Vec::new()),
     };
 
-    // A replacement carries the lists and services in its request. Any other action changes them
-    // separately.
+    // Work out the new access lists and services. When the attachment is replaced, they go into the
+    // attach request. For any other action, they are changed in a separate step.
     let mut lists = None;
     let mut services = None;
     match (&action, record) {
@@ -161,8 +161,8 @@ fn build_attachment_task(
             request.config.services = desired_services(host_records, &request, record);
         }
         (AttachmentAction::Rejected(_), _) | (_, None) => {}
-        // Leave an unfinished record to the attach, which recovers it and then sets the file's
-        // lists.
+        // Plan no separate change for a record with an interrupted operation. The attach recovers
+        // that record, and then sets the access lists from the file.
         (_, Some(record)) if record.is_unfinished() => {}
         (_, Some(record)) => {
             lists = Some(desired_access_lists(host_records, &request, record))
@@ -337,13 +337,14 @@ fn build_attachment_report_entry(
 /// A criterion by which a request is paired with a record.
 #[derive(Clone, Copy)]
 enum MatchingPass {
-    /// The request names the record's interface.
+    /// Pairs a request with the record whose interface name the request specifies.
     Ifname,
-    /// The record satisfies the request.
+    /// Pairs a request with a record that already satisfies the request.
     Satisfied,
-    /// The request differs from the record only in prefix lengths.
+    /// Pairs a request with a record that differs only in the prefix lengths of its addresses.
     PrefixLength,
-    /// The request can take over a link that would otherwise be pruned.
+    /// Pairs a request with a record that would otherwise be pruned, and that can be changed in
+    /// place to match.
     Reuse,
 }
 
@@ -402,8 +403,8 @@ pub(super) fn match_requests_to_records(
 }
 
 /// Returns whether an attachment that would be pruned can instead be changed in place to match the
-/// request. That is impossible if another attachment needs its addresses or if its network changes,
-/// because only pruning runs early enough for those cases.
+/// request. It cannot if another attachment needs its addresses, or if its network changes. The
+/// attachment must then be removed first, and only pruning runs early enough for that.
 fn can_reuse_pruned_attachment(
     host_records: &HostRecordsSnapshot<'_>,
     request: &AttachRequest,
@@ -420,8 +421,9 @@ fn can_reuse_pruned_attachment(
         )
 }
 
-/// Returns whether an attachment in the file needs an address that the record has and the request
-/// drops. Another attachment of the same target also needs the address's subnet.
+/// Returns whether another attachment in the file needs an address that `record` has now and
+/// `request` gives up. For an attachment of the same target, needing any address in the same subnet
+/// counts too.
 fn blocks_other_attachment(
     host_records: &HostRecordsSnapshot<'_>,
     request: &AttachRequest,
@@ -521,15 +523,17 @@ fn diff_request_with_record(
             .extend(omitted_options::describe_unmet_minor_options(
                 request, record,
             ));
-        // Only `--exact` distinguishes inherited from explicit settings. An exported file cannot
-        // express that difference, and applying it must change nothing.
+        // Only with `--exact`, also compare whether each setting is explicit or inherited from the
+        // network. An exported file cannot express that difference, and applying such a file must
+        // change nothing.
         if diff.conflicts.is_empty() && host_records.options.prune == PruneMode::Settings {
             diff.conflicts = omitted_options::describe_setting_origin_mismatches(request, record);
         }
     }
 
-    // Two services cannot share a port, so backends that share a port cannot switch their service
-    // one after the other, and must be replaced.
+    // Force a replacement if the attachment changes its service while it shares a published port
+    // with another backend. Changing the backends one by one would leave two services on that port,
+    // which is not allowed.
     let changes_service =
         record.published_ports_service() != desired_services(host_records, request, record).first();
     if changes_service && shares_port_with_other_backend(host_records, record) {
@@ -596,7 +600,8 @@ fn decide_attachment_action(
         return Ok((AttachmentAction::Reattach, vec![reason]));
     }
 
-    // An unfinished record must be recovered first, which both of these actions do.
+    // If the record has an interrupted operation, choose `Replace` or `Reattach`, because both
+    // recover the record first.
     let prunes_settings = host_records.should_prune_settings_of(record.topology.as_ref());
     let is_replaceable = may_replace(host_records, request, record);
     let is_exact = prunes_settings && is_replaceable;
@@ -638,8 +643,9 @@ fn decide_attachment_action(
         &netpipe_reconcile::AttachmentObject(record.clone()),
     )?;
 
-    // A repair does not know whether the file pins the interface name or turns probing off, so
-    // those cases need an attach. Also, only an attach waits for the peer's target.
+    // Attach again instead of repairing if the file newly fixes the interface name or turns address
+    // probing off, because a repair does not know the file's settings. Also, only an attach waits
+    // for the veth peer's target.
     let pins_ifname = drift.restarted && request.ifname.is_some() && record.named != Some(true);
     let turns_probing_off = request.no_probe && !record.leasing.no_probe;
     let needs_attach = pins_ifname || turns_probing_off || !reasons.is_empty();

@@ -198,8 +198,9 @@ fn plan_additions_to_record(
         _ => return Ok(()),
     };
 
-    // If the file changes a missing or automatic bridge, create the bridge as the file says and
-    // replace its record.
+    // Decide whether to keep the bridge's record. If the file changes a bridge that is missing or
+    // was created automatically, the bridge is created from the file's settings and its record is
+    // replaced.
     let additions = options_missing_from_record(recorded, DesiredBridgeConfig::from(item));
     let exists = !host_records.is_bridge_to_be_created(&item.name);
     let keeps_record = match &additions {
@@ -357,9 +358,9 @@ fn plan_nic_port_adds_and_repairs(
     Ok(())
 }
 
-/// Returns whether the file adds to the record only settings that the bridge has anyway. `export`
-/// writes such settings, for example an MTU that a tunnel caused, and recording them would pin
-/// them.
+/// Returns whether the file differs from the bridge's record only by stating settings that the
+/// bridge already has. `export` writes such settings, for example an MTU that a tunnel caused. They
+/// are not recorded, because that would make them permanent.
 fn only_restates_current_settings(
     host_records: &HostRecordsSnapshot<'_>,
     request: &DesiredBridgeConfig,
@@ -410,8 +411,8 @@ fn dry_run_commands(ctx: &Context, task: &BridgeTask) -> Result<Vec<String>> {
     for request in &task.ports {
         match port::dry_run_add(ctx, request) {
             Ok(port_commands) => follow_up_commands.extend(port_commands),
-            // The dry run fails because the bridge's other changes have not been applied, so show
-            // the equivalent command instead.
+            // Planning the port can fail because the bridge's other changes have not been applied
+            // yet. Show the equivalent `netpipe bridge port add` command instead.
             Err(_) if is_changed => {
                 let option = if request.take_addresses {
                     " --take-address"
@@ -433,8 +434,8 @@ fn dry_run_commands(ctx: &Context, task: &BridgeTask) -> Result<Vec<String>> {
         }
     }
 
-    // The deferred addresses come last. By then the bridge is up (`true`), and no command has to
-    // enter a target (`""`).
+    // Finally, add the commands for the addresses that attachments must release first. `true` says
+    // that the bridge is already up, and `""` that no command runs inside a target.
     if let Some(deferred) = &task.deferred_addresses {
         commands.extend(steps_to_shell_commands(
             &bridge::plan_addresses_and_link_up(deferred, &[], true),

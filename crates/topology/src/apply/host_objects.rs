@@ -18,8 +18,9 @@ pub(super) enum HostObjectTask {
     Vlan(Box<PortVlanItem>),
 }
 
-/// The planners for unmanaged networks, bridges, VLANs, tunnels and managed networks. An apply runs
-/// VLANs before bridges, and calls each planner only after the earlier sections have been applied.
+/// The functions that plan the file's sections: unmanaged networks, bridges, VLANs, tunnels and
+/// managed networks. An apply calls each function only after applying the previous section. It
+/// follows this order, except that VLANs come before bridges.
 pub(super) const SECTION_PLANNERS: [fn(&HostRecordsSnapshot<'_>) -> SectionPlan<HostObjectTask>;
     5] = [
     |host_records| plan_networks(host_records, false),

@@ -136,8 +136,8 @@ fn plan_existing_network_edit(
 
     let mut after = record.clone();
     after.spec.clone_from(spec);
-    // A change beyond access lists and the exit makes this topology the owner, except with
-    // `--exact`.
+    // Make this topology the network's owner if anything changes besides the access lists and the
+    // `exit` setting. With `--exact`, the owner stays the same.
     if !record.spec.eq_ignoring_access_and_exit(spec)
         && host_records.options.prune != PruneMode::Settings
     {
@@ -251,7 +251,8 @@ fn plan_router_and_nat_repairs(
 ) -> Result<PendingRepairs> {
     let ctx = host_records.ctx;
     let mut ids = Vec::new();
-    // Check for leftover routers and NAT only while no object has been compared yet.
+    // When pruning, also look for unused routers and NAT. Once is enough, so do it only before any
+    // object has been compared.
     if compared_objects.is_empty() && host_records.options.prune != PruneMode::No {
         ids = list_unused_routers_and_nat(host_records)?;
     }
@@ -281,7 +282,8 @@ fn list_unused_routers_and_nat(host_records: &HostRecordsSnapshot<'_>) -> Result
             continue;
         }
 
-        // A router that still has containers cannot be removed, and its removal plan is then empty.
+        // Skip a router whose removal plan is empty. That happens if the router still has
+        // containers, and so cannot be removed.
         let removal = netpipe_tenants::plan_component_convergence(
             ctx,
             &ConvergeComponentId::Router(tenant.clone()),
@@ -297,8 +299,9 @@ fn list_unused_routers_and_nat(host_records: &HostRecordsSnapshot<'_>) -> Result
     Ok(ids)
 }
 
-/// Rejects a change to a network that this topology does not own, unless `--replace` is given, or
-/// the network has no topology and only its access lists or exit change.
+/// Rejects a change to a network that this topology does not own, unless `--replace` is given. A
+/// network that belongs to no topology may still have its access lists and its `exit` setting
+/// changed.
 pub(super) fn check_ownership_allows_change(
     host_records: &HostRecordsSnapshot<'_>,
     name: &NetworkName,

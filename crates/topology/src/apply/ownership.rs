@@ -75,9 +75,10 @@ fn build_report_entry_for_object(
     ResourceChange::new(ChangeAction::Change, kind, &name, description)
 }
 
-/// Claims the file's objects that another topology or command created, so that their creators no
-/// longer remove them. Objects whose change failed are skipped. A file without a name claims
-/// objects as a command would, but only those that belong to no topology.
+/// Registers this topology as a user of the file's objects that another topology or a command
+/// created, so that their creators no longer remove them. Objects whose change failed are skipped.
+/// A file without a topology name claims objects as a command would, and only objects that belong
+/// to no topology.
 pub(super) fn claim_shared_objects_in_file(
     host_records: &HostRecordsSnapshot<'_>,
     report: &mut ApplyReport,
@@ -91,8 +92,8 @@ pub(super) fn claim_shared_objects_in_file(
         })
     };
 
-    // A file without a name may be an export of several topologies, and applying it must not claim
-    // their objects. `--exact` may.
+    // Claim objects of other topologies only if the file has a name, or with `--exact`. A file
+    // without a name may be an export of several topologies, and must not claim their objects.
     let claims_from_topologies = host_records.ctx.origin.topology_name().is_some()
         || host_records.options.prune == PruneMode::Settings;
     let mut objects = Vec::new();

@@ -128,7 +128,8 @@ fn dry_run_target_changes(
     let resolved_target = match plan.resolved_target {
         Ok(resolved_target) => resolved_target,
         Err(error) => {
-            // Only the first change carries the error.
+            // The target could not be resolved. Report the error with its first change only, and
+            // list its other changes without commands.
             let commands =
                 std::iter::once(Err(error)).chain(std::iter::repeat_with(|| Ok(Vec::new())));
             let changes = plan.tasks.into_iter().map(|task| task.change);
@@ -389,8 +390,8 @@ fn describe_prune_only_changes(
     details.retain(|reason| !is_planned(reason));
 
     if change.kind == ResourceKind::Bridge || change.reasons.is_empty() {
-        // A bridge's reasons do not cover all of its changes, and another change may have no
-        // reasons, so compare the commands instead.
+        // Find the extra changes by comparing commands instead of reasons. A bridge's reasons do
+        // not cover all of its changes, and other changes may have no reasons at all.
         let planned_commands = planned_change.and_then(|(_, commands)| commands.as_ref().ok());
         details = commands
             .iter()

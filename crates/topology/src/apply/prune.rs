@@ -41,15 +41,16 @@ pub(super) struct PruneSet {
     vlans: Vec<(IfName, IfName)>,
     bridges: Vec<IfName>,
     pub networks: Vec<NetworkName>,
-    /// The managed networks among `networks` that will have no attachments. A managed network
-    /// occupies subnets and VLANs, and has links in its bridge, so these are removed early.
+    /// The managed networks among `networks` that will have no attachments. They are removed before
+    /// new objects are created, because a managed network occupies subnets and VLANs, and has links
+    /// in its bridge.
     early_managed: Vec<NetworkName>,
     /// The other managed networks among `networks`, which are removed after the apply.
     late_managed: Vec<NetworkName>,
     /// The objects that stay because they have other users.
     shared: Vec<(NetworkBridgeOrTunnelName, ResourceChange)>,
-    /// The topology that releases the objects. `None` if the objects are removed regardless of
-    /// their users.
+    /// The topology whose claims on the pruned objects are released. `None` if the objects are
+    /// removed even if they have other users.
     user: Option<TopologyName>,
 }
 
@@ -405,8 +406,9 @@ impl PruneSet {
 
         let _lock = object_claims::lock_all_claims_on_host(ctx)?;
         let usage = ObjectUsageReader::new(ctx).read_usage(object)?;
-        // Treat an object without recorded users as owned: the snapshot also knows the owners of
-        // tunnels that earlier releases did not record.
+        // Treat an object with no recorded users as owned by this topology. Earlier releases did
+        // not record a tunnel's owner, but the snapshot that selected the object for pruning knows
+        // that owner.
         let is_owner =
             usage.recorded.owner == self.user || usage.recorded == RecordedObjectUsers::default();
         let is_last = usage.is_removed_when_released_by(&user, is_owner);

@@ -172,7 +172,8 @@ impl<'a> HostRecordsSnapshot<'a> {
         }
     }
 
-    /// Like `should_prune_settings`, for an object whose record names the topology `owner`.
+    /// Returns whether the settings that the file omits are removed from an object that belongs to
+    /// the topology `owner`.
     pub fn should_prune_settings_of(&self, owner: Option<&TopologyName>) -> bool {
         self.should_prune_settings(self.is_owned_by_topology(owner))
     }

@@ -77,7 +77,8 @@ fn plan_existing_tunnel_change(
     let difference = tunnels::find_request_mismatch(record, &task.spec);
     let contradicts = difference.is_some();
 
-    // Only the tunnel's owner, or `--replace`, may contradict the record.
+    // If the file conflicts with the tunnel's record, fail unless this topology owns the tunnel or
+    // `--replace` is given.
     if let Some(difference) = difference {
         change.reasons.push(difference.to_string());
         if !is_owned && !host_records.options.replace {
@@ -108,7 +109,8 @@ fn plan_existing_tunnel_change(
         }
     }
 
-    // Otherwise the tunnel only gains peers and VLANs, and is repaired.
+    // No setting has to be changed or removed, so plan only to add missing peers and VLANs, and to
+    // repair the tunnel.
     change
         .reasons
         .extend(describe_missing_peers_and_vlans(record, &task.spec));
@@ -119,8 +121,9 @@ fn plan_existing_tunnel_change(
     }
     change.reasons.extend(repairs.reasons.iter().cloned());
     if record.is_unfinished() {
-        // Do not repair an unfinished tunnel, because a repair might roll it back. Adding the
-        // tunnel recovers the record and then creates it.
+        // Do not repair a tunnel whose last operation was interrupted, because a repair might roll
+        // that operation back. Adding the tunnel again recovers the record, and then creates the
+        // tunnel.
         change
             .reasons
             .push(format!("it is {}", record.state_label()));

@@ -37,8 +37,8 @@ pub(super) fn plan_change(
     let topology = record.and_then(|record| record.vlans_of_port(&item.port)?.topology.as_ref());
     let mut desired = item.clone();
     if !host_records.should_prune_settings_of(topology) {
-        // If the file sets a PVID, drop the old PVID's VLAN. Otherwise frames of the tenant in the
-        // old VLAN would still leave the port.
+        // Keep the port's recorded VLANs, but drop the old PVID's VLAN if the file sets a PVID.
+        // Otherwise frames of the tenant in the old VLAN would still leave the port.
         let mut kept = recorded.clone();
         if item.edits.added.pvid.is_some() {
             kept.added

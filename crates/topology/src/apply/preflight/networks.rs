@@ -19,10 +19,12 @@ use netpipe_tenants::ipam::{network, network_update, resolve_request};
 
 type NamedNetworkRecord = (NetworkName, NetworkRecord);
 
-/// Returns the completed networks in the order in which they are applied: first those that are
-/// applied before the bridges. In each group, registered networks come first, because they may
-/// release a subnet or VLAN that a new network needs. A network with an error is returned
-/// unchanged.
+/// Returns the file's networks with their missing subnets, VLANs and gateways filled in. A network
+/// with an error is returned unchanged.
+///
+/// The result is in the order of application, starting with the networks that are applied before
+/// the bridges. Within each group, registered networks come first, because they may release a
+/// subnet or VLAN that a new network needs.
 pub(super) fn fill_in_subnets_vlans_and_gateways(
     host_records: &HostRecordsSnapshot<'_>,
     to_prune: &PruneSet,
@@ -61,8 +63,9 @@ pub(super) fn fill_in_subnets_vlans_and_gateways(
     items
 }
 
-/// Gives all networks of a tenant the exit that any of them specifies. A recorded exit that the
-/// file omits stays, unless pruning covers all networks that have that exit.
+/// Copies each tenant's exit (the link or source addresses for its outbound traffic) to all of the
+/// tenant's networks in the file. If the file specifies no exit, the recorded exit is kept, unless
+/// it is pruned from every network that has it.
 fn copy_exit_to_tenant_specs(
     host_records: &HostRecordsSnapshot<'_>,
     items: &mut [NetworkItem],
@@ -107,8 +110,8 @@ fn copy_exit_to_tenant_specs(
     }
 }
 
-/// Returns whether an exit is a link or an address that the file itself creates, and so may not
-/// exist on the host yet.
+/// Returns whether a tenant's outbound traffic is to leave through a link or address that the file
+/// itself creates, and that may therefore not exist yet.
 fn is_exit_link_or_ip_in_file(topology: &Topology, exit: &TenantExitSelector) -> bool {
     let mut tunnels = topology.tunnels.iter();
     let is_exit = |(_, NetworkRecord { spec, .. }): &NamedNetworkRecord| {
@@ -266,14 +269,14 @@ fn check_members_can_follow_edit(
     moved.extend(owners.filter(|owner| to_prune.will_detach(owner)).cloned());
     let released = network_update::validate_network_change(ctx, name, record, desired, &moved)?;
 
-    // With `--exact`, a user easily omits a tenant that was only implied, so refuse to make a
-    // network unmanaged while Docker uses it.
+    // With `--exact`, refuse to make a network unmanaged while Docker uses it. The user may simply
+    // have forgotten a tenant that was only implied.
     if host_records.options.prune == PruneMode::Settings {
         network_update::reject_unmanaging_if_docker_uses(ctx, name, &record.spec, desired)?;
     }
 
-    // Skip the address checks if addresses may still be freed: by moving or pruning attachments, or
-    // by a managed network, which takes them from stopped containers.
+    // Check the addresses in use only if none of them may still be freed. Moving or pruning
+    // attachments frees addresses, and a managed network can reclaim them from stopped containers.
     if moved.is_empty() && !record.spec.is_managed() {
         ctx.registry()?
             .require_addresses_in_subnets(name, desired, &released)?;
