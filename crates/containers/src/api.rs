@@ -258,7 +258,8 @@ impl EngineApiClient {
         let version = self.negotiated_api().await?.version;
         let transport = HttpTransport::new(&self.socket, version, MAX_EVENT_BYTES);
 
-        // The stream sends its request only when it is first polled.
+        // Poll the event stream until the engine accepts or refuses the subscription. bollard sends
+        // the request only when the stream is first polled.
         let mut events = Box::pin(transport.bollard_client()?.events(Some(options)).peekable());
         let accepted = async {
             tokio::select! {
@@ -290,8 +291,9 @@ impl EngineApiClient {
         Ok(self.negotiated.unwrap_or_default())
     }
 
-    /// Determines the API version, and whether the engine is Podman. Tries the headers of a ping
-    /// first, because Docker runs external programs to answer `/version`.
+    /// Determines the API version, and whether the engine is Podman. Reads both from the response
+    /// headers of `/_ping` if possible. `/version` is only the fallback, because Docker runs
+    /// external programs to answer it.
     async fn negotiate_api_version(&mut self) -> EngineApiResult<NegotiatedApi> {
         let transport = HttpTransport::new(&self.socket, None, MAX_RESPONSE_BYTES);
         let ping = async { Ok(transport.bollard_client()?.ping().await?) };
@@ -489,7 +491,7 @@ impl HttpTransport {
     }
 }
 
-/// A socket reader that fails once the transport's read limit is used up.
+/// A socket reader that fails once the response has exceeded the size limit set in `HttpTransport`.
 struct SizeLimitedReader {
     socket: OwnedReadHalf,
     transport: Arc<HttpTransport>,

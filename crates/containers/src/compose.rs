@@ -68,8 +68,9 @@ pub struct OwnSidecarContainer {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SidecarHooksOutcome {
     NoneRan,
-    /// All hooks succeeded. `commands` is an upper bound on their number: it counts every exec,
-    /// including health checks, because a hook may look like one.
+    /// All Compose hooks succeeded. `commands` counts every exec in the sidecar, so it is an upper
+    /// bound on the number of hooks. Health checks are included, because a hook can look like a
+    /// health check.
     Succeeded {
         commands: usize,
     },

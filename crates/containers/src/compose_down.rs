@@ -19,8 +19,8 @@ use netpipe_sys::signal::Interrupt;
 /// and removing the project's last container.
 const MAX_COMPOSE_DOWN_DURATION: Duration = Duration::from_secs(120);
 
-/// The creation or removal of a project's container, with its id, or the end of
-/// `docker container prune`.
+/// A Docker event that helps to detect `compose down`. Either a container of the project was
+/// created or removed, and the variant holds its id, or `docker container prune` has finished.
 enum ProjectEvent {
     Created(String),
     Removed(String),
@@ -43,8 +43,9 @@ impl ProjectEvent {
     }
 }
 
-/// Returns whether the sidecar was removed, and the project was empty at some point afterwards. Any
-/// prune after the sidecar's removal gives `false`, because the prune may have caused the removals.
+/// Returns whether the events show a `compose down`: the sidecar container was removed, and the
+/// project had no containers at some point afterwards. A `docker container prune` after that
+/// removal gives `false`, because the prune may have caused the removals.
 fn events_indicate_compose_down(
     events: &[ProjectEvent],
     sidecar: &str,
@@ -71,8 +72,9 @@ fn events_indicate_compose_down(
 }
 
 impl EngineClient {
-    /// Returns whether the project, including this sidecar, was recently taken down, even if it has
-    /// new `containers` by now. Docker keeps only its last 256 events, and loses them when it
+    /// Returns whether Docker's event log shows a recent `compose down` that removed the project's
+    /// containers, including `sidecar`. The project may have new `containers` by now. The check can
+    /// miss a `down`, because Docker keeps only its last 256 events, and loses them when it
     /// restarts.
     pub fn was_project_taken_down(
         &mut self,

@@ -108,9 +108,9 @@ impl Container {
         }
     }
 
-    /// Returns the container's Compose identity, if any. Returns `None` for a one-off job whose
-    /// labels might be inherited from its image, because the identity would grant the job access by
-    /// its role.
+    /// Returns the Compose project and service that the container's labels name, if any. Returns
+    /// `None` for a one-off job whose labels might come from its image, because an image could
+    /// otherwise claim a service's network access.
     pub fn compose_identity(&self) -> Option<Box<ComposeIdentity>> {
         let has_unverified_labels =
             is_one_off(&self.labels) && self.labels.image_needing_label_check().is_some();

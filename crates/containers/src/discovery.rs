@@ -64,9 +64,9 @@ pub(super) fn inspect_to_discovery_description(
     description.stripped_if_too_large()
 }
 
-/// Whether a container has opted in to discovery with its own label. The error holds the
-/// container's name, and means that its image no longer exists, so the label may have been
-/// inherited from the image.
+/// Whether a container has set the label `netpipe.discovery` itself, rather than inheriting it from
+/// its image. `Err` means that this cannot be decided because the image no longer exists; it holds
+/// the container's name.
 type DiscoveryOptInResult = std::result::Result<bool, String>;
 
 impl EngineClient {
@@ -117,7 +117,8 @@ impl EngineClient {
                 None => Some(BTreeMap::new()),
             };
 
-            // The label counts only if the container's image does not have the same value.
+            // A container opts in only with its own label. If its image has the same value, the
+            // label may be inherited, and is ignored.
             let is_enabled = value.and_then(|text| parse_bool_label(text)) == Some(true);
             let opt_in = match image_labels {
                 _ if !is_enabled => Ok(false),

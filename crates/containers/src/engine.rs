@@ -349,14 +349,14 @@ impl EngineClient {
         let mut container = Container::from(
             self.run_request(id, interrupt, async |api| api.inspect_container(id).await)?,
         );
-        // Ignore failure here: a caller that must trust the labels repeats this call, and gets the
-        // error then.
+        // Ignore a failure to remove the image's labels. A caller that needs trustworthy labels
+        // calls `remove_image_labels` again, and gets the error then.
         let _ = self.remove_image_labels(&mut container.labels, interrupt);
         Ok(container)
     }
 
     /// Returns whether the engine creates a container's process before connecting its networks, as
-    /// Docker does since version 28. An unknown version counts as such.
+    /// Docker does since version 28. Returns `true` if the version is unknown.
     pub fn creates_process_before_networks(&mut self, interrupt: &Interrupt) -> Result<bool> {
         let major = self.run_request("", interrupt, async |api| api.major_version().await)?;
         Ok(major.is_none_or(|major| major >= 28))
@@ -409,8 +409,9 @@ impl EngineClient {
             .map_or("", |platform| &platform.name);
         let is_same_kernel = match version.kernel_version.as_deref().unwrap_or_default() {
             "" => !name.contains("Docker Desktop"),
-            // Prefer the kernel release to the name: Docker Desktop has the same name inside its
-            // virtual machine, where netpipe can work.
+            // If the engine reports a kernel release, compare that instead of looking for the name
+            // "Docker Desktop". netpipe can work inside Docker Desktop's virtual machine, where the
+            // engine has that name too.
             kernel => matches_host_kernel_release(kernel),
         };
         if is_same_kernel {

@@ -50,9 +50,10 @@ pub fn is_only_systemd_listening(socket: &Path) -> bool {
     }
 }
 
-/// Completes when a systemd-managed Docker begins to stop; never completes for another engine. A
-/// stopping Docker closes idle connections immediately, but waits 5 seconds for an open event
-/// stream, which would delay a system shutdown.
+/// Completes when a systemd-managed Docker begins to stop, so that the caller can close its event
+/// stream; never completes for another engine. Docker would wait 5 seconds for an open stream, and
+/// delay a system shutdown. The stop is detected with an idle connection, which Docker closes
+/// immediately.
 pub(super) async fn wait_until_docker_begins_stopping(socket: &Path) {
     let closed = async {
         let mut idle_connection = tokio::net::UnixStream::connect(socket).await?;

@@ -26,17 +26,18 @@ struct PastEvent {
 }
 
 impl PastEvent {
-    /// Returns whether this is an exec or health check event. These are the majority of events, and
-    /// change no list.
+    /// Returns whether this is an exec or health check event. Such events are the majority, and do
+    /// not affect which containers or networks Docker lists.
     fn is_exec_or_health_event(&self) -> bool {
         self.action.starts_with("exec_") || self.action.starts_with("health_status")
     }
 }
 
 impl EngineClient {
-    /// Returns a bookmark with which to check later whether Docker's lists, requested at
-    /// `listed_at`, are still current. Returns `None` if something has changed since shortly before
-    /// that time, or Docker has no older event to prove otherwise. Always `None` for Podman.
+    /// Returns the time of Docker's latest event, as a bookmark for checking later whether data
+    /// listed at `listed_at` is still current. Returns `None` if an event shows a change since
+    /// shortly before `listed_at`, or if Docker's event log does not reach back that far. Always
+    /// `None` for Podman.
     pub fn find_event_bookmark(
         &mut self,
         listed_at: SystemTime,

@@ -49,8 +49,9 @@ pub enum EngineEvent {
     /// The event stream has been connected or reconnected. Earlier events are unknown, but no event
     /// is missed until `Disconnected`.
     Connected,
-    /// A container was created that has the label `netpipe.discovery`, or gets a DNS alias as a
-    /// Compose service. Its labels may be inherited from its image.
+    /// A container was created that concerns netpipe: it has the label `netpipe.discovery`, or it
+    /// belongs to a Compose service and gets a DNS alias. These labels may be inherited from its
+    /// image.
     Created {
         wants_discovery: bool,
         /// The container's Compose project and service.

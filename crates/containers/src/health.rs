@@ -92,8 +92,8 @@ fn signal_name_to_number(text: &str) -> Option<i32> {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SentSignals {
     pub sent: Vec<i32>,
-    /// Whether the list is known to start at the container's start, so that no signal is missing.
-    /// Always set for Podman, whose signals are not queried.
+    /// Whether `sent` is known to cover the whole time since the container started, so that no
+    /// signal is missing. Always set for Podman, whose signals are not queried.
     pub is_complete: bool,
 }
 
@@ -131,8 +131,8 @@ pub struct ContainerHealthAndSignals {
 }
 
 impl ContainerHealthAndSignals {
-    /// The signals that ask any program to exit. Docker reports `docker stop --signal` in the same
-    /// way as `docker kill`.
+    /// The signals that count as stopping any container. The signal number has to decide, because
+    /// Docker reports `docker stop --signal` in the same way as `docker kill`.
     pub const TERMINATION_SIGNALS: [i32; 3] = [libc::SIGTERM, libc::SIGINT, libc::SIGKILL];
 
     fn from_inspect_response(

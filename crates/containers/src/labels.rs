@@ -118,12 +118,13 @@ impl EngineLabels {
         }
     }
 
-    /// Gives a hook its service's access lists, and marks it as a one-off job, as
-    /// `docker compose run` would. Neither label set may still include image labels. Does nothing
-    /// if `service` belongs to a different Compose service.
+    /// Copies the access list and service labels of a Compose service's container to these labels,
+    /// which belong to its `pre_start` hook container. Also marks the hook as a one-off job, as
+    /// `docker compose run` would. Image labels must already be removed from both. Does nothing if
+    /// `service` belongs to a different Compose service.
     pub fn inherit_hook_service_labels(&mut self, service: &Self) {
-        // A hook never has its own access lists. A container that has some is not a hook, but was
-        // started with `docker run --volumes-from`.
+        // A Compose `pre_start` hook never has access list labels of its own. A container that has
+        // some was started with `docker run --volumes-from` instead, so it inherits nothing.
         if self
             .keys()
             .any(|name| is_access_list_label(name) && !is_marked_as_image_label(name))
@@ -157,9 +158,9 @@ impl EngineLabels {
     }
 
     pub fn parse(&self) -> ContainerLabels {
-        // Drop a service label that only announces the container, and declares no backend. The
-        // agent reports mistakes in such a label, and they must not make the container lose its
-        // ports.
+        // Ignore the service label if it only announces the container, and does not make it a
+        // service's backend. A mistake in such a label must not make the container lose its
+        // published ports; the agent reports it separately.
         let mut labels = self.all.clone();
         labels.retain(|name, _| name != SERVICE_LABEL || declares_service_backend(self));
 

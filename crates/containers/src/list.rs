@@ -160,8 +160,9 @@ impl EngineClient {
         Ok(())
     }
 
-    /// Returns the labels that take effect for a container: without its image's labels and, for a
-    /// `pre_start` hook, with its service's access lists.
+    /// Returns the labels that take effect for a container. Labels inherited from its image are
+    /// removed. The container of a Compose `pre_start` hook also gets the access lists of its
+    /// service.
     pub fn read_effective_labels(
         &mut self,
         container: &Container,
@@ -172,8 +173,8 @@ impl EngineClient {
 
         if let Some(id) = labels.find_hook_service_container(&container.volumes_from)? {
             let mut service = match self.find_container(id, interrupt) {
-                // A container started with `--volumes-from` may outlive the container that it
-                // names.
+                // The container named by `--volumes-from` may have been removed since. There are
+                // then no labels to inherit.
                 Err(error) if error.kind() == ErrorKind::NotFound => return Ok(labels),
                 result => result?.labels,
             };

@@ -27,7 +27,8 @@ pub const DRIVER_NAME: &str = "netpipe";
 /// The option, of both the network and the IPAM driver, that names a registered netpipe network.
 const NETWORK_OPTION: &str = "network";
 
-/// The driver option that connects a Docker network to the given tenant's network of the same name.
+/// The driver option that names a tenant. The Docker network is then connected to that tenant's
+/// network that has the Docker network's name.
 pub const TENANT_OPTION: &str = "tenant";
 
 /// The timeout for listing networks or containers, if the caller can do without the result.
@@ -362,9 +363,10 @@ impl EngineClient {
         })
     }
 
-    /// Reconnects the stopped containers of a removed network by name, so that they start in its
-    /// replacement. Otherwise Docker would look for the old network's id. `connect` replaces a
-    /// stopped container's endpoint settings (`ConnectToNetwork` in moby).
+    /// Reconnects the stopped containers of the removed network `id` to the new network called
+    /// `name`. Otherwise Docker would look for the old id when it starts them. For a stopped
+    /// container, Docker's `connect` replaces the old endpoint settings (`ConnectToNetwork` in
+    /// moby).
     pub fn reconnect_stopped_containers(
         &mut self,
         name: &str,

@@ -29,7 +29,8 @@ const STOP_EXIT_CODES: [i64; 3] = [0, SIGNAL_EXIT_CODE_BASE + 9, SIGNAL_EXIT_COD
 
 #[derive(Debug, PartialEq, Eq)]
 pub enum ContainerRunState {
-    /// The container is a job, or is still starting, so its state says nothing about failure.
+    /// The container is a short-lived job or is still starting, so it counts as neither running nor
+    /// failed.
     Transient,
     /// The container is running. Holds its restart count if it has restarted more than once, and
     /// has been up for less than a minute.
@@ -43,7 +44,8 @@ pub enum ContainerRunState {
     CannotStart(String),
     /// The container exited by itself, with this exit code.
     Exited(i64),
-    /// A user stopped the container, or it may be a job that failed.
+    /// The container is stopped, but does not count as failed. Either a user stopped it, or it may
+    /// be a short-lived job, whose failure the user sees directly.
     Stopped,
 }
 
@@ -94,7 +96,8 @@ fn classify_run_state(
         return ContainerRunState::Transient;
     }
     if state.restarting == Some(true) {
-        // A worker may exit successfully after each batch, and be restarted.
+        // A container that exits with 0 and has no ports or services is probably a batch worker.
+        // Its restarts are normal, and do not count as crashes.
         let is_worker = exit_code == 0 && !has_ports_or_services;
         return if is_worker {
             ContainerRunState::Transient
@@ -111,8 +114,9 @@ fn classify_run_state(
         return classify_running(container.health, failed_checks, restarts, uptime_secs);
     }
 
-    // The container is not running. If it is not a server, it may be a job, whose failure is visible
-    // to the user who started it.
+    // The container is not running, so decide whether it has failed. A server is expected to keep
+    // running. Any other container may be a short-lived job, whose failure the user who started it
+    // already sees.
     let host_config = inspected.host_config.as_ref();
     let policy = host_config.and_then(|config| config.restart_policy.as_ref()?.name);
     let is_server =

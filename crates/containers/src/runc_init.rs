@@ -21,8 +21,9 @@ pub(super) fn is_full_container_id(text: &str) -> bool {
     text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
-/// The PID and /proc inode of each process known not to be runc. Such a process never becomes a
-/// runc init, which starts out named `runc:[1:CHILD]`. A reused PID has a different inode.
+/// The processes whose name does not start with `runc`, which later scans can skip. None of them
+/// can become a runc init process, because that is named `runc:[1:CHILD]` from the start. Each
+/// entry is a PID and its /proc inode; the inode changes when a PID is reused.
 static NON_RUNC_PROCESS_CACHE: Mutex<BTreeSet<(u32, u64)>> = Mutex::new(BTreeSet::new());
 
 /// Returns the short ids of the containers that runc has created but not yet started, ordered by

@@ -88,8 +88,9 @@ impl PodmanContainerConfig {
             .collect()
     }
 
-    /// Returns whether the document appears to have the expected format. Podman omits empty fields,
-    /// so a renamed field can be detected only by its contents.
+    /// Returns whether this Podman container configuration appears to have the expected format. It
+    /// must name an image or a root file system, and have no access list or service label in an
+    /// unknown field. A missing field does not reveal a rename, because Podman omits empty fields.
     fn has_known_format(&self) -> bool {
         let has_root = !self.image.is_empty() || !self.rootfs.is_empty();
         let mut unread = self.unread.values().chain(self.spec.unread.values());

@@ -101,10 +101,10 @@ pub fn find_container_if_podman_calls(id: &str, warn: &dyn Fn(&str)) -> Option<R
     Some(read_container_labels_and_dns(search.roots, id, warn))
 }
 
-/// Reads the container with this id from the first of the storage directories `roots` that has it.
-/// If it is not found, returns a placeholder, or fails if other containers use access list or
-/// service labels. In the container's network count, all links that the OCI hook adds count as one
-/// network.
+/// Reads the container with this id from the first Podman storage directory in `roots` that has it.
+/// If it is not found, returns a placeholder. That is an error instead if the databases contain
+/// access list or service labels, because they might be this container's. The links that netpipe's
+/// OCI hook adds count as one network in the result.
 pub(super) fn read_container_labels_and_dns(
     roots: Vec<PathBuf>,
     id: &str,
@@ -184,10 +184,12 @@ impl ContainerSearch {
         }
 
         if is_build_step {
-            // Other containers' labels say nothing about a build step.
+            // A `podman build` step has no labels, so labels elsewhere in the database must not
+            // make its lookup fail.
             search.has_labels = false;
         } else if search.config.is_none() {
-            // A database without the container may be an unused one.
+            // The container was not found, so the databases read may not be the ones that Podman
+            // uses. Report Podman's database as not found.
             search.is_read = false;
         }
         search
@@ -260,8 +262,8 @@ impl ContainerSearch {
                 if config.id == id {
                     self.config = Some(config);
                 } else if config.netns_container == id && is_sqlite {
-                    // Only trust SQLite here, because BoltDB keeps removed containers in its free
-                    // pages.
+                    // Record a container that shares the network namespace, but only if it was
+                    // found in SQLite. BoltDB keeps removed containers in its free pages.
                     self.netns_sharers.push(config);
                 }
             }
@@ -297,9 +299,9 @@ impl ContainerSearch {
         Ok(())
     }
 
-    /// Returns the container's labels and annotations that take effect, without those inherited
-    /// from its image. If the image cannot be read, fails for an access list, service or discovery
-    /// label, and otherwise warns and returns no labels.
+    /// Returns the container's labels and annotations, without those inherited from its image. If
+    /// the image is needed but cannot be read, warns and returns no labels. That is an error
+    /// instead if the container has an access list, service or discovery label.
     fn effective_labels(
         &self,
         config: &PodmanContainerConfig,
@@ -364,7 +366,8 @@ impl ContainerSearch {
     }
 }
 
-/// Strips the `entries` that one of the image's JSON files has at `json_pointer`, with the same value.
+/// Strips the labels or annotations in `entries` that are inherited from the image. An entry is
+/// inherited if one of `image_files` has the same name and value in the object at `json_pointer`.
 fn strip_entries_of_image(entries: &mut PodmanLabels, image_files: &[Value], json_pointer: &str) {
     strip_image_labels(entries, |name, label_value| {
         let mut image_values = image_files

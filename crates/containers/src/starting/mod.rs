@@ -208,8 +208,9 @@ impl StartingContainer {
         pids.sort_unstable();
 
         let host = Netns::current()?;
-        // Try the newest processes first, because they include a starting container. A running
-        // container's namespace may also hold its children and sidecars.
+        // Try the highest PIDs first, because a starting container's process is among the newest.
+        // Several processes may be in the namespace, such as a running container's children and
+        // sidecars.
         for pid in pids.into_iter().rev() {
             if !netns.is_at_path(&proc_pid_path(pid, "ns/net")) {
                 continue;
@@ -223,8 +224,8 @@ impl StartingContainer {
                 continue;
             }
 
-            // Prefer the PID in `init.pid`, because `docker exec` processes have the same parent as
-            // the container's first process.
+            // Take the container's first PID from `init.pid` if possible. The process that was
+            // found may be from `docker exec`, because such processes have the same parent.
             let init_pid = std::fs::read_to_string(path.join("init.pid")).unwrap_or_default();
             let state = OciState {
                 id,
@@ -269,10 +270,10 @@ impl StartingContainer {
         matches!(self.containers_dir, EngineContainersDir::Docker(_))
     }
 
-    /// Returns the URL of the container's engine. Docker and Podman read the same CDI file, and so
-    /// pass the same `configured_url`. That URL counts as Podman's if it contains `podman`, and as
-    /// Docker's otherwise. If the URL is not for this container's engine, returns that engine's
-    /// default socket.
+    /// Returns the URL of the container's engine: `configured_url` if it is for that engine, and
+    /// otherwise the engine's default socket. A URL counts as Podman's if it contains `podman`, and
+    /// as Docker's otherwise. The check is needed because both engines read the same CDI file, and
+    /// so pass the same URL.
     pub fn engine_url(&self, configured_url: Option<String>) -> String {
         let (default_socket, is_podman) = match self.containers_dir {
             EngineContainersDir::Docker(_) => (engine_socket::DOCKER_SOCKET, false),
