@@ -39,7 +39,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
         ["none"],
         3,
         "`port0` is a port of `lan9`",
-        "remove it from the bridge first: ip link set port0 nomaster"
+        "release it from its master first: ip link set port0 nomaster"
     ),
     attach!(
         "phys:card0",
@@ -94,14 +94,14 @@ pub const CASES: &[BadInputCase<'_>] = &[
         "nic0",
         ["none", "--take-default-route"],
         2,
-        "--take-default-route is for a network interface that moves, and `nic0` is a macvlan",
+        "--take-default-route applies only to a network interface that moves, and `nic0` is a macvlan",
         ""
     ),
     attach!(
         "br0",
         ["none", "--take-default-route"],
         2,
-        "--take-default-route is for a network interface that moves, and `br0` is a bridge",
+        "--take-default-route applies only to a network interface that moves, and `br0` is a bridge",
         ""
     ),
     attach!(

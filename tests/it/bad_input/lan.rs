@@ -135,7 +135,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
     port!(
         ["del", "none0", "eth0"],
         4,
-        "no such bridge: none0",
+        "no such bridge on this host: none0",
         "see `ip link`"
     ),
     port!(

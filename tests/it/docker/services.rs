@@ -240,14 +240,14 @@ fn a_container_with_several_networks_is_one_backend_in_each_tenant() {
 fn mistakes_fail_the_start(site: &DriverFixture) {
     let driver = [(
         "shop -l netpipe.service=new -p 8081:80",
-        "8081/tcp is taken",
+        "8081/tcp is already in use",
     )];
     let both = [
         ("shop -l netpipe.service=a.b", "a service name"),
         ("flat -l netpipe.service=new", "layer 2"),
         (
             "shop -l netpipe.service=new -l netpipe.publish=8081:80",
-            "8081/tcp is taken",
+            "8081/tcp is already in use",
         ),
         ("shop -l netpipe.publish=fabric:444:80", "service"),
     ];

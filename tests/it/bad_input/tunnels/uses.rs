@@ -206,7 +206,7 @@ pub const CASES: &[BadInputCase<'_>] = &[
     bad(
         &["tunnel", "peer", "list", "none0"],
         4,
-        "no such tunnel: none0",
+        "netpipe has no tunnel `none0`",
         "",
     ),
     bad(
