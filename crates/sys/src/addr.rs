@@ -182,7 +182,8 @@ pub fn add_expiring_noprefixroute(
     flags.set(AddressFlags::Nodad, ip.is_ipv6());
 
     let mut message = build_address_message(link, ip.into());
-    // Drop the default flags and the broadcast address.
+    // Remove the flags and the broadcast address that `build_address_message` sets by default. This
+    // address gets its own flags below.
     message.attributes.retain(|attribute| {
         matches!(
             attribute,

@@ -26,8 +26,9 @@ const TARGET_MAC_OPTION_HEADER: [u8; 2] = [2, 1];
 /// it.
 pub type DeferredCloseSocket = OwnedFd;
 
-/// Sends three announcements of each address from the interface with index `link`, in the calling
-/// thread's namespace. Returns the socket, so that the caller can close it later.
+/// Announces each address three times on the interface with index `link`: by gratuitous ARP for
+/// IPv4, by unsolicited neighbour advertisement for IPv6. Uses the calling thread's namespace.
+/// Returns the socket, which is slow to close, so that the caller can close it later.
 pub fn send_garp_and_na(
     link: u32,
     mac: Mac,

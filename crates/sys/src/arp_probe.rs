@@ -215,7 +215,8 @@ fn query_with_retransmits(
         }
 
         if now >= next_send {
-            // Any of the sockets can send any frame.
+            // Send all queries through the first socket: a packet socket can send frames of any
+            // protocol.
             send_queries(&replies.used_sockets[0], interface, &unanswered)
                 .or_fail_with(error_context)?;
             next_send = now + retransmit_interval;

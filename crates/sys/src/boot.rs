@@ -46,9 +46,9 @@ pub fn query_systemd_phase() -> Option<BootPhase> {
     }
 }
 
-/// Returns an id for this machine, or `None` if there is no source or permission to read one is
-/// denied. Prefers the firmware's UUID, which usually differs between cloned machines. The id is
-/// hashed because machine-id(5) says not to expose the raw value.
+/// Returns a hash of the firmware's UUID, or else of /etc/machine-id. The UUID comes first because
+/// it usually differs between cloned machines. Returns `None` if neither exists, or if permission
+/// is denied. The id is hashed because machine-id(5) says not to expose the raw value.
 pub fn hashed_machine_id() -> Option<String> {
     let sources = ["/sys/class/dmi/id/product_uuid", "/etc/machine-id"];
     for path in sources {

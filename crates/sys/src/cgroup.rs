@@ -8,8 +8,8 @@ use std::sync::OnceLock;
 use crate::procfile::OpenFileCache;
 use crate::{mounts, procfile};
 
-/// The most cgroups whose children one scan lists. A scan that reaches this limit returns a partial
-/// result.
+/// The maximum number of cgroup directories that one scan reads. A scan that reaches this limit
+/// returns a partial result.
 const MAX_CGROUPS_SCANNED: usize = 200_000;
 
 /// Returns the mount points of the cgroup v2 hierarchy and of the v1 `devices` hierarchy, in which

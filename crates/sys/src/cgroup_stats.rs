@@ -26,7 +26,7 @@ pub struct CgroupMemoryStats {
     pub usage: u64,
     /// Bytes of inactive page cache, which the kernel reclaims first.
     pub inactive: u64,
-    /// `None` means no limit.
+    /// The memory limit in bytes, or `None` if the cgroup has no limit.
     pub limit: Option<u64>,
     pub anonymous: u64,
     pub cache: u64,
@@ -265,9 +265,10 @@ fn read_memory_v2(files: &OpenFileCache, group: &Path) -> CgroupMemoryStats {
 /// is also counted on the devices below it.
 #[derive(Clone, Copy)]
 enum BlockStackPosition {
-    /// Not built on another device, such as a physical disk.
+    /// A block device with no other device below it, such as a physical disk.
     Lowest,
-    /// Built on another device, with no device built on it.
+    /// The top block device of a stack, such as an LVM volume: it has devices below it, and none
+    /// above.
     Top,
     Between,
 }
@@ -298,9 +299,10 @@ fn position_in_block_device_stack(device: &str) -> BlockStackPosition {
     position
 }
 
-/// Sums the bytes of all lines that begin with a device number. To count I/O on stacked devices
-/// only once, returns the larger of the totals for the lowest and the top devices. Some I/O is
-/// counted only on the top device, because a kernel worker writes it to the lower device.
+/// Sums the per-device byte counts in a cgroup's I/O statistics. Stacked devices, such as LVM on a
+/// disk, would count the same I/O twice. So the lowest and the top devices are totalled separately,
+/// and the larger total is returned. The totals can differ, because I/O that a kernel worker passes
+/// down is counted only on the top device.
 fn sum_device_io_bytes(text: &str, bytes_in_line: impl Fn(&str) -> Option<u64>) -> u64 {
     let mut lowest_total = 0;
     let mut top_total = 0;
@@ -423,8 +425,8 @@ pub struct BlockDeviceIo {
 /// The number of clock ticks per second in times that the kernel reports (USER_HZ).
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// Reads everything except `devices`. `cpu`, `limits` and `memory` are the cgroup's directories in
-/// the `cpuacct`, `cpu` and `memory` hierarchies.
+/// Reads a v1 cgroup's detailed statistics, except the per-device I/O (`devices`). `cpu`, `limits`
+/// and `memory` are the cgroup's directories in the `cpuacct`, `cpu` and `memory` hierarchies.
 fn read_detailed_stats_v1(
     files: &OpenFileCache,
     cpu: &Path,

@@ -240,10 +240,11 @@ pub fn delete_matching_udp_flows(
     })
 }
 
-/// Deletes the unanswered TCP connections for which `is_stale` is true, if their server has left
-/// the SYN of one of them unanswered for `SYN_REPLY_TIMEOUT_SECS`. Connections to other servers are
-/// kept, because their replies may still arrive. Returns the number of deleted flows. Since Linux
-/// 5.15 the kernel omits answered connections from the dump.
+/// Deletes stale TCP connections to unresponsive servers, and returns their number. A connection is
+/// a candidate if it is unanswered and `is_stale` accepts it. A server is unresponsive if one of
+/// its candidates has waited at least `SYN_REPLY_TIMEOUT_SECS`. Connections to other servers are
+/// kept, because their replies may still arrive. Since Linux 5.15 the kernel omits answered
+/// connections from the dump.
 pub fn delete_unreplied_tcp_flows(
     family: IpFamily,
     is_stale: impl Fn(&ConntrackFlow) -> bool,
@@ -273,7 +274,8 @@ pub fn delete_unreplied_tcp_flows(
         Some(flow)
     };
 
-    // Once the dump is complete, delete every candidate whose server is silent.
+    // Once the dump is complete, delete the stale, unanswered connections to the servers that left
+    // a SYN unanswered for too long.
     delete_matching_flows(&filter.0, parse_entry, |flow| {
         let is_silent = silent_servers.borrow().contains(&flow.reply_source.ip());
         is_silent.then_some(flow.key)
@@ -302,10 +304,10 @@ pub fn delete_flows_by_address(addresses: &BTreeSet<IpAddr>) -> KernelResult<usi
     delete_matching_flows(&DUMP_ALL_FILTER, parse_entry, Some)
 }
 
-/// Deletes the flows, of any protocol, whose original source address is a key of `sources`. The
-/// key's value is the source address that its flows should have after NAT: flows that already have
-/// it are kept, and `None` matches no flow. Flows whose destination address is translated are also
-/// kept.
+/// Deletes the flows, of any protocol, whose source NAT is outdated. `sources` maps an original
+/// source address to the expected address after NAT. A flow from such an address is deleted if its
+/// translated source differs, or if the expected address is `None`. Flows with destination NAT are
+/// always kept.
 pub fn delete_flows_with_stale_snat(
     sources: &BTreeMap<IpAddr, Option<IpAddr>>,
 ) -> KernelResult<usize> {
@@ -422,8 +424,9 @@ pub fn count_open_flows_by_server() -> KernelResult<BTreeMap<IpAddr, usize>> {
 /// Returns whether this host applied SNAT to the echo requests with this ICMP `id`. Looks the ping
 /// up in conntrack, because only tracked connections are translated.
 pub fn is_ping_source_natted(source: IpAddr, destination: IpAddr, id: u16) -> KernelResult<bool> {
-    // `ip_attribute` is the attribute type of the source address; the destination's follows it.
-    // `icmp_attribute` is the attribute type of the ICMP id; the ICMP type's and code's follow it.
+    // Choose the conntrack attribute types for the address family. `ip_attribute` is for the source
+    // address, and the next number is for the destination. `icmp_attribute` is for the ICMP id, and
+    // the next two numbers are for the ICMP type and code.
     let (family, ip_attribute, icmp_attribute, protocol, echo_type) = match destination {
         IpAddr::V4(_) => (
             libc::AF_INET,

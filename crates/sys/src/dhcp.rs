@@ -204,8 +204,8 @@ pub fn request_lease(
     })
 }
 
-/// Does the work of `request_lease`, without watching for signals. From the second NAK on, pauses
-/// before each retry. `nak_count` is the number of NAKs already received.
+/// Requests a DHCPv4 lease like `request_lease`, but does not watch for signals. From the second
+/// NAK on, pauses before each retry. `nak_count` is the number of NAKs already received.
 pub(super) async fn request_lease_async(
     client_config: &Dhcp4ClientConfig,
     previous_address: Option<Ipv4Addr>,
@@ -232,7 +232,8 @@ pub(super) async fn request_lease_async(
 
     loop {
         let mut active_client = client.map_err(dhcp_client_error)?;
-        // Advance the client by one step. `None` means that it has to start again.
+        // Advance the DHCP client by one step. `state` is `None` after a NAK or a timeout, and the
+        // exchange then restarts.
         let state = tokio::select! {
             biased;
             () = sleep_until(silence_deadline), if stop_on_silence && sniffer.last_reply_problem.is_none() => match sniffer.last_reply_problem {

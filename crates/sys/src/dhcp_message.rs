@@ -58,7 +58,8 @@ const MAGIC_COOKIE_FIELD: Range<usize> = 236..240;
 const OPTIONS_OFFSET: usize = MAGIC_COOKIE_FIELD.end;
 const MAGIC_COOKIE: [u8; 4] = [99, 130, 83, 99];
 
-/// The options that the client requests, as in mozim.
+/// The DHCP options that the client requests from the server. The list matches that of the mozim
+/// DHCP library.
 const PARAMETER_REQUEST_LIST: [u8; 9] = [
     OPTION_SUBNET_MASK,
     OPTION_ROUTERS,

@@ -29,8 +29,9 @@ use crate::signal::Interrupt;
 use crate::watch::{new_current_thread_runtime, register_async_fd};
 use netpipe_base::{Error, Result, ResultExt};
 
-/// The minimum time between two renewal requests (RFC 2131 section 4.4.5). The interval is shorter
-/// only at T2, or for a lease that was overdue from the start.
+/// The minimum time between two renewal requests (RFC 2131 section 4.4.5). A request is repeated
+/// sooner only when the rebinding time (T2) arrives, or if the lease was already past T2 when its
+/// timers were set up.
 const MIN_RETRANSMIT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// How long to keep requesting a new lease after losing one: in effect forever, because a server
@@ -192,8 +193,9 @@ impl Dhcp4RenewalClient {
                     sleep_until(*until).await;
                     let client_config = self.client_config.clone();
                     let request = async move {
-                        // `false`: keep trying while no server replies. `1`: pause already after
-                        // the first NAK.
+                        // Pass `stop_on_silence = false` to keep trying while no server replies.
+                        // Pass `nak_count = 1` so that even the first NAK causes a pause before the
+                        // retry.
                         request_lease_async(&client_config, None, REACQUIRE_TIMEOUT, false, 1).await
                     };
                     self.state = Dhcp4ClientState::Requesting(Box::pin(request));
@@ -325,9 +327,10 @@ impl RenewalSchedule {
         }
     }
 
-    /// Records the request `xid` as pending. Unless the lease is overdue, it is retransmitted after
-    /// half of the time until `phase_end` (T2 or expiry), but at least `MIN_RETRANSMIT_INTERVAL`
-    /// (RFC 2131 section 4.4.5). The retransmission is never later than `phase_end`.
+    /// Records the request `xid` as pending, and sets when to retransmit it. The delay is half of
+    /// the time until `phase_end` (T2 or expiry), but at least `MIN_RETRANSMIT_INTERVAL` (RFC 2131
+    /// section 4.4.5). If `overdue_delay` is set, that doubling delay is used instead. The
+    /// retransmission is never later than `phase_end`.
     fn schedule_retransmit(&mut self, xid: u32, now: Duration, phase_end: Duration) {
         let delay = match self.overdue_delay {
             Some(delay) => {

@@ -44,8 +44,8 @@ pub struct OwnDhcpReplySniffer {
     socket: AsyncFd<OwnedFd>,
     /// The transaction ids of the most recent requests seen on the link.
     request_xids: Vec<u32>,
-    /// The explanation to show if no lease results from the most recent server reply. It is set for
-    /// every reply, even a usable one; `None` means that no reply has arrived.
+    /// A description of the latest server reply, for the error message if the client gets no lease.
+    /// It is set for every reply, even a usable one; `None` means that no reply has arrived.
     pub last_reply_problem: Option<String>,
 }
 

@@ -49,13 +49,14 @@ const MAX_DATAGRAMS_PER_READ: usize = 256;
 /// linux/rtnetlink.h).
 const ROUTING_DAEMON_PROTOCOLS: [u8; 8] = [11, 12, 42, 186, 187, 188, 189, 192];
 
-/// The netlink port id of the socket with which the agent syncs the entries for other hosts'
-/// containers. Notifications that this socket causes in a namespace other than the host's are
-/// ignored. The value is above all process ids.
+/// A fixed netlink port id for the socket that updates a router namespace's entries for containers
+/// on other hosts. The id lets the event listener ignore these changes in any namespace but the
+/// host's. The value is above all process ids.
 pub const MESH_SYNC_NETLINK_PORT_ID: u32 = 0x6e70_6661;
 
-/// The netlink port ids of sockets that patch an nftables table, whose notifications are ignored.
-/// This is a range because several such sockets may be open in one namespace.
+/// The netlink port ids that netpipe uses for nftables changes that must not trigger the agent's
+/// firewall check. Notifications caused by these ids are ignored. This is a range because several
+/// such sockets may be open in one namespace.
 pub(super) const IGNORED_NETLINK_PORT_IDS: Range<u32> =
     MESH_SYNC_NETLINK_PORT_ID..MESH_SYNC_NETLINK_PORT_ID + 64;
 
@@ -167,8 +168,9 @@ impl RtnetlinkSubscription {
             };
 
             if message_type(&self.datagram) == libc::RTM_NEWNSID {
-                // The new nsid may be the host's own. If the lookup fails, it is retried on the
-                // next RTM_NEWNSID.
+                // A namespace was given an nsid. It may be the host's own namespace, so look up the
+                // host's nsid unless it is known. A failed lookup is retried on the next
+                // RTM_NEWNSID.
                 self.host_nsid = self.host_nsid.or_else(|| get_own_nsid().ok()?);
                 continue;
             }
@@ -250,7 +252,8 @@ fn parse_changed_ifindex(datagram: &[u8]) -> Option<u32> {
     let body = datagram.get(NLMSGHDR_BYTES..)?;
     let ifindex = match message_type(datagram) {
         libc::RTM_NEWLINK | libc::RTM_NEWADDR => body.get(IFINDEX_FIELD)?,
-        // For an unreachable or blackhole route, IPv6 reports the loopback as the link.
+        // Ignore special routes, such as unreachable or blackhole routes: IPv6 reports the loopback
+        // as their link.
         libc::RTM_NEWROUTE if *body.get(RTM_TYPE_OFFSET)? > libc::RTN_MULTICAST => return None,
         libc::RTM_NEWROUTE => find_attribute(body.get(RTMSG_BYTES..)?, libc::RTA_OIF)?,
         libc::RTM_NEWNETCONF => find_attribute(body.get(FAMILY_HEADER_BYTES..)?, NETCONFA_IFINDEX)?,
@@ -292,11 +295,11 @@ fn parse_host_netns_event(datagram: &[u8]) -> Option<RtnetlinkEvent> {
     }
 }
 
-/// Attaches a BPF filter that drops ARP, neighbour discovery and MAC learning notifications, which
-/// ordinary traffic causes. Of the neighbour notifications, it passes only the deletion of a
-/// permanent entry, which may be a tunnel's peer, and the deletion of a fabric's next hop. The next
-/// hop is recognised by its address, because the kernel has already cleared its state
-/// (`neigh_delete`).
+/// Attaches a BPF filter that drops the frequent notifications from ARP, neighbour discovery and
+/// MAC learning. Only two kinds of neighbour deletion pass. One is for a permanent entry, which may
+/// be a tunnel's peer. The other is for the next hop to another netpipe host, in fe80::/96 or
+/// 169.254.128.0/17. That entry is recognised by its address, because the kernel has already
+/// cleared its state (`neigh_delete`).
 fn attach_neighbour_event_filter(socket: &Socket) -> io::Result<()> {
     use libc::{BPF_ABS, BPF_H, BPF_JEQ, BPF_JMP, BPF_JSET, BPF_LD, BPF_RET, BPF_W};
     /// The offset of the first attribute's value, which is always NDA_DST (`neigh_fill_info`).
@@ -372,7 +375,8 @@ impl FirewallSubscription {
         for _ in 0..MAX_DATAGRAMS_PER_READ {
             let mut header = [0; NLMSGHDR_BYTES];
             let nsid = match receive_with_nsid(socket, &mut header) {
-                // Skip changes made by netpipe's table-patching sockets.
+                // Skip netpipe's own nftables changes that were sent from one of the ignored
+                // netlink port ids.
                 Ok(_) if IGNORED_NETLINK_PORT_IDS.contains(&sender_port_id(&header)) => continue,
                 Ok((_, nsid)) => nsid,
                 Err(Errno::EAGAIN) => break,

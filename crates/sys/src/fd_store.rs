@@ -96,8 +96,8 @@ impl Drop for StoredFdGuard {
     }
 }
 
-/// Sends systemd the `action` `FDSTORE` or `FDSTOREREMOVE` for `name`. Returns `None` if there is
-/// no notification socket or sending fails.
+/// Asks systemd to store or remove the descriptors called `name`. `action` is `FDSTORE` or
+/// `FDSTOREREMOVE`. Returns `None` if there is no notification socket or sending fails.
 fn send_fdstore_notification(action: &str, name: &str, fds: &[RawFd]) -> Option<usize> {
     let notify_address = UnixAddr::new(env::var_os("NOTIFY_SOCKET")?.as_os_str()).ok()?;
     let should_poll = u8::from(!name.starts_with(RESERVED_PORT_FD_PREFIX));

@@ -28,7 +28,8 @@ pub struct ConnectionKeptAcrossRestart {
     pub socket: UnixStream,
     /// Keeps the socket in the descriptor store; `None` once the request has been consumed.
     store_guard: Option<StoredFdGuard>,
-    /// How many bytes the reader has received that are still queued in the socket.
+    /// How many bytes of the request were read with MSG_PEEK, and so are still queued in the
+    /// socket.
     peeked_bytes: usize,
 }
 
@@ -73,8 +74,8 @@ impl ConnectionKeptAcrossRestart {
         })
     }
 
-    /// Removes the bytes that were only peeked at from the socket. Returns the guard that keeps the
-    /// socket in the descriptor store, or `None` if they were already removed.
+    /// Drains the request bytes that have so far only been peeked at. Returns the guard that keeps
+    /// the socket in systemd's descriptor store, or `None` if the request was already drained.
     fn consume_peeked_request(&mut self) -> Option<StoredFdGuard> {
         let guard = self.store_guard.take()?;
         let mut request = vec![0; self.peeked_bytes];

@@ -83,8 +83,9 @@ impl<'a> RawNeighbourEntry<'a> {
     }
 }
 
-/// Builds a message about a permanent entry, a MAC and its remote host, on the link with index
-/// `link`. `(0, None)` builds the request that dumps all entries.
+/// Builds a netlink message for a permanent FDB entry on the link with index `link`. `entry` is the
+/// MAC and its remote host's address. With `link` 0 and no `entry`, the message is the request to
+/// dump all entries.
 fn build_fdb_message(link: u32, entry: Option<(Mac, IpAddr)>) -> NeighbourMessage {
     let mut message = NeighbourMessage::default();
     message.header.family = AddressFamily::Bridge;

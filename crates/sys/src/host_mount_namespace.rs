@@ -33,8 +33,9 @@ impl ContainerFilesystem {
     }
 }
 
-/// Moves this process, which must be single-threaded, into the mount namespace of PID 1. Returns
-/// the host path of each of `files` whose path is different on the host.
+/// Moves this process, which must be single-threaded, from its container into the mount namespace
+/// of PID 1. Returns a map from the container paths in `files` to their host paths, omitting files
+/// that have the same path in both.
 ///
 /// Returns `None`, and stays in the container's namespace, if `landmark` is not the same directory
 /// in both namespaces. In that case, PID 1 does not belong to the host that the container is

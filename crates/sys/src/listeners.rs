@@ -80,9 +80,10 @@ fn open_bound_socket(
 
     let set_link =
         |link| crate::socket::set_option(&fd, libc::SOL_SOCKET, libc::SO_BINDTOIFINDEX, &link);
-    // Binding a specific IPv6 address fails if the socket's link does not exist, so set the link
-    // after `bind`. Do this only for TCP: [`ListeningSocket::parse_proc_net_udp_line`] could not
-    // recognise such a UDP socket as a reservation.
+    // Decide whether to bind to the address before binding to the link. Binding a specific IPv6
+    // address fails if the socket's link does not exist, as is the case for a port reservation. Use
+    // this order only for TCP: [`ListeningSocket::parse_proc_net_udp_line`] could not recognise a
+    // UDP socket bound this way as a reservation.
     let set_link_after_bind =
         transport == L4Protocol::Tcp && address.is_ipv6() && !address.ip().is_unspecified();
     set_link(if set_link_after_bind { 0 } else { link })?;
@@ -124,8 +125,9 @@ fn parse_proc_net_address(hex: &str) -> Option<IpAddr> {
     Some(parse_ip(&bytes)?.to_canonical())
 }
 
-/// Returns whether a reservation holds this UDP port. A reservation conflicts with a socket on
-/// [`NONEXISTENT_IFINDEX`], but not with a socket on another nonexistent link.
+/// Returns whether netpipe has reserved this UDP port with a socket bound to
+/// [`NONEXISTENT_IFINDEX`]. Makes two trial binds: the port is reserved if binding fails on that
+/// index, but succeeds on another nonexistent index.
 fn is_udp_port_reserved(address: SocketAddr) -> bool {
     let can_bind = |link| open_bound_socket(L4Protocol::Udp, address, link, false).is_ok();
     let other_nonexistent_link = NONEXISTENT_IFINDEX - nix::unistd::gettid().as_raw();

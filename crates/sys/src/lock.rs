@@ -139,8 +139,8 @@ pub fn try_acquire_pid_lock(
                 write!(&*lock, "{}", std::process::id()).or_file_error("write", &path)?;
                 return Ok(Some(PidFileLock { _lock: lock, path }));
             }
-            // A process that only reads the owner's PID holds a shared lock briefly. Retry in that
-            // case.
+            // The file is locked, but perhaps only by a process that reads the owner's PID under a
+            // brief shared lock. If a shared lock can be taken, there is no owner, so retry.
             Err((file, Errno::EWOULDBLOCK)) => {
                 match Flock::lock(file, FlockArg::LockSharedNonblock) {
                     Ok(_) => std::thread::yield_now(),
@@ -264,8 +264,8 @@ fn print_holder_and_wait_for_lock(
     let holder_description =
         holder.map_or_else(|| "another netpipe".into(), wait_notice::describe_process);
 
-    // Lock the set only briefly, and not during the wait, so that other threads with shorter waits
-    // are not blocked.
+    // Take the mutex of `TIMED_OUT_HOLDER_PIDS` only for each access, not across the wait, so that
+    // other threads with shorter waits are not blocked.
     let timed_out_pids = || lock_ignoring_poison(&TIMED_OUT_HOLDER_PIDS);
     let is_stuck = holder.is_some_and(|pid| timed_out_pids().contains(&pid));
     if !is_stuck {

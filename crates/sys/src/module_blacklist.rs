@@ -66,8 +66,9 @@ fn is_same_module_name(a: &str, b: &str) -> bool {
     a.replace('-', "_") == b.replace('-', "_")
 }
 
-/// Returns the name of the kernel command line option that blocks one of `needed_modules`, or
-/// `aliased_module`, the module that is requested by an alias.
+/// Returns the name of the kernel command line option that prevents a module from loading.
+/// `module_blacklist` is checked against all `needed_modules`. `modprobe.blacklist` is checked only
+/// against `aliased_module`, the module that the kernel requests by an alias.
 fn find_blocking_boot_option<'t>(
     cmdline: &'t str,
     needed_modules: &[String],
@@ -88,8 +89,9 @@ fn find_blocking_boot_option<'t>(
     })
 }
 
-/// Returns the first two words of the modprobe.d line that blocks one of `needed_modules`, or
-/// `aliased_module`, the module that is requested by an alias.
+/// Finds the modprobe.d line that prevents a module from loading, and returns its first two words.
+/// `install` lines are checked against all `needed_modules`. `blacklist` lines are checked only
+/// against `aliased_module`, the module that the kernel requests by an alias.
 fn find_blocking_modprobe_line(
     text: &str,
     needed_modules: &[String],
@@ -102,8 +104,8 @@ fn find_blocking_modprobe_line(
         let blocks = match command {
             "blacklist" => aliased_module
                 .is_some_and(|aliased_module| is_same_module_name(aliased_module, name)),
-            // An `install` command runs instead of loading the module, but may call modprobe or
-            // insmod itself.
+            // An `install` line names a command to run instead of loading the module. It counts as
+            // blocking the module unless that command calls modprobe or insmod.
             "install" => {
                 let is_needed = needed_modules
                     .iter()

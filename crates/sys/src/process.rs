@@ -39,8 +39,8 @@ pub fn spawn_self_detached(
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ParentDeathPolicy {
     None,
-    /// The child gets SIGKILL when the thread that spawned it ends. A stopped child would not react
-    /// to any other signal.
+    /// The child is killed when the thread that spawned it ends. The signal is SIGKILL, because a
+    /// stopped child would not react to any other.
     KillWithParent,
 }
 
@@ -182,9 +182,9 @@ fn set_cloexec_on_open_fds() -> std::io::Result<()> {
 }
 
 /// Closes sockets in a child process, so that the command does not wait for the kernel to release
-/// them. The child first closes every descriptor numbered below or above the sockets, so that it
-/// does not keep those locks, pipes or namespaces open. A long-running process uses a thread
-/// instead.
+/// them. The child first closes its copies of the descriptors outside the sockets' number range, so
+/// that it does not keep the parent's locks, pipes or namespaces open. A long-running process uses
+/// a thread instead of a child.
 ///
 /// The child shares this process's memory, because a fork would copy the page tables and make every
 /// later write a page fault, about 0.5 ms in total. The child therefore also shares this thread's

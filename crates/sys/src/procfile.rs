@@ -64,8 +64,8 @@ pub struct OpenFileCache {
     entries: RwLock<FileCacheEntries>,
     /// The maximum number of files kept open. With 0, every read opens its file again.
     max_open_files: usize,
-    /// Open handles to the parents of the first few directories read, used to open files with a
-    /// short relative path. Used only if `max_open_files` is 0.
+    /// Cached handles of up to 16 parent directories, so that files can be opened by a short
+    /// relative path, which is faster. Used only if `max_open_files` is 0.
     parents: [OnceLock<(OsString, io::Result<File>)>; 16],
 }
 
@@ -119,8 +119,8 @@ impl OpenFileCache {
         self.entries.write().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Opens `directory/name` relative to a cached handle of the directory's parent. Resolving the
-    /// full path would be a third of the total work.
+    /// Opens `directory/name` relative to a cached handle of the directory's parent. This saves
+    /// resolving the full path, which would take a third of the time of reading the file.
     fn open_via_parent_dir(&self, directory: &Path, name: &str) -> io::Result<File> {
         match self.try_open_relative_to_parent(directory, name) {
             Some(file) => Ok(file),

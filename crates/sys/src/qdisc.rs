@@ -269,7 +269,8 @@ fn is_foreign_netem_option(kind: u16, value: &[u8]) -> bool {
         // net/sched/sch_netem.c). An empty attribute also means random loss.
         TCA_NETEM_LOSS => !value.is_empty(),
         TCA_NETEM_SLOT => true,
-        // In these two attributes, a correlation follows the probability.
+        // The corrupt and reorder attributes hold a probability and then a correlation. netpipe
+        // never sets a correlation, so a nonzero one comes from another program.
         TCA_NETEM_CORRUPT | TCA_NETEM_REORDER => {
             parse_u32_at(value, 4).is_some_and(|correlation| correlation != 0)
         }

@@ -377,10 +377,10 @@ pub enum TunnelProbeIcmpError {
     Prohibited,
 }
 
-/// Sends up to `tries` packets with the tunnel's encapsulation and a payload that the peer drops,
-/// and waits for an ICMP error about them. Linux limits such errors to about one per second
-/// (icmp(7), `icmp_ratelimit`), so errors about the tunnel's real packets count too. Returns `None`
-/// if no error arrives or the packets cannot be sent.
+/// Tests whether a tunnel's packets are rejected on the way to `destination`. Sends up to `tries`
+/// encapsulated packets with a payload that the peer drops, and waits for an ICMP error. An error
+/// about the tunnel's real packets counts too, because Linux sends only about one error per second
+/// (icmp(7), `icmp_ratelimit`). Returns `None` if no error arrives or the packets cannot be sent.
 pub fn probe_tunnel_for_icmp_error(
     encap: &TunnelEncapParams,
     destination: IpAddr,

@@ -67,11 +67,11 @@ impl ProbeLinkAndVlanTag<'_> {
     }
 }
 
-/// Checks for a layer 2 loop. Sends a broadcast from each of `outlets`, and returns the index of
-/// the first outlet whose link sees its frame two more times, or else is caught in a broadcast
-/// storm. Seeing the frame once is not a loop, because two VLANs may be bridged somewhere.
-/// `expects_storm` allows a longer wait on a busy segment. Also returns `None` if the sockets
-/// cannot be opened.
+/// Checks for a layer 2 loop by sending a broadcast from each of `outlets` (a link and VLAN tag).
+/// Returns the index of an outlet whose frame comes back twice, or whose link is in a broadcast
+/// storm. One return is not a loop, because two VLANs may be bridged somewhere. `expects_storm`
+/// allows a longer wait on a busy segment. Returns `None` if no loop is found or the sockets cannot
+/// be opened.
 pub fn probe_for_broadcast_loop(
     outlets: &[ProbeLinkAndVlanTag<'_>],
     expects_storm: bool,
@@ -111,14 +111,16 @@ fn open_storm_taps(outlets: &[ProbeLinkAndVlanTag<'_>]) -> Option<Vec<OwnedFd>> 
     links.iter().rev().take(4).map(open_tap).collect()
 }
 
-/// A running check for a loop. Each frame carries `token`, its round, and its outlet's index. The
-/// methods that look for a loop return the index of the looping outlet.
+/// The state of one check for a layer 2 loop, which sends broadcasts from each outlet (a link and
+/// VLAN tag) and watches for their return. Each frame carries `token`, its round number and its
+/// outlet's index. The methods that find a loop return that index.
 struct LoopProbe<'a> {
     outlets: &'a [ProbeLinkAndVlanTag<'a>],
     socket: OwnedFd,
     /// Random bytes that identify this probe's frames.
     token: [u8; 4],
-    /// The round and outlet index of each frame that has been seen on its outlet's link.
+    /// The probe frames that have come back on the link that sent them, each as its round number
+    /// and its index in `outlets`.
     seen: RefCell<BTreeSet<(u8, usize)>>,
     interrupt: &'a Interrupt,
 }
@@ -133,7 +135,8 @@ impl LoopProbe<'_> {
             })
     }
 
-    /// Sends a broadcast from each outlet. Stops and returns `None` at a link that has no MAC.
+    /// Sends one probe broadcast on each link and VLAN in `outlets`. Stops and returns `None` at a
+    /// link that has no MAC.
     fn send_broadcasts(&self, round: u8) -> Option<()> {
         for (outlet_index, outlet) in (0..=u16::MAX).zip(self.outlets) {
             let source_mac = outlet.link.mac?.0;
@@ -159,8 +162,8 @@ impl LoopProbe<'_> {
         })
     }
 
-    /// Records a probe frame that has returned to its outlet's link. Returns the outlet's index if
-    /// the same frame has returned before.
+    /// Records a probe frame that has come back on the link that sent it. A second return of the
+    /// same frame means a loop, and the result is then the sender's index in `outlets`.
     fn record_frame(&self, frame: &[u8], link: usize) -> Option<usize> {
         let token_offset = frame
             .windows(self.token.len())
@@ -226,10 +229,11 @@ fn sniff_for_link_with_broadcast_storm(tap: &OwnedFd) -> Option<usize> {
     None
 }
 
-/// Returns whether any host replies to an ARP probe for one of the addresses, or `None` if there
-/// are no probes, the link has no MAC, or the socket cannot be opened. All `probes` must use the
-/// same link. The probe for `host` is sent only to the port at the other end, where Linux by
-/// default replies for any of its addresses.
+/// Sends an ARP probe for each address in `probes`, which must all use the same link, and returns
+/// whether any gets a reply. The probe for `host` goes to a MAC that bridges do not forward, so it
+/// reaches only the directly connected machine. Linux there replies by default for any of its
+/// addresses. Returns `None` if there are no probes, the link has no MAC, or the socket cannot be
+/// opened.
 pub fn probe_for_arp_reply(
     probes: &[(ProbeLinkAndVlanTag<'_>, Ipv4Addr)],
     host: Option<Ipv4Addr>,
@@ -263,15 +267,16 @@ pub fn probe_for_arp_reply(
 /// The frames that a packet socket receives.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum FrameFilter {
-    /// The frames of one EtherType, tagged or not.
+    /// The socket receives only frames of the given EtherType, with or without a VLAN tag.
     Ethertype,
-    /// The broadcasts and multicasts of all other EtherTypes.
+    /// The socket receives only broadcasts and multicasts, except those of the given EtherType.
     OtherMulticast,
 }
 
-/// Opens a packet socket for the frames that `frames` selects relative to `ethertype`. Link 0 means
-/// every link. The socket uses `ETH_P_ALL`, because only then does it see a port's frames before
-/// the bridge consumes them.
+/// Opens a packet socket with a BPF filter. Depending on `frames`, it receives either the frames of
+/// `ethertype`, or the broadcasts and multicasts of other types. Link 0 means every link. The
+/// socket uses `ETH_P_ALL`, because only then does it see a port's frames before the bridge
+/// consumes them.
 fn open_filtered_packet_socket(link: u32, ethertype: u16, frames: FrameFilter) -> Option<OwnedFd> {
     let wants_ethertype = frames == FrameFilter::Ethertype;
     let capture_length = |is_accepted| if is_accepted { 64 } else { 0 };

@@ -203,7 +203,8 @@ impl Interrupt {
             RECEIVED_SIGNAL.store(0, Ordering::SeqCst);
             self.drain_wakeup_socket();
             if RECEIVED_SIGNAL.load(Ordering::SeqCst) != 0 {
-                // A new signal arrived meanwhile, and its wakeup byte may have been drained.
+                // A new signal arrived while the socket was being drained. Send its wakeup byte
+                // again, in case that was drained too.
                 send_wakeup_byte();
             }
         }

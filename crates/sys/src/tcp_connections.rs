@@ -44,7 +44,8 @@ const INODE_FIELD: Range<usize> = 68..72;
 const REQUEST_EXTENSIONS_OFFSET: usize = 2;
 const REQUEST_SOCKET_ID_OFFSET: usize = 8;
 
-/// How many milliseconds after the data an acknowledgement must arrive to count as delayed.
+/// The range of delays, in milliseconds from sending data to receiving its ACK, that counts as a
+/// TCP delayed acknowledgement.
 const DELAYED_ACK_MS: Range<u32> = 20..500;
 
 #[derive(Debug, Clone)]
@@ -65,9 +66,9 @@ pub struct AcceptedConnection {
 }
 
 impl AcceptedConnection {
-    /// Parses one socket of an inet_diag dump. `is_interactive` says whether the socket with an
-    /// inode number is in ping-pong mode, in which TCP delays acknowledgements to send them with
-    /// its response.
+    /// Parses one socket of an inet_diag dump. `is_interactive` takes a socket's inode number, and
+    /// returns whether the socket is in ping-pong mode. In that mode, TCP delays acknowledgements
+    /// to send them with the response.
     fn parse_inet_diag(body: &[u8], is_interactive: impl Fn(u32) -> bool) -> Option<Self> {
         let (header, rest) = body.split_first_chunk::<INET_DIAG_MSG_BYTES>()?;
         let info = find_attribute(rest, INET_DIAG_INFO)?;

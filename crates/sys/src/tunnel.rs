@@ -85,7 +85,8 @@ pub struct NewTunnelParams<'a> {
     pub mtu: u32,
     /// Whether a GRE tunnel over IPv4 fragments large packets (`nopmtudisc ignore-df`).
     pub fragments: bool,
-    /// The interface group that the link belongs to until netpipe sets its owner mark.
+    /// The interface group in which the link is created. It stays in this group until netpipe marks
+    /// the link as its own.
     pub group: u32,
     /// The namespace in which to create the link, if it differs from the namespace that carries the
     /// encapsulated packets.

@@ -44,7 +44,8 @@ pub fn open_directory_watch(path: &Path) -> io::Result<Inotify> {
 /// Opens a timer that becomes readable when the wall clock is set.
 pub fn open_clock_change_watch() -> io::Result<TimerFd> {
     let timer = TimerFd::new(ClockId::CLOCK_REALTIME, TimerFlags::TFD_CLOEXEC)?;
-    // Stay below the maximum time, because libraries such as libfaketime add an offset.
+    // The timer must never expire, so set it far in the future. Stay a little below the maximum
+    // time, because libraries such as libfaketime add an offset.
     let never = Expiration::OneShot(TimeSpec::new(
         libc::c_long::MAX - libc::c_long::MAX / 1024,
         0,

@@ -23,14 +23,16 @@ pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 /// suspending the machine does not kill the process.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The penalty at which a process without a heartbeat is killed, in hundredths of a second. Each
-/// check adds its full interval, or very little if the process is busy and has already missed two
-/// checks. The CPU time that the watched thread has used since its last heartbeat is added too.
+/// How long a watched thread may go without a heartbeat before its process is killed, in hundredths
+/// of a second. Each missed check normally counts as its full interval. From the third missed check
+/// on, it counts very little if the process is busy. The CPU time that the thread has used since
+/// its last heartbeat counts too.
 const HANG_LIMIT_CENTISECS: u64 = 1600;
 const IDLE_CHECK_PENALTY_CENTISECS: u64 = 200;
 const BUSY_CHECK_PENALTY_CENTISECS: u64 = 5;
 
-/// How much more time each ping asks systemd for while the process is starting.
+/// How long each notification extends systemd's start timeout while the process is starting, in
+/// microseconds.
 const START_TIMEOUT_EXTENSION_MICROS: u32 = 20_000_000;
 
 /// Watches the main thread of another process, and kills the process if it hangs. Returns when
@@ -53,12 +55,13 @@ pub fn start_systemd_pings_and_hang_killer() -> impl Future<Output = ()> {
     start_hang_killer_if_supervised(sd_notify::watchdog_enabled(false, &mut 0))
 }
 
-/// Starts watching the calling thread if `is_supervised`, whether by systemd or another supervisor.
-/// The watching thread also pings systemd. Returns the heartbeat future, which the calling thread's
-/// runtime must poll.
+/// If `is_supervised`, starts a watchdog thread that kills this process when the calling thread
+/// hangs. The supervisor may be systemd or another program. The watchdog thread also pings systemd.
+/// Returns the heartbeat future, which the calling thread's runtime must poll.
 pub fn start_hang_killer_if_supervised(is_supervised: bool) -> impl Future<Output = ()> {
     let thread = gettid();
-    // `starting` lives until the heartbeat future is first polled.
+    // This `Arc` is dropped when the heartbeat future is first polled. The watchdog thread checks a
+    // weak reference to learn that startup has finished.
     let starting = Arc::new(());
     let starting_weak = Arc::downgrade(&starting);
     let ping_systemd = move || {
@@ -109,8 +112,8 @@ fn watch_thread_and_kill_if_hung(pid: Pid, thread: Pid, wait_for_next_check: imp
             .lines()
             .find(|line| line.starts_with("voluntary_ctxt"));
 
-        // A new voluntary context switch is a heartbeat. So is an unreadable status, which proves
-        // no hang.
+        // A new voluntary context switch shows that the thread is alive, and counts as a heartbeat.
+        // An unreadable status file counts too, because it is no evidence of a hang.
         let has_heartbeat = sleep_count.is_none() || sleep_count != last_sleep_count.as_deref();
         if has_heartbeat {
             last_sleep_count = sleep_count.map(str::to_owned);
@@ -119,7 +122,9 @@ fn watch_thread_and_kill_if_hung(pid: Pid, thread: Pid, wait_for_next_check: imp
             continue;
         }
 
-        // Two checks without a heartbeat are normal, so look for busy threads only from the third.
+        // Count this check towards the hang limit. It counts much less if a thread of the process
+        // is busy. Two checks without a heartbeat are normal, so look for busy threads only from
+        // the third.
         penalty += if penalty >= 2 * IDLE_CHECK_PENALTY_CENTISECS && has_busy_thread(pid) {
             BUSY_CHECK_PENALTY_CENTISECS
         } else {

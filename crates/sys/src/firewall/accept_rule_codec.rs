@@ -108,8 +108,8 @@ pub(super) fn parse_userdata_comment(mut data: &[u8]) -> Option<&str> {
 #[derive(Clone, Copy)]
 enum LoadedRegister {
     Meta(u32),
-    /// `length` bytes of the network header at `offset`, of which the first `bits` bits are not
-    /// masked out.
+    /// The register holds `length` bytes of the network header, starting at `offset`. Only the
+    /// first `bits` bits are significant; the rest are masked out.
     Header {
         offset: u32,
         length: u32,

@@ -43,7 +43,8 @@ pub(super) fn is_forward_policy_drop(
     Ok(forward.flatten() == Some(ChainPolicy::Drop))
 }
 
-/// Returns `None` if the chain does not exist, and `Some(None)` if it is not on the forward hook.
+/// Reads the policy of a chain in the `filter` table. Returns `None` if the chain does not exist,
+/// and `Some(None)` if it is not on the forward hook.
 fn query_chain_policy(
     nf: &mut NfnetlinkSocket,
     family: IpFamily,

@@ -55,8 +55,9 @@ fn invalid_name_reason(name: &str) -> Option<&'static str> {
         return Some("iptables reads a leading '-' as an option and '!' as a negation");
     }
 
-    // The kernel would match such a name exactly, but iptables lists it as a wildcard. After saving
-    // and restoring the table, the rule would accept every bridge with that prefix.
+    // Reject a name that ends in a wildcard character. The kernel would match it exactly, but after
+    // saving and restoring the table with iptables, the rule would accept every bridge with that
+    // prefix.
     if name.ends_with(['+', '*']) {
         return Some("a '+' or '*' at the end is a wildcard in a rule");
     }

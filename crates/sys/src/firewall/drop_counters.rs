@@ -82,7 +82,8 @@ fn is_drop_expression(name: &str, data: Option<AttributeReader<'_>>) -> Option<b
     }
 }
 
-/// Returns `None` unless the rule drops or rejects packets, and has a counter.
+/// Parses an nf_tables rule that drops or rejects packets and has a counter. Returns `None` for any
+/// other rule.
 pub(super) fn parse_drop_rule(family: u8, rule: AttributeReader<'_>) -> Option<DropRule> {
     let mut drops_packets = false;
     let mut packets = None;

@@ -139,9 +139,9 @@ pub(super) fn matches_ifname_pattern(pattern: Option<&str>, name: &str) -> bool 
     })
 }
 
-/// Returns whether netpipe has a rule for `subject`, and the first such rule comes after every
-/// foreign rule that might block the same traffic. Only in that position does the rule override
-/// nothing but the chain policy.
+/// Returns whether netpipe's accept rule for the traffic `subject` exists and is correctly placed.
+/// Its first copy must come after every other program's rule that might block that traffic. It then
+/// overrides only the chain policy, and not those rules.
 pub(super) fn is_own_rule_after_blockers(
     rules: &[ForwardChainEntry],
     subject: &AcceptRuleMatch,

@@ -126,7 +126,8 @@ pub(super) fn ensure_accept_rule_appended(rule: &ForwardAcceptRule) -> Result<()
     }
 
     append_or_delete_rule("-A", rule)?;
-    // `-D` deletes the first of several equal rules, so the newly appended rule remains.
+    // Delete netpipe's earlier rules for the same traffic. `iptables -D` deletes the first of
+    // several equal rules, so the rule that was just appended remains.
     let earlier_rules =
         foreign_rules::select_own_rules(snapshot.entries, rule.family, FirewallBackend::Legacy);
     for earlier in earlier_rules {
@@ -217,8 +218,8 @@ fn strip_append_command(line: &str, chain: IptablesChainName) -> Option<&str> {
     rest.starts_with(' ').then_some(rest)
 }
 
-/// Parses a listed rule if it is netpipe's, or may block packets. `rest` is the part of `line`
-/// after the chain name.
+/// Parses one line of an iptables listing. Returns `None` unless the rule is netpipe's, may block
+/// packets, or jumps to DOCKER-USER. `rest` is the part of `line` after the chain name.
 fn parse_own_or_blocking_rule(
     family: IpFamily,
     line: &str,
@@ -255,8 +256,8 @@ fn parse_own_or_blocking_rule(
     ForwardChainEntry::from_foreign_target(target, blocking_rule)
 }
 
-/// Guesses the rule from the first options of `line`. Returns it only if netpipe would write
-/// exactly this line for it.
+/// Parses an iptables listing line as one of netpipe's accept rules. Builds a candidate rule from
+/// the line's first options, and returns it only if formatting it gives exactly `line` again.
 fn parse_own_rule(family: IpFamily, line: &str) -> Option<ForwardAcceptRule> {
     let mut words = line.strip_prefix("-A ")?.splitn(6, ' ');
     let chain = IptablesChainName::from_name(words.next()?)?;
@@ -350,8 +351,9 @@ fn run_iptables(program: &Path, lock: Option<PathBuf>, args: &[String]) -> Resul
     )))
 }
 
-/// Returns the path of the host's xtables lock if `run`, the host's /run, is not this process's
-/// /run. That is the case in a container, such as the Compose sidecar.
+/// Returns the path of the host's xtables lock, or `None` if this process shares the host's /run.
+/// `run` is a path to the host's /run. The two differ when netpipe runs in a container, such as its
+/// Compose sidecar.
 fn host_xtables_lock_path(run: &Path) -> Option<PathBuf> {
     let file_id = |path: &Path| {
         let metadata = path.metadata().ok()?;

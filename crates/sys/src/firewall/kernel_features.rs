@@ -30,7 +30,8 @@ impl NftFeature {
         Self::Masquerade,
     ];
 
-    /// The features that tenants can work without, each with a description of what is then lost.
+    /// The optional nftables features. Each is paired with a description of what stops working if
+    /// the kernel lacks it.
     pub const OPTIONAL: [(Self, &'static str); 5] = [
         (Self::ConnLimit, "connections are not limited"),
         (Self::RateLimit, "a tenant's connections are not limited"),

@@ -59,7 +59,8 @@ impl XtablesLockWatcher {
     pub fn poll_changed(&mut self) -> bool {
         let now = Instant::now();
         let events = self.inotify.read_events().unwrap_or_default();
-        // An event without a name is about the lock file itself; the others are about /run.
+        // Check whether the xtables lock file was used or created. An inotify event without a name
+        // comes from the watch on that file; an event with a name comes from the watch on /run.
         let was_lock_used = events.iter().any(|event| {
             event
                 .name

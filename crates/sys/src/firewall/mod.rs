@@ -86,7 +86,8 @@ pub use table::{
     PortIngressTable, SocketOwnedTable, build_skip_if_allowed_nft_rules, docker_dns,
 };
 
-/// Which of the needed accept rules a plan lists.
+/// Selects whether planning returns all accept rules that are needed, or only those that are
+/// missing or in the wrong position.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum RuleSelection {
     All,
@@ -201,9 +202,9 @@ pub fn missing_nat_subnet_accept_rules(
     Ok(missing.into_iter().collect())
 }
 
-/// Plans one accept rule per subject (the traffic to accept), for each backend whose FORWARD policy
-/// is DROP. `subjects` is called only if such a backend exists. On other hosts, a name that cannot
-/// be used in a rule therefore causes no error.
+/// Plans accept rules for each firewall backend whose FORWARD policy is DROP. `subjects` returns
+/// the kinds of traffic to accept, and each gets one rule. It is called only if such a backend
+/// exists, so a name that is invalid in a rule causes no error on other hosts.
 fn plan_forward_accept_rules(
     family: IpFamily,
     subjects: impl Fn() -> Result<Vec<AcceptRuleMatch>>,
@@ -238,8 +239,8 @@ fn plan_forward_accept_rules(
     Ok(rules)
 }
 
-/// Returns the `rules` for whose traffic netpipe has no rule yet, at any position.
-/// [`ensure_forward_accept_rules`] would add these rules rather than move existing ones.
+/// Returns the entries of `rules` that are not installed at any position in the firewall.
+/// [`ensure_forward_accept_rules`] would add these rules, whereas it at most moves the others.
 pub fn accept_rules_not_yet_installed<R: Clone>(rules: &[R]) -> Result<Vec<R>>
 where
     for<'r> ForwardAcceptRule: From<&'r R>,

@@ -54,11 +54,12 @@ pub(super) fn is_nftables_unsupported(error: &KernelError) -> bool {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AgentRecheck {
     Trigger,
-    /// The change is sent from a netlink port whose events the agent ignores.
+    /// The change triggers no recheck: it is sent from a netlink port id whose events the agent
+    /// ignores.
     Skip,
 }
 
-/// What the kernel does with a valid batch.
+/// Whether the kernel commits a batch of nftables changes, or only validates it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum BatchMode {
     Commit,

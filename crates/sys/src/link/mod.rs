@@ -117,9 +117,10 @@ impl Link {
         self.up && self.master.is_none()
     }
 
-    /// Returns whether this link belongs to an owner: it has the owner's `mac` or `mark`, or is
-    /// still unmarked in the mark's creation group. Another netpipe store may derive the same MAC,
-    /// so a matching MAC does not count if the link is marked as another store's.
+    /// Returns whether this link is the one that netpipe created with `mac` or with the owner mark
+    /// `mark`, which is kept in the link's alias. A link that has no alias yet matches if it is in
+    /// the interface group derived from `mark`. A matching MAC does not count if the alias has
+    /// another netpipe store's id, because that store may derive the same MAC.
     pub fn matches_mac_or_owner_mark(&self, mac: Option<Mac>, mark: Option<&str>) -> bool {
         let same_mac = mac.is_some() && self.mac == mac;
         let same_mark = mark.is_some() && self.alias.as_deref() == mark;
@@ -132,7 +133,8 @@ impl Link {
         same_mark || same_mac && !belongs_to_other_store || self.is_unmarked_in_creation_group(mark)
     }
 
-    /// Returns whether this link was created for the owner `mark`, but has not been marked yet.
+    /// Returns whether this link was created for the owner `mark`, but has not yet got the mark as
+    /// its alias. Such a link is still in the interface group derived from `mark`.
     pub fn is_unmarked_in_creation_group(&self, mark: Option<&str>) -> bool {
         self.group != 0
             && self.alias.is_none()
@@ -267,8 +269,9 @@ pub fn add_veth(
     let mut peer_index = None;
     netlink.create_object_with_echo(
         &RouteNetlinkMessage::NewLink(message),
-        // An unparsable echo is not an error, because the pair exists. A veth's IFLA_LINK is its
-        // peer (`veth_get_iflink` in drivers/net/veth.c).
+        // Read the peer's index from the echoed link: a veth's IFLA_LINK is its peer
+        // (`veth_get_iflink` in drivers/net/veth.c). An unparsable echo is not an error, because
+        // the pair has been created anyway.
         |echo| {
             peer_index =
                 parse_link_message(echo).and_then(|link| link.peer.filter(|index| *index != 0));

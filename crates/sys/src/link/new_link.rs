@@ -171,8 +171,9 @@ pub enum MarkChange {
     Clear,
 }
 
-/// Sets a link's owner mark and removes the link from its creation group, or does the reverse for
-/// `MarkChange::Clear`. Both changes are made in one message, so that a crash cannot separate them.
+/// Stores the owner mark in a link's alias, and removes the link from the interface group that
+/// identified its owner until then. `MarkChange::Clear` does the reverse. Both changes are made in
+/// one message, so that a crash cannot separate them.
 pub fn set_or_clear_owner_mark(
     netlink: &mut NetlinkSocket,
     name: &IfName,

@@ -91,8 +91,9 @@ pub(crate) fn parse_link_message(body: &[u8]) -> Option<Link> {
         }
     }
 
-    // Some link kinds never report an operational state. A veth does, shortly after creation, so it
-    // is not running until then (`rfc2863_policy` in net/core/link_watch.c).
+    // A veth whose operational state is still unknown does not count as running: it reports a state
+    // shortly after creation (`rfc2863_policy` in net/core/link_watch.c). Some other link kinds
+    // never report a state, so this check is only for veths.
     let is_state_known = oper_state != IF_OPER_UNKNOWN || link.kind.as_deref() != Some("veth");
     link.running = has_flag(libc::IFF_RUNNING) && is_state_known;
     Some(link)

@@ -301,8 +301,9 @@ impl NetlinkSocket {
     /// asks for one. nfnetlink applies all of the requests or none, and reports any errors before
     /// that acknowledgement.
     pub(super) fn send_batch(&mut self, mut requests: Vec<NetlinkRequest>) -> KernelResult<()> {
-        // The socket's buffer holds about two hundred replies. If there are more errors than that,
-        // the first ones are enough.
+        // Let the kernel drop replies silently, without ENOBUFS, when the socket's buffer is full.
+        // It holds about two hundred replies, and the first errors are enough to report a failed
+        // batch.
         let _ = self.socket.set_no_enobufs(true);
         // Keep the acknowledgement only for the last request that asks for one.
         let acked_requests = requests
@@ -341,7 +342,8 @@ impl NetlinkSocket {
     }
 
     fn enlarge_send_buffer(&self, size: usize) {
-        // In a user namespace, only SO_SNDBUF is allowed, up to `net.core.wmem_max`.
+        // Fall back to SO_SNDBUF, which is capped at `net.core.wmem_max`, because SO_SNDBUFFORCE is
+        // not allowed in a user namespace.
         if setsockopt(&self.socket, sockopt::SndBufForce, &size).is_err() {
             let _ = setsockopt(&self.socket, sockopt::SndBuf, &size);
         }

@@ -202,8 +202,8 @@ impl NetnsRestoreGuard {
     fn for_current_thread() -> Option<Self> {
         let mut original = OriginalThreadNetns::take_cached_or_open().ok()?;
         if !original.entered {
-            // Entering the current namespace changes nothing, but requires the same privileges as
-            // switching back.
+            // Test whether the thread will be allowed to switch back, by entering the namespace
+            // that it is already in. This changes nothing, but requires the same privileges.
             setns(&original.netns, CloneFlags::CLONE_NEWNET).ok()?;
             original.entered = true;
         }
@@ -217,7 +217,8 @@ impl Drop for NetnsRestoreGuard {
             return;
         };
         if setns(&original.netns, CloneFlags::CLONE_NEWNET).is_err() {
-            // Abort, because all later operations would affect the wrong namespace.
+            // The thread could not return to its original namespace. Abort, because all later
+            // operations would affect the wrong namespace.
             std::process::abort();
         }
         original.return_to_cache();

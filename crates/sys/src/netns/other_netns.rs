@@ -67,9 +67,10 @@ pub fn run_on_helper_thread<T: Send>(work: impl FnOnce() -> T + Send) -> T {
     result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
-/// Returns the path of the other namespace that has this cookie. A scan enters every namespace, so
-/// its result is cached for all threads. The cache is trusted if the scan began after `since`, or
-/// if the cached path still has this cookie.
+/// Returns the path of the network namespace that has this cookie (SO_NETNS_COOKIE), ignoring the
+/// current namespace. The search has to enter every namespace, so its result is cached for all
+/// threads. The cache is used if that search began after `since`, or if the cached path still has
+/// this cookie.
 pub fn find_path_by_cookie(cookie: u64, since: Instant) -> Option<PathBuf> {
     static LAST_SCAN: Mutex<Option<CookieScan>> = Mutex::new(None);
 
@@ -108,7 +109,8 @@ impl CookieScan {
     }
 }
 
-/// Returns `None` if the namespace has been deleted, or this process may not enter it.
+/// Reads the cookie of the namespace at `path`. Returns `None` if the namespace has been deleted,
+/// or this process may not enter it.
 fn read_cookie(path: &Path) -> Option<u64> {
     Netns::open(path).ok()?.cookie().ok()
 }

@@ -146,8 +146,8 @@ impl OvsPortConfig {
             value::encode_set([value::encode_named_uuid("port")])
         ]]);
         [
-            // Assert that the bridge exists: mutating no rows is not an error, and the unreferenced
-            // port would be silently dropped.
+            // Make the transaction fail if the bridge does not exist. Otherwise adding the port to
+            // the bridge would silently do nothing, and OVSDB would discard the unreferenced port.
             build_assert_rows_op("Bridge", &by_name, "name", &json!([{ "name": bridge }])),
             build_assert_absent_op("Port", name),
             build_insert_op("Interface", "interface", &interface),

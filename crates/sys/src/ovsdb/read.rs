@@ -73,10 +73,10 @@ impl OvsBridgeRow {
 }
 
 impl OvsPortRow {
-    /// Returns whether the port belongs to the owner of `mark`. A port in a Docker network is
-    /// marked before Docker has named the container, so its mark may have the provisional target
-    /// `docker-<ENDPOINT_ID>`. Such a port matches every `mark` that has the same prefix before the
-    /// target.
+    /// Returns whether the port has the owner mark `mark`. A port in a Docker network is marked
+    /// before the container's name is known, so its mark may have the placeholder
+    /// `docker-<ENDPOINT_ID>` instead. Such a port matches any `mark` that agrees with the part
+    /// before the placeholder.
     pub fn matches_owner_mark(&self, mark: &str) -> bool {
         let Some(port_mark) = self.owner_mark() else {
             return false;
@@ -204,8 +204,8 @@ pub fn list_bridges(client: &mut OvsdbClient) -> Result<Vec<OvsBridgeRow>> {
     Ok(bridges)
 }
 
-/// Returns the name of the port's bridge, and the port with only the interface that has the port's
-/// name.
+/// Looks up the port `name`, and returns its bridge's name and its row. Of the port's interfaces,
+/// only the interface that is also called `name` is read.
 pub fn find_port_and_bridge(
     client: &mut OvsdbClient,
     name: &str,

@@ -98,8 +98,8 @@ impl OvsPortRow {
                     .copied()
                     .filter_map(VlanId::new)
                     .collect();
-                // A native VLAN needs an explicit mode, because a tagged port without a mode is an
-                // access port.
+                // A trunk with a native VLAN must have an explicit `vlan_mode`, because Open
+                // vSwitch treats a port with a `tag` and no mode as an access port.
                 let has_expected_mode = match native {
                     None => is_mode_unset_or(&["trunk"]),
                     Some(_) => self.vlan_mode.as_deref() == Some(trunk_vlan_mode(native)),

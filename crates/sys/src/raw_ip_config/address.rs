@@ -283,8 +283,8 @@ pub fn delete_address(
     address: &RawAddress,
 ) -> KernelResult<bool> {
     let mut message = build_address_message(link, address);
-    // Send only the address itself. The kernel would also compare a label (`inet_rtm_deladdr`),
-    // which adds nothing.
+    // Keep only the attributes that identify the address. If a label were sent, the kernel would
+    // needlessly require it to match too (`inet_rtm_deladdr`).
     let identifies_address = |attribute: &AddressAttribute| match attribute {
         AddressAttribute::Other(nla) => {
             [IFA_LOCAL, IFA_ADDRESS].contains(&netlink_packet_core::Nla::kind(nla))

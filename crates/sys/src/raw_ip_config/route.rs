@@ -67,13 +67,15 @@ pub struct RawRoute {
     /// The attributes of `PRESERVED_ATTRIBUTES` that the route has, such as its metrics.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     pub kept: Vec<PreservedAttribute>,
-    /// Whether the route cannot be moved with a single interface, because it has several next hops
-    /// or a next-hop object. Plain IPv6 next hops and routes with `next_hop_id` do not count.
+    /// Whether the route has several next hops or a next-hop object, so that it cannot be moved
+    /// along with one interface. Two cases are exempt: plain IPv6 next hops, which are really
+    /// separate routes, and router advertisement routes that have `next_hop_id` set.
     #[serde(skip, default)]
     pub shared: bool,
-    /// The next-hop object of a route from a router advertisement, which is needed to delete the
-    /// route. systemd-networkd creates one object per router, used only by that link's routes, so a
-    /// copy with a plain gateway is equivalent.
+    /// The id of the route's next-hop object, kept only for a route from a router advertisement.
+    /// The id is needed to delete the route. The route can be recreated with a plain gateway,
+    /// because systemd-networkd creates one object per router and uses it only for that link's
+    /// routes.
     #[serde(skip, default)]
     pub next_hop_id: Option<u32>,
 }
@@ -403,9 +405,9 @@ pub fn add_route(netlink: &mut NetlinkSocket, link: u32, route: &RawRoute) -> Ke
     add_route_with_flags(netlink, link, route, NLM_F_CREATE | NLM_F_EXCL)
 }
 
-/// Adds a route in front of other interfaces' routes with the same destination and metric, so that
-/// it can take over without a gap. In IPv6, the route is added after them or as an additional next
-/// hop instead.
+/// Adds a route even if other interfaces have routes with the same destination and metric. In IPv4
+/// the new route comes first, so it takes over their traffic without a gap. In IPv6 it comes last,
+/// or becomes an additional next hop.
 pub fn prepend_route(netlink: &mut NetlinkSocket, link: u32, route: &RawRoute) -> KernelResult<()> {
     add_route_with_flags(netlink, link, route, NLM_F_CREATE)
 }
@@ -431,7 +433,8 @@ pub fn delete_route(
 ) -> KernelResult<bool> {
     let mut message = build_route_message(link, route);
     if let Some(id) = route.next_hop_id {
-        // The kernel rejects a next-hop object combined with an interface or a gateway.
+        // Identify the route by its next-hop object, and remove the interface and gateway from the
+        // request. The kernel rejects a request that has both.
         let attributes = &mut message.attributes;
         attributes.retain(|attribute| ![RTA_OIF, RTA_GATEWAY].contains(&attribute.kind()));
         let id = DefaultNla::new(RTA_NH_ID, id.to_ne_bytes().to_vec());

@@ -24,8 +24,9 @@ fn build_fwmark_ip_rule(mark: u32, route: &StaticRoute<u32>) -> RoutingRule {
     }
 }
 
-/// Lists the fwmark routes whose rule exists, each with its mark. Skips reading routes if there are
-/// no such rules.
+/// Lists the routes for packets with an fwmark, each with its mark. Each mark has a routing table
+/// of the same number, and its routes are listed only if an IP rule selects that table for the
+/// mark.
 pub fn list(netlink: &mut NetlinkSocket) -> KernelResult<Vec<(u32, StaticRoute<u32>)>> {
     let rules = RoutingRule::list(netlink, |rule| {
         (rule.mark == rule.table).then_some((rule.mark?, rule.ipv6))

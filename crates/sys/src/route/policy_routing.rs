@@ -72,7 +72,8 @@ fn list_source_ip_rules(netlink: &mut NetlinkSocket) -> KernelResult<Vec<SourceR
     })
 }
 
-/// Lists all IP rules except those of [tenant exits](tenant_exit_rule).
+/// Lists all IP rules, except [netpipe's own rules](tenant_exit_rule) for routing a tenant's
+/// outbound traffic.
 pub fn list_rules_except_tenant_exits(
     netlink: &mut NetlinkSocket,
 ) -> KernelResult<Vec<RoutingRule>> {
@@ -115,8 +116,8 @@ pub fn delete_non_main_table_route(
     )))
 }
 
-/// Adds the rule unless it exists, and returns whether it was added. The kernel itself would add a
-/// duplicate with the next free priority.
+/// Adds the rule unless it exists, and returns whether it was added. The check is needed because
+/// the kernel would accept a duplicate, and give it the next free priority.
 pub fn add_source_rule_if_absent(
     netlink: &mut NetlinkSocket,
     rule: SourceRoutingRule,

@@ -15,8 +15,8 @@ const TICKS_PER_SECOND: u32 = 100;
 #[derive(Debug)]
 pub struct SavedPrefsrcRoute {
     request: RouteMessage,
-    /// Whether this route comes after another route with the same destination and metric.
-    /// NLM_F_REPLACE would then replace that other route.
+    /// Whether this route comes after another route with the same destination and metric. If so, it
+    /// is restored by deleting and adding it, because NLM_F_REPLACE would replace the other route.
     follows_twin: bool,
 }
 
@@ -37,7 +37,8 @@ pub fn list_routes_with_source(
             continue;
         };
         let key = Some(route_identity_key(&route));
-        // The kernel does not clear the source of a route that has a next-hop object.
+        // Skip routes with a next-hop object. The kernel does not clear their preferred source, so
+        // they need no restoring.
         let has_next_hop_object = route
             .attributes
             .iter()

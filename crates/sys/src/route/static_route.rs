@@ -95,7 +95,8 @@ fn parse_static_route(reply: RouteNetlinkMessage) -> Option<(u32, StaticRoute<u3
         return None;
     }
 
-    // `parse_route_message` accepts only unicast routes.
+    // Relabel an `unreachable` route as unicast, because `parse_route_message` accepts only unicast
+    // routes.
     let is_unreachable = message.header.kind == RouteType::Unreachable;
     if is_unreachable {
         message.header.kind = RouteType::Unicast;

@@ -12,8 +12,8 @@ use crate::route::routing_rule::RoutingRule;
 /// wg-quick use other bits.
 pub const EXIT_FWMARK: u32 = 0x1000;
 
-/// The protocol number that identifies netpipe's exit rules. linux/rtnetlink.h assigns it to no
-/// other program.
+/// The protocol number that marks the IP rules that netpipe adds for tenants' outbound traffic.
+/// linux/rtnetlink.h assigns this number to no other program.
 pub(super) const NETPIPE_RTPROT: u8 = b'n';
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -117,8 +117,9 @@ fn emit_ct_load(attrs: &mut AttributeWriter, key: u32, direction: Option<u8>, re
     });
 }
 
-/// Loads the real address of the connection's client or server, which is the source address of the
-/// direction in which that side sends.
+/// Loads the real address of the connection's client or server into `register`. Conntrack has it as
+/// the source address of the original direction for the client, and of the reply direction for the
+/// server.
 pub(super) fn emit_ct_address_load(
     attrs: &mut AttributeWriter,
     family: IpFamily,

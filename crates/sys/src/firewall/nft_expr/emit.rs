@@ -175,7 +175,8 @@ pub(super) fn ifname_pattern_to_bytes(name: &str) -> Vec<u8> {
 }
 
 pub(super) fn emit_socket_exists_match(attrs: &mut AttributeWriter) {
-    // If no socket matches, the load itself stops the rule; the comparison is always true.
+    // Load the `transparent` flag of the packet's socket. The load ends the rule if the packet has
+    // no socket, which is the actual test; the comparison after it is always true.
     emit_named_expr_element(attrs, "socket", |data| {
         data.put_be32(NFTA_SOCKET_KEY, NFT_SOCKET_TRANSPARENT);
         data.put_be32(NFTA_SOCKET_DREG, NFT_REG32_00);

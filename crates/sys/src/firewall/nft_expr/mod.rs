@@ -80,7 +80,7 @@ pub enum SetKeyField {
     SenderMac,
     /// The gateway of the packet's route.
     NextHop(IpFamily),
-    /// A constant number.
+    /// A constant number, which is part of the key for every packet.
     Number(u32),
     /// A random number that is less than the given bound.
     Random(u32),
@@ -114,9 +114,10 @@ impl SetKeyField {
 /// How `NftExpr::OverConnLimit` divides connections into groups.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ConnlimitGrouping {
-    /// One group per source address. Restricts the rule to packets of this family.
+    /// Connections are counted separately for each source address. Restricts the rule to packets of
+    /// this family.
     Client(IpFamily),
-    /// A fixed number of groups, to which packets are assigned round-robin.
+    /// Connections are spread round-robin over this many groups, and counted separately in each.
     RoundRobin(u32),
 }
 
@@ -131,9 +132,10 @@ pub enum NftExpr {
     LinkKind(PacketSide, &'static str),
     /// Matches if the source or destination address is in the subnet.
     Within(PacketSide, IpNetwork),
-    /// Matches every IPv4 loopback address, and some IPv6 packets as false positives. The kernel
-    /// evaluates this inline (`nft_payload_fast_eval`), so it is the cheapest way to make other
-    /// packets skip a rule.
+    /// A cheap first test for an IPv4 loopback address: matches if the address's first byte is 127.
+    /// It does not check the family, so some IPv6 packets match too. The kernel evaluates this test
+    /// inline (`nft_payload_fast_eval`), so it is the cheapest way to make other packets skip a
+    /// rule.
     MayBeLoopback(PacketSide),
     IsFamily(IpFamily),
     /// Matches if the packet's connection has had a reply, or is related to such a connection.
@@ -233,10 +235,11 @@ pub enum NftExpr {
     /// Matches a UDP datagram that has no checksum (RFC 768), and rewrites its port.
     /// [`Self::SetPort`] would give such a datagram a wrong checksum.
     SetPortWithoutChecksum(PacketSide, u16),
-    /// Applies DNAT to the connection's existing destination, so that no later chain can translate
-    /// it.
+    /// Translates the connection's destination address to itself. This no-op DNAT prevents any
+    /// later chain from translating the destination.
     KeepDestination(IpFamily),
-    /// Applies SNAT to the connection's existing source, so that no later chain can translate it.
+    /// Translates the connection's source address to itself. This no-op SNAT prevents any later
+    /// chain from translating the source.
     KeepSource(IpFamily),
     /// Translates the destination of an IPv4 connection to this address and port.
     Dnat(Ipv4Addr, u16),

@@ -64,15 +64,15 @@ impl FirewallBlockerAdvice {
         let flow = &widen_flow_for_allow_rule(flow);
 
         let table = format!("{} {}", base.family_name(), base.table);
-        // Look for ufw's user chains, because a disabled ufw leaves its top-level chains in place,
-        // empty.
+        // Detect an active ufw by its `-user-` chains. Its top-level chains prove nothing, because
+        // a disabled ufw leaves them in place, empty.
         let is_ufw_user_chain = |chain: &str| chain.starts_with("ufw") && chain.contains("-user-");
         let is_ufw = visited_chains
             .iter()
             .any(|visited| is_ufw_user_chain(visited))
             && (chain == base.name || chain.starts_with("ufw"));
-        // In the bridge family, rules see ports as interfaces, and not every kernel can match on
-        // the ports' bridge.
+        // Suggest no command for a bridge-family table, only prose. Its rules see ports as
+        // interfaces, and not every kernel can match on the ports' bridge.
         let is_command = base.family_name() != "bridge";
 
         // Name the blocker, and build the fix in the syntax of the firewall that manages the chain.
@@ -135,8 +135,9 @@ impl FirewallBlockerAdvice {
         chain == other_chain && after_rule < other_after_rule
     }
 
-    /// Builds the advice for a rule in `chain` that is meant to guard published ports: the rule
-    /// covers Docker's ports, but misses `flow`, which goes to a tenant's `port`.
+    /// Builds the advice for a firewall rule in `chain` that fails to protect a tenant's published
+    /// `port`. The rule guards Docker's published ports, but does not match `flow`, which goes to
+    /// the tenant's port.
     pub fn from_bypassed_rule(flow: &SimulatedFlow, chain: &str, port: u16) -> Self {
         let (_, protocol) = flow.protocol();
         let family = flow.family();
@@ -174,9 +175,10 @@ impl FirewallBlockerAdvice {
     }
 }
 
-/// Returns the flow that the suggested rule should allow. The flow is widened to all protocols for
-/// bridged traffic, for forwarded pings, which represent all traffic, and for published ports,
-/// because netpipe's own table lets nothing else in.
+/// Returns the flow that the suggested firewall rule should allow. Three kinds of flow are widened
+/// to all protocols: bridged traffic, forwarded pings, and traffic to published ports. A forwarded
+/// ping is only a sample for all traffic. For published ports, netpipe's own table already blocks
+/// everything else.
 fn widen_flow_for_allow_rule(flow: &SimulatedFlow) -> SimulatedFlow {
     let is_forwarded_ping = flow.hook == FilterHook::Forward && flow.service == FlowProtocol::Ping;
     let mut widened = flow.clone();
@@ -439,8 +441,9 @@ fn format_firewalld_allow_command(
     let zone = format!("{FIREWALL_CMD_PERMANENT}{}", zone.unwrap_or_default());
 
     let commands = match flow.hook {
-        // Add the bridge to its current default zone, so that its access to the host does not
-        // change.
+        // Add the bridge to the firewalld zone that already handles it by default, and allow
+        // forwarding within that zone. Keeping the zone leaves the bridge's access to the host
+        // unchanged.
         FilterHook::Forward if flow.is_bridged => {
             let bridge = shell_quote(&flow.input);
             format!("{zone} --add-interface={bridge} && {zone} --add-forward")

@@ -54,9 +54,9 @@ impl RuleVerdictWithCertainty {
         }
     }
 
-    /// Collects a chain's matching rules, followed by its implicit final `return`. `rules` has one
-    /// item for each rule of the chain: its verdict if it may match, and whether it may drop some
-    /// packet.
+    /// Returns the rules of a chain that the simulated packet may match, followed by the implicit
+    /// final `return`. `rules` has one pair per rule. The first part is the verdict, or `None` if
+    /// the packet cannot match. The second says whether the rule may drop any packet at all.
     pub(super) fn collect_for_chain(
         rules: impl Iterator<Item = (Option<Self>, bool)>,
     ) -> Vec<Self> {
@@ -91,13 +91,13 @@ impl RuleVerdictWithCertainty {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DropCause {
-    /// The base chain's policy.
+    /// The packet is dropped by the base chain's default policy.
     Policy,
-    /// An unconditional rule, which drops every packet that reaches it.
+    /// The packet is dropped by an unconditional rule, which drops everything that reaches it.
     LastRule,
-    /// A rule with conditions that the packet matches.
+    /// The packet is dropped by a rule whose conditions it matches.
     Rule,
-    /// A rule by which Docker isolates its networks.
+    /// The packet is dropped by one of the rules with which Docker isolates its networks.
     Docker,
     /// No rule drops the flow, although a rule would drop it if the container were on Docker's
     /// bridge.
@@ -109,8 +109,9 @@ pub enum DropCause {
 pub(super) struct DropLocation {
     pub(super) chain: String,
     pub(super) cause: DropCause,
-    /// The chain and rule number after which an `accept` rule would prevent this drop, without
-    /// overriding an earlier drop rule of that chain. 0 means the top of the chain.
+    /// Where to insert an `accept` rule to prevent this drop: a chain, and the number of the rule
+    /// to insert after, or 0 for the top. The position is after the chain's earlier drop rules, so
+    /// that they still apply.
     pub(super) accept_position: (String, usize),
 }
 
@@ -134,8 +135,8 @@ impl DropLocation {
 #[derive(Clone, Default)]
 struct ChainOutcome {
     may_pass: bool,
-    /// If the packet may return from the chain, the `last_drop_rule` of the first rule at which it
-    /// may do so. `None` if it cannot return.
+    /// `Some` if the packet may return to the calling chain. The value is the number of the last
+    /// drop rule before the first possible return, or 0 if there is no such rule.
     returns: Option<usize>,
     drop_location: Option<DropLocation>,
 }
@@ -294,8 +295,8 @@ impl<F: FnMut(&str) -> Result<Vec<RuleVerdictWithCertainty>>> ChainWalker<F> {
         }
 
         if let Some(mut drop_location) = target_outcome.drop_location {
-            // Put the accept rule in the calling chain: a chain that only logs and drops may be
-            // shared by other rules.
+            // If the target chain just drops everything, suggest adding the accept rule to the
+            // calling chain instead. Other rules may share such a log-and-drop chain.
             if drop_location.is_only_drop_of_chain() {
                 drop_location.accept_position = (chain.to_owned(), rule.last_drop_rule);
             }

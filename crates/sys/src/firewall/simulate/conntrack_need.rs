@@ -28,16 +28,17 @@ impl StatefulDropSummary {
             self.may_drop = true;
         }
 
-        // A rule that exempts a port applies to a datagram's later fragments only if connection
-        // tracking has reassembled it.
+        // Count a rule that lets a port through as stateful. It can match a datagram's later
+        // fragments, which have no port, only if connection tracking has reassembled the datagram.
         let exempts_port = rule.reads_transport_header && !target.may_drop;
         self.has_stateful_rule =
             is_at_or_after_stateful_rule || target.has_stateful_rule || exempts_port;
     }
 }
 
-/// Returns whether the chain `base`, or its drop policy, may drop the packet in or after a stateful
-/// rule.
+/// Returns whether dropping the simulated packet may depend on connection tracking. That is the
+/// case if a stateful rule in the chain `base` may drop it, or if a later rule or the chain's
+/// policy may.
 pub(super) fn drops_depend_on_conntrack(
     mut read_rules: impl FnMut(&str) -> Result<Vec<RuleVerdictWithCertainty>>,
     base: &str,

@@ -18,8 +18,8 @@ pub enum FilterHook {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FlowProtocol {
-    /// All protocols. The sample packet is TCP to the discard port, which firewalls do not open on
-    /// purpose.
+    /// The flow represents all protocols. It is simulated as a TCP packet to the discard port (9),
+    /// which no firewall is expected to open specifically.
     Any,
     Ping,
     /// Replies to pings, which belong to an established connection.

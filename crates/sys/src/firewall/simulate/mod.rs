@@ -162,8 +162,8 @@ impl FirewallSimulator {
             entry.insert(listing.unwrap_or_default());
         }
 
-        // Walk every chain on the forwarding path with a reply, a first packet, and an untracked
-        // packet.
+        // Simulate three packets in every chain on the forwarding path: a reply, a connection's
+        // first packet, and an untracked packet.
         let mut bases = self.bases.clone();
         let forwarding_hooks =
             [NfHook::Prerouting, NfHook::Forward, NfHook::Postrouting].map(|hook| hook as u32);

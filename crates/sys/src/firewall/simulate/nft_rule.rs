@@ -81,7 +81,7 @@ pub(super) fn evaluate_rule(
         match element.find_str(NFTA_EXPR_NAME)? {
             "counter" | "log" => {}
 
-            // Loads.
+            // These expressions load or compute a value, and store it in a register.
             "meta" => {
                 let value = simulate_meta_load(data, flow, sees_ports);
                 registers.set_register(data.find_be32(NFTA_META_DREG), value);
@@ -103,7 +103,7 @@ pub(super) fn evaluate_rule(
                 registers.set_register(data.find_be32(NFTA_BITWISE_DREG), value);
             }
 
-            // Conditions.
+            // These expressions test a condition. The rule is abandoned if one certainly fails.
             "cmp" => matched.add_condition(registers.evaluate_cmp(data))?,
             "range" => matched.add_condition(registers.evaluate_range(data))?,
             "match" if data.find_str(NFTA_MATCH_NAME) == Some("comment") => {}
@@ -117,7 +117,7 @@ pub(super) fn evaluate_rule(
                 registers.set_register(data.find_be32(NFTA_LOOKUP_DREG), None);
             }
 
-            // Verdicts.
+            // These expressions give the rule's verdict.
             "immediate" if data.find_be32(NFTA_IMMEDIATE_DREG) == Some(NFT_REG_VERDICT) => {
                 final_verdict = parse_verdict(data.find_nested(NFTA_IMMEDIATE_DATA)?);
             }
@@ -273,7 +273,8 @@ impl NftRegisters {
 
         let mut result = Vec::new();
         for ((&byte, &mask), &xor) in source.iter().zip(masks).zip(xors) {
-            // A mask of zero makes even an unknown byte known.
+            // If the mask is zero, the masked byte is zero even if the simulator does not know the
+            // original byte.
             let byte = if mask == 0 { Some(0) } else { byte };
             result.push(byte.map(|known| (known & mask) ^ xor));
         }

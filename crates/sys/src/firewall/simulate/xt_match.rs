@@ -108,7 +108,8 @@ fn evaluate_tcp(info: MatchInfo<'_>, flow: &SimulatedFlow) -> Option<bool> {
     const INVERT_FLAGS_OFFSET: usize = 11;
 
     let ports_match = evaluate_port_ranges(info, info.u8_at(INVERT_FLAGS_OFFSET)?, flow)?;
-    // If the rule also tests TCP options or flags, matching ports do not decide the result.
+    // If the ports match but the rule also tests TCP options or flags, the result is unknown,
+    // because those are not simulated.
     if ports_match && info.u16_at(OPTION_AND_FLAG_MASK_OFFSET)? != 0 {
         return None;
     }

@@ -111,8 +111,8 @@ impl<'a> TableBatch<'a> {
         }
     }
 
-    /// Creates an empty chain, with the hook of `template` if it has one. A chain hooked to a
-    /// `port` gets policy drop.
+    /// Creates an empty chain, with the hook of `template` if it has one. If `port` names an
+    /// interface, the hook is bound to that interface, and the chain's policy is drop.
     pub(super) fn add_chain(
         &mut self,
         name: &str,

@@ -8,7 +8,8 @@ use super::read::NftTableSnapshot;
 use super::{NftRule, NftTable};
 use crate::firewall::set::{SetElement, SetElementChanges};
 
-/// How an unpatched table in the kernel differs from its desired state.
+/// How a table in the kernel differs from its desired state. Used for tables that are replaced as a
+/// whole, rather than patched chain by chain.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum NftTableDiff {
     /// The table is dormant, or its rules or sets differ, so it must be replaced.
@@ -18,8 +19,9 @@ pub enum NftTableDiff {
 }
 
 impl NftTableSnapshot {
-    /// Compares the parts of an unpatched table that were read with `desired`, ignoring the owner
-    /// mark. Returns `None` if they are equal.
+    /// Compares this snapshot of a kernel table with `desired`, and returns `None` if they are
+    /// equal. Ignores the owner mark, and any parts that were not read. Meant for tables that are
+    /// replaced as a whole rather than patched.
     pub fn diff_against_desired(&self, desired: &NftTable) -> Option<NftTableDiff> {
         let mut chains = desired
             .chains
@@ -62,7 +64,8 @@ impl NftTableSnapshot {
     }
 }
 
-/// The desired state of some of a patched table's chains and set elements.
+/// The desired state of some chains and set elements of a large table, which is updated piece by
+/// piece instead of being replaced.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DesiredChainsAndElements {
     pub chains: BTreeMap<String, Vec<NftRule>>,
@@ -85,13 +88,15 @@ pub struct NftTablePatch {
     /// ranges even for a moment.
     pub(super) refilled: BTreeSet<String>,
     pub element_changes: SetElementChanges,
-    /// The connection mark for connections that the table [allows from now
-    /// on](super::build_skip_if_allowed_nft_rules). 0 until `with_next_generation` sets it.
+    /// The connection mark that the table sets on the connections it allows after this patch, so
+    /// that they can [skip the filter rules](super::build_skip_if_allowed_nft_rules). 0 until
+    /// `with_next_generation` sets it.
     pub(super) generation: u32,
 }
 
 impl NftTablePatch {
-    /// Builds a patch that creates or replaces an unpatched table as a whole.
+    /// Builds a patch that creates or replaces the whole table. `table` must contain all of its
+    /// rules and set elements.
     pub(super) fn from_whole_table(table: NftTable) -> Self {
         let mut patch = Self::new_replacement(table, DesiredChainsAndElements::default());
         let chains = patch.table.chains.iter_mut();
@@ -104,8 +109,9 @@ impl NftTablePatch {
         patch
     }
 
-    /// Builds a patch that creates or replaces a patched table, from its layout and desired
-    /// contents.
+    /// Builds a patch that creates or replaces a table that is normally updated piece by piece.
+    /// `layout` has its sets and base chains, and `desired` has its other chains and its set
+    /// elements.
     pub fn new_replacement(layout: NftTable, desired: DesiredChainsAndElements) -> Self {
         Self {
             recreates_table: true,

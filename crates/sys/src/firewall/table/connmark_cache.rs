@@ -15,22 +15,24 @@ use crate::firewall::set::NftValue;
 use crate::firewall::uapi::NFTA_RULE_USERDATA;
 use crate::netlink::KernelResult;
 
-/// The bit that is set in every generation mark; the lower bits hold the generation number. In
-/// desired rules, this bit alone is a placeholder for the current generation.
+/// The bit that is set in the connection mark of every allowed connection. The lower bits hold the
+/// table's generation, a number that changes whenever a patch might forbid a connection. In desired
+/// rules, this bit alone is a placeholder for the current mark.
 const GENERATION_FLAG_BIT: u32 = 1 << 27;
-/// Connection mark bits that are used for other purposes. A connection with any of these bits keeps
-/// its mark, so each of its packets goes through the full table.
+/// The connection mark bits that are used for other purposes. A connection with any of these bits
+/// is never marked as allowed, so each of its packets goes through all filter rules.
 const RESERVED_CONNMARK_BITS: u32 = 0xf000_0000;
 
-/// Builds the base chain's rules for a patched table's layout, which let already allowed
-/// connections skip `filter_chain`. That chain must return if all of the connection's packets that
-/// match `condition` are allowed, and must give a verdict for any other packet.
+/// Builds base chain rules that mark allowed connections, so that their later packets skip
+/// `filter_chain` if they match `condition`. `filter_chain` must return only if it allows all
+/// packets of the connection that match `condition`. For any other packet, it must give a verdict.
 pub fn build_skip_if_allowed_nft_rules(
     filter_chain: &'static str,
     condition: NftExpr,
 ) -> Vec<NftRule> {
-    // Require a reply too: a connection that a helper expects inherits the mark of the connection
-    // that announced it.
+    // A connection skips the filter only if it is marked as allowed and has had a reply. The mark
+    // is not enough: a related connection, such as FTP data, inherits the mark of its parent
+    // connection.
     let [is_allowed, is_answered, has_reserved_bits, allow] = [
         HasMark(GENERATION_FLAG_BIT),
         Answered,
@@ -57,7 +59,8 @@ pub fn build_skip_if_allowed_nft_rules(
 }
 
 impl NftTablePatch {
-    /// Builds a patch that changes only the generation, so that every connection is filtered again.
+    /// Builds a patch that only invalidates the marks of already allowed connections, so that every
+    /// connection is filtered again.
     pub fn new_generation_bump(layout: NftTable) -> Self {
         Self::from_diff(
             layout,
@@ -66,10 +69,11 @@ impl NftTablePatch {
         )
     }
 
-    /// Returns whether this patch might forbid a connection that was allowed. This assumes that
-    /// adding a set element without a verdict only ever allows more. Interval sets may forbid
-    /// traffic, but every change empties them, which counts as a deletion. An empty patch counts
-    /// too, because it requests a new generation (`new_generation_bump`).
+    /// Returns whether this patch might forbid a connection that was allowed. Only one kind of
+    /// patch is assumed to be harmless: one that just adds set elements without verdicts. Interval
+    /// sets may forbid traffic, but any change empties them first, and so counts as a deletion. An
+    /// empty patch gives `true`, because it is the request to filter all connections again
+    /// (`new_generation_bump`).
     fn may_deny_allowed_flows(&self) -> bool {
         let mut values = self
             .element_changes
@@ -82,8 +86,9 @@ impl NftTablePatch {
             || values.any(|value| matches!(value, NftValue::Verdict(_)))
     }
 
-    /// Returns a copy of this patch that also advances the generation, or `None` if the patch
-    /// forbids nothing or the table has no skip rules.
+    /// Returns a copy of this patch that also changes the mark for allowed connections, so that all
+    /// connections are filtered again. Returns `None` if the patch forbids nothing, or if the table
+    /// does not let marked connections skip its rules.
     pub(super) fn with_next_generation(
         &self,
         nf: &mut NfnetlinkSocket,
@@ -103,8 +108,9 @@ impl NftTablePatch {
         let mut patch = self.clone();
         let rewrites_base = self.written.iter().any(|(name, _)| name == base.name);
         if !rewrites_base {
-            // A table written by an earlier release has no skip rules, and lacks the chain that
-            // they jump to.
+            // Do not rewrite the base chain if the kernel's table lacks the rules that let marked
+            // connections skip the filter. An earlier release wrote such a table, and it also lacks
+            // the chain that those rules jump to.
             if !self
                 .table
                 .has_rule_in_kernel(nf, base.name, &base.rules[0])?
@@ -115,14 +121,15 @@ impl NftTablePatch {
             patch.written.push((base.name.into(), base.rules.clone()));
         }
 
-        // Use the kernel's ruleset generation. Unlike the table, that counter lasts as long as the
-        // namespace and its connections.
+        // Derive the new connection mark from the kernel's ruleset generation counter. The table
+        // may be recreated, but that counter lasts as long as the namespace and its connections.
         patch.generation =
             GENERATION_FLAG_BIT | (nf.get_ruleset_generation()? % GENERATION_FLAG_BIT);
         Ok(Some(patch))
     }
 
-    /// Returns `term` with the generation placeholder replaced by this patch's generation.
+    /// Returns `term`, with any placeholder for the mark of allowed connections replaced by this
+    /// patch's actual mark.
     pub(super) fn expr_with_generation_mark(&self, term: &NftExpr) -> NftExpr {
         match term {
             NftExpr::Connection(HasMark(GENERATION_FLAG_BIT)) => {

@@ -45,12 +45,13 @@ const RULES_REMOVED_MARKER_TABLE: &str = "netpipe-docker-dns";
 pub enum DockerDnsNatRemovalState {
     /// The namespace has Docker's DNS rules in nf_tables, and no other rules.
     OnlyDockerRules,
-    /// netpipe has removed the rules, and the namespace has no other program's table.
+    /// netpipe has removed Docker's DNS rules, and no other program has a table in the namespace.
     Removed,
-    /// netpipe has removed the rules, but the namespace has since got another program's table,
-    /// whose rules may depend on them.
+    /// netpipe has removed Docker's DNS rules, but another program has since added a table, whose
+    /// rules may depend on the removed ones.
     RemovedButNeeded,
-    /// netpipe has not removed the rules, and the namespace has other rules or lacks Docker's.
+    /// netpipe has not removed Docker's DNS rules, and will not: they are missing, or the namespace
+    /// also has other rules.
     Unknown,
 }
 
@@ -88,9 +89,9 @@ fn read_nat_removal_state_on_socket(
     })
 }
 
-/// Deletes Docker's DNS rules if the namespace has no other rules. If the DNS rules are deleted
-/// now, or were deleted earlier and no other program's table has appeared since, also deletes
-/// netpipe's table named `guard`.
+/// Deletes Docker's DNS NAT rules, if they are the only foreign rules in the namespace. Also
+/// deletes netpipe's table named `guard`, if the namespace is left without Docker's rules or any
+/// other program's table.
 pub fn remove_nat_rules(guard: &str) -> KernelResult<()> {
     let mut nf = NfnetlinkSocket::open()?;
     let generation = nf.get_ruleset_generation()?;

@@ -55,9 +55,9 @@ impl OpenNftTable {
             .get_set_element(&element.set, key, &parse_time_to_expiry)
     }
 
-    /// Returns whether `element` expires later than it would if [`Self::renew_and_delete_elements`]
-    /// renewed it for `lifetime` now. If so, its timeout was set by a rule, or by a renewal for a
-    /// longer lifetime.
+    /// Returns whether `element` has more than `lifetime` plus `TIMEOUT_MARGIN` left, which is what
+    /// [`Self::renew_and_delete_elements`] would give it. If so, its timeout was set by a rule, or
+    /// by a renewal for a longer lifetime.
     pub fn expires_later_than(
         &mut self,
         element: &SetElement,

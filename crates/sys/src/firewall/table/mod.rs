@@ -102,8 +102,9 @@ pub struct NftChain {
     /// The chain's name. It must not be an nft keyword such as `dnat`, or nft cannot load its own
     /// listing.
     pub name: &'static str,
-    /// The hook and priority of a base chain, whose policy is accept unless the chain is hooked to
-    /// a port. `None` for a regular chain, which is reached by a jump.
+    /// The netfilter hook and priority if this is a base chain; `None` for a regular chain, which
+    /// is reached by a jump. A base chain's policy is accept, except in a port's ingress table,
+    /// where it is drop.
     pub hook: Option<(NfHook, i32)>,
     /// Whether this is a NAT chain, which sees only the first packet of each connection.
     pub is_nat: bool,
@@ -147,9 +148,10 @@ pub struct NftTable {
     pub name: &'static str,
     /// The owner mark, which is stored as the table's comment.
     pub owner: String,
-    /// Whether the table is too large to replace on every change, and is patched instead. If so,
-    /// this value holds only the table's layout: its sets, and base chains with just the rules of
-    /// [`build_skip_if_allowed_nft_rules`]. The full rules are in [`DesiredChainsAndElements`].
+    /// Whether the table is updated chain by chain ("patched"), because it is too large to replace
+    /// on every change. If so, this `NftTable` holds only the layout: the sets, and base chains
+    /// with just the rules of [`build_skip_if_allowed_nft_rules`]. The full rules are in
+    /// [`DesiredChainsAndElements`].
     pub is_patched: bool,
     pub chains: Vec<NftChain>,
     pub sets: Vec<NftSet>,
@@ -158,7 +160,8 @@ pub struct NftTable {
 }
 
 impl NftTable {
-    /// Creates an unpatched table of the family `inet`, without sets.
+    /// Creates a table of the family `inet`, without sets. Its rules are updated by replacing the
+    /// whole table, not by patching single chains.
     pub fn new(name: &'static str, owner: String, chains: Vec<NftChain>) -> Self {
         Self {
             family: NftFamily::Inet,
@@ -178,8 +181,8 @@ impl NftTable {
     /// Returns the comment for each of a chain's rules: its description and a digest of its
     /// expressions. If a release changes a digest, every upgraded host rewrites the chain.
     ///
-    /// For an unpatched table, the digest also covers the chain's hook, because the hook is never
-    /// read back from the kernel.
+    /// For a table that is replaced as a whole rather than patched, the digest also covers the
+    /// chain's hook, because the hook is never read back from the kernel.
     fn rule_comments_with_digest(&self, chain: &str, rules: &[NftRule]) -> Vec<String> {
         let mut hook_bytes = Vec::new();
         if !self.is_patched

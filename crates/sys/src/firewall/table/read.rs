@@ -34,8 +34,9 @@ pub struct NftTableSnapshot {
 }
 
 impl NftTableSnapshot {
-    /// Reads the non-empty chains of an unpatched table, and its sets and elements if `scope`
-    /// includes them. Returns `None` if the table is missing or the kernel lacks nf_tables.
+    /// Reads a table's non-empty chains, and its sets and elements if `scope` includes them. Meant
+    /// for tables that are replaced as a whole rather than patched. Returns `None` if the table is
+    /// missing or the kernel lacks nf_tables.
     pub fn read(
         family: NftFamily,
         name: &'static str,

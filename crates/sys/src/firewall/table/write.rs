@@ -157,8 +157,8 @@ impl NftTablePatch {
             });
         }
 
-        // Omit a dynamic set if the rule that fills it is omitted, because the kernel would reject
-        // the set.
+        // Add a dynamic set only if a connection limit rule fills it. That rule is left out on a
+        // kernel without support for it, and such a kernel would reject the set too.
         let is_filled = |set: &NftSet| {
             terms
                 .iter()
