@@ -172,7 +172,10 @@ fn count_free_addresses(spec: &NetworkSpec, used_ips: &[IpAddr], is_v4: bool) ->
             .map(address_range_to_numeric),
     );
 
-    let total: f64 = allocatable.iter().map(NumericIpRange::size).sum();
+    // Start at 0.0: the sum of no floats is -0.0, which would be printed as "-0".
+    let total = allocatable
+        .iter()
+        .fold(0.0, |sum, range| sum + range.size());
     let mut excluded_count = 0.0;
     for range in &allocatable {
         for exclusion in &excluded {
