@@ -33,7 +33,7 @@ trap 'podman root rm -f -a -t 0; kill $!; wait' EXIT
 const NETWORKS: &str = r#"
 podman root network create --subnet 10.14.0.0/24 own
 cp "$kept/own.json" foreign
-$netpipe network add own --tenant acme --subnet 10.2.0.0/24 2>&1 | grep 'another network of that name'
+$netpipe network add own --tenant acme --subnet 10.2.0.0/24 2>&1 | grep 'a different network with that name'
 $netpipe network del own
 cmp "$kept/own.json" foreign
 podman root network create -d netpipe -o network=shop -o "state-dir=$NETPIPE_STATE_DIR" \

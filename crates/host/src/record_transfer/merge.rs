@@ -370,7 +370,7 @@ mod tests {
             .to_string();
         for piece in [
             "`more`: subnet 10.1.0.0/16 overlaps",
-            "`shop`: the fabric has another",
+            "`shop`: the fabric has a different one",
             "10.0.0.5 of `br0`",
             "`h1`",
         ] {
