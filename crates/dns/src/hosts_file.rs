@@ -78,7 +78,8 @@ impl HostsFileCache {
             .map(Vec::as_slice)
     }
 
-    /// Returns the first name on the first line of /etc/hosts that has this address.
+    /// Returns the first name on the first line of /etc/hosts that has this address. Returns `None`
+    /// for loopback, unspecified and IPv6 link-local addresses, which are not loaded.
     pub(super) fn name_for_address(&self, address: IpAddr) -> Option<&str> {
         self.names.get(&address).map(String::as_str)
     }

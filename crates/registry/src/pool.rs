@@ -45,9 +45,9 @@ pub struct AddressPool<'a> {
     pub used: &'a [IpAddr],
     /// The attachment whose current addresses may be chosen again, if any.
     pub reusing_owner: Option<&'a AttachmentId>,
-    /// Whether to choose the highest free address instead of the lowest. This is done for a
-    /// service's address, and if the store may have lost the records of the lowest addresses. In
-    /// IPv6, `MAX_IPV6_CANDIDATES` limits how high the address can be.
+    /// Whether to choose the highest free address instead of the lowest. Services do that.
+    /// Containers do it if Docker allocates the low addresses of the subnet, or if the store may
+    /// have lost their records. In IPv6, the top is limited by `MAX_IPV6_CANDIDATES`.
     pub from_top: bool,
 }
 

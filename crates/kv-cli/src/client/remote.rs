@@ -218,6 +218,7 @@ impl KvServerConnection {
     }
 
     /// Sends a request, with up to one attempt per member while `should_retry` accepts the failure.
+    /// If the auth token is rejected, makes one more attempt with a new token.
     async fn call_and_retry_if<T, F>(
         &self,
         call: impl Fn() -> F,

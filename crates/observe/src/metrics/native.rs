@@ -160,9 +160,9 @@ fn append_address_pool_metrics(ctx: &Context, text: &mut MetricsTextBuilder) -> 
     Ok(())
 }
 
-/// Counts the addresses of one family that a network can still allocate: those that are not
-/// excluded, not a gateway and not in `used_ips`. The result is a float, because the count for IPv6
-/// can overflow an integer.
+/// Counts the addresses of one family that a network can still allocate: those in its allocatable
+/// ranges that are not excluded, not a gateway and not in `used_ips`. The result is a float,
+/// because the count for IPv6 can overflow an integer.
 fn count_free_addresses(spec: &NetworkSpec, used_ips: &[IpAddr], is_v4: bool) -> f64 {
     let allocatable = allocatable_ranges(spec, is_v4);
     let excluded = merge_overlapping_ranges(

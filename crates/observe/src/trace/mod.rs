@@ -625,8 +625,8 @@ impl PathWalker<'_> {
         blockage
     }
 
-    /// Replaces the hint with a repair command if an endpoint differs from its record, unless the
-    /// blockage keeps its own hint.
+    /// Replaces the hint with a repair command if an endpoint differs from its record in a way that
+    /// may explain the blockage. A blockage with `keeps_own_hint` is returned unchanged.
     fn suggest_repair_if_drifted(&self, blockage: Blockage) -> Blockage {
         let ends = [Some(self.from), self.to];
         let has_drift = |end: &&TraceEndpointNetns| {

@@ -135,7 +135,7 @@ pub(crate) enum RouterCreateOrRemovePolicy {
     /// attachment.
     Repair,
     /// Creates a missing router even if nothing needs it yet. Checks all services against the
-    /// records, but of the access list table only the base rules.
+    /// records, but treats the access list table as correct if its base rules are intact.
     Create,
 }
 
