@@ -78,7 +78,7 @@ impl From<Error> for EngineApiError {
                 Self::Refused { status, message }
             }
             Error::RequestTimeoutError => Self::NoResponse,
-            // Unwrap the I/O error, because callers search the cause chain for it.
+            // Use the I/O error itself as the cause.
             Error::IOError { err } => Self::from_cause(err),
             other => Self::from_cause(other),
         }
