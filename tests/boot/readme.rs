@@ -75,7 +75,9 @@ fn follow(machine: &Machine, name: &str) -> String {
     let run = |line: String| machine.sh(&format!("cd /{name}; {line}"));
     let mut lines = install_compose_example(machine, name);
     let last = lines.pop().unwrap();
-    lines.into_iter().for_each(|line| drop(run(line)));
+    for line in lines {
+        drop(run(line));
+    }
     // Its servers may still be starting.
     let said = machine.until(&format!("cd /{name}; {last} </dev/null"));
     said.trim().to_owned()

@@ -142,7 +142,9 @@ impl SiteUnderLoad {
         let Some(first) = bad.first() else {
             return;
         };
-        bad.iter().for_each(|it| eprintln!("    {}", it.line));
+        for it in &bad {
+            eprintln!("    {}", it.line);
+        }
         let journal = self.hosts[0].sh(&format!(
             "journalctl -q -o short-unix -u 'netpipe*' --since @{:.0} | grep -v 'tached: ' | head -n 25 | cut -c -300",
             first.began - 2.0

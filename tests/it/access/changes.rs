@@ -59,8 +59,12 @@ fn a_change_ends_the_connections_that_it_forbids_and_no_others() {
             ErrorKind::WouldBlock
         );
     }
-    ended.iter().for_each(|it| it.assert_closed());
-    kept.iter().for_each(|it| it.assert_alive());
+    for it in &ended {
+        it.assert_closed();
+    }
+    for it in &kept {
+        it.assert_alive();
+    }
 
     // The same for a network's list, which does not concern a container with its own.
     scene.add_network("shop", &["--in", "none"]);

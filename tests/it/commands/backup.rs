@@ -263,10 +263,10 @@ fn so_are_the_links_of_tenants() {
             .stderr_has("has no record");
         all(&host, &["check --repair", "check"]);
         if is_remembered {
-            assert_eq!(host.dump_store(), store)
+            assert_eq!(host.dump_store(), store);
         } else {
             // The kernel does not tell whose a port was, so it is closed.
-            drop(host.netpipe("export").status(0).stdout_lacks("8080"))
+            drop(host.netpipe("export").status(0).stdout_lacks("8080"));
         }
         if is_remembered {
             whole.assert_same(&kernel());

@@ -186,7 +186,9 @@ const ROWS: &[Row] = &[
         "another transaction",
         |a| {
             let mut replies = with(a, IP, &valid_lease_options(60));
-            replies.iter_mut().for_each(|reply| reply[4] ^= 0xff);
+            for reply in &mut replies {
+                reply[4] ^= 0xff;
+            }
             replies
         },
         1,
@@ -196,7 +198,9 @@ const ROWS: &[Row] = &[
         "no magic",
         |a| {
             let mut replies = with(a, IP, &valid_lease_options(60));
-            replies.iter_mut().for_each(|reply| reply[236] = 0);
+            for reply in &mut replies {
+                reply[236] = 0;
+            }
             replies
         },
         1,
@@ -212,7 +216,9 @@ const ROWS: &[Row] = &[
         "cut off",
         |a| {
             let mut replies = with(a, IP, &valid_lease_options(60));
-            replies.iter_mut().for_each(|reply| reply.truncate(239));
+            for reply in &mut replies {
+                reply.truncate(239);
+            }
             replies
         },
         1,

@@ -172,7 +172,9 @@ fn a_project_makes_its_tenant_on_two_hosts() {
         there.iter().any(|ip| ip.starts_with("10.5.0.")),
         "{there:?}"
     );
-    there.iter().for_each(|ip| one.reaches(app, ip));
+    for ip in &there {
+        one.reaches(app, ip);
+    }
     let named = two.docker(&format!("exec {app} hostname -i"));
     assert!(
         named.split(' ').all(|ip| there.iter().any(|own| own == ip)),

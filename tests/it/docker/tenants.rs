@@ -221,7 +221,9 @@ fn trace_and_ip_list_know_replicas_and_stopped_containers() {
         .run(|| TcpListener::bind("0.0.0.0:80").unwrap());
     shows("trace client app:80", "reached: 1 of 2 addresses").status(1);
     shows("ip ls", "/shop-app-2/").stdout_lacks("reserved");
-    replicas.iter().for_each(|one| one.run_cli("stop -t 0"));
+    for one in &replicas {
+        one.run_cli("stop -t 0");
+    }
     shows("ip ls", "/shop-app-2 (stopped)").stdout_lacks("reserved");
     shows("trace client app", "is stopped, on host").status(4);
 }

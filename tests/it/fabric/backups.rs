@@ -37,9 +37,9 @@ fn knows(scene: &FabricFixture, number: usize, (file, text): (&str, &str)) {
 }
 
 fn destroy_store(scene: &FabricFixture, voters: &[usize]) {
-    voters
-        .iter()
-        .for_each(|number| scene.kill_host_processes(*number));
+    for number in voters {
+        scene.kill_host_processes(*number);
+    }
     for number in voters {
         fs::remove_dir_all(scene.fabric_file_path(*number, "member")).unwrap();
     }

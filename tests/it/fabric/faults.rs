@@ -141,9 +141,9 @@ impl Run {
 fn each_fault_ends_with_all_tenants_whole_and_apart() {
     let seed = env_number("NETPIPE_FABRIC_SEED").unwrap_or(1);
     let scene = FabricFixture::with_joined_hosts(HOSTS, HOSTS, "");
-    ["acme", "emca"]
-        .into_iter()
-        .for_each(|tenant| scene.add_tenant_network(1, tenant, ""));
+    for tenant in ["acme", "emca"] {
+        scene.add_tenant_network(1, tenant, "");
+    }
     let all = [
         (1, "acme", 5),
         (2, "acme", 6),

@@ -108,9 +108,9 @@ fn hosts_give_back_after_a_restore_and_keep_their_routes_meanwhile() {
     scene.kill_host_processes(STORE_HOST);
     first.wait_for_exit();
     let _second = start_etcd(&scene);
-    backup
-        .iter()
-        .for_each(|(key, value)| put(&scene, key, value));
+    for (key, value) in &backup {
+        put(&scene, key, value);
+    }
     let (now, revision) = (crate::support::unix_now(), &header["header"]["revision"]);
     let restored = json!({ "version": 1, "at": now, "backup_at": now, "revision": revision });
     put(&scene, "/netpipe/v1/fabric/restored", &restored.to_string());

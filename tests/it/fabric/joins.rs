@@ -198,9 +198,9 @@ fn hosts_bring_their_containers_along_and_take_them_away() {
     let scene = FabricFixture::new(2);
     // Each has a first tenant of its own, and both have `acme`.
     scene.add_tenant_network(1, "acme", "");
-    ["emca", "acme"]
-        .into_iter()
-        .for_each(|tenant| scene.add_tenant_network(2, tenant, ""));
+    for tenant in ["emca", "acme"] {
+        scene.add_tenant_network(2, tenant, "");
+    }
     let mut all = vec![
         scene.start_container(1, "acme", 5),
         scene.start_container(2, "emca", 5),
@@ -234,9 +234,9 @@ fn hosts_bring_their_containers_along_and_take_them_away() {
     all.push(scene.start_container(1, "emca", 8));
     assert_reachability_matrix(&all);
     all[1].container.sh("ping -n -c 1 -w 20 192.0.1.1");
-    [1, 2]
-        .into_iter()
-        .for_each(|number| drop(scene.run_until_ok(number, "check")));
+    for number in [1, 2] {
+        drop(scene.run_until_ok(number, "check"));
+    }
     scene.netpipe(2, "fabric leave").status(0).stderr("");
     // The question of `check` and its answer expire by themselves.
     let expires = |key: &str| key.ends_with("/question") || key.ends_with("/health");

@@ -40,9 +40,9 @@ fn floods(from: &TenantContainer, to: &[&TenantContainer]) {
                     FAILOVER_TIMEOUT,
                     &format!("{} hears no {address}", guest.name),
                     || hears().then_some(()).ok_or("silence"),
-                )
+                );
             } else {
-                assert!(!hears(), "{} hears {address}", guest.name)
+                assert!(!hears(), "{} hears {address}", guest.name);
             }
         }
     }
@@ -51,9 +51,9 @@ fn floods(from: &TenantContainer, to: &[&TenantContainer]) {
 #[test]
 fn a_network_of_layer_2_is_one_ethernet_with_a_gateway_on_each_host() {
     let scene = FabricFixture::with_joined_hosts(2, 2, "");
-    ["acme", "emca"]
-        .into_iter()
-        .for_each(|tenant| scene.add_tenant_network(1, tenant, "--layer2"));
+    for tenant in ["acme", "emca"] {
+        scene.add_tenant_network(1, tenant, "--layer2");
+    }
     let all = [
         (1, "acme", 5),
         (1, "acme", 7),

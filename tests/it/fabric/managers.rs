@@ -70,9 +70,9 @@ fn one_voter_recovers_the_store_and_a_removed_one_gives_up_the_key() {
         .netpipe(2, "fabric init --recover")
         .status(3)
         .stderr_has("has its majority");
-    [1, 3]
-        .into_iter()
-        .for_each(|number| scene.kill_host_processes(number));
+    for number in [1, 3] {
+        scene.kill_host_processes(number);
+    }
     scene
         .netpipe(2, "fabric status")
         .status(1)
@@ -235,9 +235,9 @@ fn certificates_that_have_expired_are_renewed_by_the_known_key() {
         fs::write(scene.fabric_file_path(number, name), &expired).unwrap();
         before.push((number, name, expired));
     }
-    [2, 1]
-        .into_iter()
-        .for_each(|number| scene.start_agent(number));
+    for number in [2, 1] {
+        scene.start_agent(number);
+    }
     scene.await_healthy_with_voters(2, "h1");
     scene.add_tenant_network(2, "acme", "");
     assert!(

@@ -45,8 +45,9 @@ fn a_host_without_the_store_enters_no_later_tenant_and_loses_what_has_moved() {
     refused
         .stderr_has("`web` runs with")
         .stderr_has("on host `h2`");
-    old.iter()
-        .for_each(|guest| note(&scene, guest, "docker-stopped"));
+    for guest in &old {
+        note(&scene, guest, "docker-stopped");
+    }
     scene.netpipe(1, "tenant del alpha").status(0);
     scene.netpipe(1, "network del again").status(0);
     scene.add_tenant_network(1, "beta", "--layer2");

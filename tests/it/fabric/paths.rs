@@ -77,9 +77,9 @@ fn the_remedy_for_a_narrow_path_works_and_prints_no_token() {
 #[test]
 fn trace_graph_and_metrics_show_the_other_host_and_its_fault() {
     let scene = FabricFixture::with_joined_hosts(2, 2, "");
-    ["acme", "idle"]
-        .into_iter()
-        .for_each(|tenant| scene.add_tenant_network(1, tenant, ""));
+    for tenant in ["acme", "idle"] {
+        scene.add_tenant_network(1, tenant, "");
+    }
     let all = [
         scene.start_container(1, "acme", 5),
         scene.start_container(2, "acme", 6),
@@ -152,9 +152,9 @@ fn status_names_what_is_blocked_and_what_helps() {
         ],
     );
     scene.run_until_ok(2, "fabric init --mtu 1300");
-    [1, 2]
-        .into_iter()
-        .for_each(|number| scene.await_healthy_with_voters(number, "h1"));
+    for number in [1, 2] {
+        scene.await_healthy_with_voters(number, "h1");
+    }
     assert_eq!(scene.fabric_status(1)["hosts"][1]["mtu"], 1250);
     // Chosen subnets keep out of the networks that other hosts are in.
     scene.host(2).sh("ip address add 10.64.0.9/22 dev up0");

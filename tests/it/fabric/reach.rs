@@ -54,9 +54,9 @@ fn three_tenants_with_one_subnet_on_three_hosts() {
             "joined: fabric over vxlan, with h{number} at 192.0.{number}.2 and MTU 1450"
         ));
     }
-    [1, 3]
-        .into_iter()
-        .for_each(|number| scene.start_agent(number));
+    for number in [1, 3] {
+        scene.start_agent(number);
+    }
     (1..=3).for_each(|number| scene.await_healthy_with_voters(number, "h1 h2 h3"));
     let all = create_overlapping_tenants(&scene);
     assert_connectivity_and_mtu(&all, 1450);
@@ -103,9 +103,9 @@ fn the_same_in_etcd_over_ipv6_at_another_port() {
         .status(3)
         .stderr_has("already has a fabric");
     scene.start_agent(1);
-    [2, 3]
-        .into_iter()
-        .for_each(|number| scene.join_fabric(number, &token));
+    for number in [2, 3] {
+        scene.join_fabric(number, &token);
+    }
     scene.await_healthy_with_voters(3, "");
     let all = create_overlapping_tenants(&scene);
     assert_connectivity_and_mtu(&all, 1430);
@@ -168,9 +168,9 @@ fn send(from: &Namespaces, source: &str, to: &str, text: &str) {
 #[test]
 fn only_hosts_of_the_fabric_get_packets_in() {
     let scene = FabricFixture::with_joined_hosts(3, 2, "");
-    ["acme", "emca"]
-        .into_iter()
-        .for_each(|tenant| scene.add_tenant_network(1, tenant, ""));
+    for tenant in ["acme", "emca"] {
+        scene.add_tenant_network(1, tenant, "");
+    }
     let (victim, peer) = (
         scene.start_container(1, "acme", 5),
         scene.start_container(2, "acme", 6),

@@ -426,9 +426,9 @@ fn in_etcd(scene: &FabricFixture) -> TestKvServer {
         .run();
     let token = init.status(0).json()["token"].as_str().unwrap().to_owned();
     scene.start_agent(1);
-    [2, 3]
-        .into_iter()
-        .for_each(|number| scene.join_fabric(number, &token));
+    for number in [2, 3] {
+        scene.join_fabric(number, &token);
+    }
     etcd
 }
 

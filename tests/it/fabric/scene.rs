@@ -212,7 +212,9 @@ impl FabricFixture {
         self.stop_agent(number, Signal::SIGKILL);
         until_within(FAILOVER_TIMEOUT, "processes are left", || {
             let all = self.host_pids(number);
-            all.iter().for_each(|pid| _ = kill(*pid, Signal::SIGKILL));
+            for pid in &all {
+                _ = kill(*pid, Signal::SIGKILL);
+            }
             all.is_empty().then_some(()).ok_or(all)
         });
     }

@@ -75,7 +75,9 @@ impl BackgroundTraffic {
             let mut sent = 0;
             while stopped.recv_timeout(INTERVAL) == Err(RecvTimeoutError::Timeout) {
                 sent += 1;
-                streams.iter_mut().for_each(|stream| stream.pass(sent));
+                for stream in &mut streams {
+                    stream.pass(sent);
+                }
             }
             (streams, sent)
         });

@@ -107,9 +107,9 @@ fn upgrades(managers_first: bool) {
     (1..=5).for_each(|number| scene.set_netpipe_binary(number, old));
     let token = scene.init_fabric("");
     scene.start_agent(1);
-    [2, 3]
-        .into_iter()
-        .for_each(|it| scene.join_fabric(it, &token));
+    for it in [2, 3] {
+        scene.join_fabric(it, &token);
+    }
     scene.await_healthy_with_voters(3, "h1 h2 h3");
     scene.join_fabric(4, &token);
     let (_senders, traffic) = traffic(&scene);
@@ -122,13 +122,17 @@ fn upgrades(managers_first: bool) {
     } else {
         (vec![4, first], vec![5, second, third])
     };
-    before.into_iter().for_each(|it| upgrade(&scene, it));
+    for it in before {
+        upgrade(&scene, it);
+    }
     join_through(&scene, 5, first);
     join_through(&scene, 6, third);
     let mixed = work_together(&scene, 6, 2);
     super::member::attach_host_and_assert_reach(&scene, 6, &mixed);
     scene.run_until_ok(5, "ip list acme").stdout_has("/nph");
-    after.into_iter().for_each(|it| upgrade(&scene, it));
+    for it in after {
+        upgrade(&scene, it);
+    }
 
     // The store's roles are still those that the old release has made.
     scene.add_tenant_network(4, "mace", "");
@@ -197,9 +201,9 @@ fn no_table_is_rewritten_and_a_repair_writes_the_same() {
     let old = std::env::var("NETPIPE_TEST_OLD_PROGRAM");
     let scene = FabricFixture::new(2);
     let old = old.as_deref().unwrap_or(checkout::netpipe_binary());
-    [1, 2]
-        .into_iter()
-        .for_each(|it| scene.set_netpipe_binary(it, old));
+    for it in [1, 2] {
+        scene.set_netpipe_binary(it, old);
+    }
     let token = scene.init_fabric("");
     scene.start_agent(1);
     scene.join_fabric(2, &token);

@@ -46,7 +46,9 @@ const REACHED: [&str; 6] = [
 #[test]
 fn the_bridge_takes_all_and_gives_all_back() {
     let (host, blue) = setup_lan_host_with_bridge();
-    REACHED.iter().for_each(|ip| host_reaches(&host, ip));
+    for ip in &REACHED {
+        host_reaches(&host, ip);
+    }
     assert!(!blue.reaches("192.168.7.1"));
     let before = host.snapshot();
     let (mac, _) = mac_and_mtu(&host, "eth0");
@@ -86,7 +88,9 @@ fn the_bridge_takes_all_and_gives_all_back() {
             .sh("ip route; ip -6 route")
             .contains("via 192.168.7.1 dev eth0")
     );
-    REACHED.iter().for_each(|ip| host_reaches(&host, ip));
+    for ip in &REACHED {
+        host_reaches(&host, ip);
+    }
     // The container is on the LAN now.
     for ip in REACHED {
         assert!(blue.eventually_reaches(ip), "{ip}");
@@ -103,7 +107,9 @@ fn the_bridge_takes_all_and_gives_all_back() {
         .stdout("removed: port eth0 of br0\n")
         .stderr("");
     before.assert_same(&host.snapshot());
-    REACHED.iter().for_each(|ip| host_reaches(&host, ip));
+    for ip in &REACHED {
+        host_reaches(&host, ip);
+    }
     host.netpipe("bridge port del br0 eth0")
         .status(0)
         .stdout("not there: port eth0 of br0\n");

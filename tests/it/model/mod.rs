@@ -113,9 +113,9 @@ pub fn shrink_failing_steps<T: Clone>(
             let mut fewer = items.clone();
             fewer.drain(start..items.len().min(start + size));
             if fails(&fewer) {
-                items = fewer
+                items = fewer;
             } else {
-                start += size
+                start += size;
             }
         }
         if size == 1 && items.len() == length {

@@ -457,7 +457,7 @@ fn between_two_networks_of_docker() {
     let run = call.env("NETPIPE_ENGINE", &engine.url).run();
     run.status(1).stdout_has("Docker keeps its networks apart");
     drop((one, two));
-    names.iter().for_each(|name| {
+    for name in &names {
         engine.run_cli(&format!("network rm {name}")).status(0);
-    });
+    }
 }

@@ -155,8 +155,9 @@ fn the_link_local_range_stays_while_rules_name_it_and_no_connection_ends_with_it
         });
         let open = Vec::from_iter(open.map(Result::unwrap));
         let ask = |line| {
-            open.iter()
-                .for_each(|it| drop(it.round_trip(line).unwrap()));
+            for it in &open {
+                drop(it.round_trip(line).unwrap());
+            }
         };
         ask("before");
 

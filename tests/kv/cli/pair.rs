@@ -182,9 +182,9 @@ impl ServerPair {
     }
 
     pub fn assert_same(&mut self, lines: &[&str]) {
-        lines
-            .iter()
-            .for_each(|line| self.assert_same_with_stdin(line, ""));
+        for line in lines {
+            self.assert_same_with_stdin(line, "");
+        }
     }
 
     /// Runs lines in the forms that all verbs have.

@@ -76,9 +76,9 @@ fn an_annotation_alone_is_enough() {
         &[&["stop", "-t", "0", name], &["start", name]],
     ];
     for start in starts {
-        start
-            .iter()
-            .for_each(|words| drop(podman.run(words).status(0)));
+        for words in start {
+            drop(podman.run(words).status(0));
+        }
         let told = podman.run(&["exec", name, "ip", "-o", "-4", "address"]);
         told.status(0).stdout_has("10.7.0.5/24").stdout_has("np0");
     }

@@ -172,7 +172,9 @@ impl BackgroundTraffic {
 
     /// The same after each container has sent to each address and port once more.
     pub fn send_round_and_collect(&self) -> Arrivals {
-        PORTS.iter().for_each(|port| self.air().send(*port));
+        for port in &PORTS {
+            self.air().send(*port);
+        }
         thread::sleep(INTERVAL);
         self.take_arrivals()
     }

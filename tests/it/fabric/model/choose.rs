@@ -363,7 +363,9 @@ impl Draw {
                 self.add(host, new, kill);
                 self.attach(host, new, None);
                 let other = self.random.choice(self.state.members());
-                other.into_iter().for_each(|it| self.attach(it, new, None));
+                if let Some(it) = other {
+                    self.attach(it, new, None);
+                }
             }
             (5..=7, Some(name), _) => drop(self.push(ModelAction::Move(host, name), kill)),
             (8, _, Some(network)) => self.delete(host, network, kill),

@@ -474,9 +474,9 @@ impl Player {
         let (state, addresses) = (&self.state, self.world.refresh_probe_addresses());
         let senders = services::select_senders(state, &addresses);
         self.always()?;
-        senders
-            .iter()
-            .for_each(|it| self.world.start_service_flows(*it));
+        for it in &senders {
+            self.world.start_service_flows(*it);
+        }
         let arrivals = self.world.beacons.send_round_and_collect();
         judge::check_invariants(state, &arrivals)?;
         let mut askers = senders

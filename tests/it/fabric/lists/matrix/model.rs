@@ -139,9 +139,9 @@ pub fn list_all_connections(tenant: &MatrixTenant) -> Vec<MatrixConnection> {
             }
             for far in &outside {
                 add((MatrixNetns::Outside, *far), own, (host, port));
-                PORTS
-                    .iter()
-                    .for_each(|port| add((own, ip), MatrixNetns::Outside, (*far, *port)));
+                for port in &PORTS {
+                    add((own, ip), MatrixNetns::Outside, (*far, *port));
+                }
             }
             // The kernel does not forward from ::1.
             let loopback = (family == 0).then_some(Ipv4Addr::LOCALHOST.into());
