@@ -23,8 +23,10 @@ pub struct RoutingRule {
     pub table: Option<u32>,
     /// The rule's protocol number, which identifies the program that added it.
     pub(super) protocol: Option<u8>,
-    /// Whether the kernel reported something for which this struct has no field: an attribute, a
-    /// TOS, or the flag that inverts the rule (`not`).
+    /// Whether the rule applies to the packets that do *not* match its selectors, as with
+    /// `ip rule add not`. This field is parsed, but never sent.
+    pub is_inverted: bool,
+    /// Whether the kernel reported an attribute or a TOS, for which this struct has no field.
     pub(super) has_other_attributes: bool,
 }
 
@@ -37,7 +39,8 @@ impl RoutingRule {
         let header = message.header;
         let mut rule = Self {
             ipv6: header.family == AddressFamily::Inet6,
-            has_other_attributes: header.tos != 0 || header.flags.contains(RuleFlags::Invert),
+            is_inverted: header.flags.contains(RuleFlags::Invert),
+            has_other_attributes: header.tos != 0,
             ..Self::default()
         };
 

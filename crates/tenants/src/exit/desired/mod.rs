@@ -124,20 +124,11 @@ impl ResolvedExit {
         }
 
         let address = self.address;
-        let uplink = self.uplink_name();
-        let competes = |rule: &&RoutingRule| {
-            rule.ipv6 == address.is_ipv6()
-                && rule.table.is_some_and(|table| table != RT_TABLE_LOCAL)
-                && rule.from.is_none_or(|from| from.contains(address))
-                && rule
-                    .input
-                    .as_ref()
-                    .is_none_or(|input| input == uplink.as_str())
-        };
+
         // Rank just ahead of the first competing rule, but never at 0, which the `local` rule has.
         let priority = others
             .iter()
-            .filter(competes)
+            .filter(|rule| self.could_be_routed_by(rule))
             .map(|rule| rule.priority.unwrap_or(0).saturating_sub(1).max(1))
             .fold(ROUTING_RULE_PRIORITY, u32::min);
 
@@ -148,5 +139,68 @@ impl ResolvedExit {
                 table,
             }),
         )
+    }
+
+    /// Returns whether `rule` could send the tenant's packets to a routing table other than `local`.
+    fn could_be_routed_by(&self, rule: &RoutingRule) -> bool {
+        let selects_table = rule.table.is_some_and(|table| table != RT_TABLE_LOCAL);
+        if rule.ipv6 != self.address.is_ipv6() || !selects_table {
+            return false;
+        }
+
+        // An inverted rule applies as soon as any selector fails to match, even one that netpipe
+        // does not parse.
+        if rule.is_inverted {
+            return true;
+        }
+
+        let uplink = self.uplink_name();
+        let matches_source = rule.from.is_none_or(|from| from.contains(self.address));
+        let matches_input = rule
+            .input
+            .as_ref()
+            .is_none_or(|input| input == uplink.as_str());
+        matches_source && matches_input
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{
+        EgressLink, EgressSourceIpAndLink, ROUTING_RULE_PRIORITY, ResolvedExit, RoutingRule,
+        TenantExitSelector,
+    };
+
+    #[test]
+    fn an_exit_ranks_ahead_of_an_inverted_rule_for_another_source() {
+        let egress_link = EgressLink {
+            link: "eth1".parse().unwrap(),
+            routes: Vec::new(),
+            lacks_gateway: false,
+            has_carrier: true,
+        };
+        let exit = ResolvedExit {
+            tenant: "acme".parse().unwrap(),
+            number: 1,
+            exit: TenantExitSelector::Link(egress_link.link.clone()),
+            address: "100.64.0.1".parse().unwrap(),
+            egress_path: Ok(EgressSourceIpAndLink {
+                source: "192.0.2.1".parse().unwrap(),
+                required_link: Some(egress_link),
+            }),
+        };
+
+        // `ip rule add priority 100 from 10.7.0.0/24 table 7` never sees the tenant's packets.
+        let mut rule = RoutingRule::default();
+        rule.priority = Some(100);
+        rule.from = Some("10.7.0.0/24".parse().unwrap());
+        rule.table = Some(7);
+        let exit_rules = exit.desired_routing_rules(&[rule.clone()]);
+        assert_eq!(exit_rules[0].priority, ROUTING_RULE_PRIORITY);
+
+        // With `not`, the same rule would take them all.
+        rule.is_inverted = true;
+        let exit_rules = exit.desired_routing_rules(&[rule]);
+        assert_eq!(exit_rules[0].priority, 99);
     }
 }
