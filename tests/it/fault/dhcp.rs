@@ -80,6 +80,29 @@ fn detach_of_a_lease() {
 }
 
 #[test]
+fn a_release_succeeds_although_the_address_is_not_freed() {
+    for nth in 1..=40 {
+        let lan = DhcpLan::new();
+        let lease = fixed_lease_responder([10, 9, 0, 70], valid_lease_options(600));
+        let _server = ScriptedDhcpServer::start(&lan.srv, lease);
+        lan.netpipe("attach netns:blue br0 dhcp").status(0);
+
+        let call = lan.host.command("dhcp release netns:blue");
+        let run = call.inject_fault(&format!("fail:{nth}")).run();
+        if !run.err.contains("after the change of the lease") {
+            continue;
+        }
+
+        run.status(0).stderr_has("stays reserved");
+        lan.netpipe("gc").status(0);
+        lan.host.add_container("red");
+        lan.netpipe("attach netns:red br0 10.9.0.70/24").status(0);
+        return;
+    }
+    panic!("no fault was injected after the change of the lease");
+}
+
+#[test]
 fn a_repair_succeeds_although_the_previous_address_is_not_freed() {
     let lease = |last_byte| fixed_lease_responder([10, 9, 0, last_byte], valid_lease_options(600));
     for nth in 1..=40 {

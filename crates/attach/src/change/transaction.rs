@@ -243,18 +243,6 @@ struct LeasedRecord {
     unused_addresses: Vec<IpNetwork>,
 }
 
-impl LeasedRecord {
-    fn free_unused_addresses(&self, ctx: &Context) -> Result<()> {
-        if self.unused_addresses.is_empty() {
-            return Ok(());
-        }
-
-        fault_injection::inject_if_due("the change of the lease")?;
-        ctx.registry()?
-            .free_addresses(&self.record, &self.unused_addresses)
-    }
-}
-
 /// The steps that have run in one target and can still be rolled back.
 struct OpenTransaction<'a> {
     executor: Executor<'a>,
@@ -422,12 +410,7 @@ impl<'a> OpenTransaction<'a> {
     fn commit_and_announce(mut self, ctx: &Context) -> Vec<AttachmentRecord> {
         self.executor.commit();
         for leased in &self.leased {
-            if let Err(error) = leased.free_unused_addresses(ctx) {
-                ctx.warn(format!(
-                    "attached, but the previous lease's address stays reserved until `netpipe gc` \
-                     frees it: {error}"
-                ));
-            }
+            dhcp::free_previous_addresses_or_warn(ctx, &leased.record, &leased.unused_addresses);
         }
 
         // Make the DNS server reload: the agent may still have cached the address's previous owner,

@@ -23,7 +23,7 @@ use netpipe_context::messages::with_error_context;
 use netpipe_context::targets::open_target::OpenTarget;
 use netpipe_context::targets::target_state::{self, TargetState};
 use netpipe_context::undo::add_failed_undo_hints;
-use netpipe_exec::Executor;
+use netpipe_exec::{Executor, fault_injection};
 use netpipe_lookup::{NetnsSnapshot, ResolvedTarget};
 use netpipe_plan::{DhcpStep, Step, lease as plan, lease_dependent_routes, update};
 use netpipe_registry::ReservationOutcome;
@@ -338,7 +338,7 @@ pub fn obtain_and_apply_leases(
     match result {
         Ok((after, freed)) => {
             executor.commit();
-            registry.free_addresses(&after, &freed)?;
+            free_previous_addresses_or_warn(ctx, &after, &freed);
             Ok(after)
         }
         Err(error) => {
@@ -359,6 +359,26 @@ pub fn obtain_and_apply_leases(
                 store_rollback,
             ))
         }
+    }
+}
+
+/// Frees the addresses of leases that an attachment no longer has. A failure is only a warning,
+/// because the change of the leases is already committed and cannot be rolled back.
+pub(crate) fn free_previous_addresses_or_warn(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    addresses: &[IpNetwork],
+) {
+    if addresses.is_empty() {
+        return;
+    }
+
+    let result = fault_injection::inject_if_due("the change of the lease")
+        .and_then(|()| ctx.registry()?.free_addresses(record, addresses));
+    if let Err(error) = result {
+        ctx.warn(format!(
+            "the previous lease's address stays reserved until `netpipe gc` frees it: {error}"
+        ));
     }
 }
 
@@ -396,9 +416,8 @@ fn remove_leases_from_link_and_record(
         ctx.warn(format!("not done: `{command}`: {error}"));
     }
 
-    let registry = ctx.registry()?;
-    registry.update_attachment(record, &change.after)?;
-    registry.free_addresses(record, &change.freed_addresses)?;
+    ctx.registry()?.update_attachment(record, &change.after)?;
+    free_previous_addresses_or_warn(ctx, record, &change.freed_addresses);
     Ok(change.after)
 }
 
