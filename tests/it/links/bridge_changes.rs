@@ -178,6 +178,23 @@ fn a_routers_link_follows_the_mtu() {
 }
 
 #[test]
+fn port_del_removes_a_listed_port_from_open_vswitch() {
+    let host = Host::new();
+    host.start_ovs();
+    host.sh("ip link add nic0 type veth peer name wire0");
+    host.netpipe("bridge add ovs0 --port nic0").status(0);
+    host.netpipe("bridge show ovs0").stdout_has("nic0");
+
+    host.netpipe("bridge port del ovs0 nic0 --dry-run")
+        .status(0)
+        .stdout_has("del-port");
+    host.netpipe("bridge port del ovs0 nic0").status(0);
+
+    host.netpipe("bridge show ovs0").stdout_lacks("nic0");
+    host.netpipe("check").status(0);
+}
+
+#[test]
 fn a_new_ipv6_prefix_leaves_routes_their_source() {
     let host = Host::new();
     let set_prefix =

@@ -11,7 +11,8 @@ pub use preconditions::format_port_removal_command;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use super::{bridge_record, linux_bridge};
+use super::ovs_port_owner::PORT_OWNER_MARK;
+use super::{bridge_record, linux_bridge, ovs_bridge};
 use crate::address::host_link::{self, HostLinkIpAssignmentStage};
 use crate::lifecycle::{self, install_port_route_or_tunnel};
 use crate::network_manager::NetworkManagerAdvice;
@@ -22,7 +23,7 @@ use netpipe_context::{Context, links};
 use netpipe_plan::bridge_port::{
     BridgeAndNicSnapshot, add_nic_to_bridge_steps, move_ip_config_back_to_nic_steps,
 };
-use netpipe_plan::{HostIpConfigStep, Step};
+use netpipe_plan::{HostIpConfigStep, OvsStep, Step};
 use netpipe_registry::keyed_record::KeyedRecord as _;
 use netpipe_registry::keys;
 use netpipe_registry::port::{MovedNicConfig, NicPortRecord};
@@ -427,7 +428,11 @@ fn delete_unrecorded_port(
 ) -> Result<bool> {
     let snapshot = preconditions::read_bridge_and_nic(ctx, netlink, bridge, nic)?;
     let listed_ports = list_ports_in_bridge_record(ctx, bridge)?;
-    let steps = match plan_unrecorded_port_removal(&snapshot, bridge, nic, &listed_ports) {
+    let planned = match plan_listed_ovs_port_removal(ctx, bridge, nic, &listed_ports)? {
+        Some(steps) => Ok(steps),
+        None => plan_unrecorded_port_removal(&snapshot, bridge, nic, &listed_ports),
+    };
+    let steps = match planned {
         Ok(steps) => steps,
         Err(_) if listed_ports.contains(nic) => {
             // Planning fails if the link no longer exists or is in another bridge, for example.
@@ -465,7 +470,10 @@ pub fn dry_run_delete(ctx: &Context, bridge: &IfName, nic: &IfName) -> Result<Ve
         match find_record(ctx, bridge, nic)? {
             None => {
                 let listed_ports = list_ports_in_bridge_record(ctx, bridge)?;
-                plan_unrecorded_port_removal(&snapshot, bridge, nic, &listed_ports)
+                match plan_listed_ovs_port_removal(ctx, bridge, nic, &listed_ports)? {
+                    Some(steps) => Ok(steps),
+                    None => plan_unrecorded_port_removal(&snapshot, bridge, nic, &listed_ports),
+                }
             }
             Some(record) => {
                 check_addresses_can_move_back(ctx, &record)?;
@@ -523,6 +531,32 @@ fn plan_nic_restore(
         ));
     }
     steps
+}
+
+/// Plans removing a port that `bridge add --port` has put into an Open vSwitch bridge. Returns
+/// `None` if `nic` is not such a port.
+fn plan_listed_ovs_port_removal(
+    ctx: &Context,
+    bridge: &IfName,
+    nic: &IfName,
+    listed_ports: &[IfName],
+) -> Result<Option<Vec<Step>>> {
+    if !listed_ports.contains(nic) || !ovs_bridge::exists(ctx, bridge)? {
+        return Ok(None);
+    }
+    let Some(ovs_state) = ovs_bridge::find(ctx, bridge)? else {
+        return Ok(None);
+    };
+
+    let mut ports = ovs_state.bridge.ports_except_local();
+    if !ports.any(|port| port.name == nic.as_str()) {
+        return Ok(None);
+    }
+    Ok(Some(vec![Step::Ovs(OvsStep::DelPort {
+        db: ctx.ovsdb_address(),
+        name: nic.clone(),
+        mark: PORT_OWNER_MARK.into(),
+    })]))
 }
 
 fn plan_unrecorded_port_removal(
