@@ -1,4 +1,7 @@
 //! The replicated commands, and their results.
+//!
+//! A `RaftCommand` is a `StateMachineOperation` plus its user. Applying it gives an `ApplyOutcome`:
+//! the store's revision, plus an `ApplyResponse` or an error.
 
 use std::fmt;
 use std::sync::Arc;
@@ -16,6 +19,7 @@ pub struct RaftCommand {
     pub change: Arc<StateMachineOperation>,
 }
 
+/// The change that a command makes to the replicated state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StateMachineOperation {
     /// A put, a delete or a transaction.
@@ -69,6 +73,17 @@ pub struct ApplyOutcome {
     pub result: Result<ApplyResponse, EtcdError>,
 }
 
+impl ApplyOutcome {
+    /// Returns the outcome for a log entry that is not a command, such as a membership change.
+    pub fn empty() -> Self {
+        Self {
+            revision: 0,
+            result: Ok(ApplyResponse::Done),
+        }
+    }
+}
+
+/// The data that a successful command returns.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ApplyResponse {
     /// The command succeeded and returns no data.
@@ -78,14 +93,4 @@ pub enum ApplyResponse {
     /// The token issued by [`AuthCommand::Authenticate`].
     Token(String),
     Alarms(Vec<MemberAlarm>),
-}
-
-impl ApplyOutcome {
-    /// Returns the outcome for a log entry that is not a command, such as a membership change.
-    pub fn empty() -> Self {
-        Self {
-            revision: 0,
-            result: Ok(ApplyResponse::Done),
-        }
-    }
 }

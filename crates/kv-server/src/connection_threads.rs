@@ -1,8 +1,8 @@
 //! Threads that serve client connections in addition to the Raft thread.
 //!
-//! Each thread has its own runtime, so a connection's tasks stay on one thread. A round trip to the
-//! Raft thread takes two wake-ups, which cost little under load, when both threads are already
-//! awake.
+//! Each thread has its own runtime, so a connection's tasks stay on one thread. In exchange, a
+//! request that needs Raft must go to the Raft thread and back. Those two wake-ups cost little
+//! under load, when both threads are already awake.
 
 use std::thread::JoinHandle;
 
@@ -28,7 +28,8 @@ impl ConnectionThreads {
     /// Starts one thread for each processor after the first, up to `MAX_THREADS`.
     pub fn start() -> Result<Self> {
         let processors = std::thread::available_parallelism().map_or(1, usize::from);
-        (1..processors.min(MAX_THREADS + 1))
+        let thread_count = (processors - 1).min(MAX_THREADS);
+        (0..thread_count)
             .map(|_| ConnectionThread::start())
             .collect::<Result<_>>()
             .map(Self)
@@ -53,9 +54,11 @@ impl ConnectionThread {
         let handle = runtime.handle().clone();
 
         let (stop, stopped) = oneshot::channel();
+        // The thread runs the connections' tasks for as long as it waits for `stopped`.
+        let run_until_stopped = move || drop(runtime.block_on(stopped));
         let join_handle = std::thread::Builder::new()
             .name("connections".into())
-            .spawn(move || drop(runtime.block_on(stopped)))
+            .spawn(run_until_stopped)
             .or_fail_with(error_message)?;
 
         Ok(Self {

@@ -1,4 +1,4 @@
-//! The errors that a member returns to clients, with etcd's gRPC codes and messages.
+//! `EtcdError`: the errors that a member returns to clients, with etcd's gRPC codes and messages.
 
 use std::fmt;
 
@@ -18,8 +18,7 @@ macro_rules! define_etcd_errors {
         /// `api/v3rpc/rpctypes/error.go`, because clients compare them.
         ///
         /// Errors are serialised by variant index, both to other members and with a request's
-        /// result. A new variant must therefore come after `Other`: even appending to the macro's
-        /// list would renumber `Other`.
+        /// result, so no variant may change its position.
         #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
         pub enum EtcdError {
             $($name,)*
@@ -58,6 +57,8 @@ macro_rules! define_etcd_errors {
     };
 }
 
+// Each entry is the variant, the gRPC code and the message. Do not add entries here, because that
+// would change the index of `Other`. Add a new variant after `Other` in the macro instead.
 define_etcd_errors! {
     EmptyKey, InvalidArgument, "etcdserver: key is not provided";
     KeyNotFound, InvalidArgument, "etcdserver: key not found";
@@ -176,9 +177,8 @@ impl From<KvError> for EtcdError {
             return Self::internal(error);
         }
 
-        // Look the error up by its message, because the store uses etcd's messages. etcd has no
-        // message for a compare with an unknown operator or target, so that error becomes
-        // `InvalidArgument`.
+        // Look the error up by its message, because the store uses etcd's messages. An error that
+        // etcd's table lacks, such as `KvError::InvalidCompare`, becomes `InvalidArgument`.
         let text = error.to_string();
         Self::from_etcd_message(&text).unwrap_or_else(|| Self::new(Code::InvalidArgument, text))
     }
@@ -195,7 +195,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_text_leads_back_to_its_error() {
+    fn errors_round_trip_through_their_message_and_status() {
         for error in EtcdError::all() {
             assert_eq!(
                 EtcdError::from_etcd_message(error.text()),
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn the_store_says_the_same_as_the_member() {
+    fn store_errors_keep_their_message() {
         for error in [
             KvError::EmptyKey,
             KvError::KeyNotFound,

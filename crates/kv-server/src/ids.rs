@@ -11,9 +11,9 @@ pub(super) fn derive_initial_member_id<'a>(
     urls: impl IntoIterator<Item = &'a str>,
     token: &str,
 ) -> MemberId {
-    // Hash an empty string in place of a timestamp, so that all founding members derive the same id
-    // for this member.
-    hash_urls_and_token(urls, token, "")
+    // Leave the time out, so that all founding members derive the same id for this member.
+    let no_time = "";
+    hash_member_id(urls, token, no_time)
 }
 
 /// Generates the id of a member that joins later. The hash includes the time in nanoseconds (etcd
@@ -22,9 +22,10 @@ pub(super) fn generate_added_member_id<'a>(
     urls: impl IntoIterator<Item = &'a str>,
     token: &str,
 ) -> MemberId {
-    hash_urls_and_token(urls, token, &since_epoch().as_nanos().to_string())
+    hash_member_id(urls, token, &since_epoch().as_nanos().to_string())
 }
 
+/// Derives a cluster's id from the ids of its founding members, in any order.
 pub(super) fn hash_member_ids_to_cluster_id(members: impl IntoIterator<Item = MemberId>) -> u64 {
     let mut ids: Vec<MemberId> = members.into_iter().collect();
     ids.sort_unstable();
@@ -32,14 +33,11 @@ pub(super) fn hash_member_ids_to_cluster_id(members: impl IntoIterator<Item = Me
     sha1_prefix_u64(&bytes)
 }
 
-fn hash_urls_and_token<'a>(
-    urls: impl IntoIterator<Item = &'a str>,
-    token: &str,
-    time: &str,
-) -> u64 {
+fn hash_member_id<'a>(urls: impl IntoIterator<Item = &'a str>, token: &str, time: &str) -> u64 {
     let mut urls: Vec<&str> = urls.into_iter().collect();
     urls.sort_unstable();
-    sha1_prefix_u64([&urls.concat(), token, time].concat().as_bytes())
+    let input = urls.concat() + token + time;
+    sha1_prefix_u64(input.as_bytes())
 }
 
 /// Returns the first eight bytes of the SHA-1 of `bytes`, as a big-endian number.
@@ -64,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn the_order_of_urls_and_members_is_no_matter() {
+    fn ids_ignore_the_order_of_urls_and_members() {
         let derive_id = |urls: [&'static str; 2]| derive_initial_member_id(urls, "t");
         assert_eq!(
             derive_id(["http://a:1", "http://b:2"]),
@@ -74,6 +72,10 @@ mod tests {
             hash_member_ids_to_cluster_id([1, 2]),
             hash_member_ids_to_cluster_id([2, 1])
         );
+    }
+
+    #[test]
+    fn added_members_get_a_new_id_each_time() {
         assert_ne!(
             generate_added_member_id(["http://a:1"], "t"),
             generate_added_member_id(["http://a:1"], "t")

@@ -8,6 +8,7 @@ use std::time::Duration;
 use crate::MemberId;
 use netpipe_store::OpResponse;
 
+/// A counter that any thread may update.
 pub struct AtomicCounter(AtomicU64);
 
 impl AtomicCounter {
@@ -17,6 +18,10 @@ impl AtomicCounter {
 
     pub fn add(&self, amount: u64) {
         self.0.fetch_add(amount, Relaxed);
+    }
+
+    fn subtract(&self, amount: u64) {
+        self.0.fetch_sub(amount, Relaxed);
     }
 
     pub fn get(&self) -> u64 {
@@ -34,10 +39,14 @@ pub struct DecrementOnDrop(&'static AtomicCounter);
 
 impl Drop for DecrementOnDrop {
     fn drop(&mut self) {
-        let Self(AtomicCounter(count)) = self;
-        count.fetch_sub(1, Relaxed);
+        self.0.subtract(1);
     }
 }
+
+/// The largest number of buckets that a histogram can have.
+const MAX_BUCKETS: usize = 16;
+/// The number of buckets for disk latencies, whose bounds go from 1 ms to about 8 s.
+const DISK_LATENCY_BUCKETS: usize = 14;
 
 /// A cumulative histogram of durations. Each bucket's upper bound is twice the previous bound.
 pub struct LatencyHistogram {
@@ -49,8 +58,6 @@ pub struct LatencyHistogram {
     total_count: AtomicU64,
     total_nanoseconds: AtomicU64,
 }
-
-const MAX_BUCKETS: usize = 16;
 
 impl LatencyHistogram {
     const fn new(first_bound: Duration, bucket_count: usize) -> Self {
@@ -81,26 +88,33 @@ impl LatencyHistogram {
         bounds.zip(&self.counts).take(self.bucket_count)
     }
 
-    /// Returns each bucket's upper bound in seconds with its count, the sum of all durations in
-    /// seconds, and the number of observations.
-    pub fn snapshot(&self) -> (Vec<(f64, u64)>, f64, u64) {
+    pub fn snapshot(&self) -> HistogramSnapshot {
         let buckets = self
             .buckets()
             .map(|(bound, count)| (bound.as_secs_f64(), count.load(Relaxed)));
         let sum = Duration::from_nanos(self.total_nanoseconds.load(Relaxed));
-        (
-            buckets.collect(),
-            sum.as_secs_f64(),
-            self.total_count.load(Relaxed),
-        )
+        HistogramSnapshot {
+            buckets: buckets.collect(),
+            sum_seconds: sum.as_secs_f64(),
+            total_count: self.total_count.load(Relaxed),
+        }
     }
 }
 
+/// The current values of a `LatencyHistogram`.
+pub struct HistogramSnapshot {
+    /// Each bucket's upper bound in seconds, with the number of durations up to that bound.
+    pub buckets: Vec<(f64, u64)>,
+    pub sum_seconds: f64,
+    pub total_count: u64,
+}
+
 /// The time taken to sync the Raft log to disk.
-pub static LOG_SYNC_LATENCY: LatencyHistogram = LatencyHistogram::new(Duration::from_millis(1), 14);
+pub static LOG_SYNC_LATENCY: LatencyHistogram =
+    LatencyHistogram::new(Duration::from_millis(1), DISK_LATENCY_BUCKETS);
 /// The time taken to commit the state machine's database to disk.
 pub static DB_COMMIT_LATENCY: LatencyHistogram =
-    LatencyHistogram::new(Duration::from_millis(1), 14);
+    LatencyHistogram::new(Duration::from_millis(1), DISK_LATENCY_BUCKETS);
 
 pub static LEADER_CHANGES: AtomicCounter = AtomicCounter::new();
 pub static PENDING_PROPOSALS: AtomicCounter = AtomicCounter::new();
@@ -115,29 +129,33 @@ pub static TXN_COUNT: AtomicCounter = AtomicCounter::new();
 /// Counts the operations of a request. A request with several operations also counts as a
 /// transaction.
 pub fn count_txn_and_its_ops(responses: &[OpResponse]) {
-    if increment_op_counters(responses) > 1 {
+    increment_op_counters(responses);
+    if count_ops(responses) > 1 {
         TXN_COUNT.add(1);
     }
 }
 
-/// Increments the counter of each operation, also in nested transactions. Returns the number of
-/// operations.
-fn increment_op_counters(responses: &[OpResponse]) -> usize {
-    let mut op_count = 0;
+/// Increments the counter of each operation, also in nested transactions.
+fn increment_op_counters(responses: &[OpResponse]) {
     for response in responses {
-        let counter = match response {
-            OpResponse::Put(_) => &PUT_COUNT,
-            OpResponse::Delete(_) => &DELETE_COUNT,
-            OpResponse::Range(_) => &RANGE_COUNT,
-            OpResponse::Txn(nested) => {
-                op_count += increment_op_counters(&nested.responses);
-                continue;
-            }
-        };
-        counter.add(1);
-        op_count += 1;
+        match response {
+            OpResponse::Put(_) => PUT_COUNT.add(1),
+            OpResponse::Delete(_) => DELETE_COUNT.add(1),
+            OpResponse::Range(_) => RANGE_COUNT.add(1),
+            OpResponse::Txn(nested) => increment_op_counters(&nested.responses),
+        }
     }
-    op_count
+}
+
+/// Returns the number of puts, deletes and ranges, including those in nested transactions.
+fn count_ops(responses: &[OpResponse]) -> usize {
+    responses
+        .iter()
+        .map(|response| match response {
+            OpResponse::Txn(nested) => count_ops(&nested.responses),
+            OpResponse::Put(_) | OpResponse::Delete(_) | OpResponse::Range(_) => 1,
+        })
+        .sum()
 }
 
 /// A histogram of round-trip times for each peer that this member has measured.
@@ -168,14 +186,14 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn each_bound_has_what_took_no_longer() {
+    fn buckets_count_durations_up_to_their_bound() {
         let histogram = LatencyHistogram::new(Duration::from_millis(1), 3);
         for millis in [1, 2, 3, 9] {
             histogram.observe(Duration::from_millis(millis));
         }
 
-        let (buckets, sum, count) = histogram.snapshot();
-        assert_eq!(buckets, [(0.001, 1), (0.002, 2), (0.004, 3)]);
-        assert_eq!((sum, count), (0.015, 4));
+        let snapshot = histogram.snapshot();
+        assert_eq!(snapshot.buckets, [(0.001, 1), (0.002, 2), (0.004, 3)]);
+        assert_eq!((snapshot.sum_seconds, snapshot.total_count), (0.015, 4));
     }
 }

@@ -24,8 +24,11 @@ impl AuthState {
         self.revision
     }
 
-    /// Returns whether `user` exists and no role is named `revocation_role`; such a role marks the
-    /// client's certificate as revoked. Always true while authentication is off.
+    /// Returns whether a client certificate for `user` is still welcome. Always true while
+    /// authentication is off.
+    ///
+    /// netpipe revokes a certificate's key by creating a role that is named after the key's
+    /// fingerprint. `revocation_role` is that name for the client's key.
     pub fn has_unrevoked_user(&self, user: &str, revocation_role: &str) -> bool {
         let is_revoked = self.roles.contains_key(revocation_role);
         !self.enabled || (self.users.contains_key(user) && !is_revoked)
@@ -107,23 +110,26 @@ impl AuthState {
         &self,
         identity: &UserIdentity,
         change: &StateMachineOperation,
-        leases: LeaseKeysLookup<'_>,
+        keys_of_lease: LeaseKeysLookup<'_>,
     ) -> EtcdResult {
+        if !self.enabled {
+            return Ok(());
+        }
+
         match change {
             StateMachineOperation::Auth(_) => Ok(()),
             StateMachineOperation::Alarm(AlarmRequest::Get(_)) => {
                 self.check_authenticated(identity)
             }
             StateMachineOperation::Alarm(_) => self.check_admin(identity),
-            StateMachineOperation::Txn(txn) => self.check_txn(identity, txn, leases),
+            StateMachineOperation::Txn(txn) => self.check_txn(identity, txn, keys_of_lease),
             StateMachineOperation::Compact(_) | StateMachineOperation::Downgrade(_) => {
                 self.check_admin(identity)
             }
             StateMachineOperation::LeaseGrant { .. } => self.check_authenticated(identity),
-            StateMachineOperation::LeaseRevoke(_) if !self.enabled => Ok(()),
             StateMachineOperation::LeaseRevoke(id) => {
                 self.check_authenticated(identity)?;
-                self.check_lease_write(identity, &leases(*id)?)
+                self.check_lease_write(identity, &keys_of_lease(*id)?)
             }
         }
     }
@@ -134,12 +140,12 @@ impl AuthState {
         &self,
         identity: &UserIdentity,
         put: &PutRequest,
-        leases: LeaseKeysLookup<'_>,
+        keys_of_lease: LeaseKeysLookup<'_>,
     ) -> EtcdResult {
         // An empty range end selects the single key.
         self.check_range(identity, &put.key, &[], PermissionType::Write)?;
         if self.enabled && put.lease != 0 {
-            self.check_lease_write(identity, &leases(put.lease)?)?;
+            self.check_lease_write(identity, &keys_of_lease(put.lease)?)?;
         }
         if put.prev_kv {
             self.check_range(identity, &put.key, &[], PermissionType::Read)?;
@@ -164,7 +170,7 @@ impl AuthState {
         &self,
         identity: &UserIdentity,
         txn: &Txn,
-        leases: LeaseKeysLookup<'_>,
+        keys_of_lease: LeaseKeysLookup<'_>,
     ) -> EtcdResult {
         if !self.enabled {
             return Ok(());
@@ -184,9 +190,9 @@ impl AuthState {
                 Op::Range(range) => {
                     self.check_range(identity, &range.key, &range.range_end, PermissionType::Read)?;
                 }
-                Op::Put(put) => self.check_put(identity, put, leases)?,
+                Op::Put(put) => self.check_put(identity, put, keys_of_lease)?,
                 Op::DeleteRange(delete) => self.check_delete(identity, delete)?,
-                Op::Txn(txn) => self.check_txn(identity, txn, leases)?,
+                Op::Txn(txn) => self.check_txn(identity, txn, keys_of_lease)?,
             }
         }
 
@@ -221,10 +227,9 @@ impl AuthState {
 
     /// Returns a user's roles. Users who are not administrators may query only themselves.
     pub fn user_get(&self, identity: &UserIdentity, name: &str) -> EtcdResult<Vec<String>> {
-        if let Err(error) = self.check_admin(identity)
-            && name != identity.user
-        {
-            return Err(error);
+        let is_self = name == identity.user;
+        if !is_self {
+            self.check_admin(identity)?;
         }
 
         let user = self.users.get(name).ok_or(EtcdError::UserNotFound)?;
@@ -239,11 +244,10 @@ impl AuthState {
     /// Returns a role's permissions. Users who are not administrators may query only their own
     /// roles.
     pub fn role_get(&self, identity: &UserIdentity, name: &str) -> EtcdResult<Vec<Permission>> {
-        if let Err(error) = self.check_admin(identity) {
-            let user = self.users.get(&identity.user);
-            if !user.is_some_and(|user| user.has_role(name)) {
-                return Err(error);
-            }
+        let caller = self.users.get(&identity.user);
+        let is_own_role = caller.is_some_and(|user| user.has_role(name));
+        if !is_own_role {
+            self.check_admin(identity)?;
         }
 
         self.roles.get(name).cloned().ok_or(EtcdError::RoleNotFound)

@@ -1,13 +1,20 @@
 //! The commands that change users, roles and tokens, as stored in the Raft log.
+//!
+//! The *auth revision* counts the changes of users and roles, starting at 1.
 
 use serde::{Deserialize, Serialize};
+
+/// The `auth_revision` of the two identities that are not users. No real revision has these values.
+const ANONYMOUS_REVISION: u64 = 0;
+const INTERNAL_REVISION: u64 = u64::MAX;
 
 /// The user who sent a request, as authenticated by the member that received it. The identity is
 /// logged with the request, and checked again when the request is applied (etcd: `RequestHeader`).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UserIdentity {
     pub user: String,
-    /// The auth revision at which the user was authenticated; 0 for an anonymous request.
+    /// The auth revision at which the user was authenticated, or else `ANONYMOUS_REVISION` or
+    /// `INTERNAL_REVISION`.
     pub auth_revision: u64,
 }
 
@@ -19,21 +26,20 @@ impl UserIdentity {
     }
 
     /// Returns the server's own identity, which has every permission; used, for example, to revoke
-    /// an expired lease. No client can get this identity, because the auth revision never reaches
-    /// `u64::MAX`.
+    /// an expired lease. No client can get this identity.
     pub fn internal() -> Self {
         Self {
             user: String::new(),
-            auth_revision: u64::MAX,
+            auth_revision: INTERNAL_REVISION,
         }
     }
 
     pub fn is_internal(&self) -> bool {
-        self.auth_revision == u64::MAX
+        self.auth_revision == INTERNAL_REVISION
     }
 
     pub fn is_anonymous(&self) -> bool {
-        self.auth_revision == 0
+        self.auth_revision == ANONYMOUS_REVISION
     }
 }
 
@@ -131,7 +137,10 @@ pub enum AuthCommand {
 pub struct IssuedTokenAndAuthRowUpdates {
     /// The token issued by [`AuthCommand::Authenticate`]; `None` for other commands.
     pub token: Option<String>,
-    /// The database rows to write, as keys with their new values; `None` deletes the row. They are
-    /// written in the same transaction as the applied log index. Empty if nothing durable changes.
-    pub rows: Vec<(Vec<u8>, Option<Vec<u8>>)>,
+    /// The database rows to write, in the same transaction as the applied log index. Empty if
+    /// nothing durable changes.
+    pub rows: Vec<RowUpdate>,
 }
+
+/// A database row's key and its new value, or `None` if the row is deleted.
+pub(super) type RowUpdate = (Vec<u8>, Option<Vec<u8>>);

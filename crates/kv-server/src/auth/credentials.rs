@@ -18,25 +18,29 @@ impl RequestCredentials {
     /// `common_name` comes from the client certificate. It is ignored for a request from etcd's
     /// gateway, because the certificate is then the gateway's.
     pub fn new(metadata: &MetadataMap, common_name: Option<&str>) -> Self {
-        let field = ["token", "authorization"]
-            .iter()
-            .find_map(|field| metadata.get(*field));
-        let token = field.map(|value| value.to_str().unwrap_or_default());
-
         let via_gateway = metadata.contains_key("grpcgateway-accept");
         let common_name = if via_gateway { None } else { common_name };
-
         Self {
-            token: token.map(|token| token.trim_start_matches("Bearer ").to_owned()),
+            token: read_token(metadata),
             common_name: common_name.map(str::to_owned),
         }
     }
+}
+
+/// Returns the token without any `Bearer` prefix. A value that is not ASCII gives an empty token.
+fn read_token(metadata: &MetadataMap) -> Option<String> {
+    let value = metadata
+        .get("token")
+        .or_else(|| metadata.get("authorization"))?;
+    let text = value.to_str().unwrap_or_default();
+    Some(text.trim_start_matches("Bearer ").to_owned())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    /// Returns the token and the common name of a request with the metadata `fields`.
     fn parse_credentials(
         fields: &[(&'static str, &str)],
         name: Option<&str>,
@@ -50,7 +54,7 @@ mod tests {
     }
 
     #[test]
-    fn the_token_stands_in_either_field() {
+    fn the_token_is_read_from_either_header() {
         let token = Some("abc.1".to_owned());
         assert_eq!(
             parse_credentials(&[("token", "abc.1")], None),
@@ -71,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn the_certificate_of_a_gateway_is_not_its_clients() {
+    fn the_certificate_is_ignored_for_gateway_requests() {
         let name = Some("alice".to_owned());
         assert_eq!(parse_credentials(&[], Some("alice")), (None, name));
         assert_eq!(

@@ -20,7 +20,7 @@ use netpipe_base::{Error, Result, ResultExt as _, duration, escape_and_truncate,
 /// How long a JWT is valid by default (etcd: `DefaultTTL`).
 const DEFAULT_JWT_TTL: Duration = Duration::from_secs(300);
 
-/// Signs and verifies JWTs with the key from `--auth-token`.
+/// The signer: signs and verifies JWTs with the key from `--auth-token`.
 #[derive(Debug)]
 pub struct JwtTokenProvider {
     /// The signing algorithm's JWT name, such as `RS256`.
@@ -129,24 +129,7 @@ impl JwtTokenProvider {
     /// malformed, has the wrong signature or algorithm, or is outside its validity period. Also
     /// rejects an empty user name, and the server's internal identity.
     pub fn verify_token(&self, token: &str) -> Option<UserIdentity> {
-        let (signing_input, signature) = token.rsplit_once('.')?;
-        let (header, claims) = signing_input.split_once('.')?;
-        let header = BASE64.decode(header).ok()?;
-        let header: JwtHeader<'_> = serde_json::from_slice(&header).ok()?;
-
-        // Accept only the configured algorithm: a token must not choose how it is verified.
-        if header.alg != self.method {
-            return None;
-        }
-        let signature = BASE64.decode(signature).ok()?;
-        if !self
-            .key
-            .is_valid_signature(signing_input.as_bytes(), &signature)
-        {
-            return None;
-        }
-
-        let claims: JwtClaims = serde_json::from_slice(&BASE64.decode(claims).ok()?).ok()?;
+        let claims = self.read_signed_claims(token)?;
         if !claims.is_valid_at(unix_now_secs() as f64) {
             return None;
         }
@@ -161,9 +144,33 @@ impl JwtTokenProvider {
         }
         Some(identity)
     }
+
+    /// Returns the claims of a token of the form `HEADER.CLAIMS.SIGNATURE`, if this key signed it.
+    fn read_signed_claims(&self, token: &str) -> Option<JwtClaims> {
+        let (signing_input, signature_part) = token.rsplit_once('.')?;
+        let (header_part, claims_part) = signing_input.split_once('.')?;
+
+        // Accept only the configured algorithm: a token must not choose how it is verified.
+        let header_json = BASE64.decode(header_part).ok()?;
+        let header: JwtHeader<'_> = serde_json::from_slice(&header_json).ok()?;
+        if header.alg != self.method {
+            return None;
+        }
+
+        let signature = BASE64.decode(signature_part).ok()?;
+        let is_signed = self
+            .key
+            .is_valid_signature(signing_input.as_bytes(), &signature);
+        if !is_signed {
+            return None;
+        }
+
+        let claims_json = BASE64.decode(claims_part).ok()?;
+        serde_json::from_slice(&claims_json).ok()
+    }
 }
 
-/// Parses the `NAME=VALUE` options of `--auth-token`.
+/// Parses the `NAME=VALUE` options of `--auth-token`. Each must have exactly one `=`.
 fn parse_flag_options<'a>(
     parts: impl Iterator<Item = &'a str>,
 ) -> Result<BTreeMap<&'a str, &'a str>> {
@@ -204,7 +211,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_names_a_user_for_a_while() {
+    fn only_unexpired_tokens_of_real_users_are_accepted() {
         let key = tempfile::NamedTempFile::new().unwrap();
         fs::write(key.path(), "secret").unwrap();
         let signer = |ttl: &str| {

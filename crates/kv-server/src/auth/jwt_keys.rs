@@ -1,4 +1,7 @@
 //! The keys and algorithms that sign JWTs (RFC 7518, section 3), limited to what etcd accepts.
+//!
+//! Start at `JwtKey::new`. `sign-method`, `priv-key` and `pub-key` in the messages are the options
+//! of `--auth-token jwt,…`.
 
 use ring::hmac;
 use ring::rand::SystemRandom;
@@ -7,6 +10,7 @@ use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, SubjectPublicKeyInfoDer};
 use webpki::EndEntityCert;
 use yasna::models::ObjectIdentifier;
+use yasna::{ASN1Result, BERReader};
 
 use netpipe_base::{Error, Result, escape_and_truncate};
 
@@ -26,64 +30,33 @@ pub(super) enum JwtKey {
 
 #[derive(Debug)]
 pub(super) enum JwtPrivateKey {
+    /// The padding and digest to sign with, and the key.
     Rsa(&'static dyn signature::RsaEncoding, Box<RsaKeyPair>),
     Ecdsa(Box<EcdsaKeyPair>),
 }
 
 /// The signing and verification algorithms of a key pair.
 enum SignatureAlgorithm {
-    Rsa(
-        &'static dyn signature::RsaEncoding,
-        &'static signature::RsaParameters,
-    ),
-    Ecdsa(
-        &'static signature::EcdsaSigningAlgorithm,
-        &'static signature::EcdsaVerificationAlgorithm,
-    ),
+    Rsa {
+        signing: &'static dyn signature::RsaEncoding,
+        verification: &'static signature::RsaParameters,
+    },
+    Ecdsa {
+        signing: &'static signature::EcdsaSigningAlgorithm,
+        verification: &'static signature::EcdsaVerificationAlgorithm,
+    },
 }
 
 impl JwtKey {
     /// Parses the keys for the algorithm `method`: PEM for a key pair, or arbitrary bytes for an
     /// HMAC secret.
     pub(super) fn new(method: &str, private: Option<&[u8]>, public: Option<&[u8]>) -> Result<Self> {
-        use signature as s;
-        let algorithm = match method {
-            "HS256" => return Self::from_hmac_secret(hmac::HMAC_SHA256, private),
-            "HS384" => return Self::from_hmac_secret(hmac::HMAC_SHA384, private),
-            "HS512" => return Self::from_hmac_secret(hmac::HMAC_SHA512, private),
-            "RS256" => {
-                SignatureAlgorithm::Rsa(&s::RSA_PKCS1_SHA256, &s::RSA_PKCS1_2048_8192_SHA256)
-            }
-            "RS384" => {
-                SignatureAlgorithm::Rsa(&s::RSA_PKCS1_SHA384, &s::RSA_PKCS1_2048_8192_SHA384)
-            }
-            "RS512" => {
-                SignatureAlgorithm::Rsa(&s::RSA_PKCS1_SHA512, &s::RSA_PKCS1_2048_8192_SHA512)
-            }
-            "PS256" => SignatureAlgorithm::Rsa(&s::RSA_PSS_SHA256, &s::RSA_PSS_2048_8192_SHA256),
-            "PS384" => SignatureAlgorithm::Rsa(&s::RSA_PSS_SHA384, &s::RSA_PSS_2048_8192_SHA384),
-            "PS512" => SignatureAlgorithm::Rsa(&s::RSA_PSS_SHA512, &s::RSA_PSS_2048_8192_SHA512),
-            "ES256" => SignatureAlgorithm::Ecdsa(
-                &s::ECDSA_P256_SHA256_FIXED_SIGNING,
-                &s::ECDSA_P256_SHA256_FIXED,
-            ),
-            "ES384" => SignatureAlgorithm::Ecdsa(
-                &s::ECDSA_P384_SHA384_FIXED_SIGNING,
-                &s::ECDSA_P384_SHA384_FIXED,
-            ),
-            _ => {
-                return Err(Error::usage(format!(
-                    "unknown sign-method `{}`",
-                    escape_and_truncate(method)
-                ))
-                .with_hint(
-                    "it is one of HS256, HS384, HS512, RS256, RS384, RS512, PS256, PS384, \
-                         PS512, ES256 and ES384",
-                ));
-            }
-        };
-
-        algorithm.parse_key_pair(private, public)
+        match method {
+            "HS256" => Self::from_hmac_secret(hmac::HMAC_SHA256, private),
+            "HS384" => Self::from_hmac_secret(hmac::HMAC_SHA384, private),
+            "HS512" => Self::from_hmac_secret(hmac::HMAC_SHA512, private),
+            _ => SignatureAlgorithm::from_method(method)?.parse_key_pair(private, public),
+        }
     }
 
     fn from_hmac_secret(algorithm: hmac::Algorithm, secret: Option<&[u8]>) -> Result<Self> {
@@ -118,129 +91,233 @@ impl JwtKey {
     }
 }
 
+impl JwtPrivateKey {
+    /// Returns the bytes of the public key that belongs to this key.
+    fn derive_public_key(&self) -> Vec<u8> {
+        match self {
+            Self::Rsa(_, pair) => pair.public_key().as_ref().to_vec(),
+            Self::Ecdsa(pair) => pair.public_key().as_ref().to_vec(),
+        }
+    }
+}
+
 impl SignatureAlgorithm {
+    /// Looks up a key pair algorithm by its JWT name, such as `RS256`.
+    fn from_method(method: &str) -> Result<Self> {
+        let algorithm = match method {
+            "RS256" => Self::Rsa {
+                signing: &signature::RSA_PKCS1_SHA256,
+                verification: &signature::RSA_PKCS1_2048_8192_SHA256,
+            },
+            "RS384" => Self::Rsa {
+                signing: &signature::RSA_PKCS1_SHA384,
+                verification: &signature::RSA_PKCS1_2048_8192_SHA384,
+            },
+            "RS512" => Self::Rsa {
+                signing: &signature::RSA_PKCS1_SHA512,
+                verification: &signature::RSA_PKCS1_2048_8192_SHA512,
+            },
+            "PS256" => Self::Rsa {
+                signing: &signature::RSA_PSS_SHA256,
+                verification: &signature::RSA_PSS_2048_8192_SHA256,
+            },
+            "PS384" => Self::Rsa {
+                signing: &signature::RSA_PSS_SHA384,
+                verification: &signature::RSA_PSS_2048_8192_SHA384,
+            },
+            "PS512" => Self::Rsa {
+                signing: &signature::RSA_PSS_SHA512,
+                verification: &signature::RSA_PSS_2048_8192_SHA512,
+            },
+            "ES256" => Self::Ecdsa {
+                signing: &signature::ECDSA_P256_SHA256_FIXED_SIGNING,
+                verification: &signature::ECDSA_P256_SHA256_FIXED,
+            },
+            "ES384" => Self::Ecdsa {
+                signing: &signature::ECDSA_P384_SHA384_FIXED_SIGNING,
+                verification: &signature::ECDSA_P384_SHA384_FIXED,
+            },
+            _ => return Err(unknown_method_error(method)),
+        };
+        Ok(algorithm)
+    }
+
     /// Parses the PEM keys, of which at least one is required. If both are given, they must match.
     fn parse_key_pair(
         self,
-        private_key: Option<&[u8]>,
-        public_key: Option<&[u8]>,
+        private_pem: Option<&[u8]>,
+        public_pem: Option<&[u8]>,
     ) -> Result<JwtKey> {
-        let private_key = private_key
-            .map(|pem| self.parse_private_key(pem))
-            .transpose()?;
-        let public_key = public_key
-            .map(|pem| self.parse_public_key(pem))
-            .transpose()?;
+        let Some(private_pem) = private_pem else {
+            let public_pem = public_pem.ok_or_else(|| missing_key_error("priv-key or pub-key"))?;
+            let public_key = self.parse_public_key(public_pem)?;
+            return Ok(JwtKey::Pair(None, self.build_verifier(public_key)));
+        };
 
-        let derived_public = private_key.as_ref().map(|private_key| match private_key {
-            JwtPrivateKey::Rsa(_, pair) => pair.public_key().as_ref().to_vec(),
-            JwtPrivateKey::Ecdsa(pair) => pair.public_key().as_ref().to_vec(),
-        });
-        if let (Some(derived_public), Some(public_key)) = (&derived_public, &public_key)
-            && derived_public != public_key
+        let private_key = self.parse_private_key(private_pem)?;
+        let derived_public_key = private_key.derive_public_key();
+        if let Some(public_pem) = public_pem
+            && self.parse_public_key(public_pem)? != derived_public_key
         {
             return Err(Error::usage("pub-key does not belong to priv-key"));
         }
 
-        let public_key = derived_public
-            .or(public_key)
-            .ok_or_else(|| missing_key_error("priv-key or pub-key"))?;
-        let public_key = match self {
-            Self::Rsa(_, verification) => UnparsedPublicKey::new(verification, public_key),
-            Self::Ecdsa(_, verification) => UnparsedPublicKey::new(verification, public_key),
-        };
-        Ok(JwtKey::Pair(private_key, public_key))
+        let verifier = self.build_verifier(derived_public_key);
+        Ok(JwtKey::Pair(Some(private_key), verifier))
     }
 
+    /// Binds the bytes of a public key to this algorithm.
+    fn build_verifier(&self, public_key: Vec<u8>) -> UnparsedPublicKey<Vec<u8>> {
+        match *self {
+            Self::Rsa { verification, .. } => UnparsedPublicKey::new(verification, public_key),
+            Self::Ecdsa { verification, .. } => UnparsedPublicKey::new(verification, public_key),
+        }
+    }
+
+    /// Returns the key's bytes from a PEM public key or certificate. Fails for a key of another type.
     fn parse_public_key(&self, pem: &[u8]) -> Result<Vec<u8>> {
         let expected_oid = match self {
-            Self::Rsa(..) => RSA_KEY_OID,
-            Self::Ecdsa(..) => EC_KEY_OID,
+            Self::Rsa { .. } => RSA_KEY_OID,
+            Self::Ecdsa { .. } => EC_KEY_OID,
         };
 
-        parse_public_key_info(pem)
-            .filter(|(oid, _)| oid.components() == expected_oid)
-            .map(|(_, key)| key)
-            .ok_or_else(|| Error::usage("pub-key is not a PEM public key for this sign-method"))
+        match parse_public_key_info(pem) {
+            Some(info) if info.algorithm.components() == expected_oid => Ok(info.key),
+            _ => Err(Error::usage(
+                "pub-key is not a PEM public key for this sign-method",
+            )),
+        }
     }
 
     fn parse_private_key(&self, pem: &[u8]) -> Result<JwtPrivateKey> {
-        let invalid_key_error =
-            || Error::usage("priv-key is not a PEM private key for this sign-method");
-        let key = PrivateKeyDer::from_pem_slice(pem).map_err(|_| invalid_key_error())?;
-
-        let random = SystemRandom::new();
-        let pair = match (self, &key) {
-            (Self::Rsa(encoding, _), PrivateKeyDer::Pkcs1(key)) => {
-                RsaKeyPair::from_der(key.secret_pkcs1_der())
-                    .map(|pair| JwtPrivateKey::Rsa(*encoding, Box::new(pair)))
+        let key = PrivateKeyDer::from_pem_slice(pem).map_err(|_| invalid_private_key_error())?;
+        match *self {
+            Self::Rsa { signing, .. } => {
+                let pair = parse_rsa_key_pair(&key)?;
+                Ok(JwtPrivateKey::Rsa(signing, Box::new(pair)))
             }
-            (Self::Rsa(encoding, _), PrivateKeyDer::Pkcs8(key)) => {
-                RsaKeyPair::from_pkcs8(key.secret_pkcs8_der())
-                    .map(|pair| JwtPrivateKey::Rsa(*encoding, Box::new(pair)))
+            Self::Ecdsa { signing, .. } => {
+                let pair = parse_ecdsa_key_pair(signing, &key)?;
+                Ok(JwtPrivateKey::Ecdsa(Box::new(pair)))
             }
-            (Self::Ecdsa(curve, _), PrivateKeyDer::Pkcs8(key)) => {
-                EcdsaKeyPair::from_pkcs8(curve, key.secret_pkcs8_der(), &random)
-                    .map(|pair| JwtPrivateKey::Ecdsa(Box::new(pair)))
-            }
-            (Self::Ecdsa(curve, _), PrivateKeyDer::Sec1(key)) => {
-                let (private, public) =
-                    parse_sec1_key(key.secret_sec1_der()).ok_or_else(invalid_key_error)?;
-                EcdsaKeyPair::from_private_key_and_public_key(curve, &private, &public, &random)
-                    .map(|pair| JwtPrivateKey::Ecdsa(Box::new(pair)))
-            }
-            _ => return Err(invalid_key_error()),
-        };
-
-        pair.map_err(|cause| invalid_key_error().with_cause(anyhow::Error::msg(cause)))
+        }
     }
 }
 
-/// Returns the algorithm's OID and the key's bytes from a PEM public key or certificate (RFC 5280,
-/// section 4.1).
-fn parse_public_key_info(pem: &[u8]) -> Option<(ObjectIdentifier, Vec<u8>)> {
-    let info = match CertificateDer::from_pem_slice(pem) {
+fn parse_rsa_key_pair(key: &PrivateKeyDer<'_>) -> Result<RsaKeyPair> {
+    let pair = match key {
+        PrivateKeyDer::Pkcs1(key) => RsaKeyPair::from_der(key.secret_pkcs1_der()),
+        PrivateKeyDer::Pkcs8(key) => RsaKeyPair::from_pkcs8(key.secret_pkcs8_der()),
+        _ => return Err(invalid_private_key_error()),
+    };
+    pair.map_err(rejected_private_key_error)
+}
+
+fn parse_ecdsa_key_pair(
+    curve: &'static signature::EcdsaSigningAlgorithm,
+    key: &PrivateKeyDer<'_>,
+) -> Result<EcdsaKeyPair> {
+    let random = SystemRandom::new();
+    let pair = match key {
+        PrivateKeyDer::Pkcs8(key) => {
+            EcdsaKeyPair::from_pkcs8(curve, key.secret_pkcs8_der(), &random)
+        }
+        PrivateKeyDer::Sec1(key) => {
+            let Sec1Key { private, public } =
+                parse_sec1_key(key.secret_sec1_der()).ok_or_else(invalid_private_key_error)?;
+            EcdsaKeyPair::from_private_key_and_public_key(curve, &private, &public, &random)
+        }
+        _ => return Err(invalid_private_key_error()),
+    };
+    pair.map_err(rejected_private_key_error)
+}
+
+/// The needed parts of a `SubjectPublicKeyInfo` (RFC 5280, section 4.1):
+///
+/// ```text
+/// SEQUENCE { SEQUENCE { algorithm OID, parameters OPTIONAL }, key BIT STRING }
+/// ```
+struct PublicKeyInfo {
+    algorithm: ObjectIdentifier,
+    key: Vec<u8>,
+}
+
+/// Parses a PEM public key, or the public key in a PEM certificate.
+fn parse_public_key_info(pem: &[u8]) -> Option<PublicKeyInfo> {
+    let der = match CertificateDer::from_pem_slice(pem) {
         Ok(certificate) => EndEntityCert::try_from(&certificate)
             .ok()?
             .subject_public_key_info(),
         Err(_) => SubjectPublicKeyInfoDer::from_pem_slice(pem).ok()?,
     };
-
-    let oid_and_key = yasna::parse_der(&info, |reader| {
-        reader.read_sequence(|fields| {
-            let oid = fields.next().read_sequence(|algorithm| {
-                let oid = algorithm.next().read_oid()?;
-                let _parameters = algorithm.read_optional(|parameters| parameters.read_der())?;
-                Ok(oid)
-            })?;
-            let (key, _bit_count) = fields.next().read_bitvec_bytes()?;
-            Ok((oid, key))
-        })
-    });
-    oid_and_key.ok()
+    yasna::parse_der(&der, read_public_key_info).ok()
 }
 
-/// Returns the private and public key from a SEC1 key, OpenSSL's older format for elliptic curves
-/// (RFC 5915).
-fn parse_sec1_key(der: &[u8]) -> Option<(Vec<u8>, Vec<u8>)> {
+fn read_public_key_info(reader: BERReader<'_, '_>) -> ASN1Result<PublicKeyInfo> {
+    reader.read_sequence(|fields| {
+        let algorithm = read_algorithm_oid(fields.next())?;
+        let (key, _bit_count) = fields.next().read_bitvec_bytes()?;
+        Ok(PublicKeyInfo { algorithm, key })
+    })
+}
+
+fn read_algorithm_oid(reader: BERReader<'_, '_>) -> ASN1Result<ObjectIdentifier> {
+    reader.read_sequence(|fields| {
+        let oid = fields.next().read_oid()?;
+        let _parameters = fields.read_optional(|parameters| parameters.read_der())?;
+        Ok(oid)
+    })
+}
+
+/// The needed parts of a SEC1 key, OpenSSL's older format for elliptic curves (RFC 5915):
+///
+/// ```text
+/// SEQUENCE { version INTEGER, private OCTET STRING, [0] curve OPTIONAL, [1] public BIT STRING }
+/// ```
+struct Sec1Key {
+    private: Vec<u8>,
+    public: Vec<u8>,
+}
+
+fn parse_sec1_key(der: &[u8]) -> Option<Sec1Key> {
+    yasna::parse_der(der, read_sec1_key).ok()
+}
+
+fn read_sec1_key(reader: BERReader<'_, '_>) -> ASN1Result<Sec1Key> {
     let curve_tag = yasna::Tag::context(0);
     let public_key_tag = yasna::Tag::context(1);
 
-    let keys = yasna::parse_der(der, |reader| {
-        reader.read_sequence(|fields| {
-            let _version = fields.next().read_u8()?;
-            let private = fields.next().read_bytes()?;
-            let _curve = fields
-                .read_optional(|field| field.read_tagged(curve_tag, |curve| curve.read_der()))?;
-            let (public, _bit_count) = fields
-                .next()
-                .read_tagged(public_key_tag, |public| public.read_bitvec_bytes())?;
-            Ok((private, public))
-        })
-    });
-    keys.ok()
+    reader.read_sequence(|fields| {
+        let _version = fields.next().read_u8()?;
+        let private = fields.next().read_bytes()?;
+        let _curve =
+            fields.read_optional(|field| field.read_tagged(curve_tag, |curve| curve.read_der()))?;
+        let (public, _bit_count) = fields
+            .next()
+            .read_tagged(public_key_tag, |public| public.read_bitvec_bytes())?;
+        Ok(Sec1Key { private, public })
+    })
+}
+
+fn unknown_method_error(method: &str) -> Error {
+    Error::usage(format!(
+        "unknown sign-method `{}`",
+        escape_and_truncate(method)
+    ))
+    .with_hint(
+        "it is one of HS256, HS384, HS512, RS256, RS384, RS512, PS256, PS384, \
+         PS512, ES256 and ES384",
+    )
 }
 
 fn missing_key_error(option_name: &str) -> Error {
     Error::usage(format!("there is no {option_name}")).with_hint("specify the file: priv-key=FILE")
+}
+
+fn invalid_private_key_error() -> Error {
+    Error::usage("priv-key is not a PEM private key for this sign-method")
+}
+
+fn rejected_private_key_error(cause: ring::error::KeyRejected) -> Error {
+    invalid_private_key_error().with_cause(anyhow::Error::msg(cause))
 }

@@ -1,69 +1,36 @@
 //! The ranges of keys that a user may read or write: all permissions of all roles, merged.
+//!
+//! etcd gives a range as `key` and `range_end`. An empty `range_end` means the single key `key`,
+//! `"\0"` means all keys from `key` on, and any other value is the first key after the range.
 
 use std::cmp::Ordering;
 
-/// The start or end of a key range. An empty bound means unbounded and sorts after every key, as in
-/// etcd's `BytesAffineComparable`.
-#[derive(Debug, Clone, PartialEq, Eq)]
-struct KeyBound(Vec<u8>);
-
-impl KeyBound {
-    fn compare(&self, other: &[u8]) -> Ordering {
-        compare_bounds_empty_as_infinity(&self.0, other)
-    }
-}
-
-fn compare_bounds_empty_as_infinity(left: &[u8], right: &[u8]) -> Ordering {
-    match (left.is_empty(), right.is_empty()) {
-        (true, true) => Ordering::Equal,
-        (true, false) => Ordering::Greater,
-        (false, true) => Ordering::Less,
-        (false, false) => left.cmp(right),
-    }
-}
-
-/// Converts etcd's `key` and `range_end` to a half-open interval. An empty end in the result means
-/// unbounded.
-fn key_range_to_interval(key: &[u8], range_end: &[u8]) -> (Vec<u8>, Vec<u8>) {
-    let end = match range_end {
-        // A single key ends at the next possible key.
-        [] => [key, &[0]].concat(),
-        // A zero byte means all keys from `key` on.
-        [0] => Vec::new(),
-        end => end.to_vec(),
-    };
-    (key.to_vec(), end)
-}
-
-/// Returns whether a permission's range is valid: the key is not empty, and the end is absent,
-/// open, or greater than the key (etcd: `isValidPermissionRange`).
-pub(super) fn is_valid_permission_range(key: &[u8], range_end: &[u8]) -> bool {
-    !key.is_empty() && (range_end.is_empty() || range_end == [0] || key < range_end)
-}
-
-/// A set of keys, stored as sorted ranges that neither overlap nor touch.
+/// A set of keys, stored as sorted intervals that neither overlap nor touch.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct KeyRangeSet(Vec<(KeyBound, KeyBound)>);
+pub(super) struct KeyRangeSet(Vec<Interval>);
+
+/// The keys from the first bound (inclusive) up to the second (exclusive).
+type Interval = (KeyBound, KeyBound);
 
 impl KeyRangeSet {
     /// Returns the union of `ranges`, each an etcd `key` and `range_end`.
     pub(super) fn union<'a>(ranges: impl IntoIterator<Item = (&'a [u8], &'a [u8])>) -> Self {
-        let mut sorted: Vec<_> = ranges
+        let mut sorted: Vec<Interval> = ranges
             .into_iter()
-            .map(|(key, end)| key_range_to_interval(key, end))
+            .map(|(key, range_end)| key_range_to_interval(key, range_end))
             .collect();
-        sorted.sort_by(|(left, _), (right, _)| compare_bounds_empty_as_infinity(left, right));
+        sorted.sort_by(|(left_start, _), (right_start, _)| left_start.cmp(right_start));
 
-        let mut merged: Vec<(KeyBound, KeyBound)> = Vec::new();
-        for (begin, end) in sorted {
+        let mut merged: Vec<Interval> = Vec::new();
+        for (start, end) in sorted {
             match merged.last_mut() {
-                // The range overlaps or touches the previous range, so extend the previous range.
-                Some((_, last_end)) if last_end.compare(&begin).is_ge() => {
-                    if last_end.compare(&end).is_lt() {
-                        *last_end = KeyBound(end);
+                // The interval overlaps or touches the previous one, so extend the previous one.
+                Some((_, previous_end)) if start <= *previous_end => {
+                    if end > *previous_end {
+                        *previous_end = end;
                     }
                 }
-                _ => merged.push((KeyBound(begin), KeyBound(end))),
+                _ => merged.push((start, end)),
             }
         }
 
@@ -73,15 +40,62 @@ impl KeyRangeSet {
     /// Returns whether every key of the range is in the set. For an empty range, whose end is not
     /// after `key`, returns whether `key` is in the set (etcd: `IntervalTree.Contains`).
     pub(super) fn contains_range(&self, key: &[u8], range_end: &[u8]) -> bool {
-        let Self(ranges) = self;
-        let (begin, end) = key_range_to_interval(key, range_end);
+        let Self(intervals) = self;
+        let (start, end) = key_range_to_interval(key, range_end);
 
-        // Only the last range that starts at or before `begin` can contain the requested range.
-        let candidate_count = ranges.partition_point(|(start, _)| start.compare(&begin).is_le());
-        let Some((_, set_end)) = ranges[..candidate_count].last() else {
+        // Only the last interval that starts at or before `start` can contain the requested range.
+        let candidate_count =
+            intervals.partition_point(|(candidate_start, _)| *candidate_start <= start);
+        let Some((_, candidate_end)) = intervals[..candidate_count].last() else {
             return false;
         };
-        set_end.compare(&begin).is_gt() && set_end.compare(&end).is_ge()
+        start < *candidate_end && end <= *candidate_end
+    }
+}
+
+/// Returns whether a permission's range is valid: the key is not empty, and the end is absent,
+/// open, or greater than the key (etcd: `isValidPermissionRange`).
+pub(super) fn is_valid_permission_range(key: &[u8], range_end: &[u8]) -> bool {
+    !key.is_empty() && (range_end.is_empty() || range_end == [0] || key < range_end)
+}
+
+fn key_range_to_interval(key: &[u8], range_end: &[u8]) -> Interval {
+    let end = match range_end {
+        // A single key ends at the next possible key.
+        [] => KeyBound([key, &[0]].concat()),
+        [0] => KeyBound::INFINITY,
+        end => KeyBound(end.to_vec()),
+    };
+    (KeyBound(key.to_vec()), end)
+}
+
+/// The start or end of an interval: a key, or `INFINITY`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct KeyBound(Vec<u8>);
+
+impl KeyBound {
+    /// The bound that sorts after every key. It is empty, as in etcd's `BytesAffineComparable`.
+    const INFINITY: Self = Self(Vec::new());
+
+    fn is_infinity(&self) -> bool {
+        *self == Self::INFINITY
+    }
+}
+
+impl Ord for KeyBound {
+    fn cmp(&self, other: &Self) -> Ordering {
+        match (self.is_infinity(), other.is_infinity()) {
+            (true, true) => Ordering::Equal,
+            (true, false) => Ordering::Greater,
+            (false, true) => Ordering::Less,
+            (false, false) => self.0.cmp(&other.0),
+        }
+    }
+}
+
+impl PartialOrd for KeyBound {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
     }
 }
 
@@ -122,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn an_open_end_is_behind_every_key() {
+    fn an_open_end_sorts_after_every_key() {
         let set = build_range_set(&[("b", "\0"), ("a", "c")]);
         assert!(set.contains_range(b"a", b"\0"));
         assert!(set.contains_range(b"b", b"z"));
@@ -132,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_of_no_keys_is_where_it_begins() {
+    fn an_empty_range_is_contained_if_its_start_is() {
         let set = build_range_set(&[("b", "d"), ("k", "")]);
         assert!(
             set.contains_range(b"b", b"a")
@@ -143,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_in_nothing() {
+    fn an_empty_set_contains_no_range() {
         assert!(!build_range_set(&[]).contains_range(b"a", b""));
         assert!(!build_range_set(&[]).contains_range(b"a", b"a"));
     }

@@ -1,27 +1,31 @@
 //! A cluster's users, roles, permissions and tokens, compatible with etcd's.
 //!
 //! [`AuthState`] is the replicated part: users and roles, changed only by [`AuthCommand`]s from the
-//! log. Its auth revision is a counter of those changes. [`AuthStore`] holds that state and the
-//! simple tokens (random strings, unlike JWTs) in a member's memory. The state machine and the
-//! services share the store:
+//! log. Its *auth revision* is a counter of those changes. [`AuthStore`] holds that state and the
+//! *simple tokens* (random strings, unlike JWTs) in a member's memory.
 //!
-//! - The state machine loads the state at startup and from snapshots
-//!   ([`AuthStore::replace_state`]). It applies auth commands ([`AuthStore::apply`]) and stores the
-//!   returned rows. It checks every other command with [`AuthState::check_change`] before applying
-//!   it, and reports its progress ([`AuthStore::set_applied_index`]).
-//! - A service identifies the client ([`AuthStore::identify_user`]) and puts the [`UserIdentity`]
-//!   into the command. For requests that do not enter the log, it calls the `check_…` functions
-//!   itself:
+//! # Use by the state machine
 //!
-//!   | request | check |
-//!   |---|---|
-//!   | Range, read-only Txn | `check_range`, `check_txn`; after the read `check_auth_revision` |
-//!   | Watch (create) | `check_range` with [`PermissionType::Read`]; a refusal cancels the watch |
-//!   | LeaseKeepAlive | `check_authenticated`, `check_lease_write` with the lease's keys |
-//!   | LeaseTimeToLive | `check_authenticated`; keys: `check_lease_read`, `check_auth_revision` |
-//!   | LeaseLeases | `check_authenticated`, `check_lease_read` with the keys of all leases |
-//!   | Alarm get, MemberList | `check_authenticated` |
-//!   | other Alarm and Maintenance requests; membership changes | `check_admin` |
+//! - It loads the state at startup and from snapshots ([`AuthStore::replace_state`]).
+//! - It applies auth commands ([`AuthStore::apply`]), and writes the returned rows to its database.
+//! - It checks every other command before applying it ([`AuthState::check_change`]).
+//! - It reports its progress ([`AuthStore::set_applied_index`]).
+//!
+//! # Use by the gRPC services
+//!
+//! A service identifies the client ([`AuthStore::identify_user`]) and puts the [`UserIdentity`]
+//! into the command. For requests that do not enter the log, it runs the checks itself:
+//!
+//! | request | check |
+//! |---|---|
+//! | Range, read-only Txn | `check_range`, `check_txn`; after the read `check_auth_revision` |
+//! | Watch (create) | `check_range` with [`PermissionType::Read`]; a refusal cancels the watch |
+//! | LeaseKeepAlive | `check_authenticated`, `check_lease_write` with the lease's keys |
+//! | LeaseTimeToLive | `check_authenticated` |
+//! | LeaseTimeToLive that lists the keys | also `check_lease_read`, `check_auth_revision` |
+//! | LeaseLeases | `check_authenticated`, `check_lease_read` with the keys of all leases |
+//! | Alarm get, MemberList | `check_authenticated` |
+//! | other Alarm and Maintenance requests; membership changes | `check_admin` |
 
 mod check;
 mod command;
@@ -192,22 +196,32 @@ impl AuthStore {
             return Ok(UserIdentity::anonymous());
         }
 
-        if let (Some(token), Some(signer)) = (&credentials.token, &self.signer) {
+        if let Some(token) = &credentials.token {
+            return self.identify_by_token(token).await;
+        }
+        match &credentials.common_name {
+            Some(name) if self.client_cert_auth => Ok(self.current_identity_of(name.clone())),
+            _ => Ok(UserIdentity::anonymous()),
+        }
+    }
+
+    async fn identify_by_token(&self, token: &str) -> EtcdResult<UserIdentity> {
+        if let Some(signer) = &self.signer {
             return signer
                 .verify_token(token)
                 .ok_or(EtcdError::InvalidAuthToken);
         }
 
-        let user = match (&credentials.token, &credentials.common_name) {
-            (Some(token), _) => self.resolve_and_renew_token(token).await?,
-            (None, Some(name)) if self.client_cert_auth => name.clone(),
-            (None, _) => return Ok(UserIdentity::anonymous()),
-        };
+        let user = self.resolve_and_renew_token(token).await?;
+        Ok(self.current_identity_of(user))
+    }
 
-        Ok(UserIdentity {
+    /// Returns the identity of `user` as authenticated at the current auth revision.
+    fn current_identity_of(&self, user: String) -> UserIdentity {
+        UserIdentity {
             user,
             auth_revision: self.state().revision(),
-        })
+        }
     }
 
     /// Returns the user of a simple token, and renews the token. If the token is unknown, first

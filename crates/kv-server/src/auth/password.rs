@@ -42,15 +42,8 @@ impl PasswordHasher {
 
     pub(super) async fn hash(&self, password: String) -> EtcdResult<Vec<u8>> {
         let cost = self.cost;
-        self.run_blocking_with_permit(move || match bcrypt::non_truncating_hash(password, cost) {
-            Ok(hash) => Ok(hash.into_bytes()),
-            // Use the message of Go's bcrypt, which etcd passes to its clients unchanged.
-            Err(bcrypt::BcryptError::Truncation(_)) => Err(EtcdError::unknown(
-                "bcrypt: password length exceeds 72 bytes",
-            )),
-            Err(error) => Err(EtcdError::internal(error)),
-        })
-        .await?
+        self.run_blocking_with_permit(move || hash_blocking(password, cost))
+            .await?
     }
 
     /// Returns whether `password` matches `hash`. An invalid hash matches nothing.
@@ -69,10 +62,22 @@ impl PasswordHasher {
         let permits = Arc::clone(&self.permits);
         let permit = permits.acquire_owned().await.map_err(hash_failed_error)?;
         let task = tokio::task::spawn_blocking(move || {
+            // The task holds the permit, because it keeps running if the caller gives up.
             let _permit = permit;
             work()
         });
         task.await.map_err(hash_failed_error)
+    }
+}
+
+fn hash_blocking(password: String, cost: u32) -> EtcdResult<Vec<u8>> {
+    match bcrypt::non_truncating_hash(password, cost) {
+        Ok(hash) => Ok(hash.into_bytes()),
+        // Use the message of Go's bcrypt, which etcd passes to its clients unchanged.
+        Err(bcrypt::BcryptError::Truncation(_)) => Err(EtcdError::unknown(
+            "bcrypt: password length exceeds 72 bytes",
+        )),
+        Err(error) => Err(EtcdError::internal(error)),
     }
 }
 
@@ -86,6 +91,9 @@ fn hash_failed_error(error: impl Into<anyhow::Error>) -> EtcdError {
 mod tests {
     use super::*;
 
+    /// The lowest cost, which keeps the tests fast.
+    const MIN_COST: u32 = *BCRYPT_COST_RANGE.start();
+
     fn block_on<T>(work: impl Future<Output = T>) -> T {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .build()
@@ -95,7 +103,7 @@ mod tests {
 
     #[test]
     fn only_the_password_matches_its_hash() {
-        let passwords = PasswordHasher::new(4);
+        let passwords = PasswordHasher::new(MIN_COST);
         let matches = |password: &str, hash: &[u8]| {
             block_on(passwords.verify(password.to_owned(), hash.to_vec())).unwrap()
         };
@@ -104,6 +112,7 @@ mod tests {
         assert!(matches("secret", &hash));
         assert!(!matches("Secret", &hash));
         assert!(!matches("", &hash));
+        // A hash has 60 bytes, so the last one here is cut off.
         for invalid_hash in [&b""[..], b"secret", b"$2b$", b"\xff", &hash[..59]] {
             assert!(!matches("secret", invalid_hash), "{invalid_hash:?}");
         }
@@ -115,7 +124,7 @@ mod tests {
     /// Go's bcrypt writes hash version `2a`, while netpipe writes `2b`.
     #[test]
     fn hashes_of_etcd_are_read() {
-        let hash = bcrypt::hash_with_result("rootpwd", 4).unwrap();
+        let hash = bcrypt::hash_with_result("rootpwd", MIN_COST).unwrap();
         let hash = hash.format_for_version(bcrypt::Version::TwoA);
         assert!(
             block_on(PasswordHasher::new(10).verify("rootpwd".to_owned(), hash.into())).unwrap()
@@ -123,15 +132,15 @@ mod tests {
     }
 
     #[test]
-    fn a_password_that_would_be_cut_is_refused() {
-        let passwords = PasswordHasher::new(4);
+    fn passwords_over_72_bytes_are_rejected() {
+        let passwords = PasswordHasher::new(MIN_COST);
         assert!(block_on(passwords.hash("x".repeat(71))).is_ok());
         let error = block_on(passwords.hash("x".repeat(73))).unwrap_err();
         assert_eq!(error.text(), "bcrypt: password length exceeds 72 bytes");
     }
 
     #[test]
-    fn a_cost_that_does_not_exist_is_not_used() {
+    fn an_out_of_range_cost_falls_back_to_the_default() {
         assert_eq!(PasswordHasher::new(3).cost, DEFAULT_BCRYPT_COST);
         assert_eq!(PasswordHasher::new(32).cost, DEFAULT_BCRYPT_COST);
         assert_eq!(PasswordHasher::new(5).cost, 5);

@@ -5,7 +5,7 @@
 
 use prost::Message;
 
-use super::command::{Permission, PermissionType};
+use super::command::{Permission, PermissionType, RowUpdate};
 use super::state::{AuthState, AuthUser};
 use netpipe_store::proto::authpb;
 use netpipe_store::{KvError, damaged_store_error};
@@ -17,11 +17,71 @@ pub const USER_KEY_PREFIX: &[u8] = b"user/";
 /// The prefix of a role's key; the name follows.
 pub const ROLE_KEY_PREFIX: &[u8] = b"role/";
 
-/// A row's key and its new value, or `None` if the row is deleted.
-type RowUpdate = (Vec<u8>, Option<Vec<u8>>);
+impl AuthState {
+    /// Encodes the roles, settings and users as database rows, sorted by key.
+    /// [`AuthState::from_rows`] decodes them.
+    pub fn to_rows(&self) -> Vec<(Vec<u8>, Vec<u8>)> {
+        let roles = self.roles.keys().map(|name| encode_role_row(self, name));
+        let settings = encode_enabled_and_revision_row(self);
+        let users = self.users.keys().map(|name| encode_user_row(self, name));
+        roles
+            .chain([settings])
+            .chain(users)
+            // No row is a deletion here, because all the names exist.
+            .filter_map(|(key, value)| Some((key, value?)))
+            .collect()
+    }
 
-/// Encodes the value of the [`SETTINGS_KEY`] row: whether authentication is on, and the auth
-/// revision.
+    /// Loads the rows from [`AuthState::to_rows`] or [`super::IssuedTokenAndAuthRowUpdates::rows`].
+    /// Without rows, returns the state of a new store.
+    pub fn from_rows<K, V>(rows: impl IntoIterator<Item = (K, V)>) -> Result<Self, KvError>
+    where
+        K: AsRef<[u8]>,
+        V: AsRef<[u8]>,
+    {
+        let mut state = Self::default();
+        for (key, value) in rows {
+            if state.load_row(key.as_ref(), value.as_ref()).is_none() {
+                let error = damaged_store_error("a row of a user or role is damaged");
+                return Err(KvError::from_storage_error(error));
+            }
+        }
+
+        let names: Vec<_> = state.users.keys().cloned().collect();
+        for name in &names {
+            state.rebuild_user_permissions(name);
+        }
+        Ok(state)
+    }
+
+    /// Adds one row to the state. Returns `None` if the row is damaged.
+    fn load_row(&mut self, key: &[u8], value: &[u8]) -> Option<()> {
+        if key == SETTINGS_KEY {
+            return self.load_settings(value);
+        }
+
+        if let Some(name) = key.strip_prefix(USER_KEY_PREFIX) {
+            self.users.insert(decode_name(name)?, decode_user(value)?);
+        } else if let Some(name) = key.strip_prefix(ROLE_KEY_PREFIX) {
+            self.roles
+                .insert(decode_name(name)?, decode_role_permissions(value)?);
+        } else {
+            return None;
+        }
+        Some(())
+    }
+
+    /// The reverse of `encode_enabled_and_revision`. Returns `None` if `value` is damaged.
+    fn load_settings(&mut self, value: &[u8]) -> Option<()> {
+        let (enabled, revision) = value.split_first()?;
+        self.enabled = *enabled == 1;
+        self.revision = u64::from_be_bytes(revision.try_into().ok()?);
+        Some(())
+    }
+}
+
+/// Encodes the value of the [`SETTINGS_KEY`] row: one byte for whether authentication is on, and
+/// the auth revision as eight big-endian bytes.
 pub fn encode_enabled_and_revision(enabled: bool, revision: u64) -> Vec<u8> {
     let mut value = vec![u8::from(enabled)];
     value.extend_from_slice(&revision.to_be_bytes());
@@ -61,6 +121,10 @@ pub(super) fn encode_role_row(state: &AuthState, name: &str) -> RowUpdate {
     ([ROLE_KEY_PREFIX, name.as_bytes()].concat(), value)
 }
 
+fn decode_name(bytes: &[u8]) -> Option<String> {
+    String::from_utf8(bytes.to_vec()).ok()
+}
+
 fn decode_user(value: &[u8]) -> Option<AuthUser> {
     let user = authpb::User::decode(value).ok()?;
     Some(AuthUser {
@@ -76,61 +140,6 @@ fn decode_role_permissions(value: &[u8]) -> Option<Vec<Permission>> {
         .into_iter()
         .map(|permission| permission.try_into().ok())
         .collect()
-}
-
-impl AuthState {
-    /// Encodes the roles, settings and users as database rows, sorted by key.
-    /// [`AuthState::from_rows`] decodes them.
-    pub fn to_rows(&self) -> Vec<(Vec<u8>, Vec<u8>)> {
-        let roles = self.roles.keys().map(|name| encode_role_row(self, name));
-        let settings = encode_enabled_and_revision_row(self);
-        let users = self.users.keys().map(|name| encode_user_row(self, name));
-        roles
-            .chain([settings])
-            .chain(users)
-            .filter_map(|(key, value)| Some((key, value?)))
-            .collect()
-    }
-
-    /// Loads the rows from [`AuthState::to_rows`] or [`super::IssuedTokenAndAuthRowUpdates::rows`].
-    /// Without rows, returns the state of a new store.
-    pub fn from_rows<K, V>(rows: impl IntoIterator<Item = (K, V)>) -> Result<Self, KvError>
-    where
-        K: AsRef<[u8]>,
-        V: AsRef<[u8]>,
-    {
-        let mut state = Self::default();
-        for (key, value) in rows {
-            if state.load_row(key.as_ref(), value.as_ref()).is_none() {
-                let error = damaged_store_error("a row of a user or role is damaged");
-                return Err(KvError::from_storage_error(error));
-            }
-        }
-
-        let names: Vec<_> = state.users.keys().cloned().collect();
-        for name in &names {
-            state.rebuild_user_permissions(name);
-        }
-        Ok(state)
-    }
-
-    /// Adds one row to the state. Returns `None` if the row is damaged.
-    fn load_row(&mut self, key: &[u8], value: &[u8]) -> Option<()> {
-        if key == SETTINGS_KEY {
-            let (enabled, revision) = value.split_first()?;
-            self.enabled = *enabled == 1;
-            self.revision = u64::from_be_bytes(revision.try_into().ok()?);
-        } else if let Some(name) = key.strip_prefix(USER_KEY_PREFIX) {
-            let name = String::from_utf8(name.to_vec()).ok()?;
-            self.users.insert(name, decode_user(value)?);
-        } else {
-            let name = key.strip_prefix(ROLE_KEY_PREFIX)?;
-            let name = String::from_utf8(name.to_vec()).ok()?;
-            self.roles.insert(name, decode_role_permissions(value)?);
-        }
-
-        Some(())
-    }
 }
 
 impl From<Permission> for authpb::Permission {

@@ -1,5 +1,7 @@
 //! Simple tokens: random strings that are replicated through the Raft log, kept in memory, and
 //! renewed on every use (etcd: `server/auth/simple_token.go`).
+//!
+//! A token has the form `PREFIX.INDEX`: random letters, and the log index at which it was issued.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -79,6 +81,7 @@ impl SimpleTokens {
                 Some(_) => {
                     self.users.remove(&token);
                 }
+                // The token was revoked, or removed by a lookup after it expired.
                 None => {}
             }
         }
@@ -135,6 +138,7 @@ mod tests {
         );
         assert_eq!(tokens.renew_and_get_user("b.2", time_at(18)), None);
         assert_eq!(tokens.renew_and_get_user("a.1", time_at(28)), None);
+        // The expired token was removed, so it is unknown even at an earlier time.
         assert_eq!(tokens.renew_and_get_user("a.1", time_at(0)), None);
     }
 
@@ -159,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn what_ran_out_is_forgotten() {
+    fn expired_tokens_do_not_accumulate() {
         let start = Instant::now();
         let mut tokens = SimpleTokens::new(Duration::from_secs(1));
         for number in 0..1000 {
@@ -171,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_tells_its_index() {
+    fn the_log_index_is_parsed_from_a_token() {
         assert_eq!(parse_token_raft_index("abc.17"), Some(17));
         assert_eq!(parse_token_raft_index("abc"), None);
         assert_eq!(parse_token_raft_index("abc.1.2"), None);

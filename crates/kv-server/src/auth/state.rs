@@ -70,6 +70,19 @@ impl Default for AuthState {
     }
 }
 
+/// The result of a command that has no effect.
+const NO_CHANGE: IssuedTokenAndAuthRowUpdates = IssuedTokenAndAuthRowUpdates {
+    token: None,
+    rows: Vec::new(),
+};
+
+/// The users and roles whose database rows a command has changed.
+#[derive(Default)]
+struct ChangedNames<'a> {
+    users: &'a [&'a str],
+    roles: &'a [&'a str],
+}
+
 impl AuthState {
     /// Applies `command`, which `identity` requested and which is at `index` in the log. A rejected
     /// command changes nothing.
@@ -89,13 +102,13 @@ impl AuthState {
             AuthCommand::Authenticate { user, prefix } => {
                 self.build_simple_token(user, prefix, index)
             }
-            AuthCommand::UserAdd { name, hash } => self.user_add(name, hash.as_deref()),
-            AuthCommand::UserDelete { name } => self.user_delete(name),
+            AuthCommand::UserAdd { name, hash } => self.add_user(name, hash.as_deref()),
+            AuthCommand::UserDelete { name } => self.delete_user(name),
             AuthCommand::UserChangePassword { name, hash } => self.change_password(name, hash),
             AuthCommand::UserGrantRole { user, role } => self.grant_role(user, role),
             AuthCommand::UserRevokeRole { user, role } => self.revoke_role(user, role),
-            AuthCommand::RoleAdd { name } => self.role_add(name),
-            AuthCommand::RoleDelete { name } => self.role_delete(name),
+            AuthCommand::RoleAdd { name } => self.add_role(name),
+            AuthCommand::RoleDelete { name } => self.delete_role(name),
             AuthCommand::RoleGrantPermission { role, permission } => {
                 self.grant_permission(role, permission)
             }
@@ -109,7 +122,7 @@ impl AuthState {
 
     fn enable(&mut self) -> EtcdResult<IssuedTokenAndAuthRowUpdates> {
         if self.enabled {
-            return Ok(IssuedTokenAndAuthRowUpdates::default());
+            return Ok(NO_CHANGE);
         }
 
         let root = self
@@ -129,10 +142,10 @@ impl AuthState {
 
     fn disable(&mut self) -> IssuedTokenAndAuthRowUpdates {
         if !self.enabled {
-            return IssuedTokenAndAuthRowUpdates::default();
+            return NO_CHANGE;
         }
         self.enabled = false;
-        self.bump_revision_and_encode(&[], &[])
+        self.finish_change(&ChangedNames::default())
     }
 
     /// Builds the token `prefix.index` for `user`, who must exist and have a password.
@@ -155,7 +168,7 @@ impl AuthState {
         }
     }
 
-    fn user_add(
+    fn add_user(
         &mut self,
         name: &str,
         hash: Option<&[u8]>,
@@ -173,15 +186,15 @@ impl AuthState {
             roles: Vec::new(),
         };
         self.users.insert(name.to_owned(), user);
-        Ok(self.bump_revision_and_encode(&[name], &[]))
+        Ok(self.finish_user_change(name))
     }
 
-    fn user_delete(&mut self, name: &str) -> EtcdResult<IssuedTokenAndAuthRowUpdates> {
+    fn delete_user(&mut self, name: &str) -> EtcdResult<IssuedTokenAndAuthRowUpdates> {
         if self.enabled && name == ROOT_NAME {
             return Err(EtcdError::InvalidAuthMgmt);
         }
         self.users.remove(name).ok_or(EtcdError::UserNotFound)?;
-        Ok(self.bump_revision_and_encode(&[name], &[]))
+        Ok(self.finish_user_change(name))
     }
 
     fn change_password(
@@ -193,7 +206,7 @@ impl AuthState {
         if !user.no_password {
             hash.clone_into(&mut user.hash);
         }
-        Ok(self.bump_revision_and_encode(&[name], &[]))
+        Ok(self.finish_user_change(name))
     }
 
     fn grant_role(&mut self, name: &str, role: &str) -> EtcdResult<IssuedTokenAndAuthRowUpdates> {
@@ -204,12 +217,12 @@ impl AuthState {
             return Err(EtcdError::RoleNotFound);
         }
         if user.has_role(role) {
-            return Ok(IssuedTokenAndAuthRowUpdates::default());
+            return Ok(NO_CHANGE);
         }
 
         user.roles.push(role.to_owned());
         user.roles.sort_unstable();
-        Ok(self.bump_revision_and_encode(&[name], &[]))
+        Ok(self.finish_user_change(name))
     }
 
     fn revoke_role(&mut self, name: &str, role: &str) -> EtcdResult<IssuedTokenAndAuthRowUpdates> {
@@ -222,10 +235,10 @@ impl AuthState {
             return Err(EtcdError::RoleNotGranted);
         }
         user.roles.retain(|role_name| role_name != role);
-        Ok(self.bump_revision_and_encode(&[name], &[]))
+        Ok(self.finish_user_change(name))
     }
 
-    fn role_add(&mut self, name: &str) -> EtcdResult<IssuedTokenAndAuthRowUpdates> {
+    fn add_role(&mut self, name: &str) -> EtcdResult<IssuedTokenAndAuthRowUpdates> {
         if name.is_empty() {
             return Err(EtcdError::RoleEmpty);
         }
@@ -233,10 +246,13 @@ impl AuthState {
             return Err(EtcdError::RoleAlreadyExists);
         }
         self.roles.insert(name.to_owned(), Vec::new());
-        Ok(self.bump_revision_and_encode(&[], &[name]))
+        Ok(self.finish_change(&ChangedNames {
+            users: &[],
+            roles: &[name],
+        }))
     }
 
-    fn role_delete(&mut self, role: &str) -> EtcdResult<IssuedTokenAndAuthRowUpdates> {
+    fn delete_role(&mut self, role: &str) -> EtcdResult<IssuedTokenAndAuthRowUpdates> {
         if self.enabled && role == ROOT_NAME {
             return Err(EtcdError::InvalidAuthMgmt);
         }
@@ -249,7 +265,10 @@ impl AuthState {
                 .retain(|role_name| role_name != role);
         }
         let affected_users: Vec<_> = affected_users.iter().map(String::as_str).collect();
-        Ok(self.bump_revision_and_encode(&affected_users, &[role]))
+        Ok(self.finish_change(&ChangedNames {
+            users: &affected_users,
+            roles: &[role],
+        }))
     }
 
     fn grant_permission(
@@ -320,16 +339,23 @@ impl AuthState {
         for name in self.users_with_role(role) {
             self.rebuild_user_permissions(&name);
         }
-        self.bump_revision_and_encode(&[], &[role])
+        self.finish_change(&ChangedNames {
+            users: &[],
+            roles: &[role],
+        })
     }
 
-    /// Completes a change: increments the auth revision, and recomputes the permitted ranges of
-    /// `users`. Returns the rows of `users` and `roles`, and the settings row.
-    fn bump_revision_and_encode(
-        &mut self,
-        users: &[&str],
-        roles: &[&str],
-    ) -> IssuedTokenAndAuthRowUpdates {
+    fn finish_user_change(&mut self, user: &str) -> IssuedTokenAndAuthRowUpdates {
+        self.finish_change(&ChangedNames {
+            users: &[user],
+            roles: &[],
+        })
+    }
+
+    /// Completes a change: increments the auth revision, and recomputes the permitted ranges of the
+    /// changed users. Returns the changed rows, and the settings row.
+    fn finish_change(&mut self, changed: &ChangedNames<'_>) -> IssuedTokenAndAuthRowUpdates {
+        let ChangedNames { users, roles } = *changed;
         self.revision += 1;
         for name in users {
             self.rebuild_user_permissions(name);

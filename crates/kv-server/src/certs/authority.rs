@@ -73,17 +73,18 @@ impl ClusterCa {
         let creation_error =
             |cause: rcgen::Error| Error::failed("cannot create a CA").with_cause(cause);
 
-        // The random suffix gives each CA a distinct name.
+        // The random letters give each CA a distinct name. They have nothing to do with auth
+        // tokens, except for sharing the generator.
         let name = format!("netpipe CA {}", generate_token_prefix()?);
         let key = KeyPair::generate().map_err(creation_error)?;
         let mut params = build_ca_params(&name);
-        let until = set_cert_validity_period(&mut params, CA_VALIDITY_DAYS);
+        let last_valid_day = set_cert_validity_period(&mut params, CA_VALIDITY_DAYS);
         let cert = params.self_signed(&key).map_err(creation_error)?;
 
         directory.write_key(CA_FILE_STEM, &key.serialize_pem())?;
         directory.write_cert(CA_FILE_STEM, &cert.pem())?;
 
-        let summary = build_ca_summary(directory, &name, Some(until));
+        let summary = build_ca_summary(directory, &name, Some(last_valid_day));
         let authority = Self {
             cert: cert.der().clone(),
             issuer: Issuer::new(params, key),
@@ -95,20 +96,17 @@ impl ClusterCa {
     fn load(directory: &CertDirectory) -> Result<(Self, CertSummary)> {
         let cert_path = directory.cert_path(CA_FILE_STEM);
         let key_path = directory.key_path(CA_FILE_STEM);
-        let unusable_error = |path: &std::path::Path, cause: anyhow::Error| {
-            Error::failed(format!("cannot use {}", path.display())).with_cause(cause)
-        };
 
         let cert_pem = CertDirectory::read_pem_file(&cert_path)?;
         let cert = CertificateDer::from_pem_slice(cert_pem.as_bytes())
-            .map_err(|cause| unusable_error(&cert_path, cause.into()))?;
+            .map_err(|cause| unusable_file_error(&cert_path, cause))?;
         let key_pem = CertDirectory::read_pem_file(&key_path)?;
         let key_pair =
-            KeyPair::from_pem(&key_pem).map_err(|cause| unusable_error(&key_path, cause.into()))?;
+            KeyPair::from_pem(&key_pem).map_err(|cause| unusable_file_error(&key_path, cause))?;
 
-        let subject = EndEntityCert::try_from(&cert)
-            .map_err(|cause| unusable_error(&cert_path, cause.into()))?;
-        if subject.subject_public_key_info().as_ref() != key_pair.subject_public_key_info() {
+        let keys_match = has_public_key_of(&cert, &key_pair)
+            .map_err(|cause| unusable_file_error(&cert_path, cause))?;
+        if !keys_match {
             return Err(Error::failed(format!(
                 "{} is not the key of {}",
                 key_path.display(),
@@ -150,18 +148,33 @@ impl ClusterCa {
     ) -> std::result::Result<(), webpki::Error> {
         let anchor = anchor_from_trusted_cert(&self.cert)?;
         let algorithms = ring::default_provider().signature_verification_algorithms;
+        let intermediates = [];
+        let revocation_options = None;
+        let extra_path_check = None;
         EndEntityCert::try_from(certificate)?
             .verify_for_usage(
                 algorithms.all,
                 &[anchor],
-                &[],
+                &intermediates,
                 UnixTime::now(),
                 webpki::KeyUsage::client_auth(),
-                None,
-                None,
+                revocation_options,
+                extra_path_check,
             )
             .map(drop)
     }
+}
+
+fn has_public_key_of(
+    cert: &CertificateDer<'_>,
+    key_pair: &KeyPair,
+) -> std::result::Result<bool, webpki::Error> {
+    let parsed = EndEntityCert::try_from(cert)?;
+    Ok(parsed.subject_public_key_info().as_ref() == key_pair.subject_public_key_info())
+}
+
+fn unusable_file_error(path: &std::path::Path, cause: impl Into<anyhow::Error>) -> Error {
+    Error::failed(format!("cannot use {}", path.display())).with_cause(cause)
 }
 
 fn build_ca_summary(directory: &CertDirectory, name: &str, until: Option<String>) -> CertSummary {

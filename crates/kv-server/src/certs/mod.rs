@@ -1,4 +1,6 @@
-//! Creates a cluster's CA, and the server, peer and client certificates that the CA signs.
+//! Creates a cluster's CA, and the server, peer and client certificates that the CA signs (the
+//! "leaves"). Start at `create_certificates`. `ensure_self_signed` serves `--auto-tls`, without a
+//! CA.
 //!
 //! All files are in one directory, and only their owner can read the keys. The CA is created once
 //! and never replaced: renewed certificates come from that CA, so that clients need no new files.
@@ -66,13 +68,19 @@ pub struct CertSummary {
     pub until: Option<String>,
 }
 
+impl CertGenerationOptions {
+    /// Returns whether the members' own certificates are requested, instead of those of `users`.
+    fn requests_member_certs(&self) -> bool {
+        self.users.is_empty()
+    }
+}
+
 /// A certificate that the CA is to sign.
 struct LeafCertSpec {
     purpose: CertPurpose,
     /// The name of the certificate's files, without the extension.
-    file: String,
-    /// The certificate's common name.
-    name: String,
+    file_stem: String,
+    common_name: String,
 }
 
 /// Creates the requested certificates, and the CA if there is none. Returns the CA, followed by the
@@ -85,15 +93,9 @@ struct LeafCertSpec {
 /// already exists, fails before creating anything unless `force` is set; renewing the server and
 /// peer certificates also requires `hosts`.
 pub fn create_certificates(options: &CertGenerationOptions) -> Result<Vec<CertSummary>> {
-    let hosts = build_subject_alt_names(&options.hosts)?;
-    let leaves = build_leaf_specs(&options.users)?;
-    if !(1..=authority::CA_VALIDITY_DAYS).contains(&options.days) {
-        let max_days = authority::CA_VALIDITY_DAYS;
-        return Err(Error::usage(format!(
-            "a certificate is valid for 1 to {max_days} days, not {}",
-            options.days
-        )));
-    }
+    let alt_names = build_subject_alt_names(&options.hosts)?;
+    let leaves = build_leaf_specs(options)?;
+    check_validity_days(options.days)?;
 
     let directory = CertDirectory::open_or_create(&options.directory)?;
     if let Some(path) = find_existing_file(&directory, &leaves) {
@@ -103,9 +105,52 @@ pub fn create_certificates(options: &CertGenerationOptions) -> Result<Vec<CertSu
     let (authority, ca_summary) = ClusterCa::load_or_create(&directory)?;
     let mut summaries = vec![ca_summary];
     for leaf in &leaves {
-        summaries.push(leaf.issue_and_write(&directory, &authority, &hosts, options.days)?);
+        summaries.push(leaf.issue_and_write(&directory, &authority, &alt_names, options.days)?);
     }
     Ok(summaries)
+}
+
+/// Creates a self-signed certificate that is valid for `days`, unless the files already exist
+/// (etcd: `--auto-tls`). Returns the paths of the certificate and the key.
+pub fn ensure_self_signed(
+    directory: &Path,
+    hosts: &[String],
+    days: u32,
+) -> Result<(PathBuf, PathBuf)> {
+    const CERT_FILE_STEM: &str = "cert";
+    let directory = CertDirectory::open_or_create(directory)?;
+    let cert_path = directory.cert_path(CERT_FILE_STEM);
+    let key_path = directory.key_path(CERT_FILE_STEM);
+    if cert_path.exists() && key_path.exists() {
+        return Ok((cert_path, key_path));
+    }
+
+    let creation_error =
+        |cause: rcgen::Error| Error::failed("cannot create a certificate").with_cause(cause);
+    let key_pair = KeyPair::generate().map_err(creation_error)?;
+    let mut params = CertificateParams::default();
+    params.distinguished_name = build_distinguished_name("netpipe");
+    params.subject_alt_names = build_subject_alt_names(hosts)?;
+    authority::set_cert_validity_period(&mut params, days);
+    params.extended_key_usages = vec![
+        ExtendedKeyUsagePurpose::ServerAuth,
+        ExtendedKeyUsagePurpose::ClientAuth,
+    ];
+
+    let certificate = params.self_signed(&key_pair).map_err(creation_error)?;
+    directory.write_key(CERT_FILE_STEM, &key_pair.serialize_pem())?;
+    directory.write_cert(CERT_FILE_STEM, &certificate.pem())?;
+    Ok((cert_path, key_path))
+}
+
+fn check_validity_days(days: u32) -> Result<()> {
+    let max_days = authority::CA_VALIDITY_DAYS;
+    if !(1..=max_days).contains(&days) {
+        return Err(Error::usage(format!(
+            "a certificate is valid for 1 to {max_days} days, not {days}"
+        )));
+    }
+    Ok(())
 }
 
 /// Returns the first certificate or key file of `leaves` that already exists.
@@ -114,8 +159,8 @@ fn find_existing_file(directory: &CertDirectory, leaves: &[LeafCertSpec]) -> Opt
         .iter()
         .flat_map(|leaf| {
             [
-                directory.cert_path(&leaf.file),
-                directory.key_path(&leaf.file),
+                directory.cert_path(&leaf.file_stem),
+                directory.key_path(&leaf.file_stem),
             ]
         })
         .find(|path| path.symlink_metadata().is_ok())
@@ -131,7 +176,8 @@ fn check_overwrite_allowed(options: &CertGenerationOptions, path: &Path) -> Resu
             .with_hint("pass --force to renew it with the same CA"));
     }
 
-    if options.users.is_empty() && options.hosts.is_empty() {
+    // Without `--host`, the new certificates would be valid only for the loopback names.
+    if options.requests_member_certs() && options.hosts.is_empty() {
         return Err(Error::usage(format!(
             "{path} exists, and a new one would be only for this host"
         ))
@@ -140,26 +186,30 @@ fn check_overwrite_allowed(options: &CertGenerationOptions, path: &Path) -> Resu
     Ok(())
 }
 
-/// Returns a client certificate for each user, or the server, peer and `root` certificates if
-/// `users` is empty.
-fn build_leaf_specs(users: &[String]) -> Result<Vec<LeafCertSpec>> {
-    if users.is_empty() {
-        let leaf = |purpose, file: &str, name: &str| LeafCertSpec {
-            purpose,
-            file: file.to_owned(),
-            name: name.to_owned(),
-        };
-        return Ok(vec![
-            leaf(CertPurpose::Server, "server", "netpipe-server"),
-            leaf(CertPurpose::Peer, "peer", "netpipe-peer"),
-            leaf(CertPurpose::Client, "client", ROOT_USER),
-        ]);
+/// Lists the certificates that `options` requests.
+fn build_leaf_specs(options: &CertGenerationOptions) -> Result<Vec<LeafCertSpec>> {
+    if options.requests_member_certs() {
+        return Ok(build_member_leaf_specs());
     }
-
-    users
+    options
+        .users
         .iter()
         .map(|user| build_client_leaf_spec(user))
         .collect()
+}
+
+/// Lists the server and peer certificates, and the client certificate for `root`.
+fn build_member_leaf_specs() -> Vec<LeafCertSpec> {
+    let leaf = |purpose, file_stem: &str, common_name: &str| LeafCertSpec {
+        purpose,
+        file_stem: file_stem.to_owned(),
+        common_name: common_name.to_owned(),
+    };
+    vec![
+        leaf(CertPurpose::Server, "server", "netpipe-server"),
+        leaf(CertPurpose::Peer, "peer", "netpipe-peer"),
+        leaf(CertPurpose::Client, "client", ROOT_USER),
+    ]
 }
 
 fn build_client_leaf_spec(user: &str) -> Result<LeafCertSpec> {
@@ -175,8 +225,8 @@ fn build_client_leaf_spec(user: &str) -> Result<LeafCertSpec> {
 
     Ok(LeafCertSpec {
         purpose: CertPurpose::Client,
-        file: format!("client-{user}"),
-        name: user.to_owned(),
+        file_stem: format!("client-{user}"),
+        common_name: user.to_owned(),
     })
 }
 
@@ -227,51 +277,59 @@ impl LeafCertSpec {
         &self,
         directory: &CertDirectory,
         authority: &ClusterCa,
-        hosts: &[SanType],
+        alt_names: &[SanType],
         days: u32,
     ) -> Result<CertSummary> {
         let key = KeyPair::generate().map_err(|cause| self.creation_error(cause))?;
+        let mut params = self.build_params(alt_names);
+        let last_valid_day = authority::set_cert_validity_period(&mut params, days);
 
-        // Set the certificate's subject, validity period and key usages.
-        let mut params = CertificateParams::default();
-        params.distinguished_name = build_distinguished_name(&self.name);
-        let until = authority::set_cert_validity_period(&mut params, days);
-        params.use_authority_key_identifier_extension = true;
-        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-
-        if self.purpose != CertPurpose::Client {
-            // Server and peer certificates need `ServerAuth` as well as `ClientAuth`. A member uses
-            // one certificate both to accept and to open peer connections. etcd's JSON gateway also
-            // presents the server certificate as a client.
-            params
-                .extended_key_usages
-                .insert(0, ExtendedKeyUsagePurpose::ServerAuth);
-            params.subject_alt_names = hosts.to_vec();
-        }
-        let names = params
-            .subject_alt_names
-            .iter()
-            .map(format_subject_alt_name)
-            .collect();
-
-        // Sign the certificate, and write the files.
         let cert = authority.sign(&params, &key)?;
-        directory.write_key(&self.file, &key.serialize_pem())?;
-        directory.write_cert(&self.file, &cert.pem())?;
+        directory.write_key(&self.file_stem, &key.serialize_pem())?;
+        directory.write_cert(&self.file_stem, &cert.pem())?;
 
         Ok(CertSummary {
             purpose: self.purpose,
-            name: self.name.clone(),
-            cert: directory.cert_path(&self.file),
-            key: directory.key_path(&self.file),
-            hosts: names,
-            until: Some(until),
+            name: self.common_name.clone(),
+            cert: directory.cert_path(&self.file_stem),
+            key: directory.key_path(&self.file_stem),
+            hosts: params
+                .subject_alt_names
+                .iter()
+                .map(format_subject_alt_name)
+                .collect(),
+            until: Some(last_valid_day),
         })
     }
 
+    /// Returns the certificate's subject and key usages. A client certificate omits `alt_names`.
+    fn build_params(&self, alt_names: &[SanType]) -> CertificateParams {
+        let mut params = CertificateParams::default();
+        params.distinguished_name = build_distinguished_name(&self.common_name);
+        params.use_authority_key_identifier_extension = true;
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+
+        if self.purpose == CertPurpose::Client {
+            params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+        } else {
+            // Server and peer certificates need `ClientAuth` as well as `ServerAuth`. A member uses
+            // one certificate both to accept and to open peer connections. etcd's JSON gateway also
+            // presents the server certificate as a client.
+            params.extended_key_usages = vec![
+                ExtendedKeyUsagePurpose::ServerAuth,
+                ExtendedKeyUsagePurpose::ClientAuth,
+            ];
+            params.subject_alt_names = alt_names.to_vec();
+        }
+        params
+    }
+
     fn creation_error(&self, cause: rcgen::Error) -> Error {
-        Error::failed(format!("cannot create the certificate `{}`", self.file)).with_cause(cause)
+        Error::failed(format!(
+            "cannot create the certificate `{}`",
+            self.file_stem
+        ))
+        .with_cause(cause)
     }
 }
 
@@ -287,37 +345,4 @@ fn format_subject_alt_name(san: &SanType) -> String {
         SanType::IpAddress(address) => address.to_string(),
         _ => String::new(),
     }
-}
-
-/// Creates a self-signed certificate that is valid for `days`, unless the files already exist
-/// (etcd: `--auto-tls`). Returns the paths of the certificate and the key.
-pub fn ensure_self_signed(
-    directory: &Path,
-    hosts: &[String],
-    days: u32,
-) -> Result<(PathBuf, PathBuf)> {
-    const CERT_FILE_STEM: &str = "cert";
-    let directory = CertDirectory::open_or_create(directory)?;
-    let cert_path = directory.cert_path(CERT_FILE_STEM);
-    let key_path = directory.key_path(CERT_FILE_STEM);
-    if cert_path.exists() && key_path.exists() {
-        return Ok((cert_path, key_path));
-    }
-
-    let creation_error =
-        |cause: rcgen::Error| Error::failed("cannot create a certificate").with_cause(cause);
-    let key_pair = KeyPair::generate().map_err(creation_error)?;
-    let mut params = CertificateParams::default();
-    params.distinguished_name = build_distinguished_name("netpipe");
-    params.subject_alt_names = build_subject_alt_names(hosts)?;
-    authority::set_cert_validity_period(&mut params, days);
-    params.extended_key_usages = vec![
-        ExtendedKeyUsagePurpose::ServerAuth,
-        ExtendedKeyUsagePurpose::ClientAuth,
-    ];
-
-    let certificate = params.self_signed(&key_pair).map_err(creation_error)?;
-    directory.write_key(CERT_FILE_STEM, &key_pair.serialize_pem())?;
-    directory.write_cert(CERT_FILE_STEM, &certificate.pem())?;
-    Ok((cert_path, key_path))
 }

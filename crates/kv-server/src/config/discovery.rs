@@ -1,6 +1,6 @@
 //! Discovers a new cluster's founding members as an alternative to `--initial-cluster`: through
 //! keys in another store, the discovery store (etcd 3.6: `v3discovery`), or through DNS SRV
-//! records.
+//! records. Start at `register_and_discover_members`.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -17,7 +17,7 @@ use netpipe_store::etcd::{
 };
 use netpipe_store::proto::etcdserverpb as pb;
 use netpipe_store::types::prefix_range_end;
-use netpipe_store::{KeyValue, Kv as _, RangeRequest, SortOrder, SortTarget};
+use netpipe_store::{Kv as _, RangeRequest, RangeResponse, SortOrder, SortTarget};
 use xxhash_rust::xxh3::xxh3_64;
 
 type PeerUrlsByName = BTreeMap<String, Vec<MemberUrl>>;
@@ -41,6 +41,13 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// has no leader sends nothing, and reopening may reach a different member.
 const WATCH_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Where the members of a new cluster register.
+struct DiscoveryStore {
+    client_config: KvClientConfig,
+    /// The name of the new cluster in that store.
+    token: String,
+}
+
 impl RawFlagValueParser<'_> {
     /// Returns the founding members, from the discovery store (after registering this member there)
     /// or from DNS. Returns `None` if discovery is not configured, or this member has already been
@@ -63,34 +70,44 @@ impl RawFlagValueParser<'_> {
                 .with_hint("pass --advertise-peer"));
         }
 
-        match discovery_store {
-            Some((client_config, token)) => ClusterDiscoveryClient::new(client_config, &token)?
-                .register_and_wait_for_members(name, own_urls)
-                .map(Some),
-            None => self.lookup_members_by_srv(domain, name, own_urls).map(Some),
-        }
+        let members = match discovery_store {
+            Some(store) => {
+                ClusterDiscoveryClient::new(store)?.register_and_wait_for_members(name, own_urls)?
+            }
+            None => self.lookup_members_by_srv(domain, name, own_urls)?,
+        };
+        Ok(Some(members))
     }
 
-    /// Parses the discovery flags into a client configuration for the discovery store, and the
-    /// discovery token. Returns `None` if the flags give neither URLs nor a token.
-    fn parse_discovery_flags(&self) -> Result<Option<(KvClientConfig, String)>> {
+    /// Parses `--discovery URLS/TOKEN`, or else `--discovery-endpoints` and `--discovery-token`.
+    /// Returns `None` if the flags give neither URLs nor a token.
+    fn parse_discovery_flags(&self) -> Result<Option<DiscoveryStore>> {
         let (urls, token) = match self.value_or_default("discovery") {
             "" => (
                 self.value_or_default("discovery-endpoints"),
                 self.value_or_default("discovery-token"),
             ),
-            url => url.rsplit_once('/').unwrap_or((url, "")),
+            urls_and_token => urls_and_token
+                .rsplit_once('/')
+                .unwrap_or((urls_and_token, "")),
         };
         if urls.is_empty() && token.is_empty() {
             return Ok(None);
         }
 
-        let is_allowed = |c: char| c.is_ascii_alphanumeric() || c == '-';
-        if token.is_empty() || token.len() > MAX_TOKEN_LEN || !token.chars().all(is_allowed) {
+        if !is_valid_token(token) {
             return Err(Error::usage("--discovery has no token")
                 .with_hint("`netpipe kv discovery new --size 3` prints the value to use"));
         }
 
+        Ok(Some(DiscoveryStore {
+            client_config: self.parse_discovery_client_config(urls)?,
+            token: token.into(),
+        }))
+    }
+
+    /// Returns how to connect and authenticate to the discovery store at `urls`.
+    fn parse_discovery_client_config(&self, urls: &str) -> Result<KvClientConfig> {
         let mut client_config = KvClientConfig::parse_endpoints(urls)?;
         client_config.tls.ca = self.parse_path("discovery-cacert");
         client_config.tls.cert = self.parse_path("discovery-cert");
@@ -102,7 +119,7 @@ impl RawFlagValueParser<'_> {
             });
         }
 
-        Ok(Some((client_config, token.into())))
+        Ok(client_config)
     }
 
     /// Returns the members in the SRV records of `domain`. This member is called `name`, and the
@@ -113,24 +130,23 @@ impl RawFlagValueParser<'_> {
         name: &str,
         own_urls: &[MemberUrl],
     ) -> Result<PeerUrlsByName> {
+        let srv_name = self.value_or_default("discovery-srv-name");
+        let srv_urls = srv::lookup_service_urls(srv::PEER_SERVICE_NAME, srv_name, domain)?;
+
         let mut cluster = PeerUrlsByName::new();
-        for srv_url in srv::lookup_service_urls(
-            srv::PEER_SERVICE_NAME,
-            self.value_or_default("discovery-srv-name"),
-            domain,
-        )? {
+        for srv_url in srv_urls {
             let url: MemberUrl = srv_url.parse()?;
             // DNS may list each member twice, with and without TLS. Keep only the scheme that this
             // member uses.
             if own_urls.iter().all(|own_url| own_url.tls != url.tls) {
                 continue;
             }
-            let name = if own_urls.contains(&url) {
+            let member_name = if own_urls.contains(&url) {
                 name.to_owned()
             } else {
                 url.authority()
             };
-            cluster.entry(name).or_default().push(url);
+            cluster.entry(member_name).or_default().push(url);
         }
 
         if cluster.contains_key(name) {
@@ -150,6 +166,11 @@ impl RawFlagValueParser<'_> {
     }
 }
 
+fn is_valid_token(token: &str) -> bool {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || c == '-';
+    (1..=MAX_TOKEN_LEN).contains(&token.len()) && token.chars().all(is_allowed)
+}
+
 /// A client for one cluster's keys in the discovery store.
 struct ClusterDiscoveryClient {
     client_config: KvClientConfig,
@@ -158,11 +179,11 @@ struct ClusterDiscoveryClient {
 }
 
 impl ClusterDiscoveryClient {
-    fn new(client_config: KvClientConfig, token: &str) -> Result<Self> {
+    fn new(store: DiscoveryStore) -> Result<Self> {
         Ok(Self {
-            kv: EtcdKv::open(&client_config)?,
-            client_config,
-            token: token.into(),
+            kv: EtcdKv::open(&store.client_config)?,
+            client_config: store.client_config,
+            token: store.token,
         })
     }
 
@@ -203,48 +224,38 @@ impl ClusterDiscoveryClient {
             .range(&RangeRequest::for_prefix(prefix.to_owned()))?
             .kvs;
         let name_prefix = format!("{name}=");
-        let is_other_member = |kv: &KeyValue| kv.key != key.as_bytes();
         let is_name_taken = registered
             .iter()
-            .any(|kv| is_other_member(kv) && kv.value.starts_with(name_prefix.as_bytes()));
+            .any(|kv| kv.key != key.as_bytes() && kv.value.starts_with(name_prefix.as_bytes()));
         if is_name_taken {
             let text = format!("another member of the new cluster is called {name}");
             return Err(Error::conflict(text).with_hint("pass another --name to this member"));
         }
 
-        if registered.iter().all(is_other_member) {
+        let is_already_registered = registered.iter().any(|kv| kv.key == key.as_bytes());
+        if !is_already_registered {
             self.kv.put(key.as_bytes(), registration.as_bytes())?;
         }
         Ok(key)
     }
 
-    /// Waits until `size` members have registered under `prefix`, and returns them. Fails if this
-    /// member, which registered as `key`, is not among them.
+    /// Waits until `size` members have registered under `prefix`, and returns the first `size`, who
+    /// found the cluster. Fails if this member, which registered as `key`, is not among them.
     #[allow(clippy::print_stderr)]
     fn wait_for_founders(&self, prefix: &str, key: &str, size: usize) -> Result<PeerUrlsByName> {
-        let list_members = RangeRequest::for_prefix(prefix.to_owned())
-            .sorted_by(SortTarget::Create, SortOrder::Ascend);
         loop {
-            let response = match self.kv.range(&list_members).map_err(Error::from) {
-                Err(error) if error.kind() == ErrorKind::Unreachable => {
-                    eprintln!("{error}");
-                    std::thread::sleep(RETRY_INTERVAL);
-                    continue;
-                }
-                response => response?,
-            };
+            let response = self.list_registrations(prefix)?;
+            let founders = &response.kvs[..size.min(response.kvs.len())];
 
-            // Only the first `size` members that register become founding members.
-            let position = response.kvs.iter().position(|kv| kv.key == key.as_bytes());
-            if position.is_none_or(|position| position >= size) {
+            let is_founder = founders.iter().any(|kv| kv.key == key.as_bytes());
+            if !is_founder {
                 return Err(
                     Error::conflict(format!("the cluster already has its {size} members"))
                         .with_hint("add this one with `netpipe kv member add` there"),
                 );
             }
-            if response.kvs.len() >= size {
-                let founders = response.kvs.iter().take(size);
-                return parse_registered_member_urls(founders.map(|kv| kv.value.as_slice()));
+            if founders.len() == size {
+                return parse_registered_member_urls(founders.iter().map(|kv| kv.value.as_slice()));
             }
 
             eprintln!(
@@ -252,6 +263,22 @@ impl ClusterDiscoveryClient {
                 response.kvs.len()
             );
             self.wait_for_registration(prefix, response.revision)?;
+        }
+    }
+
+    /// Returns the registrations under `prefix`, oldest first. Retries while the store is unreachable.
+    #[allow(clippy::print_stderr)]
+    fn list_registrations(&self, prefix: &str) -> Result<RangeResponse> {
+        let request = RangeRequest::for_prefix(prefix.to_owned())
+            .sorted_by(SortTarget::Create, SortOrder::Ascend);
+        loop {
+            match self.kv.range(&request).map_err(Error::from) {
+                Err(error) if error.kind() == ErrorKind::Unreachable => {
+                    eprintln!("{error}");
+                    std::thread::sleep(RETRY_INTERVAL);
+                }
+                response => return response,
+            }
         }
     }
 
@@ -265,15 +292,16 @@ impl ClusterDiscoveryClient {
 
         runtime.block_on(async {
             let connection = self.client_config.connect().await;
-            let watch_failed = match &connection {
+            let outcome = match &connection {
                 Ok(connection) => {
-                    let event = wait_for_prefix_event(connection, prefix, revision);
-                    let result = tokio::time::timeout(WATCH_IDLE_TIMEOUT, event).await;
-                    result.is_ok_and(|got_event| !got_event)
+                    let watch = wait_for_prefix_event(connection, prefix, revision);
+                    tokio::time::timeout(WATCH_IDLE_TIMEOUT, watch)
+                        .await
+                        .unwrap_or(WatchOutcome::Idle)
                 }
-                Err(_) => true,
+                Err(_) => WatchOutcome::Failed,
             };
-            if watch_failed {
+            if outcome == WatchOutcome::Failed {
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
         });
@@ -281,9 +309,22 @@ impl ClusterDiscoveryClient {
     }
 }
 
-/// Waits for a change under `prefix` after `revision`. Returns false if the watch fails or is
-/// cancelled first.
-async fn wait_for_prefix_event(connection: &EtcdConnection, prefix: &str, revision: i64) -> bool {
+/// How a watch on the discovery store ended.
+#[derive(PartialEq, Eq)]
+enum WatchOutcome {
+    Changed,
+    /// Nothing changed within `WATCH_IDLE_TIMEOUT`.
+    Idle,
+    /// The watch could not be opened, broke, or was cancelled.
+    Failed,
+}
+
+/// Waits for a change under `prefix` after `revision`.
+async fn wait_for_prefix_event(
+    connection: &EtcdConnection,
+    prefix: &str,
+    revision: i64,
+) -> WatchOutcome {
     let create = pb::WatchCreateRequest {
         key: prefix.into(),
         range_end: prefix_range_end(prefix.as_bytes()),
@@ -296,19 +337,19 @@ async fn wait_for_prefix_event(connection: &EtcdConnection, prefix: &str, revisi
     let (_sender, requests) = new_channel_with_first_request(create);
 
     let Ok(responses) = connection.watch().watch(requests).await else {
-        return false;
+        return WatchOutcome::Failed;
     };
 
     let mut responses = responses.into_inner();
     while let Some(Ok(response)) = responses.next().await {
         if !response.events.is_empty() {
-            return true;
+            return WatchOutcome::Changed;
         }
         if response.canceled {
             break;
         }
     }
-    false
+    WatchOutcome::Failed
 }
 
 /// Parses the members' registrations, each of the form `NAME=URL[,NAME=URL]…`.
@@ -321,8 +362,8 @@ fn parse_registered_member_urls<'a>(
             .or_fail_with(|| "a member sent an invalid response".into())?;
         for part in text.split(',') {
             let (name, url) = part.split_once('=').unwrap_or_default();
-            // `false`: a URL without a scheme means `http://`.
-            let urls = url::parse_url_list(url, false)?;
+            let tls_by_default = false;
+            let urls = url::parse_url_list(url, tls_by_default)?;
             cluster.entry(name.into()).or_default().extend(urls);
         }
     }

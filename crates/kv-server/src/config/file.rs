@@ -52,7 +52,9 @@ impl ConfigFileParser {
         match event {
             Event::MappingStart(..) => {
                 let section = self.key.take().unwrap_or_default();
-                if self.sections.len() > 1 || self.list.is_some() {
+                // Only the top level may contain mappings, and a list may not.
+                let is_inside_section = self.sections.len() > 1;
+                if is_inside_section || self.list.is_some() {
                     return Err(Error::usage(format!(
                         "`{}` has no sections",
                         escape_and_truncate(&section)
@@ -68,13 +70,21 @@ impl ConfigFileParser {
                 let list = self.list.take().unwrap_or_default();
                 self.set_flag_value(&list.join(","))?;
             }
-            Event::Scalar(value, ..) => match (&mut self.list, &self.key) {
-                (Some(list), _) => list.push(value.to_string()),
-                (None, Some(_)) => self.set_flag_value(value)?,
-                (None, None) => self.key = Some(value.to_string()),
-            },
+            Event::Scalar(value, ..) => self.handle_scalar(value)?,
             Event::Alias(_) => return Err(Error::usage("aliases are not supported")),
             _ => {}
+        }
+        Ok(())
+    }
+
+    /// Handles a list item, a key's value, or a key.
+    fn handle_scalar(&mut self, text: &str) -> Result<()> {
+        if let Some(list) = &mut self.list {
+            list.push(text.to_owned());
+        } else if self.key.is_some() {
+            self.set_flag_value(text)?;
+        } else {
+            self.key = Some(text.to_owned());
         }
         Ok(())
     }
@@ -128,7 +138,7 @@ mod tests {
     use super::parse_etcd_yaml_to_flags;
 
     #[test]
-    fn a_file_says_what_flags_say() {
+    fn yaml_keys_become_flags() {
         let flags = parse_etcd_yaml_to_flags(
             "# a comment\nname: 'a'\nsnapshot-count: 5000\nlisten-client-urls: http://127.0.0.1:1\n\
              corrupt-check-time: 1000000000\ncipher-suites: [x, y]\nwal-dir:\n\
@@ -151,7 +161,11 @@ mod tests {
         ] {
             assert_eq!(flags.get(name).map(String::as_str), Some(value), "{name}");
         }
+    }
 
+    #[test]
+    fn invalid_files_are_rejected() {
+        // An unknown key, too deep nesting, an alias, invalid YAML, and an unknown section.
         for text in [
             "nme: a",
             "name: {a: {b: c}}",

@@ -1,4 +1,5 @@
-//! Parses raw flag values into typed settings.
+//! Parses the server's raw flag values into typed settings. A parameter called `name` is a flag's
+//! name in etcd, without the dashes.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -51,7 +52,10 @@ impl RawFlagValueParser<'_> {
     /// Parses `--quota-backend-bytes`. As in etcd, a negative value means unlimited.
     pub(super) fn parse_quota(&self) -> Result<u64> {
         let bytes: i64 = self.parse_number("quota-backend-bytes")?;
-        Ok(u64::try_from(bytes).unwrap_or(u64::MAX))
+        if bytes < 0 {
+            return Ok(u64::MAX);
+        }
+        Ok(bytes.unsigned_abs())
     }
 
     pub(super) fn parse_duration(&self, name: &str) -> Result<Duration> {
@@ -130,20 +134,25 @@ impl RawFlagValueParser<'_> {
         }
     }
 
+    /// Returns `--log-level` as a `tracing` filter, for `MemberConfig::log_level`.
     pub(super) fn log_level(&self) -> Result<Option<&'static str>> {
-        match self.explicit_value("log-level").unwrap_or("warn") {
-            "debug" => Ok(Some("debug")),
-            "info" => Ok(Some("info")),
-            "warn" => Ok(Some("warn")),
-            "error" => Ok(Some("error")),
+        let filter = match self.explicit_value("log-level").unwrap_or("warn") {
+            "debug" => "debug",
+            "info" => "info",
+            "warn" => "warn",
+            "error" => "error",
             // `tracing` has no level above `error`, so etcd's higher levels turn logging off.
-            "dpanic" | "panic" | "fatal" => Ok(Some("off")),
-            _ => Err(Self::invalid_value_error(
-                "log-level",
-                self.value_or_default("log-level"),
-                "is not a log level",
-            )),
-        }
+            "dpanic" | "panic" | "fatal" => "off",
+            _ => {
+                let value = self.value_or_default("log-level");
+                return Err(Self::invalid_value_error(
+                    "log-level",
+                    value,
+                    "is not a log level",
+                ));
+            }
+        };
+        Ok(Some(filter))
     }
 
     /// Returns the interval of progress notifications on an idle watch. As in etcd, 0 means 10
@@ -178,9 +187,11 @@ impl RawFlagValueParser<'_> {
         self_signed_days: u32,
     ) -> Result<MemberTlsConfig> {
         let file = |name: &str| self.parse_path(&format!("{flag_prefix}{name}"));
-        let (hosts_flag, crl_flag) = match flag_prefix {
-            "" => ("client-cert-allowed-hostname", "client-crl-file"),
-            _ => ("peer-cert-allowed-hostname", "peer-crl-file"),
+        let is_for_peers = !flag_prefix.is_empty();
+        let (hosts_flag, crl_flag) = if is_for_peers {
+            ("peer-cert-allowed-hostname", "peer-crl-file")
+        } else {
+            ("client-cert-allowed-hostname", "client-crl-file")
         };
 
         Ok(MemberTlsConfig {
@@ -191,9 +202,10 @@ impl RawFlagValueParser<'_> {
             ca: file("trusted-ca-file"),
             crl: self.parse_path(crl_flag),
             client_auth: self.parse_bool(&format!("{flag_prefix}client-cert-auth"))?,
-            allowed_names: match flag_prefix {
-                "" => Vec::new(),
-                _ => self.parse_list("peer-cert-allowed-cn"),
+            allowed_names: if is_for_peers {
+                self.parse_list("peer-cert-allowed-cn")
+            } else {
+                Vec::new()
             },
             allowed_hosts: self.parse_list(hosts_flag),
             self_signed_days: self
@@ -222,10 +234,10 @@ impl RawFlagValueParser<'_> {
         Ok(name.into())
     }
 
-    pub(super) fn data_dir(&self, name: &str, profile: &FlagDefaultsProfile) -> PathBuf {
+    pub(super) fn data_dir(&self, member_name: &str, profile: &FlagDefaultsProfile) -> PathBuf {
         match (self.parse_path("data-dir"), profile) {
             (Some(path), _) => path,
-            (None, FlagDefaultsProfile::Etcd) => format!("{name}.etcd").into(),
+            (None, FlagDefaultsProfile::Etcd) => format!("{member_name}.etcd").into(),
             (None, FlagDefaultsProfile::Netpipe { state_dir, .. }) => state_dir.join("cluster"),
         }
     }
@@ -247,11 +259,11 @@ impl RawFlagValueParser<'_> {
     /// the only member.
     pub(super) fn parse_initial_cluster(
         &self,
-        name: &str,
+        own_name: &str,
         own_urls: &[MemberUrl],
     ) -> Result<BTreeMap<String, Vec<MemberUrl>>> {
         let Some(text) = self.explicit_value("initial-cluster") else {
-            return Ok(BTreeMap::from([(name.into(), own_urls.to_vec())]));
+            return Ok(BTreeMap::from([(own_name.into(), own_urls.to_vec())]));
         };
 
         let mut members: BTreeMap<String, Vec<MemberUrl>> = BTreeMap::new();

@@ -1,4 +1,5 @@
-//! A member's configuration, parsed from its flags and validated.
+//! A member's configuration, parsed from its flags and validated. A member is one server process of
+//! the etcd-compatible cluster. Start at `MemberConfig::load_and_discover`.
 //!
 //! Client URLs serve the etcd API, and peer URLs carry the traffic between members. The server can
 //! also run "as etcd", with etcd's defaults and log format.
@@ -10,6 +11,7 @@ mod flag_parser;
 mod url;
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,6 +24,7 @@ use super::tls::TlsVersionsAndCiphers;
 use flag_parser::RawFlagValueParser;
 use netpipe_base::{Error, Result, ResultExt as _};
 
+/// Selects the defaults for flags that are not set.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FlagDefaultsProfile {
     /// Flags that are not set take etcd's defaults.
@@ -29,6 +32,16 @@ pub enum FlagDefaultsProfile {
     /// Flags that are not set take netpipe's defaults, based on the host's name and state
     /// directory.
     Netpipe { host: String, state_dir: PathBuf },
+}
+
+impl FlagDefaultsProfile {
+    /// Returns netpipe's state directory on this host; `None` when running as etcd.
+    fn state_dir(&self) -> Option<PathBuf> {
+        match self {
+            Self::Netpipe { state_dir, .. } => Some(state_dir.clone()),
+            Self::Etcd => None,
+        }
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -71,23 +84,26 @@ pub struct MemberTlsConfig {
     pub self_signed_days: Option<u32>,
 }
 
+/// The settings of one member. Most fields hold the etcd flag of a similar name.
 #[derive(Debug, Clone)]
 pub struct MemberConfig {
     pub name: String,
     pub data_dir: PathBuf,
     /// The Raft log's directory (`--wal-dir`); `None` keeps the log in `data_dir`.
     pub log_dir: Option<PathBuf>,
-    /// The host's state directory. The server imports the embedded store from there, and local
-    /// netpipe commands look there to find the server. `None` if `--data-dir` is set, or when
-    /// running as etcd.
+    /// The same as `state_dir`, but `None` if `--data-dir` is set. With it, the server takes over
+    /// as this host's store: it imports the embedded store (the database file that netpipe uses
+    /// without a server), and local netpipe commands look there to find the server.
     pub local_state_dir: Option<PathBuf>,
-    /// The host's state directory, even if `--data-dir` is set; `None` when running as etcd.
+    /// The directory of netpipe's files on this host; `None` when running as etcd.
     pub state_dir: Option<PathBuf>,
+
     pub listen_client: Vec<MemberUrl>,
     pub advertise_client: Vec<MemberUrl>,
     pub listen_peer: Vec<MemberUrl>,
     pub advertise_peer: Vec<MemberUrl>,
     pub listen_metrics: Vec<MemberUrl>,
+
     /// The peer URLs of the cluster's initial members, by member name.
     pub initial_cluster: BTreeMap<String, Vec<MemberUrl>>,
     /// Whether `initial_cluster` came from DNS SRV records, which have the members' URLs but not
@@ -97,10 +113,12 @@ pub struct MemberConfig {
     pub token: String,
     /// Whether this member founds a new cluster or joins a running cluster.
     pub bootstrap: InitialClusterState,
+
     /// Whether the member may listen on non-loopback addresses without TLS.
     pub insecure: bool,
     /// Whether to restart as the only member of the cluster, keeping the data.
     pub force_new_cluster: bool,
+
     pub client_tls: MemberTlsConfig,
     pub peer_tls: MemberTlsConfig,
     pub tls_policy: TlsVersionsAndCiphers,
@@ -108,6 +126,7 @@ pub struct MemberConfig {
     pub cors_origins: Vec<String>,
     /// The `Host` header values accepted on connections without TLS; `*` allows all.
     pub host_whitelist: Vec<String>,
+
     pub heartbeat_interval: Duration,
     /// The minimum time without a heartbeat before a follower starts an election.
     pub election_timeout: Duration,
@@ -117,34 +136,41 @@ pub struct MemberConfig {
     /// The number of Raft log entries kept after a purge, so that slightly lagging members need no
     /// snapshot.
     pub snapshot_catchup_entries: u64,
+
     /// The maximum database size in bytes; 0 means etcd's default of 2 GiB.
     pub quota: u64,
     pub max_txn_ops: usize,
     pub max_request_bytes: usize,
     /// The maximum number of concurrent HTTP/2 streams on a client connection.
     pub max_streams: u32,
+
     /// How often an idle client is pinged; zero disables pings.
     pub keepalive: Duration,
     pub keepalive_timeout: Duration,
     /// How often a watch without events gets a progress notification.
     pub watch_progress: Duration,
+
     pub compaction: AutoCompactionPolicy,
     /// How often the leader compares the hashes of the members' data; zero disables the check.
     pub corrupt_check: Duration,
     /// Whether to compare the hash of this member's data with the peers' at startup.
     pub initial_corrupt_check: bool,
+
     /// The provider that signs auth tokens as JWTs; `None` for simple tokens.
     pub signer: Option<Arc<JwtTokenProvider>>,
     pub auth_token_ttl: Duration,
     pub bcrypt_cost: u32,
+
     /// Whether to reject membership changes that would lose the quorum.
     pub strict_reconfig: bool,
     pub max_learners: usize,
+
     /// Whether to serve only clients whose certificate names an existing user. The user must exist
     /// for as long as the client stays connected.
     pub known_users_only: bool,
     /// The maximum TCP segment size in bytes; 0 for no limit.
     pub max_segment: u32,
+
     /// The log level, as a `tracing` filter name such as `warn` or `off`.
     pub log_level: Option<&'static str>,
     /// Whether the server runs as etcd, with etcd's defaults and log format.
@@ -161,6 +187,13 @@ const MAX_REQUEST_LIMIT_BYTES: usize = 16 << 20;
 const MIN_HEARTBEATS_PER_ELECTION_TIMEOUT: u128 = 5;
 const MAX_ELECTION_TIMEOUT_MILLIS: u128 = 50_000;
 
+/// The costs that the bcrypt algorithm defines.
+const BCRYPT_COST_RANGE: RangeInclusive<u32> = 4..=31;
+
+/// The prefixes of the TLS flags: `--cert-file` is for clients, and `--peer-cert-file` for peers.
+const CLIENT_TLS_FLAG_PREFIX: &str = "";
+const PEER_TLS_FLAG_PREFIX: &str = "peer-";
+
 /// The unparsed flag values, keyed by etcd's flag names.
 pub type RawFlags = BTreeMap<&'static str, String>;
 
@@ -168,105 +201,94 @@ impl MemberConfig {
     /// Builds the configuration from `flags`, and runs member discovery if requested. As in etcd,
     /// `--config-file` replaces all other flags.
     pub fn load_and_discover(flags: &RawFlags, profile: &FlagDefaultsProfile) -> Result<Self> {
-        let Some(path) = flags.get("config-file").filter(|path| !path.is_empty()) else {
-            return Self::parse_flags_and_discover(flags, profile);
-        };
-
-        let read_error = || format!("cannot read `{path}`");
-        let bytes = netpipe_base::file::read_first_bytes(path, file::MAX_CONFIG_FILE_BYTES)
-            .or_fail_with(read_error)?;
-        let text = String::from_utf8(bytes).or_fail_with(read_error)?;
-
-        let mut flags = file::parse_etcd_yaml_to_flags(&text)
-            .map_err(|error| error.with_prefix(&read_error()))?;
-        flags.remove("config-file");
-        Self::parse_flags_and_discover(&flags, profile)
+        match flags.get("config-file").filter(|path| !path.is_empty()) {
+            Some(path) => Self::parse_flags_and_discover(&read_config_file(path)?, profile),
+            None => Self::parse_flags_and_discover(flags, profile),
+        }
     }
 
     fn parse_flags_and_discover(flags: &RawFlags, profile: &FlagDefaultsProfile) -> Result<Self> {
-        // Parse TLS first, because it decides the scheme of URLs given without one. The empty flag
-        // prefix selects the client flags.
         let parser = RawFlagValueParser { flags };
-        let self_signed_days = parser.self_signed_validity_days()?;
-        let client_tls = parser.parse_tls_config("", self_signed_days)?;
-        let peer_tls = parser.parse_tls_config("peer-", self_signed_days)?;
-        let listen_client =
-            parser.parse_client_urls("listen-client-urls", client_tls.is_enabled())?;
-        let listen_peer = parser.parse_urls("listen-peer-urls", peer_tls.is_enabled())?;
-        let name = parser.member_name(profile)?;
-        let advertise_peer =
-            parser.advertised_urls("initial-advertise-peer-urls", &listen_peer, &peer_tls)?;
-        let data_dir = parser.data_dir(&name, profile);
-        let state_dir = match profile {
-            FlagDefaultsProfile::Netpipe { state_dir, .. } => Some(state_dir.clone()),
-            FlagDefaultsProfile::Etcd => None,
-        };
+        let member = LocalMember::parse(&parser, profile)?;
+        let initial_cluster = member.find_initial_cluster(&parser)?;
+        Self::parse_remaining_flags(&parser, profile, member, initial_cluster)?.validate()
+    }
+
+    /// Completes the configuration with the flags that discovery does not need.
+    fn parse_remaining_flags(
+        parser: &RawFlagValueParser<'_>,
+        profile: &FlagDefaultsProfile,
+        member: LocalMember,
+        initial_cluster: BTreeMap<String, Vec<MemberUrl>>,
+    ) -> Result<Self> {
         let has_custom_data_dir = parser.parse_path("data-dir").is_some();
         let local_state_dir = if has_custom_data_dir {
             None
         } else {
-            state_dir.clone()
+            profile.state_dir()
         };
 
-        // Find the initial members. Discovery blocks until all of them have registered.
-        let advertise_client = parser.advertised_client_urls(&listen_client, &client_tls)?;
-        let initial_cluster =
-            match parser.register_and_discover_members(&name, &advertise_peer, &data_dir)? {
-                Some(members) => members,
-                None => parser.parse_initial_cluster(&name, &advertise_peer)?,
-            };
-
-        // Parse the remaining flags.
-        let config = Self {
-            data_dir,
+        Ok(Self {
+            name: member.name,
+            data_dir: member.data_dir,
             log_dir: parser.parse_path("wal-dir"),
-            advertise_client,
-            discovered_by_srv: !parser.value_or_default("discovery-srv").is_empty(),
+            local_state_dir,
+            state_dir: profile.state_dir(),
+
+            listen_client: member.listen_client,
+            advertise_client: member.advertise_client,
+            listen_peer: member.listen_peer,
+            advertise_peer: member.advertise_peer,
+            listen_metrics: parser
+                .parse_urls("listen-metrics-urls", member.client_tls.is_enabled())?,
+
             initial_cluster,
-            listen_metrics: parser.parse_urls("listen-metrics-urls", client_tls.is_enabled())?,
-            listen_client,
-            listen_peer,
-            advertise_peer,
-            name,
+            discovered_by_srv: !parser.value_or_default("discovery-srv").is_empty(),
             token: parser.value_or_default("initial-cluster-token").into(),
             bootstrap: parser.parse_initial_cluster_state()?,
+
             insecure: parser.parse_bool("insecure")?,
             force_new_cluster: parser.parse_bool("force-new-cluster")?,
-            client_tls,
-            peer_tls,
+
+            client_tls: member.client_tls,
+            peer_tls: member.peer_tls,
             tls_policy: parser.parse_tls_policy()?,
             cors_origins: parser.cors_origins(profile),
             host_whitelist: parser.parse_list("host-whitelist"),
+
             heartbeat_interval: Duration::from_millis(parser.parse_number("heartbeat-interval")?),
             election_timeout: Duration::from_millis(parser.parse_number("election-timeout")?),
             pre_vote: parser.parse_bool("pre-vote")?,
             snapshot_count: parser.parse_number("snapshot-count")?,
             snapshot_catchup_entries: parser.parse_number("snapshot-catchup-entries")?,
+
             quota: parser.parse_quota()?,
             max_txn_ops: parser.parse_number("max-txn-ops")?,
             max_request_bytes: parser.parse_number("max-request-bytes")?,
             max_streams: parser.parse_number("max-concurrent-streams")?,
+
             keepalive: parser.parse_duration("grpc-keepalive-interval")?,
             keepalive_timeout: parser.parse_duration("grpc-keepalive-timeout")?,
             watch_progress: parser.watch_progress_interval()?,
+
             compaction: parser.parse_auto_compaction()?,
             corrupt_check: parser.parse_duration("corrupt-check-time")?,
             initial_corrupt_check: parser.parse_bool("initial-corrupt-check")?,
+
             signer: JwtTokenProvider::from_auth_token_flag(parser.value_or_default("auth-token"))?,
             auth_token_ttl: Duration::from_secs(parser.parse_number("auth-token-ttl")?),
             bcrypt_cost: parser.parse_number("bcrypt-cost")?,
+
             strict_reconfig: parser.parse_bool("strict-reconfig-check")?,
             max_learners: parser.parse_number("max-learners")?,
+
             known_users_only: parser.parse_bool("known-users-only")?,
             max_segment: parser.parse_number("max-segment-size")?,
+
             log_level: parser.log_level()?,
             as_etcd: *profile == FlagDefaultsProfile::Etcd,
-            local_state_dir,
-            state_dir,
             warnings: parser.ignored_flag_warnings(),
-        };
-
-        config.validate()
+        })
     }
 
     /// Replaces port 0 in the advertised URLs, and in this member's `initial_cluster` entry, with
@@ -298,7 +320,7 @@ impl MemberConfig {
                 "--max-request-bytes has to be at most {MAX_REQUEST_LIMIT_BYTES}"
             )));
         }
-        if !(4..=31).contains(&self.bcrypt_cost) {
+        if !BCRYPT_COST_RANGE.contains(&self.bcrypt_cost) {
             return Err(Error::usage("--bcrypt-cost has to be from 4 to 31"));
         }
         if self.listen_client.is_empty() || self.listen_peer.is_empty() {
@@ -306,6 +328,77 @@ impl MemberConfig {
         }
 
         Ok(self)
+    }
+}
+
+/// Reads etcd's YAML configuration file, and returns the equivalent flags.
+fn read_config_file(path: &str) -> Result<RawFlags> {
+    let read_error = || format!("cannot read `{path}`");
+    let bytes = netpipe_base::file::read_first_bytes(path, file::MAX_CONFIG_FILE_BYTES)
+        .or_fail_with(read_error)?;
+    let text = String::from_utf8(bytes).or_fail_with(read_error)?;
+
+    let mut flags =
+        file::parse_etcd_yaml_to_flags(&text).map_err(|error| error.with_prefix(&read_error()))?;
+    flags.remove("config-file");
+    Ok(flags)
+}
+
+/// This member's name, directory and endpoints: the settings that are parsed before discovery.
+struct LocalMember {
+    name: String,
+    data_dir: PathBuf,
+    client_tls: MemberTlsConfig,
+    peer_tls: MemberTlsConfig,
+    listen_client: Vec<MemberUrl>,
+    advertise_client: Vec<MemberUrl>,
+    listen_peer: Vec<MemberUrl>,
+    advertise_peer: Vec<MemberUrl>,
+}
+
+impl LocalMember {
+    fn parse(parser: &RawFlagValueParser<'_>, profile: &FlagDefaultsProfile) -> Result<Self> {
+        // Parse TLS first, because it decides the scheme of URLs given without one.
+        let self_signed_days = parser.self_signed_validity_days()?;
+        let client_tls = parser.parse_tls_config(CLIENT_TLS_FLAG_PREFIX, self_signed_days)?;
+        let peer_tls = parser.parse_tls_config(PEER_TLS_FLAG_PREFIX, self_signed_days)?;
+
+        let listen_client =
+            parser.parse_client_urls("listen-client-urls", client_tls.is_enabled())?;
+        let listen_peer = parser.parse_urls("listen-peer-urls", peer_tls.is_enabled())?;
+        let name = parser.member_name(profile)?;
+        let advertise_peer =
+            parser.advertised_urls("initial-advertise-peer-urls", &listen_peer, &peer_tls)?;
+        let data_dir = parser.data_dir(&name, profile);
+        let advertise_client = parser.advertised_client_urls(&listen_client, &client_tls)?;
+
+        Ok(Self {
+            name,
+            data_dir,
+            client_tls,
+            peer_tls,
+            listen_client,
+            advertise_client,
+            listen_peer,
+            advertise_peer,
+        })
+    }
+
+    /// Returns the initial members' peer URLs by name, from discovery or else `--initial-cluster`.
+    /// Discovery blocks until all of them have registered.
+    fn find_initial_cluster(
+        &self,
+        parser: &RawFlagValueParser<'_>,
+    ) -> Result<BTreeMap<String, Vec<MemberUrl>>> {
+        let discovered = parser.register_and_discover_members(
+            &self.name,
+            &self.advertise_peer,
+            &self.data_dir,
+        )?;
+        match discovered {
+            Some(members) => Ok(members),
+            None => parser.parse_initial_cluster(&self.name, &self.advertise_peer),
+        }
     }
 }
 

@@ -85,6 +85,7 @@ impl FromStr for MemberUrl {
             .trim_end_matches('/')
             .rsplit_once(':')
             .ok_or_else(invalid_url_error)?;
+        // An IPv6 address must be in brackets, which are not stored.
         let host = match host.strip_prefix('[') {
             Some(host) => host.strip_suffix(']').ok_or_else(invalid_url_error)?,
             None if host.contains(':') => return Err(invalid_url_error()),
@@ -104,8 +105,9 @@ impl FromStr for MemberUrl {
     }
 }
 
-/// Parses a comma-separated list of client URLs, which may include Unix sockets.
-pub fn parse_tcp_and_unix_urls(text: &str, tls: bool) -> Result<Vec<MemberUrl>, Error> {
+/// Parses a comma-separated list of client URLs, which may include Unix sockets. The sockets come
+/// last in the result.
+pub fn parse_tcp_and_unix_urls(text: &str, tls_by_default: bool) -> Result<Vec<MemberUrl>, Error> {
     let (sockets, tcp_urls): (Vec<_>, Vec<_>) = text
         .split(',')
         .map(str::trim)
@@ -115,7 +117,7 @@ pub fn parse_tcp_and_unix_urls(text: &str, tls: bool) -> Result<Vec<MemberUrl>, 
         .into_iter()
         .map(parse_socket_url)
         .collect::<Result<_, _>>()?;
-    let mut urls = parse_url_list(&tcp_urls.join(","), tls)?;
+    let mut urls = parse_url_list(&tcp_urls.join(","), tls_by_default)?;
     urls.extend(sockets);
     Ok(urls)
 }
@@ -140,16 +142,22 @@ fn parse_socket_url(url: &str) -> Result<MemberUrl, Error> {
     })
 }
 
-/// Parses a comma-separated list of URLs. A bare `HOST:PORT` becomes `https://` if `tls` is set,
-/// and otherwise `http://`.
-pub(super) fn parse_url_list(text: &str, tls: bool) -> Result<Vec<MemberUrl>, Error> {
+/// Parses a comma-separated list of URLs. A bare `HOST:PORT` becomes `https://` if `tls_by_default`
+/// is set, and otherwise `http://`.
+pub(super) fn parse_url_list(text: &str, tls_by_default: bool) -> Result<Vec<MemberUrl>, Error> {
     text.split(',')
         .map(str::trim)
         .filter(|url| !url.is_empty())
-        .map(|url| match url.contains("://") {
-            true => url.parse(),
-            false if tls => format!("https://{url}").parse(),
-            false => format!("http://{url}").parse(),
-        })
+        .map(|url| parse_with_default_scheme(url, tls_by_default))
         .collect()
+}
+
+fn parse_with_default_scheme(url: &str, tls_by_default: bool) -> Result<MemberUrl, Error> {
+    if url.contains("://") {
+        url.parse()
+    } else if tls_by_default {
+        format!("https://{url}").parse()
+    } else {
+        format!("http://{url}").parse()
+    }
 }

@@ -1,7 +1,8 @@
-//! Assigns new records to positions in the log's segments, and writes them in batches.
+//! Assigns new records to positions in the Raft log's segments, and writes them in batches.
+//!
+//! A record goes through `queue_record`, `take_batch`, `LogWriteBatch::write` and `mark_written`.
 //!
 //! A segment is one file of the log, and a spare is a preallocated file that will become a segment.
-//! A position is a segment number and an offset packed into a `u64`.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -20,6 +21,9 @@ const METADATA_RESERVE_BYTES: u64 = 1024;
 const MAX_METADATA_RECORD_BYTES: u64 = 256;
 /// The bytes of a new segment that its header and its metadata record may take.
 const SEGMENT_OVERHEAD_BYTES: u64 = FIRST_RECORD_OFFSET + MAX_METADATA_RECORD_BYTES;
+
+/// A segment number and an offset in that segment, packed so that later records compare greater.
+type LogPosition = u64;
 
 /// Bytes to write contiguously to one segment.
 #[derive(Debug)]
@@ -44,9 +48,9 @@ pub(super) struct Appender {
     /// The checksum of the last record written.
     last_checksum: u64,
     /// The log position up to which all records are synced.
-    pub(super) durable_position: u64,
+    pub(super) durable_position: LogPosition,
     /// The log position up to which all records are written, though perhaps not synced.
-    pub(super) written_position: u64,
+    pub(super) written_position: LogPosition,
     segment_size: u64,
 }
 
@@ -54,10 +58,10 @@ pub(super) struct Appender {
 #[derive(Debug)]
 pub(super) struct LogWriteBatch {
     writes: Vec<SegmentWrite>,
-    /// The checksum of the record before the batch; after `write`, of the batch's last record.
+    /// The checksum to which the next record is chained. `write` advances it record by record.
     last_checksum: u64,
-    durable_position: u64,
-    end_position: u64,
+    durable_position: LogPosition,
+    end_position: LogPosition,
 }
 
 impl Appender {
@@ -92,7 +96,7 @@ impl Appender {
         kind: LogRecordKind,
         lens: impl IntoIterator<Item = usize>,
     ) -> Option<u64> {
-        let mut free_bytes = self.current.size.saturating_sub(self.tail);
+        let mut free_bytes = self.free_bytes_in_current_segment();
         let mut spare_sizes: Vec<u64> = self.spares.iter().map(|spare| spare.size).collect();
 
         for len in lens {
@@ -123,7 +127,7 @@ impl Appender {
         metadata: &LogMetadata,
     ) -> io::Result<RecordLocation> {
         let needed_bytes = bytes.len() as u64 + segment_tail_reserve_bytes(kind);
-        if self.current.size.saturating_sub(self.tail) < needed_bytes {
+        if self.free_bytes_in_current_segment() < needed_bytes {
             self.start_next_segment(needed_bytes, metadata)?;
         }
 
@@ -137,9 +141,19 @@ impl Appender {
         })
     }
 
-    /// Returns the buffer of the current segment's queued write, and queues an empty write if
-    /// needed.
+    fn free_bytes_in_current_segment(&self) -> u64 {
+        self.current.size.saturating_sub(self.tail)
+    }
+
+    /// Returns the buffer of the current segment's queued write, which is created if needed.
     fn ensure_write_buffer(&mut self) -> &mut Vec<u8> {
+        self.queue_write_for_current_segment();
+        let last = self.queue.len() - 1;
+        &mut self.queue[last].bytes
+    }
+
+    /// Queues an empty write for the current segment, unless the queue already ends with one for it.
+    fn queue_write_for_current_segment(&mut self) {
         let is_queued = self
             .queue
             .last()
@@ -152,9 +166,6 @@ impl Appender {
                 spare_name: None,
             });
         }
-
-        let last = self.queue.len() - 1;
-        &mut self.queue[last].bytes
     }
 
     /// Switches to a spare segment that has space for a record of `len` bytes.
@@ -168,7 +179,8 @@ impl Appender {
 
         // Queue a write for the old segment, even if empty, so that it is synced before the new
         // segment starts.
-        self.ensure_write_buffer();
+        self.queue_write_for_current_segment();
+
         let spare = self.spares.remove(index);
         let name = spare.name.clone();
         let segment = Arc::new(LogSegment::from_preallocated(
@@ -200,7 +212,7 @@ impl Appender {
     /// Returns whether any queued write starts a new segment file. Flushing such a write is slow,
     /// because it takes three syncs.
     pub(super) fn has_queued_new_segment(&self) -> bool {
-        self.queue.iter().any(|write| write.spare_name.is_some())
+        self.queue.iter().any(SegmentWrite::starts_new_segment)
     }
 
     pub(super) fn take_batch(&mut self) -> LogWriteBatch {
@@ -208,7 +220,7 @@ impl Appender {
             writes: std::mem::take(&mut self.queue),
             last_checksum: self.last_checksum,
             durable_position: self.durable_position,
-            end_position: pack_segment_and_offset(self.current.number, self.tail),
+            end_position: self.end_position(),
         }
     }
 
@@ -236,7 +248,7 @@ impl Appender {
     }
 
     /// Returns the log position of the next record.
-    pub(super) fn end_position(&self) -> u64 {
+    pub(super) fn end_position(&self) -> LogPosition {
         pack_segment_and_offset(self.current.number, self.tail)
     }
 
@@ -250,7 +262,7 @@ impl Appender {
     /// Returns the bytes still free in the current segment and the spares.
     pub(super) fn free_bytes(&self) -> u64 {
         let spares = self.spares.iter().map(|spare| spare.size);
-        self.current.size.saturating_sub(self.tail) + spares.sum::<u64>()
+        self.free_bytes_in_current_segment() + spares.sum::<u64>()
     }
 
     pub(super) fn segment_size(&self) -> u64 {
@@ -277,35 +289,21 @@ impl LogWriteBatch {
     ) -> io::Result<()> {
         let sync = sync || self.has_new_segment();
 
-        // A new segment keeps its spare name until it is synced, so that recovery never sees a
-        // half-written segment.
         for write in &mut self.writes {
             self.last_checksum = write.fill_checksums(self.last_checksum, self.durable_position)?;
-            let segment = &write.segment;
-            if write.spare_name.is_some() {
-                segment.write_header(owner)?;
-            }
-            segment.disk.write(write.offset, &write.bytes)?;
-
+            write.write_to_segment(owner)?;
             if sync {
-                segment.disk.sync()?;
-                self.durable_position = pack_segment_and_offset(
-                    segment.number,
-                    write.offset + write.bytes.len() as u64,
-                );
+                write.segment.disk.sync()?;
+                self.durable_position = write.end_position();
             }
-
-            if let Some(spare) = &write.spare_name {
-                files.rename(spare, &LogSegment::file_name(segment.number))?;
-                files.sync()?;
-            }
+            write.rename_spare_to_segment(files)?;
         }
         Ok(())
     }
 
     /// Returns whether the batch starts a new segment, and so must be synced.
     pub(super) fn has_new_segment(&self) -> bool {
-        self.writes.iter().any(|write| write.spare_name.is_some())
+        self.writes.iter().any(SegmentWrite::starts_new_segment)
     }
 
     /// Zeroes the batch's first record header after a failed write, so that recovery does not
@@ -315,7 +313,7 @@ impl LogWriteBatch {
         let Some(write) = self.writes.first() else {
             return;
         };
-        let extends_existing_segment = write.spare_name.is_none() && !write.bytes.is_empty();
+        let extends_existing_segment = !write.starts_new_segment() && !write.bytes.is_empty();
         if !extends_existing_segment {
             return;
         }
@@ -328,9 +326,40 @@ impl LogWriteBatch {
 }
 
 impl SegmentWrite {
+    fn starts_new_segment(&self) -> bool {
+        self.spare_name.is_some()
+    }
+
+    fn end_position(&self) -> LogPosition {
+        pack_segment_and_offset(self.segment.number, self.offset + self.bytes.len() as u64)
+    }
+
+    /// Writes the records, after the segment's header if the segment is new. Does not sync.
+    fn write_to_segment(&self, owner: Option<ClusterAndMemberId>) -> io::Result<()> {
+        if self.starts_new_segment() {
+            self.segment.write_header(owner)?;
+        }
+        self.segment.disk.write(self.offset, &self.bytes)?;
+        Ok(())
+    }
+
+    /// Gives a new segment its final name; does nothing for an existing segment. The segment must
+    /// be synced first, so that recovery never sees a half-written segment.
+    fn rename_spare_to_segment(&self, files: &dyn LogFileSystem) -> io::Result<()> {
+        if let Some(spare_name) = &self.spare_name {
+            files.rename(spare_name, &LogSegment::file_name(self.segment.number))?;
+            files.sync()?;
+        }
+        Ok(())
+    }
+
     /// Fills in the checksums of this write's records, chaining the first to `previous_checksum`.
     /// Returns the last checksum.
-    fn fill_checksums(&mut self, mut previous_checksum: u64, durable: u64) -> io::Result<u64> {
+    fn fill_checksums(
+        &mut self,
+        mut previous_checksum: u64,
+        durable: LogPosition,
+    ) -> io::Result<u64> {
         let segment = &self.segment;
         let mut offset = self.offset;
         let mut rest = self.bytes.as_mut_slice();

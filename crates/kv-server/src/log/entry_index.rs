@@ -1,5 +1,9 @@
-//! The in-memory index of log entries: each entry's location on disk, and a cache of the newest
-//! entries.
+//! The in-memory index of the Raft log's entries: each entry's location on disk, and a cache of the
+//! newest entries.
+//!
+//! An entry's *index* is its number in Raft. Its *location* is the segment file, offset and length
+//! of its record. A *position* is a segment and an offset packed into a `u64`, so that later
+//! records compare greater.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -29,7 +33,8 @@ pub(super) struct EntryIndex {
     first_index: u64,
     locations: VecDeque<RecordLocation>,
     last_log_id: Option<LogId>,
-    /// The newest entries. Entries that are not written yet are always cached.
+    /// The newest entries. They always correspond to the last `cache.len()` items of `locations`.
+    /// Entries that are not written yet are always cached.
     cache: VecDeque<Entry>,
     /// The total size of the cached entries' records.
     cached_bytes: u64,
@@ -66,7 +71,7 @@ impl EntryIndex {
     }
 
     /// Appends an entry's location. `entry` is `None` during recovery, when the entry is already on
-    /// disk and is not cached.
+    /// disk and is not cached. That clears the cache, which must end with the newest entry.
     pub(super) fn push(&mut self, id: LogId, location: RecordLocation, entry: Option<Entry>) {
         if self.locations.is_empty() {
             self.first_index = id.index;
@@ -101,7 +106,8 @@ impl EntryIndex {
     }
 
     /// Removes the entries whose records are at or after `position`, and returns whether there were
-    /// any. The caller must then set the last log id.
+    /// any. The caller must then call `set_last_log_id`, because the ids of uncached entries are
+    /// only on disk.
     pub(super) fn truncate_from_position(&mut self, position: u64) -> bool {
         let len_before = self.locations.len();
         while let Some(last) = self.locations.back()
@@ -139,14 +145,18 @@ impl EntryIndex {
     }
 
     fn evict_first_if_cached(&mut self) {
-        if self.cache.len() == self.locations.len() {
+        if self.uncached_count() == 0 {
             self.evict_oldest_cached();
         }
     }
 
+    /// Returns the number of entries, at the start of the log, that are only on disk.
+    fn uncached_count(&self) -> usize {
+        self.locations.len() - self.cache.len()
+    }
+
     fn oldest_cached_location(&self) -> Option<RecordLocation> {
-        let uncached_count = self.locations.len() - self.cache.len();
-        self.locations.get(uncached_count).copied()
+        self.locations.get(self.uncached_count()).copied()
     }
 
     fn evict_oldest_cached(&mut self) {
@@ -176,36 +186,44 @@ impl EntryIndex {
         range: &Range<u64>,
         limit: u64,
     ) -> (Vec<RecordLocation>, Vec<Entry>) {
-        let start = range.start.max(self.first_index);
-        let mut end = range.end.min(self.next_index());
-        if start >= end {
-            return (Vec::new(), Vec::new());
+        let slots = self.find_slots(range, limit);
+
+        // Entries before `first_cached` are only on disk.
+        let uncached_count = self.uncached_count();
+        let first_cached = uncached_count.clamp(slots.start, slots.end);
+        let on_disk = self.locations.range(slots.start..first_cached);
+        let cached = self
+            .cache
+            .iter()
+            .skip(first_cached.saturating_sub(uncached_count))
+            .take(slots.end - first_cached);
+        (on_disk.copied().collect(), cached.cloned().collect())
+    }
+
+    /// Converts Raft indexes to slots, which are subscripts of `self.locations`. Omits the entries
+    /// that do not exist, and those after the first that exceed `limit` bytes in total.
+    fn find_slots(&self, indexes: &Range<u64>, limit: u64) -> Range<usize> {
+        let start_index = indexes.start.max(self.first_index);
+        let end_index = indexes.end.min(self.next_index());
+        if start_index >= end_index {
+            return 0..0;
         }
 
-        // Convert a Raft log index to its position (slot) in `self.locations`.
-        let slot = |index: u64| usize::try_from(index - self.first_index).unwrap_or(usize::MAX);
-        if limit < u64::MAX {
-            let fitting_count = self.count_within_limit(slot(start)..slot(end), limit);
-            end = start + fitting_count.max(1);
+        let slots = self.slot_of(start_index)..self.slot_of(end_index);
+        if limit == u64::MAX {
+            return slots;
         }
+        let count = self.count_within_limit(slots.clone(), limit).max(1);
+        slots.start..slots.start + count
+    }
 
-        // Entries before `split` are only on disk; entries from `split` on are cached.
-        let cached_from = self.next_index() - self.cache.len() as u64;
-        let split = cached_from.clamp(start, end);
-        let locations = self
-            .locations
-            .range(slot(start)..slot(split))
-            .copied()
-            .collect();
-        let skipped = usize::try_from(split.saturating_sub(cached_from)).unwrap_or(usize::MAX);
-        let cached_count = usize::try_from(end - split).unwrap_or(usize::MAX);
-        let cached = self.cache.iter().skip(skipped).take(cached_count);
-        (locations, cached.cloned().collect())
+    fn slot_of(&self, index: u64) -> usize {
+        usize::try_from(index - self.first_index).unwrap_or(usize::MAX)
     }
 
     /// Counts the records in `self.locations[slots]`, in order, until their total size would exceed
     /// `limit` bytes.
-    fn count_within_limit(&self, slots: Range<usize>, limit: u64) -> u64 {
+    fn count_within_limit(&self, slots: Range<usize>, limit: u64) -> usize {
         let mut bytes = 0;
         let mut count = 0;
         for location in self.locations.range(slots) {

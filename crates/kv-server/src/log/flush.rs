@@ -1,13 +1,22 @@
-//! Decides when, and on which thread, queued records are written and synced.
+//! Decides when, and on which thread, the Raft log's queued records are written and synced.
 //!
 //! One sync covers all waiting appends, and appends that arrive during a sync share the next sync.
-//! Handing a sync to another thread costs as much as the sync itself (160–250 µs against 110–300),
-//! but syncing on the Raft thread delays incoming requests. So an append only schedules a flush
+//! Handing a sync to another thread takes 160–250 µs, about as long as the sync itself (110–300
+//! µs), but syncing on the Raft thread delays incoming requests. So `schedule_flush` only spawns a
 //! task, which first yields to all runnable tasks. If few entries are then queued and the disk is
 //! fast, the task syncs inline. Otherwise a blocking thread flushes until the queue is empty.
+//!
+//! These flags of `RaftLogState` ensure that only one flush runs at a time:
+//!
+//! - A flush goes from idle to `flush_scheduled` to `flushing`. It repeats while `dirty` says that
+//!   more records were queued, and then returns to idle.
+//! - The commit hint, a record with the committed index, schedules no flush. While it is
+//!   `commit_hint_pending`, any flush includes it. If none comes, a timer
+//!   (`commit_hint_timer_running`) goes straight from idle to `flushing`.
 
 use std::io;
-use std::sync::{Arc, Weak};
+use std::ops::ControlFlow;
+use std::sync::{Arc, MutexGuard, Weak};
 use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
@@ -17,8 +26,8 @@ use openraft::type_config::TypeConfigExt;
 use tokio::runtime::Handle;
 
 use super::record::LogRecordKind;
-use super::state::RaftLogState;
-use super::{RaftLog, RaftLogInner, TypeConfig, clone_io_error};
+use super::state::{FlushBatchWithWaiters, RaftLogState};
+use super::{RaftLog, RaftLogInner, TypeConfig};
 use crate::stats;
 
 /// The maximum number of queued entries that the Raft thread syncs itself.
@@ -31,9 +40,29 @@ const MAX_INLINE_SYNC_LATENCY: Duration = Duration::from_micros(700);
 const COMMIT_HINT_DELAY: Duration = Duration::from_millis(20);
 /// An upper bound on the size of any record other than an entry.
 const MAX_NON_ENTRY_RECORD_BYTES: usize = 256;
+/// The number of records for which `update_and_schedule_flush` makes room before a change.
+const MAX_RECORDS_PER_CHANGE: usize = 2;
+
+/// Whether a flush must sync.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SyncPolicy {
+    Always,
+    /// Syncs only if the batch has entries or waiters, or starts a new segment.
+    IfNeeded,
+}
+
+/// What is left to do after a flush.
+#[derive(PartialEq, Eq)]
+enum FlushOutcome {
+    /// More records were queued meanwhile. `flushing` stays set, so the caller must flush again.
+    MoreQueued,
+    /// The queue is empty, or the log has failed.
+    Finished,
+}
 
 impl RaftLog {
-    /// Applies `change`, which may queue up to two records, and waits until they are durable.
+    /// Applies `change`, and waits until its records are durable. `change` may queue up to
+    /// `MAX_RECORDS_PER_CHANGE` records.
     pub(super) async fn update_and_sync(
         &self,
         change: impl FnOnce(&mut RaftLogState) -> io::Result<()>,
@@ -41,50 +70,59 @@ impl RaftLog {
         let (sender, receiver) = TypeConfig::oneshot();
         self.update_and_schedule_flush(|state| {
             change(state)?;
-            state.waiters.0.push(IOFlushed::signal(sender));
-            Ok(true)
+            state.waiters.push(IOFlushed::signal(sender));
+            let needs_flush = true;
+            Ok(needs_flush)
         })
         .await?;
 
-        receiver
-            .await
-            .unwrap_or_else(|_| Err(io::Error::other("the Raft log was closed")))
+        receiver.await.unwrap_or_else(|_| Err(log_closed_error()))
     }
 
-    /// Applies `change`, which may queue up to two records, and schedules a flush if `change`
-    /// returns true. Does not wait for the flush.
+    /// Applies `change`, and schedules a flush if it returns true. Does not wait for the flush.
+    /// `change` may queue up to `MAX_RECORDS_PER_CHANGE` records.
     pub(super) async fn update_and_schedule_flush(
         &self,
         change: impl FnOnce(&mut RaftLogState) -> io::Result<bool>,
     ) -> io::Result<()> {
-        loop {
-            let needed_size = {
-                let mut state = self.0.lock_state();
-                state.check_not_failed()?;
-                let record_lens = [MAX_NON_ENTRY_RECORD_BYTES; 2];
-                match state
-                    .appender
-                    .needed_preallocation_size(LogRecordKind::Metadata, record_lens)
-                {
-                    Some(size) => size,
-                    None => {
-                        let needs_flush = change(&mut state)?;
-                        drop(state);
-                        if needs_flush {
-                            self.0.schedule_flush();
-                        }
-                        return Ok(());
-                    }
-                }
-            };
+        let record_lens = [MAX_NON_ENTRY_RECORD_BYTES; MAX_RECORDS_PER_CHANGE];
+        let mut state = self
+            .0
+            .lock_state_with_room_for(LogRecordKind::Metadata, &record_lens)
+            .await?;
+        let needs_flush = change(&mut state)?;
+        drop(state);
 
-            // The records do not fit. Allocate a segment without holding the lock, and try again.
-            self.0.preallocate_with_retries(needed_size).await?;
+        if needs_flush {
+            self.0.schedule_flush();
         }
+        Ok(())
     }
 }
 
 impl RaftLogInner {
+    /// Locks the state once the log has room for records of `kind` with the lengths `record_lens`.
+    pub(super) async fn lock_state_with_room_for(
+        self: &Arc<Self>,
+        kind: LogRecordKind,
+        record_lens: &[usize],
+    ) -> io::Result<MutexGuard<'_, RaftLogState>> {
+        loop {
+            let needed_size = {
+                let state = self.lock_state();
+                state.check_not_failed()?;
+                let lens = record_lens.iter().copied();
+                match state.appender.needed_preallocation_size(kind, lens) {
+                    Some(size) => size,
+                    None => return Ok(state),
+                }
+            };
+
+            // The records do not fit. Allocate a segment without holding the lock, and try again.
+            self.preallocate_with_retries(needed_size).await?;
+        }
+    }
+
     /// Schedules a flush of the queued records, unless a flush is already scheduled or running.
     pub(super) fn schedule_flush(self: &Arc<Self>) {
         {
@@ -97,16 +135,13 @@ impl RaftLogInner {
 
         match Handle::try_current() {
             Ok(handle) if !self.settings.run_inline => {
-                drop(handle.spawn(yield_then_flush(self.flush_on_drop_guard())));
+                let flush = RunOnDrop {
+                    log: self.clone(),
+                    action: Self::flush_all_blocking,
+                };
+                drop(handle.spawn(yield_then_flush(flush)));
             }
             _ => self.flush_all_blocking(),
-        }
-    }
-
-    fn flush_on_drop_guard(self: &Arc<Self>) -> RunOnDrop {
-        RunOnDrop {
-            log: self.clone(),
-            action: Self::flush_all_blocking,
         }
     }
 
@@ -127,45 +162,55 @@ impl RaftLogInner {
             state.flushing = true;
         }
 
-        while self.flush_once(true) {}
+        while self.flush_once(SyncPolicy::Always) == FlushOutcome::MoreQueued {}
         self.schedule_segment_maintenance();
     }
 
-    /// Writes the queued records, syncs them if `sync` is set or they require it, and notifies
-    /// their waiters. Returns whether more records have been queued meanwhile and the log has not
-    /// failed.
-    fn flush_once(&self, sync: bool) -> bool {
+    /// Writes the queued records, and notifies their waiters.
+    fn flush_once(&self, policy: SyncPolicy) -> FlushOutcome {
         let mut flush = self.lock_state().take_pending_flush();
-        let sync = sync || flush.needs_sync();
+        let result = match self.write_batch(&mut flush, policy) {
+            Ok(()) => Ok(()),
+            Err(error) => Err(self.fail_log(&mut flush, &error)),
+        };
+        flush.waiters.notify_all(&result);
+
+        let mut state = self.lock_state();
+        state.flushing = state.failed.is_none() && state.dirty;
+        if state.flushing {
+            FlushOutcome::MoreQueued
+        } else {
+            FlushOutcome::Finished
+        }
+    }
+
+    /// Writes the records of `flush`, times the sync if there is one, and marks them as written.
+    fn write_batch(&self, flush: &mut FlushBatchWithWaiters, policy: SyncPolicy) -> io::Result<()> {
+        let sync = policy == SyncPolicy::Always || flush.needs_sync();
         let start = Instant::now();
         let result = flush.batch.write(&*self.files, flush.metadata.owner, sync);
         let sync_duration = (sync || flush.batch.has_new_segment()).then(|| start.elapsed());
         if let Some(duration) = sync_duration {
             stats::LOG_SYNC_LATENCY.observe(duration);
         }
+        result?;
 
-        let mut waiters = std::mem::take(&mut flush.waiters);
-        let result = match result {
-            Ok(()) => {
-                self.lock_state()
-                    .mark_written(&flush, sync_duration, self.settings.cache_bytes);
-                Ok(())
-            }
-            Err(error) => {
-                flush.batch.zero_first_record_header();
-                let error = self.cannot_write_error(&error);
-                tracing::error!("{error}");
-                let later_waiters = self.lock_state().mark_failed_and_roll_back(&error);
-                waiters.0.extend(later_waiters.0);
-                self.reload_last_log_id();
-                Err(error)
-            }
-        };
+        self.lock_state()
+            .mark_written(flush, sync_duration, self.settings.cache_bytes);
+        Ok(())
+    }
 
-        waiters.notify_all(&result);
-        let mut state = self.lock_state();
-        state.flushing = state.failed.is_none() && state.dirty;
-        state.flushing
+    /// Rolls back `flush` after the write error `cause`, and marks the log as failed. Moves all
+    /// later waiters to `flush`, and returns the error to report to them.
+    fn fail_log(&self, flush: &mut FlushBatchWithWaiters, cause: &io::Error) -> io::Error {
+        flush.batch.zero_first_record_header();
+        let error = self.cannot_write_error(cause);
+        tracing::error!("{error}");
+
+        let later_waiters = self.lock_state().mark_failed_and_roll_back(&error);
+        flush.waiters.append(later_waiters);
+        self.reload_last_log_id();
+        error
     }
 
     /// Rereads the last entry's log id from disk if the in-memory index lacks it. That can happen
@@ -179,7 +224,8 @@ impl RaftLogInner {
         let end = state.entries.next_index();
         drop(state);
 
-        if let Ok(entries) = self.read_entries(&(end - 1..end), u64::MAX)
+        let no_byte_limit = u64::MAX;
+        if let Ok(entries) = self.read_entries(&(end - 1..end), no_byte_limit)
             && let Some(last_entry) = entries.last()
         {
             self.lock_state()
@@ -224,28 +270,27 @@ impl RaftLogInner {
         }
     }
 
-    /// Writes the commit hint if it is pending. Returns false if a flush is running or scheduled,
-    /// so that the caller retries later.
-    fn try_write_commit_hint(self: &Arc<Self>) -> bool {
+    /// Writes the commit hint if it is still pending. Returns whether the timer is done: `Continue`
+    /// means that another flush is running or scheduled, so the timer must try again later.
+    fn try_write_commit_hint(self: &Arc<Self>) -> ControlFlow<()> {
         {
             let mut state = self.lock_state();
             if !state.commit_hint_pending || state.failed.is_some() {
                 state.commit_hint_timer_running = false;
-                return true;
+                return ControlFlow::Break(());
             }
             if state.flushing || state.flush_scheduled {
-                return false;
+                return ControlFlow::Continue(());
             }
             state.flushing = true;
             state.commit_hint_timer_running = false;
         }
 
         // Do not force a sync for the commit hint: losing it in a power cut is acceptable.
-        let has_more = self.flush_once(false);
-        if has_more {
+        if self.flush_once(SyncPolicy::IfNeeded) == FlushOutcome::MoreQueued {
             self.flush_all_blocking();
         }
-        true
+        ControlFlow::Break(())
     }
 }
 
@@ -256,6 +301,13 @@ pub(super) struct RunOnDrop {
     pub(super) action: fn(&Arc<RaftLogInner>),
 }
 
+impl RunOnDrop {
+    /// Runs the action now.
+    pub(super) fn run(self) {
+        drop(self);
+    }
+}
+
 impl Drop for RunOnDrop {
     fn drop(&mut self) {
         (self.action)(&self.log);
@@ -263,16 +315,16 @@ impl Drop for RunOnDrop {
 }
 
 /// Yields to all runnable tasks, so that their appends join this flush, and then flushes.
-async fn yield_then_flush(flush_guard: RunOnDrop) {
+async fn yield_then_flush(flush: RunOnDrop) {
     // The first yield lets incoming requests be read, and the second lets them be handled.
     for _ in 0..2 {
         tokio::task::yield_now().await;
     }
 
-    if flush_guard.log.can_flush_inline() {
-        drop(flush_guard);
+    if flush.log.can_flush_inline() {
+        flush.run();
     } else {
-        tokio::task::spawn_blocking(move || drop(flush_guard));
+        tokio::task::spawn_blocking(move || flush.run());
     }
 }
 
@@ -282,7 +334,7 @@ async fn write_commit_hint_after_delay(log: Weak<RaftLogInner>) {
         let Some(log) = log.upgrade() else {
             return;
         };
-        if log.try_write_commit_hint() {
+        if log.try_write_commit_hint().is_break() {
             return;
         }
     }
@@ -297,14 +349,14 @@ impl Drop for RaftLogInner {
         };
 
         if has_unwritten {
-            self.flush_once(true);
+            self.flush_once(SyncPolicy::Always);
         }
 
         let waiters = std::mem::take(&mut self.lock_state().waiters);
-        if !waiters.0.is_empty() {
-            waiters.notify_all(&Err(clone_io_error(&io::Error::other(
-                "the Raft log was closed",
-            ))));
-        }
+        waiters.notify_all(&Err(log_closed_error()));
     }
+}
+
+fn log_closed_error() -> io::Error {
+    io::Error::other("the Raft log was closed")
 }

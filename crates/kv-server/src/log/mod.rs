@@ -1,21 +1,36 @@
 //! The on-disk Raft log: the entries and votes that a member must make durable before it
 //! acknowledges them.
 //!
-//! The log is a chain of records (`record`) in the segment files (`segment`) of a directory
-//! (`files`). A spare is a preallocated file that will become a segment, and a position is a
-//! segment number and an offset packed into a `u64`. Entries, votes, truncations and purges are
-//! recorded in the order in which openraft requested them, so a vote is never reordered with
-//! entries. `appender` assigns records to segments, `flush` writes and syncs them, and `recover`
-//! replays them at startup. `entry_index` locates each entry and caches the newest, and `read`
-//! loads the rest. `preallocation` creates and deletes segments, and `storage` implements
-//! openraft's traits.
+//! Start at `RaftLog::open`.
 //!
-//! Recovery must tell an interrupted last write from corruption. It stops at the first invalid
-//! record. Each record stores how far the log was durable when the record was written. If a later
-//! record proves that data beyond the stopping point was durable, the disk has lost acknowledged
-//! data: opening fails and reports the location. Otherwise the tail was never synced or
-//! acknowledged, and is discarded. A commit hint (a record with the committed index) is written 20
-//! ms after the last entries, and provides that proof for them.
+//! # Terms
+//!
+//! - A *record* stores one entry, vote, truncation or purge. Records are in the order in which
+//!   openraft requested them, so a vote is never reordered with entries.
+//! - A *segment* is one file of records.
+//! - A *spare* is a preallocated file that will become a segment.
+//! - A *position* is a segment number and an offset, packed into a `u64`.
+//! - A *commit hint* is a record with the committed index.
+//!
+//! # Modules
+//!
+//! - `storage` implements openraft's traits.
+//! - `appender` assigns records to segments, and `flush` writes and syncs them.
+//! - `entry_index` locates each entry and caches the newest, and `read` loads the rest.
+//! - `preallocation` creates and deletes segments.
+//! - `recover` replays the records at startup.
+//! - `record`, `segment` and `files` define what is on disk.
+//!
+//! # Recovery
+//!
+//! Recovery stops at the first invalid record, and must tell an interrupted last write from
+//! corruption. For this, each record stores how far the log was synced when it was written:
+//!
+//! - If a later record says that the invalid record had been synced, the disk has lost
+//!   acknowledged data. Opening fails and reports the location.
+//! - Otherwise the tail was never synced or acknowledged, and is discarded.
+//!
+//! So that the newest entries have such a later record too, a commit hint follows them after 20 ms.
 
 pub mod files;
 
@@ -57,94 +72,6 @@ struct RaftLogInner {
     state: Mutex<RaftLogState>,
     files: Arc<dyn LogFileSystem>,
     settings: RaftLogSizeConfig,
-}
-
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ClusterAndMemberId {
-    pub cluster: u64,
-    pub member: MemberId,
-}
-
-/// The log's tuning parameters. Sizes are in bytes.
-#[derive(Debug, Clone, Copy)]
-pub struct RaftLogSizeConfig {
-    /// The standard size of a segment file. A record that is too large for this size gets a larger
-    /// segment.
-    pub segment_bytes: u64,
-    /// The size of the first segment file. It is smaller than the others, because a new member must
-    /// wait until it is allocated.
-    pub first_segment_bytes: u64,
-    /// How many bytes of the newest entries are cached in memory, for replication to lagging
-    /// members.
-    pub cache_bytes: u64,
-    /// Whether all work is done inline, without other threads or timers, so that no runtime is
-    /// needed.
-    pub run_inline: bool,
-}
-
-impl Default for RaftLogSizeConfig {
-    fn default() -> Self {
-        Self {
-            segment_bytes: 16 << 20,
-            first_segment_bytes: 4 << 20,
-            cache_bytes: 8 << 20,
-            run_inline: false,
-        }
-    }
-}
-
-#[derive(Debug, Clone, Default)]
-pub struct RaftLogDiskUsageAndErrors {
-    pub entries: usize,
-    pub segments: usize,
-    /// The size of all segments on disk in bytes, including spare segments.
-    pub bytes: u64,
-    /// Statistics of the syncs since the log was opened.
-    pub syncs: FsyncStats,
-    /// Why the last allocation of a segment file failed, usually because the disk is full; `None`
-    /// again once a spare segment file is added. While this is set, the current segment still
-    /// accepts records, but callers should make only writes that free space.
-    pub full: Option<String>,
-    /// The write error after which the log rejects writes until it is reopened. Reads still work.
-    pub failed: Option<String>,
-}
-
-/// The number and duration of log syncs, in etcd's buckets (`etcd_disk_wal_fsync_duration_seconds`,
-/// server/storage/wal/metrics.go).
-#[derive(Debug, Clone, Copy, Default)]
-pub struct FsyncStats {
-    pub count: u64,
-    /// The number of Raft entries that the syncs covered.
-    pub entries: u64,
-    /// The total duration of all syncs, including the writes before them.
-    pub time: Duration,
-    /// The number of syncs by duration: up to 1 ms, over 1 and up to 2 ms, over 2 and up to 4 ms,
-    /// and so on. The counts are not cumulative.
-    pub buckets: [u64; 14],
-}
-
-/// The log's persistent state other than its entries.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
-struct LogMetadata {
-    /// A random number that alters the checksums of all following records, since each checksum
-    /// depends on the previous one. Stale records from a lost write therefore cannot pass as valid.
-    salt: u64,
-    /// The member and cluster that the log belongs to; `None` until `persist_owner` is called.
-    owner: Option<ClusterAndMemberId>,
-    vote: Option<Vote>,
-    committed: Option<LogId>,
-    /// The id of the last entry that was purged from the start of the log.
-    purged: Option<LogId>,
-}
-
-impl LogMetadata {
-    /// Returns a copy with a new random salt.
-    fn with_new_salt(&self) -> Self {
-        Self {
-            salt: segment::random_salt(),
-            ..self.clone()
-        }
-    }
 }
 
 impl RaftLog {
@@ -253,13 +180,105 @@ impl RaftLog {
 
     /// Returns the log directory's path, for messages.
     fn path(&self) -> String {
-        self.0.files.path("").trim_end_matches('/').to_owned()
+        // The path of a file with an empty name is the directory's, with a trailing slash.
+        let with_slash = self.0.files.path("");
+        with_slash.trim_end_matches('/').to_owned()
     }
 }
 
 impl RaftLogInner {
     fn lock_state(&self) -> MutexGuard<'_, RaftLogState> {
         lock_ignoring_poison(&self.state)
+    }
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClusterAndMemberId {
+    pub cluster: u64,
+    pub member: MemberId,
+}
+
+/// The log's tuning parameters. Sizes are in bytes.
+#[derive(Debug, Clone, Copy)]
+pub struct RaftLogSizeConfig {
+    /// The standard size of a segment file. A record that is too large for this size gets a larger
+    /// segment.
+    pub segment_bytes: u64,
+    /// The size of the first segment file. It is smaller than the others, because a new member must
+    /// wait until it is allocated.
+    pub first_segment_bytes: u64,
+    /// How many bytes of the newest entries are cached in memory, for replication to lagging
+    /// members.
+    pub cache_bytes: u64,
+    /// Whether all work is done inline, without other threads or timers, so that no runtime is
+    /// needed.
+    pub run_inline: bool,
+}
+
+impl Default for RaftLogSizeConfig {
+    fn default() -> Self {
+        Self {
+            segment_bytes: 16 << 20,
+            first_segment_bytes: 4 << 20,
+            cache_bytes: 8 << 20,
+            run_inline: false,
+        }
+    }
+}
+
+/// The log's current size and health, as `RaftLog::status` reports them.
+#[derive(Debug, Clone, Default)]
+pub struct RaftLogDiskUsageAndErrors {
+    pub entries: usize,
+    pub segments: usize,
+    /// The size of all segments on disk in bytes, including spare segments.
+    pub bytes: u64,
+    /// Statistics of the syncs since the log was opened.
+    pub syncs: FsyncStats,
+    /// Why the last allocation of a segment file failed, usually because the disk is full; `None`
+    /// again once a spare segment file is added. While this is set, the current segment still
+    /// accepts records, but callers should make only writes that free space.
+    pub full: Option<String>,
+    /// The write error after which the log rejects writes until it is reopened. Reads still work.
+    pub failed: Option<String>,
+}
+
+/// The number and duration of log syncs, in etcd's buckets (`etcd_disk_wal_fsync_duration_seconds`,
+/// server/storage/wal/metrics.go).
+#[derive(Debug, Clone, Copy, Default)]
+pub struct FsyncStats {
+    pub count: u64,
+    /// The number of Raft entries that the syncs covered.
+    pub entries: u64,
+    /// The total duration of all syncs, including the writes before them.
+    pub time: Duration,
+    /// The number of syncs by duration: up to 1 ms, over 1 and up to 2 ms, over 2 and up to 4 ms,
+    /// and so on. The counts are not cumulative.
+    pub buckets: [u64; 14],
+}
+
+/// The log's persistent state other than its entries.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+struct LogMetadata {
+    /// A random number that makes this write differ from any earlier one. Each checksum depends on
+    /// the previous record's, so records left over from a lost write cannot pass as successors of
+    /// this one.
+    salt: u64,
+    /// The member and cluster that the log belongs to; `None` until `persist_owner` is called.
+    owner: Option<ClusterAndMemberId>,
+    vote: Option<Vote>,
+    committed: Option<LogId>,
+    /// The id of the last entry that was purged from the start of the log.
+    purged: Option<LogId>,
+}
+
+impl LogMetadata {
+    /// Returns a copy with a new random salt.
+    fn with_new_salt(&self) -> Self {
+        Self {
+            salt: segment::random_salt(),
+            ..self.clone()
+        }
     }
 }
 

@@ -1,5 +1,9 @@
-//! Allocates spare segments (empty files for the log to continue in) before they are needed.
-//! Recycles or deletes retired segments, whose entries have all been purged.
+//! Manages the Raft log's segments (its files) in the background; see
+//! `schedule_segment_maintenance`.
+//!
+//! - A *spare* is a preallocated file for the log to continue in. It is allocated before it is
+//!   needed.
+//! - A *retired* segment has only purged entries. It is recycled as a spare, or deleted.
 
 use std::io;
 use std::sync::Arc;
@@ -10,6 +14,7 @@ use tokio::runtime::Handle;
 use super::RaftLogInner;
 use super::flush::RunOnDrop;
 use super::segment::{LogSegment, PreallocatedSegment};
+use super::state::RaftLogState;
 
 /// The delay before retrying an allocation that failed because too many files are open.
 const FD_LIMIT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -39,6 +44,7 @@ impl RaftLogInner {
                 .await
                 .map_err(io::Error::other)?;
             let retry_delay = match &result {
+                // `cannot_write_error` reports too many open files as `WouldBlock`.
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => FD_LIMIT_RETRY_INTERVAL,
                 Err(error) if error.kind() == io::ErrorKind::StorageFull => {
                     DISK_FULL_RETRY_INTERVAL
@@ -53,11 +59,7 @@ impl RaftLogInner {
     }
 
     fn preallocate_segment(&self, size: u64) -> io::Result<()> {
-        let name = {
-            let mut state = self.lock_state();
-            state.last_spare_number += 1;
-            preallocated_file_name(state.last_spare_number)
-        };
+        let name = self.lock_state().next_spare_name();
         let result = PreallocatedSegment::create(&*self.files, name, size);
 
         let mut state = self.lock_state();
@@ -82,31 +84,33 @@ impl RaftLogInner {
     pub(super) fn schedule_segment_maintenance(self: &Arc<Self>) {
         {
             let mut state = self.lock_state();
-            let durable = state.appender.durable_position;
-            let has_retired = state
-                .retired
-                .front()
-                .is_some_and(|(position, _)| *position <= durable);
-            let is_due = has_retired || state.appender.needs_preallocation();
+            let is_due = state.has_removable_segment() || state.appender.needs_preallocation();
             if !is_due || state.maintenance_running || state.failed.is_some() {
                 return;
             }
             state.maintenance_running = true;
         }
 
-        let maintenance_guard = RunOnDrop {
+        let maintenance = RunOnDrop {
             log: self.clone(),
-            action: Self::recycle_and_preallocate,
+            action: Self::maintain_segments,
         };
         match Handle::try_current() {
             Ok(handle) if !self.settings.run_inline => {
-                handle.spawn_blocking(move || drop(maintenance_guard));
+                handle.spawn_blocking(move || maintenance.run());
             }
-            _ => drop(maintenance_guard),
+            _ => maintenance.run(),
         }
     }
 
-    fn recycle_and_preallocate(self: &Arc<Self>) {
+    /// Runs the task that `schedule_segment_maintenance` started.
+    fn maintain_segments(self: &Arc<Self>) {
+        self.remove_retired_segments();
+        self.preallocate_spare_if_needed();
+        self.lock_state().maintenance_running = false;
+    }
+
+    fn remove_retired_segments(&self) {
         while let Some(segment) = self.pop_retired_segment() {
             let number = segment.number;
             if let Err(error) = self.recycle_or_delete_segment(segment) {
@@ -121,7 +125,9 @@ impl RaftLogInner {
                 state.retired.clear();
             }
         }
+    }
 
+    fn preallocate_spare_if_needed(&self) {
         let needed_size = {
             let state = self.lock_state();
             state
@@ -134,33 +140,47 @@ impl RaftLogInner {
         if let Some(size) = needed_size {
             let _ = self.preallocate_segment(size);
         }
-        self.lock_state().maintenance_running = false;
     }
 
-    /// Removes and returns the oldest purged segment, if the record of its purge is durable.
+    /// Removes and returns the oldest retired segment, if the record of its purge is durable.
     fn pop_retired_segment(&self) -> Option<Arc<LogSegment>> {
         let mut state = self.lock_state();
-        let durable = state.appender.durable_position;
-        state
-            .retired
-            .pop_front_if(|(position, _)| *position <= durable)
-            .map(|(_, segment)| segment)
+        if !state.has_removable_segment() {
+            return None;
+        }
+        let (_, segment) = state.retired.pop_front()?;
+        Some(segment)
     }
 
-    /// Deletes a purged segment's file, or keeps it as a spare for reuse. The file is kept only if
+    /// Deletes a retired segment's file, or keeps it as a spare for reuse. The file is kept only if
     /// it has the standard size, no reader uses it, and there is no spare yet. The directory is
     /// synced each time, so that a crash cannot leave a gap between the remaining segments.
     fn recycle_or_delete_segment(&self, segment: Arc<LogSegment>) -> io::Result<()> {
         let name = LogSegment::file_name(segment.number);
-        let spare_name = self.reserve_spare_name(segment.size);
-        let unshared_segment = Arc::into_inner(segment);
-        let recyclable = spare_name.zip(unshared_segment);
-        let Some((spare_name, LogSegment { size, disk, .. })) = recyclable else {
-            self.files.remove(&name)?;
-            return self.files.sync();
+        let Some(spare_name) = self.reserve_spare_name(segment.size) else {
+            drop(segment);
+            return self.delete_file(&name);
         };
 
-        self.files.rename(&name, &spare_name)?;
+        match Arc::into_inner(segment) {
+            Some(segment) => self.recycle_segment(segment, spare_name),
+            // A reader still uses the segment.
+            None => self.delete_file(&name),
+        }
+    }
+
+    fn delete_file(&self, name: &str) -> io::Result<()> {
+        self.files.remove(name)?;
+        self.files.sync()
+    }
+
+    /// Renames a retired segment's file to `spare_name`, and adds it to the spares.
+    fn recycle_segment(&self, segment: LogSegment, spare_name: String) -> io::Result<()> {
+        let LogSegment {
+            number, size, disk, ..
+        } = segment;
+        self.files
+            .rename(&LogSegment::file_name(number), &spare_name)?;
         self.files.sync()?;
         let spare = PreallocatedSegment {
             name: spare_name,
@@ -171,16 +191,26 @@ impl RaftLogInner {
         Ok(())
     }
 
-    /// Reserves a file name under which to keep a purged segment as a spare for reuse. Returns
+    /// Reserves a file name under which to keep a retired segment as a spare for reuse. Returns
     /// `None` if a spare already exists, or `size` is not the standard segment size.
     fn reserve_spare_name(&self, size: u64) -> Option<String> {
         let mut state = self.lock_state();
         let is_reusable = state.appender.spares.is_empty() && size == state.appender.segment_size();
-        if !is_reusable {
-            return None;
-        }
+        is_reusable.then(|| state.next_spare_name())
+    }
+}
 
-        state.last_spare_number += 1;
-        Some(preallocated_file_name(state.last_spare_number))
+impl RaftLogState {
+    /// Reserves an unused file name for a spare.
+    pub(super) fn next_spare_name(&mut self) -> String {
+        self.last_spare_number += 1;
+        preallocated_file_name(self.last_spare_number)
+    }
+
+    /// Returns whether the oldest retired segment may be removed, because its purge is durable.
+    fn has_removable_segment(&self) -> bool {
+        self.retired
+            .front()
+            .is_some_and(|(purge_position, _)| *purge_position <= self.appender.durable_position)
     }
 }

@@ -29,15 +29,16 @@ impl RaftLogInner {
         if locations.is_empty() {
             return Ok(cached);
         }
-        let oldest_index = state.entries.first_index().unwrap_or_default();
-        let first_index = oldest_index.max(range.start);
+        let first_index = range
+            .start
+            .max(state.entries.first_index().unwrap_or_default());
         let spans =
             group_into_read_spans(&locations, |number| state.appender.find_segment(number))?;
         drop(state);
 
         let mut entries = Vec::with_capacity(spans.iter().map(|span| span.locations.len()).sum());
         for span in &spans {
-            span.read_entries(&*self.files, &mut entries)?;
+            span.load_into(&*self.files, &mut entries)?;
         }
 
         let is_consecutive = (first_index..)
@@ -78,37 +79,48 @@ fn group_into_read_spans(
     Ok(spans)
 }
 
+/// Returns the number of bytes from the start of the record `first` to the end of `last`.
+fn span_len(first: RecordLocation, last: RecordLocation) -> u32 {
+    last.offset - first.offset + last.len
+}
+
 impl SegmentReadSpan {
     /// Returns whether one read can cover both this span and the later record at `location`.
     fn can_include(&self, location: RecordLocation) -> bool {
         self.locations.first().is_some_and(|first| {
-            location.segment == first.segment
-                && location.offset - first.offset + location.len <= MAX_READ_BYTES
+            location.segment == first.segment && span_len(*first, location) <= MAX_READ_BYTES
         })
     }
 
     /// Reads and verifies this span's records, and appends their entries to `entries`.
-    fn read_entries(&self, files: &dyn LogFileSystem, entries: &mut Vec<Entry>) -> io::Result<()> {
+    fn load_into(&self, files: &dyn LogFileSystem, entries: &mut Vec<Entry>) -> io::Result<()> {
         let (Some(first), Some(last)) = (self.locations.first(), self.locations.last()) else {
             return Ok(());
         };
 
-        let len = last.offset - first.offset + last.len;
+        let len = span_len(*first, *last);
         let mut bytes = vec![0; usize::try_from(len).map_err(io::Error::other)?];
         self.segment.disk.read(first.offset.into(), &mut bytes)?;
 
         for location in &self.locations {
-            let offset =
+            let offset_in_span =
                 usize::try_from(location.offset - first.offset).map_err(io::Error::other)?;
-            let seed = self.segment.checksum_seed(location.offset.into());
-            let entry = bytes
-                .get(offset..)
-                .and_then(|bytes| record::parse_and_verify_checksum(bytes, location.segment, seed))
-                .filter(|record| record.kind == LogRecordKind::Entry)
-                .and_then(|record| postcard::from_bytes(record.body).ok());
+            let record_bytes = bytes.get(offset_in_span..).unwrap_or_default();
+            let entry = self.decode_entry(record_bytes, *location);
             entries.push(entry.ok_or_else(|| self.corrupt_entry_error(files, *location))?);
         }
         Ok(())
+    }
+
+    /// Decodes the entry at the start of `bytes`, which were read from `location`. Returns `None`
+    /// if it is damaged.
+    fn decode_entry(&self, bytes: &[u8], location: RecordLocation) -> Option<Entry> {
+        let seed = self.segment.checksum_seed(location.offset.into());
+        let record = record::parse_and_verify_checksum(bytes, location.segment, seed)?;
+        if record.kind != LogRecordKind::Entry {
+            return None;
+        }
+        postcard::from_bytes(record.body).ok()
     }
 
     fn corrupt_entry_error(

@@ -86,7 +86,7 @@ pub(super) struct LogRecord<'b> {
 
 /// Packs a segment number and an offset into a log position. Later records have greater positions.
 pub(super) fn pack_segment_and_offset(segment: u32, offset: u64) -> u64 {
-    u64::from(segment) << 32 | offset
+    (u64::from(segment) << 32) | offset
 }
 
 /// Encodes a record. `fill_header_and_checksum` completes its header later.
@@ -104,7 +104,7 @@ pub(super) fn encode_without_checksum(
         return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
     }
 
-    let kind_and_len = (kind as u32) << BODY_LEN_BITS | body_len as u32;
+    let kind_and_len = ((kind as u32) << BODY_LEN_BITS) | body_len as u32;
     bytes[KIND_AND_LEN_OFFSET..HEADER_BYTES].copy_from_slice(&kind_and_len.to_be_bytes());
     bytes.resize(bytes.len().next_multiple_of(RECORD_ALIGNMENT), 0);
     Ok(bytes)
@@ -119,7 +119,7 @@ pub(super) fn fill_header_and_checksum(
     segment: u32,
     seed: u64,
 ) -> Option<(u64, usize)> {
-    let (_, len) = parse_kind_and_len(bytes)?;
+    let (_, len) = parse_kind_and_total_len(bytes)?;
     let record = bytes.get_mut(..len)?;
 
     write_field(
@@ -146,7 +146,7 @@ pub(super) fn parse_and_verify_checksum(
         return None;
     }
 
-    let (kind, len) = parse_kind_and_len(bytes)?;
+    let (kind, len) = parse_kind_and_total_len(bytes)?;
     let record = bytes.get(..len)?;
     let checksum = u64::from_be_bytes(read_field(record, CHECKSUM_OFFSET)?);
     if xxh3_64_with_seed(record.get(CHECKSUMMED_OFFSET..)?, seed) != checksum {
@@ -165,7 +165,7 @@ pub(super) fn parse_and_verify_checksum(
 
 /// Returns the kind and the total length, with header and padding, of the record at the start of
 /// `bytes`.
-fn parse_kind_and_len(bytes: &[u8]) -> Option<(LogRecordKind, usize)> {
+fn parse_kind_and_total_len(bytes: &[u8]) -> Option<(LogRecordKind, usize)> {
     let kind_and_len = u32::from_be_bytes(read_field(bytes, KIND_AND_LEN_OFFSET)?);
     let kind = LogRecordKind::from_number(kind_and_len >> BODY_LEN_BITS)?;
     let body_len = usize::try_from(kind_and_len & BODY_LEN_MASK).ok()?;
@@ -188,48 +188,75 @@ fn write_field<const N: usize>(record: &mut [u8], offset: usize, value: [u8; N])
 mod tests {
     use super::*;
 
-    #[test]
-    fn a_record_is_whole_or_not_one() {
-        let mut bytes = encode_without_checksum(LogRecordKind::Vote, &"some words").unwrap();
-        let (checksum, len) = fill_header_and_checksum(&mut bytes, 7, 8, 9, 10).unwrap();
-        assert_eq!(len, bytes.len());
+    const PREVIOUS_CHECKSUM: u64 = 7;
+    const DURABLE_POSITION: u64 = 8;
+    const SEGMENT: u32 = 9;
+    const SEED: u64 = 10;
 
-        let record = parse_and_verify_checksum(&bytes, 9, 10).unwrap();
+    /// Returns a complete record and its checksum.
+    fn build_record() -> (Vec<u8>, u64) {
+        let mut bytes = encode_without_checksum(LogRecordKind::Vote, &"some words").unwrap();
+        let (checksum, len) = fill_header_and_checksum(
+            &mut bytes,
+            PREVIOUS_CHECKSUM,
+            DURABLE_POSITION,
+            SEGMENT,
+            SEED,
+        )
+        .unwrap();
+        assert_eq!(len, bytes.len());
+        (bytes, checksum)
+    }
+
+    #[test]
+    fn a_record_round_trips() {
+        let (bytes, checksum) = build_record();
+        let record = parse_and_verify_checksum(&bytes, SEGMENT, SEED).unwrap();
         assert_eq!(
             (
                 record.checksum,
                 record.previous_checksum,
                 record.durable_position
             ),
-            (checksum, 7, 8)
+            (checksum, PREVIOUS_CHECKSUM, DURABLE_POSITION)
         );
-        assert_eq!((record.kind, record.len), (LogRecordKind::Vote, len));
+        assert_eq!(
+            (record.kind, record.len),
+            (LogRecordKind::Vote, bytes.len())
+        );
         assert_eq!(
             postcard::from_bytes::<String>(record.body).unwrap(),
             "some words"
         );
+    }
 
+    #[test]
+    fn a_record_is_invalid_at_another_location() {
+        let (bytes, _) = build_record();
         assert!(
-            parse_and_verify_checksum(&bytes, 8, 10).is_none(),
+            parse_and_verify_checksum(&bytes, SEGMENT - 1, SEED).is_none(),
             "of another segment"
         );
         assert!(
-            parse_and_verify_checksum(&bytes, 9, 11).is_none(),
+            parse_and_verify_checksum(&bytes, SEGMENT, SEED + 1).is_none(),
             "of another place"
         );
+    }
 
-        // Any flipped bit and any truncation invalidate the record.
+    #[test]
+    fn flipped_bits_truncation_and_zeroes_are_invalid() {
+        let (bytes, _) = build_record();
         for bit in 0..bytes.len() * 8 {
             let mut flipped = bytes.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);
             assert!(
-                parse_and_verify_checksum(&flipped, 9, 10).is_none(),
+                parse_and_verify_checksum(&flipped, SEGMENT, SEED).is_none(),
                 "bit {bit}"
             );
         }
         for cut in 0..bytes.len() {
             assert!(
-                parse_and_verify_checksum(&bytes[..cut], 9, 10).is_none(),
+                parse_and_verify_checksum(&bytes[..cut], SEGMENT, SEED).is_none(),
                 "cut at {cut}"
             );
         }

@@ -1,5 +1,10 @@
-//! Recovers the log's state at startup by replaying its segments (the log's files). A spare is a
-//! preallocated file that has not become a segment yet.
+//! Recovers the Raft log's state at startup by replaying its segments (the log's files). Start at
+//! `replay_or_create_log`.
+//!
+//! - A *spare* is a preallocated file that has not become a segment yet.
+//! - The *chain*: each record stores the checksum of the previous record, also across segments.
+//! - The *salt* is a random number in a metadata record, which makes the chain after it unique.
+//! - A *torn write* is an incomplete last write. It was never synced, so it may be discarded.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -19,27 +24,19 @@ use super::{LogId, LogMetadata, RaftLogSizeConfig};
 use netpipe_base::Error;
 
 const FIRST_SEGMENT_NUMBER: u32 = 1;
+const BAD_CHECKSUM_MESSAGE: &str = "the checksum of a record is wrong";
 
 /// Replays the log in `files`, and returns its state. Creates an empty log if there is none.
 pub(super) fn replay_or_create_log(
     files: &dyn LogFileSystem,
     settings: &RaftLogSizeConfig,
 ) -> netpipe_base::Result<RaftLogState> {
-    // Find the segments, and create the first segment if the log is new.
     let names = files
         .list_file_names()
         .map_err(|error| cannot_read_error(files, "", error))?;
-    let mut segment_numbers: Vec<u32> = names
-        .iter()
-        .filter_map(|name| LogSegment::number_from_file_name(name))
-        .collect();
-    segment_numbers.sort_unstable();
+    let mut segment_numbers = sorted_segment_numbers(&names);
+    let mut last_spare_number = highest_spare_number(&names);
 
-    let mut last_spare_number = names
-        .iter()
-        .filter_map(|name| parse_preallocated_file_name(name))
-        .max()
-        .unwrap_or(0);
     if segment_numbers.is_empty() {
         last_spare_number += 1;
         let spare_name = preallocated_file_name(last_spare_number);
@@ -53,13 +50,33 @@ pub(super) fn replay_or_create_log(
     for number in segment_numbers {
         replay.replay_segment(number)?;
     }
-    let mut state = replay.verify_sync_and_finish(settings.segment_bytes, last_spare_number)?;
-    state.appender.spares = reuse_or_delete_preallocated(files, &names, settings.segment_bytes);
+    replay.finish_replay()?;
+    let mut state = replay.into_log_state(settings.segment_bytes, last_spare_number)?;
+    let spare = keep_one_spare(files, &names, settings.segment_bytes);
+    state.appender.spares = spare.into_iter().collect();
 
     queue_newly_salted_metadata(files, &mut state)
         .map_err(|error| cannot_write_error(files, error))?;
     state.retire_unused_segments();
     Ok(state)
+}
+
+fn sorted_segment_numbers(file_names: &[String]) -> Vec<u32> {
+    let mut numbers: Vec<u32> = file_names
+        .iter()
+        .filter_map(|name| LogSegment::number_from_file_name(name))
+        .collect();
+    numbers.sort_unstable();
+    numbers
+}
+
+/// Returns the highest number in the name of a spare, or 0 if there is no spare.
+fn highest_spare_number(file_names: &[String]) -> u64 {
+    file_names
+        .iter()
+        .filter_map(|name| parse_preallocated_file_name(name))
+        .max()
+        .unwrap_or(0)
 }
 
 /// Queues a metadata record with a new salt. Stale records beyond the log's end may have valid
@@ -75,9 +92,7 @@ fn queue_newly_salted_metadata(
         .appender
         .needed_preallocation_size(kind, [bytes.len()])
     {
-        state.last_spare_number += 1;
-        let name = preallocated_file_name(state.last_spare_number);
-        let spare = PreallocatedSegment::create(files, name, size)?;
+        let spare = PreallocatedSegment::create(files, state.next_spare_name(), size)?;
         state.appender.spares.push(spare);
     }
 
@@ -92,7 +107,8 @@ fn create_first_segment(files: &dyn LogFileSystem, spare_name: &str, size: u64) 
 
     let metadata = LogMetadata::default().with_new_salt();
     let mut metadata_record = record::encode_without_checksum(LogRecordKind::Metadata, &metadata)?;
-    let (previous_checksum, durable_position) = (0, 0);
+    let previous_checksum = 0;
+    let durable_position = 0;
     record::fill_header_and_checksum(
         &mut metadata_record,
         previous_checksum,
@@ -125,22 +141,22 @@ fn cannot_write_error(files: &dyn LogFileSystem, error: io::Error) -> Error {
 
 /// Keeps at most one existing spare file of `size` bytes and returns it. Deletes all other spare
 /// files.
-fn reuse_or_delete_preallocated(
+fn keep_one_spare(
     files: &dyn LogFileSystem,
     names: &[String],
     size: u64,
-) -> Vec<PreallocatedSegment> {
-    let mut spares = Vec::new();
-    for name in names {
-        if parse_preallocated_file_name(name).is_none() {
-            continue;
-        }
+) -> Option<PreallocatedSegment> {
+    let spare_names = names
+        .iter()
+        .filter(|name| parse_preallocated_file_name(name).is_some());
 
+    let mut kept = None;
+    for name in spare_names {
         if let Ok(disk) = files.open(name)
-            && spares.is_empty()
+            && kept.is_none()
             && disk.len().is_ok_and(|len| len == size)
         {
-            spares.push(PreallocatedSegment {
+            kept = Some(PreallocatedSegment {
                 name: name.clone(),
                 size,
                 disk,
@@ -149,7 +165,7 @@ fn reuse_or_delete_preallocated(
             let _ = files.remove(name);
         }
     }
-    spares
+    kept
 }
 
 /// The state that results from the segments read so far.
@@ -188,49 +204,70 @@ impl<'f> ReplayState<'f> {
         )
     }
 
+    fn missing_segment_error(&self, number: u32) -> Error {
+        self.corrupt_log_error(number, 0, "the file is missing")
+    }
+
     /// Reads the segment `number`, checks that it continues the previous segment, and replays its
     /// records.
     fn replay_segment(&mut self, number: u32) -> netpipe_base::Result<()> {
-        let previous = self.segments.keys().next_back().copied();
-        if let Some(previous) = previous
+        if let Some(previous) = self.last_segment_number()
             && previous + 1 != number
         {
-            return Err(self.corrupt_log_error(previous + 1, 0, "the file is missing"));
+            return Err(self.missing_segment_error(previous + 1));
         }
 
         let segment = Arc::new(LogSegment::open(self.files, number)?);
-        let name = LogSegment::file_name(number);
+        let bytes = self.read_segment(&segment)?;
+        self.link_to_chain(&segment, &bytes)?;
+        self.replay_records(&segment, &bytes)?;
+
+        self.bytes = bytes;
+        self.segments.insert(number, segment);
+        Ok(())
+    }
+
+    fn last_segment_number(&self) -> Option<u32> {
+        self.segments.keys().next_back().copied()
+    }
+
+    /// Returns the contents of `segment`, reusing the previous segment's buffer.
+    fn read_segment(&mut self, segment: &LogSegment) -> netpipe_base::Result<Vec<u8>> {
+        let name = LogSegment::file_name(segment.number);
         let read_error = |error| cannot_read_error(self.files, &name, error);
         let size =
             usize::try_from(segment.size).map_err(|error| read_error(io::Error::other(error)))?;
+
         let mut bytes = std::mem::take(&mut self.bytes);
         bytes.resize(size, 0);
         segment.disk.read(0, &mut bytes).map_err(read_error)?;
+        Ok(bytes)
+    }
 
-        // Every segment starts with a metadata record.
-        let first_record = parse_record_at(&bytes, &segment, FIRST_RECORD_OFFSET as usize);
-        let Some(first_record) =
-            first_record.filter(|record| record.kind == LogRecordKind::Metadata)
-        else {
+    /// Checks that `segment` starts with a metadata record that continues the checksum chain.
+    fn link_to_chain(&mut self, segment: &LogSegment, bytes: &[u8]) -> netpipe_base::Result<()> {
+        let offset = FIRST_RECORD_OFFSET as usize;
+        let first_record = parse_record_at(bytes, segment, offset)
+            .filter(|record| record.kind == LogRecordKind::Metadata);
+        let Some(first_record) = first_record else {
             return Err(self.corrupt_log_error(
-                number,
-                FIRST_RECORD_OFFSET as usize,
+                segment.number,
+                offset,
                 "the first record is incomplete",
             ));
         };
 
         // The previous segment was complete and synced before this segment started, so a break in
         // the checksum chain is corruption, not a torn write.
-        if let (Some(previous), Some(last_checksum)) = (previous, self.last_checksum)
+        if let Some(previous) = self.last_segment_number()
+            && let Some(last_checksum) = self.last_checksum
             && first_record.previous_checksum != last_checksum
         {
             return Err(self.corrupt_log_error(previous, self.tail, BAD_CHECKSUM_MESSAGE));
         }
 
+        // The oldest segment has no predecessor to compare with, so the chain starts here.
         self.last_checksum = Some(first_record.previous_checksum);
-        self.replay_records(&segment, &bytes)?;
-        self.bytes = bytes;
-        self.segments.insert(number, segment);
         Ok(())
     }
 
@@ -281,10 +318,12 @@ impl<'f> ReplayState<'f> {
             LogRecordKind::Entry => {
                 // An encoded entry starts with its log id, which is all that recovery needs.
                 let (id, _) = postcard::take_from_bytes::<LogId>(body).ok()?;
-                if !self.entries.is_next_index(id.index, None) {
+                let purged = None;
+                if !self.entries.is_next_index(id.index, purged) {
                     return None;
                 }
-                self.entries.push(id, location, None);
+                let cached_entry = None;
+                self.entries.push(id, location, cached_entry);
             }
             LogRecordKind::Vote => self.metadata.vote = Some(postcard::from_bytes(body).ok()?),
             LogRecordKind::Committed => {
@@ -305,38 +344,42 @@ impl<'f> ReplayState<'f> {
         Some(())
     }
 
-    /// Checks that any invalid data after the last record is a torn write and not corruption, syncs
-    /// the last segment, and returns the recovered state.
-    fn verify_sync_and_finish(
-        mut self,
-        segment_size: u64,
-        spare_number: u64,
-    ) -> netpipe_base::Result<RaftLogState> {
-        let Some((&number, last_segment)) = self.segments.last_key_value() else {
-            return Err(self.corrupt_log_error(FIRST_SEGMENT_NUMBER, 0, "the file is missing"));
-        };
-
+    /// Checks that the replayed log is complete, and makes it durable.
+    fn finish_replay(&self) -> netpipe_base::Result<()> {
+        let last_segment = self.last_segment()?;
+        // Invalid data after the last record must be a torn write, and not corruption.
         if was_synced_beyond_offset(&self.bytes, last_segment, self.tail) {
-            return Err(self.corrupt_log_error(number, self.tail, BAD_CHECKSUM_MESSAGE));
+            return Err(self.corrupt_log_error(
+                last_segment.number,
+                self.tail,
+                BAD_CHECKSUM_MESSAGE,
+            ));
         }
         self.check_first_segment_present()?;
 
         // A killed process may have left records that were written but not synced. Sync them,
         // because from now on they count as durable.
-        let name = LogSegment::file_name(number);
+        let name = LogSegment::file_name(last_segment.number);
         last_segment
             .disk
             .sync()
             .and_then(|()| self.files.sync())
-            .map_err(|error| cannot_read_error(self.files, &name, error))?;
+            .map_err(|error| cannot_read_error(self.files, &name, error))
+    }
 
+    /// Returns the state of a log that continues after the last valid record.
+    fn into_log_state(
+        mut self,
+        segment_size: u64,
+        last_spare_number: u64,
+    ) -> netpipe_base::Result<RaftLogState> {
         // The committed log id must not point beyond the recovered entries.
         let last_id = self.entries.last_log_id().or(self.metadata.purged);
         if self.metadata.committed > last_id {
             self.metadata.committed = last_id;
         }
 
-        let last_segment = last_segment.clone();
+        let last_segment = Arc::clone(self.last_segment()?);
         let tail = self.tail as u64;
         let last_checksum = self.last_checksum.unwrap_or_default();
         let appender = Appender::new(
@@ -350,8 +393,15 @@ impl<'f> ReplayState<'f> {
             self.metadata,
             self.entries,
             appender,
-            spare_number,
+            last_spare_number,
         ))
+    }
+
+    fn last_segment(&self) -> netpipe_base::Result<&Arc<LogSegment>> {
+        self.segments
+            .values()
+            .next_back()
+            .ok_or_else(|| self.missing_segment_error(FIRST_SEGMENT_NUMBER))
     }
 
     /// Fails if a segment file is missing from the start of the log. That is the case if the oldest
@@ -367,13 +417,11 @@ impl<'f> ReplayState<'f> {
             .unwrap_or(FIRST_SEGMENT_NUMBER);
         let first_index = self.entries.first_index().unwrap_or(expected);
         if first_index > expected && oldest > FIRST_SEGMENT_NUMBER {
-            return Err(self.corrupt_log_error(oldest - 1, 0, "the file is missing"));
+            return Err(self.missing_segment_error(oldest - 1));
         }
         Ok(())
     }
 }
-
-const BAD_CHECKSUM_MESSAGE: &str = "the checksum of a record is wrong";
 
 fn parse_record_at<'b>(
     bytes: &'b [u8],
@@ -391,26 +439,26 @@ fn parse_record_at<'b>(
 /// `offset`.
 fn was_synced_beyond_offset(bytes: &[u8], segment: &LogSegment, offset: usize) -> bool {
     let position = pack_segment_and_offset(segment.number, offset as u64);
-    let scan_start = offset.next_multiple_of(record::RECORD_ALIGNMENT);
-
-    for (index, block) in bytes.chunks(ZERO_BLOCK.len()).enumerate() {
-        // Skip blocks before `offset`, and blocks that were never written.
-        let block_start = index * ZERO_BLOCK.len();
-        let block_end = block_start + block.len();
-        if block_end <= offset || block == &ZERO_BLOCK[..block.len()] {
-            continue;
-        }
-
-        // A record may start at any aligned offset.
-        for start in (block_start.max(scan_start)..block_end).step_by(record::RECORD_ALIGNMENT) {
-            if let Some(record) = parse_record_at(bytes, segment, start)
-                && record.durable_position > position
-            {
-                return true;
-            }
-        }
-    }
-    false
+    possible_record_offsets(bytes, offset)
+        .filter_map(|start| parse_record_at(bytes, segment, start))
+        .any(|record| record.durable_position > position)
 }
 
-static ZERO_BLOCK: [u8; 4096] = [0; 4096];
+/// Returns the aligned offsets from `from` on at which a record might start. For speed, skips
+/// blocks of zeros, which were never written.
+fn possible_record_offsets(bytes: &[u8], from: usize) -> impl Iterator<Item = usize> {
+    const BLOCK_BYTES: usize = 4096;
+    static ZERO_BLOCK: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
+    let first_offset = from.next_multiple_of(record::RECORD_ALIGNMENT);
+
+    bytes
+        .chunks(BLOCK_BYTES)
+        .enumerate()
+        .skip(from / BLOCK_BYTES)
+        .filter(|(_, block)| **block != ZERO_BLOCK[..block.len()])
+        .flat_map(move |(index, block)| {
+            let block_start = index * BLOCK_BYTES;
+            let block_end = block_start + block.len();
+            (block_start.max(first_offset)..block_end).step_by(record::RECORD_ALIGNMENT)
+        })
+}

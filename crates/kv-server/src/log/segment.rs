@@ -41,6 +41,7 @@ pub(super) struct LogSegment {
     pub(super) size: u64,
     /// A random checksum seed, chosen anew each time the file becomes a segment.
     salt: u64,
+    /// The segment's open file.
     pub(super) disk: Box<dyn StorageFile>,
 }
 
@@ -96,14 +97,11 @@ impl LogSegment {
 
     pub(super) fn write_header(&self, owner: Option<ClusterAndMemberId>) -> io::Result<()> {
         let owner = owner.unwrap_or_default();
-        let mut header = [
-            &MAGIC[..],
-            &FORMAT_VERSION.to_be_bytes(),
-            &self.number.to_be_bytes(),
-        ]
-        .concat();
-        for number in [self.size, self.salt, owner.cluster, owner.member] {
-            header.extend_from_slice(&number.to_be_bytes());
+        let mut header = MAGIC.to_vec();
+        header.extend_from_slice(&FORMAT_VERSION.to_be_bytes());
+        header.extend_from_slice(&self.number.to_be_bytes());
+        for field in [self.size, self.salt, owner.cluster, owner.member] {
+            header.extend_from_slice(&field.to_be_bytes());
         }
         header.extend_from_slice(&xxh3_64(&header).to_be_bytes());
         self.disk.write(0, &header)
@@ -122,21 +120,7 @@ impl LogSegment {
             return corrupt(len, "the file is cut off");
         }
         disk.read(0, &mut header).map_err(read_error)?;
-
-        if !header.starts_with(MAGIC) {
-            return corrupt(0, "the file does not start as a segment does");
-        }
-
-        let checksum = u64::from_be_bytes(header_field(&header, CHECKSUM_OFFSET));
-        let checksum_is_valid = xxh3_64(&header[..CHECKSUM_OFFSET]) == checksum;
-        let version = u32::from_be_bytes(header_field(&header, VERSION_OFFSET));
-        if checksum_is_valid && version > FORMAT_VERSION {
-            return Err(newer_format_error(files, &name, version));
-        }
-        let stored_number = u32::from_be_bytes(header_field(&header, NUMBER_OFFSET));
-        if !checksum_is_valid || stored_number != number {
-            return corrupt(0, "the checksum of the head is wrong");
-        }
+        validate_header(files, &header, number)?;
 
         let size = u64::from_be_bytes(header_field(&header, SIZE_OFFSET));
         if len < size {
@@ -152,6 +136,35 @@ impl LogSegment {
     }
 }
 
+/// Checks that `header` is intact, has a known format, and belongs to the segment `number`.
+fn validate_header(
+    files: &dyn LogFileSystem,
+    header: &[u8; HEADER_BYTES],
+    number: u32,
+) -> netpipe_base::Result<()> {
+    let name = LogSegment::file_name(number);
+    let corrupt = |reason| Err(corrupt_log_error(files, &name, 0, reason));
+    if !header.starts_with(MAGIC) {
+        return corrupt("the file does not start as a segment does");
+    }
+
+    let checksum = u64::from_be_bytes(header_field(header, CHECKSUM_OFFSET));
+    if xxh3_64(&header[..CHECKSUM_OFFSET]) != checksum {
+        return corrupt("the checksum of the head is wrong");
+    }
+
+    let version = u32::from_be_bytes(header_field(header, VERSION_OFFSET));
+    if version > FORMAT_VERSION {
+        return Err(newer_format_error(files, &name, version));
+    }
+
+    // The header of another segment is as wrong here as a damaged one.
+    if u32::from_be_bytes(header_field(header, NUMBER_OFFSET)) != number {
+        return corrupt("the checksum of the head is wrong");
+    }
+    Ok(())
+}
+
 /// Returns the `N` bytes of `header` at `offset`.
 fn header_field<const N: usize>(header: &[u8; HEADER_BYTES], offset: usize) -> [u8; N] {
     std::array::from_fn(|index| header[offset + index])
@@ -159,6 +172,7 @@ fn header_field<const N: usize>(header: &[u8; HEADER_BYTES], offset: usize) -> [
 
 /// Returns an unpredictable number.
 pub(super) fn random_salt() -> u64 {
+    // Each `RandomState` has new random keys, so even the hash of nothing is random.
     RandomState::new().hash_one(())
 }
 

@@ -1,4 +1,4 @@
-//! The log's in-memory state. Changes queue records, which `flush` writes later.
+//! The Raft log's in-memory state. Changes queue records, which the module `flush` writes later.
 //!
 //! A segment is one file of the log, and a spare is a preallocated file that will become a segment.
 //! The commit hint is a lazily written record with the committed index.
@@ -18,6 +18,8 @@ use super::record::{self, LogRecordKind};
 use super::segment::{LogSegment, PreallocatedSegment};
 use super::{Entry, FsyncStats, LogId, LogMetadata, TypeConfig, clone_io_error};
 
+/// Everything that the log's mutex protects. The fields are grouped by concern: contents, flushing,
+/// the commit hint, segment maintenance, failure, and statistics.
 #[derive(Debug)]
 pub(super) struct RaftLogState {
     pub(super) metadata: LogMetadata,
@@ -25,6 +27,7 @@ pub(super) struct RaftLogState {
     written_metadata: LogMetadata,
     pub(super) entries: EntryIndex,
     pub(super) appender: Appender,
+
     /// The callbacks to run once the records queued so far are durable.
     pub(super) waiters: FlushWaiters,
     /// The number of entries that have been queued since the last flush started.
@@ -35,10 +38,12 @@ pub(super) struct RaftLogState {
     pub(super) flush_scheduled: bool,
     /// Whether records have been queued since the last flush started.
     pub(super) dirty: bool,
+
     /// Whether a committed index has been saved that no flush has picked up yet.
     pub(super) commit_hint_pending: bool,
     /// Whether the timer that writes the committed index to the log (the commit hint) is running.
     pub(super) commit_hint_timer_running: bool,
+
     /// Purged segments, each with the position up to which the log must be durable before the
     /// segment may be deleted.
     pub(super) retired: VecDeque<(u64, Arc<LogSegment>)>,
@@ -51,17 +56,20 @@ pub(super) struct RaftLogState {
     pub(super) last_spare_number: u64,
     /// Why the last allocation of a spare failed; `None` once a spare has been added.
     pub(super) allocation_error: Option<String>,
+
     /// Whether the member is shutting down, so that writes no longer wait for disk space.
     pub(super) stopped: bool,
     /// The write error after which the log rejects all writes.
     pub(super) failed: Option<io::Error>,
+
     pub(super) syncs: FsyncStats,
     /// The moving average of recent sync times.
     pub(super) average_sync_time: Duration,
 }
 
+/// The callbacks with which openraft learns that records are durable, or that writing failed.
 #[derive(Default)]
-pub(super) struct FlushWaiters(pub(super) Vec<IOFlushed<TypeConfig>>);
+pub(super) struct FlushWaiters(Vec<IOFlushed<TypeConfig>>);
 
 impl std::fmt::Debug for FlushWaiters {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -70,9 +78,25 @@ impl std::fmt::Debug for FlushWaiters {
 }
 
 impl FlushWaiters {
+    pub(super) fn push(&mut self, waiter: IOFlushed<TypeConfig>) {
+        self.0.push(waiter);
+    }
+
+    pub(super) fn append(&mut self, later: Self) {
+        self.0.extend(later.0);
+    }
+
+    fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Passes a copy of `result` to each waiter.
     pub(super) fn notify_all(self, result: &io::Result<()>) {
         for waiter in self.0 {
-            waiter.io_completed(result.as_ref().map_err(clone_io_error).copied());
+            waiter.io_completed(match result {
+                Ok(()) => Ok(()),
+                Err(error) => Err(clone_io_error(error)),
+            });
         }
     }
 }
@@ -89,7 +113,7 @@ pub(super) struct FlushBatchWithWaiters {
 
 impl FlushBatchWithWaiters {
     pub(super) fn needs_sync(&self) -> bool {
-        self.entry_count > 0 || !self.waiters.0.is_empty()
+        self.entry_count > 0 || !self.waiters.is_empty()
     }
 }
 
@@ -262,21 +286,10 @@ impl RaftLogState {
         self.entries
             .shrink_cache(cache_bytes, self.appender.written_position);
 
-        let Some(sync_duration) = sync_duration else {
-            return;
-        };
-
-        // The latest sync has a weight of one eighth in the moving average.
-        self.average_sync_time = (self.average_sync_time * 7 + sync_duration) / 8;
-        self.syncs.count += 1;
-        self.syncs.entries += flush.entry_count;
-        self.syncs.time += sync_duration;
-
-        for (power, count) in self.syncs.buckets.iter_mut().enumerate() {
-            if sync_duration <= Duration::from_millis(1 << power) {
-                *count += 1;
-                break;
-            }
+        if let Some(duration) = sync_duration {
+            // The latest sync has a weight of one eighth in the moving average.
+            self.average_sync_time = (self.average_sync_time * 7 + duration) / 8;
+            self.syncs.record_sync(duration, flush.entry_count);
         }
     }
 
@@ -285,9 +298,11 @@ impl RaftLogState {
     /// queued records.
     pub(super) fn mark_failed_and_roll_back(&mut self, error: &io::Error) -> FlushWaiters {
         self.failed = Some(clone_io_error(error));
+        // Empty the queue. Its records are never written, and only its waiters are needed.
         let pending = self.take_pending_flush();
         drop(pending.batch);
 
+        // The purged entries are already gone from `self.entries`, so the purge cannot be undone.
         let purged = self.metadata.purged;
         self.metadata = LogMetadata {
             purged,
@@ -301,5 +316,21 @@ impl RaftLogState {
         }
         self.retired.clear();
         pending.waiters
+    }
+}
+
+impl FsyncStats {
+    /// Counts one sync that covered `entry_count` entries.
+    fn record_sync(&mut self, duration: Duration, entry_count: u64) {
+        self.count += 1;
+        self.entries += entry_count;
+        self.time += duration;
+
+        for (power, count) in self.buckets.iter_mut().enumerate() {
+            if duration <= Duration::from_millis(1 << power) {
+                *count += 1;
+                break;
+            }
+        }
     }
 }

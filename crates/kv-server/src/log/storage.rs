@@ -18,7 +18,8 @@ impl RaftLogReader<TypeConfig> for RaftLog {
         &mut self,
         range: B,
     ) -> io::Result<Vec<Entry>> {
-        self.0.read_entries(&bounds_to_range(&range), u64::MAX)
+        let no_byte_limit = u64::MAX;
+        self.0.read_entries(&bounds_to_range(&range), no_byte_limit)
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
@@ -69,6 +70,7 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
         .await
     }
 
+    /// Saves the committed index lazily: a later flush or a timer writes it, as the "commit hint".
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         let mut state = self.0.lock_state();
         state.metadata.committed = committed;
@@ -95,26 +97,14 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
             })
             .collect::<io::Result<Vec<_>>>()?;
 
-        // Queue the entries. If they do not fit, first allocate a segment without holding the lock.
-        loop {
-            let needed_size = {
-                let mut state = self.0.lock_state();
-                state.check_not_failed()?;
-                let lens = entries.iter().map(|(_, bytes)| bytes.len());
-                match state
-                    .appender
-                    .needed_preallocation_size(LogRecordKind::Entry, lens)
-                {
-                    Some(size) => size,
-                    None => {
-                        state.queue_entries(entries)?;
-                        state.waiters.0.push(callback);
-                        break;
-                    }
-                }
-            };
-            self.0.preallocate_with_retries(needed_size).await?;
-        }
+        let record_lens: Vec<usize> = entries.iter().map(|(_, bytes)| bytes.len()).collect();
+        let mut state = self
+            .0
+            .lock_state_with_room_for(LogRecordKind::Entry, &record_lens)
+            .await?;
+        state.queue_entries(entries)?;
+        state.waiters.push(callback);
+        drop(state);
 
         self.0.schedule_flush();
         Ok(())

@@ -20,6 +20,9 @@ const MAX_COMPACTION_INTERVAL: Duration = Duration::from_secs(3600);
 /// The minimum interval between samples of the current revision, however short the retention is.
 const MIN_SAMPLE_INTERVAL: Duration = Duration::from_millis(10);
 
+/// How often the revision is sampled between two compactions in `periodic` mode.
+const SAMPLES_PER_COMPACTION: u32 = 10;
+
 impl RaftNode {
     /// Compacts revisions older than the retention while this member leads. Followers sample
     /// revisions too, so that a new leader knows their age.
@@ -41,26 +44,31 @@ impl RaftNode {
                 continue;
             };
 
-            let Some(due_revision) = history.record_and_get_due_revision(Instant::now(), revision)
-            else {
-                continue;
-            };
-            if due_revision <= compacted || !self.is_leader() {
-                continue;
+            let due_revision = history.record_and_get_due_revision(Instant::now(), revision);
+            if let Some(due_revision) = due_revision
+                && due_revision > compacted
+                && self.is_leader()
+                && self.try_compact_to(due_revision).await
+            {
+                history.last_compaction = Some(Instant::now());
             }
+        }
+    }
 
-            let compact = StateMachineOperation::Compact(due_revision);
-            let result = self
-                .propose(RaftCommand::with_internal_identity(compact))
-                .await;
-            match result.and_then(|outcome| outcome.result) {
-                Ok(_) | Err(EtcdError::Compacted) => {
-                    tracing::info!("compacted up to revision {due_revision}");
-                    history.last_compaction = Some(Instant::now());
-                }
-                Err(error) => {
-                    tracing::warn!("cannot compact up to revision {due_revision}: {error}");
-                }
+    /// Proposes a compaction, and logs the result. Returns whether the history is now compacted.
+    async fn try_compact_to(&self, due_revision: Revision) -> bool {
+        let compact = StateMachineOperation::Compact(due_revision);
+        let result = self
+            .propose(RaftCommand::with_internal_identity(compact))
+            .await;
+        match result.and_then(|outcome| outcome.result) {
+            Ok(_) | Err(EtcdError::Compacted) => {
+                tracing::info!("compacted up to revision {due_revision}");
+                true
+            }
+            Err(error) => {
+                tracing::warn!("cannot compact up to revision {due_revision}: {error}");
+                false
             }
         }
     }
@@ -72,7 +80,8 @@ fn revision_sample_interval(policy: AutoCompactionPolicy) -> Option<Duration> {
     match policy {
         AutoCompactionPolicy::Off | AutoCompactionPolicy::Periodic(Duration::ZERO) => None,
         AutoCompactionPolicy::Periodic(retention) => {
-            Some((retention.min(MAX_COMPACTION_INTERVAL) / 10).max(MIN_SAMPLE_INTERVAL))
+            let compaction_interval = retention.min(MAX_COMPACTION_INTERVAL);
+            Some((compaction_interval / SAMPLES_PER_COMPACTION).max(MIN_SAMPLE_INTERVAL))
         }
         AutoCompactionPolicy::Revisions(_) => Some(REVISION_MODE_INTERVAL),
     }
@@ -81,10 +90,15 @@ fn revision_sample_interval(policy: AutoCompactionPolicy) -> Option<Duration> {
 /// Samples of the store's revision over time, which decide when and how far to compact.
 struct RevisionHistory {
     policy: AutoCompactionPolicy,
-    /// The sampled revisions with their times, oldest first. At most one sample is older than the
-    /// retention.
-    samples: VecDeque<(Instant, Revision)>,
+    /// The samples, oldest first. At most one is older than the retention.
+    samples: VecDeque<Sample>,
     last_compaction: Option<Instant>,
+}
+
+#[derive(Clone, Copy)]
+struct Sample {
+    time: Instant,
+    revision: Revision,
 }
 
 impl RevisionHistory {
@@ -103,28 +117,36 @@ impl RevisionHistory {
         now: Instant,
         revision: Revision,
     ) -> Option<Revision> {
-        let retention = match self.policy {
-            AutoCompactionPolicy::Off => return None,
+        match self.policy {
+            AutoCompactionPolicy::Off => None,
             AutoCompactionPolicy::Revisions(count) => {
                 let due_revision = revision - count;
-                return (due_revision > 0).then_some(due_revision);
+                (due_revision > 0).then_some(due_revision)
             }
-            AutoCompactionPolicy::Periodic(retention) => retention,
-        };
+            AutoCompactionPolicy::Periodic(retention) => {
+                self.samples.push_back(Sample {
+                    time: now,
+                    revision,
+                });
+                self.periodic_due_revision(now, retention)
+            }
+        }
+    }
 
-        // Of the samples that are older than the retention, keep only the newest.
-        self.samples.push_back((now, revision));
-        let is_old = |time: Instant| now.duration_since(time) >= retention;
-        while self.samples.get(1).is_some_and(|(time, _)| is_old(*time)) {
+    /// Returns the newest sampled revision that is older than `retention`, if a compaction is due.
+    /// Forgets the samples before it.
+    fn periodic_due_revision(&mut self, now: Instant, retention: Duration) -> Option<Revision> {
+        let is_old = |sample: &Sample| now.duration_since(sample.time) >= retention;
+        while self.samples.get(1).is_some_and(is_old) {
             self.samples.pop_front();
         }
 
-        let &(sample_time, sampled_revision) = self.samples.front()?;
+        let oldest = self.samples.front()?;
         let interval = retention.min(MAX_COMPACTION_INTERVAL);
         let has_interval_elapsed = self
             .last_compaction
             .is_none_or(|time| now.duration_since(time) >= interval);
-        (is_old(sample_time) && has_interval_elapsed).then_some(sampled_revision)
+        (is_old(oldest) && has_interval_elapsed).then_some(oldest.revision)
     }
 }
 
@@ -159,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_older_than_a_time_is_compacted_at_the_pace_of_etcd() {
+    fn periodic_compaction_follows_the_schedule_of_etcd() {
         let policy = |minutes| AutoCompactionPolicy::Periodic(MINUTE * minutes);
         assert_eq!(
             simulate_compactions(policy(10), 35),
@@ -178,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn a_compaction_that_failed_is_tried_again_at_the_next_look() {
+    fn a_failed_compaction_is_due_again_at_the_next_sample() {
         let start = Instant::now();
         let mut history = RevisionHistory::new(AutoCompactionPolicy::Periodic(10 * MINUTE));
         let mut sample_at = |minute: u32| {

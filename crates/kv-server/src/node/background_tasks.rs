@@ -1,6 +1,9 @@
 //! A member's background tasks: tracking the leader, expiring leases and promoting members while
 //! leading, publishing the member's name and URLs, and detecting the member's removal from the
-//! cluster.
+//! cluster. Start at `spawn_background_tasks`.
+//!
+//! `is_leader()` is openraft's own view. `leader()` is what `track_leader_changes` publishes, and
+//! is stricter: it omits a leader that is silent or has lost its quorum.
 
 use std::time::Duration;
 
@@ -18,12 +21,29 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a member may be without a leader before it asks its peers whether it has been removed.
 const REMOVAL_CHECK_DELAY: Duration = Duration::from_secs(10);
 
+/// How long a peer's rejection of this member counts as a sign of removal.
+const REJECTION_WINDOW: Duration = Duration::from_secs(10);
+
 /// The number of election timeouts without contact after which a leader is no longer reported as
 /// leader.
 const MAX_SILENT_ELECTION_TIMEOUTS: u32 = 2;
 
-/// How many times to try notifying a removed member, or checking for this member's own removal.
+/// How many times `spawn_removal_check` asks the peers.
+const REMOVAL_CHECK_ATTEMPTS: u32 = 50;
+
+/// How many times to try notifying a removed member, and how long each attempt may take.
 const REMOVAL_NOTICE_ATTEMPTS: u32 = 50;
+const REMOVAL_NOTICE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Precedes every term in which a leader is elected.
+const NO_TERM: u64 = 0;
+
+/// Who leads, according to openraft.
+struct Leadership {
+    is_this_member: bool,
+    leader: Option<MemberId>,
+    term: u64,
+}
 
 impl RaftNode {
     pub(super) fn spawn_background_tasks(&self) {
@@ -58,42 +78,20 @@ impl RaftNode {
     /// timers while this member leads.
     async fn track_leader_changes(self) {
         let mut metrics = self.inner.raft.server_metrics();
-        // The term in which this member leads, or 0 while it does not.
-        let mut leader_term = 0;
+        let mut lease_timer_term = NO_TERM;
         loop {
-            let (state, leader, term) = {
+            let leadership = {
                 let current = metrics.borrow_watched();
-                (
-                    current.state,
-                    current.current_leader,
-                    current.vote.leader_id.term,
-                )
+                Leadership {
+                    is_this_member: current.state == ServerState::Leader,
+                    leader: current.current_leader,
+                    term: current.vote.leader_id.term,
+                }
             };
 
-            // Keep the connection pool's URLs up to date with the membership.
-            for (id, member) in self.members() {
-                self.inner.peers.set_peer_urls(id, &member.peer_urls);
-            }
-
-            // Report no leader if this member leads without a quorum, or the leader is silent.
-            let is_leader = state == ServerState::Leader;
-            let live_leader = if is_leader && !self.has_recent_quorum_ack() {
-                None
-            } else {
-                leader.filter(|id| self.is_leader_in_contact(*id))
-            };
-
-            if is_leader && leader_term != term {
-                // Start the lease timers in a separate task, because they must wait until all
-                // entries of earlier terms are applied.
-                let node = self.clone();
-                tokio::spawn(async move { node.start_leases_once_confirmed(term).await });
-                leader_term = term;
-            } else if !is_leader && leader_term != 0 {
-                leader_term = 0;
-                self.inner.state_machine.stop_lease_timers();
-            }
-
+            self.sync_pool_peer_urls();
+            let live_leader = self.live_leader(&leadership);
+            lease_timer_term = self.update_lease_timers(&leadership, lease_timer_term);
             self.publish_leader(live_leader);
 
             let _ = tokio::time::timeout(POLL_INTERVAL, metrics.changed()).await;
@@ -104,11 +102,52 @@ impl RaftNode {
         }
     }
 
+    /// Keeps the connection pool's URLs up to date with the membership.
+    fn sync_pool_peer_urls(&self) {
+        for (id, member) in self.members() {
+            self.inner.peers.set_peer_urls(id, &member.peer_urls);
+        }
+    }
+
+    /// Returns the leader, unless it is silent, or is this member and has lost its quorum.
+    fn live_leader(&self, leadership: &Leadership) -> Option<MemberId> {
+        if leadership.is_this_member && self.has_lost_quorum() {
+            return None;
+        }
+        leadership
+            .leader
+            .filter(|id| self.is_leader_in_contact(*id))
+    }
+
+    /// Starts the lease timers when this member leads a new term, and stops them when it no longer
+    /// leads. Takes and returns the term for which they were started, or `NO_TERM`.
+    fn update_lease_timers(&self, leadership: &Leadership, started_term: u64) -> u64 {
+        if !leadership.is_this_member {
+            if started_term != NO_TERM {
+                self.inner.state_machine.stop_lease_timers();
+            }
+            return NO_TERM;
+        }
+
+        let term = leadership.term;
+        if term != started_term {
+            // Start the timers in a separate task, because they must wait until all entries of
+            // earlier terms are applied.
+            let node = self.clone();
+            tokio::spawn(async move { node.start_leases_once_confirmed(term).await });
+        }
+        term
+    }
+
+    /// Returns how long a leader and its followers may go without contact.
+    fn max_leader_silence(&self) -> Duration {
+        MAX_SILENT_ELECTION_TIMEOUTS * self.inner.config.election_timeout
+    }
+
     /// Returns whether the leader `id` is this member or has recently been in contact. openraft
     /// itself keeps reporting the last known leader, however long it has been silent.
     fn is_leader_in_contact(&self, id: MemberId) -> bool {
-        let max_silence = MAX_SILENT_ELECTION_TIMEOUTS * self.inner.config.election_timeout;
-        id == self.inner.id || self.has_heard_leader_within(max_silence)
+        id == self.inner.id || self.has_heard_leader_within(self.max_leader_silence())
     }
 
     /// Stores the current leader, and wakes its watchers if it has changed.
@@ -125,17 +164,14 @@ impl RaftNode {
         });
     }
 
-    /// Returns whether a majority has recently acknowledged this leader. Also true for a sole
+    /// Returns whether a majority last acknowledged this leader too long ago. False for a sole
     /// voter, and before the first acknowledgement.
-    fn has_recent_quorum_ack(&self) -> bool {
+    fn has_lost_quorum(&self) -> bool {
         let metrics = self.inner.raft.metrics();
         let metrics = metrics.borrow_watched();
-        let is_sole_voter = metrics.membership_config.voter_ids().count() < 2;
-        let acked = metrics.last_quorum_acked.as_ref();
-        is_sole_voter
-            || acked.is_none_or(|time| {
-                time.elapsed() < MAX_SILENT_ELECTION_TIMEOUTS * self.inner.config.election_timeout
-            })
+        let has_other_voters = metrics.membership_config.voter_ids().count() > 1;
+        let last_ack = metrics.last_quorum_acked.as_ref();
+        has_other_voters && last_ack.is_some_and(|time| time.elapsed() >= self.max_leader_silence())
     }
 
     /// Starts the lease timers once a majority has confirmed this member as the leader of `term`.
@@ -154,8 +190,8 @@ impl RaftNode {
         }
     }
 
-    /// Asks the leader to publish this member's name and client URLs, if they are outdated (etcd:
-    /// `publishV3`). Returns true only if the member list was already up to date.
+    /// Returns whether the member list has this member's current name and client URLs. If not, asks
+    /// the leader to publish them, so that a later call returns true (etcd: `publishV3`).
     pub(super) async fn publish_name_and_urls(&self) -> bool {
         let config = &self.inner.config;
         let client_urls: Vec<String> = config
@@ -199,10 +235,7 @@ impl RaftNode {
                 last_seen_leader = tokio::time::Instant::now();
             }
 
-            let rejecting_peers = self
-                .inner
-                .peers
-                .recently_rejecting_peers(REMOVAL_CHECK_DELAY);
+            let rejecting_peers = self.inner.peers.recently_rejecting_peers(REJECTION_WINDOW);
             let rejected_by_peers = !rejecting_peers.is_empty() && !self.is_leader();
             // Check whether this member was removed if peers reject it, or if it has long had no
             // leader. The second case covers a removed leader: it first becomes a learner, and may
@@ -218,7 +251,7 @@ impl RaftNode {
     pub(super) fn spawn_removal_check(&self) {
         let node = self.clone();
         tokio::spawn(async move {
-            for _ in 0..REMOVAL_NOTICE_ATTEMPTS {
+            for _ in 0..REMOVAL_CHECK_ATTEMPTS {
                 node.stop_if_removed().await;
                 if node.inner.stop_reason.borrow().is_some() {
                     return;
@@ -275,7 +308,7 @@ impl RaftNode {
                 let request = node.inner.peers.send_request(
                     id,
                     &PeerRequest::Removed,
-                    Duration::from_secs(2),
+                    REMOVAL_NOTICE_TIMEOUT,
                 );
                 if request.await.is_ok() {
                     return;

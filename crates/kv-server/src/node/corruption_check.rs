@@ -1,5 +1,6 @@
 //! Detects corruption by comparing hashes of the members' data (etcd:
-//! `server/etcdserver/corrupt.go`).
+//! `server/etcdserver/corrupt.go`). The leader does so periodically (`run_corruption_checks`), and
+//! any member may do so at startup (`check_kv_hash_matches_peers`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -54,9 +55,10 @@ impl RaftNode {
 
             tracing::error!("the data of member {member:x} differ from this leader's");
             let change = StateMachineOperation::Alarm(AlarmRequest::Raise(alarm));
-            self.propose(RaftCommand::with_internal_identity(change))
-                .await?
-                .result?;
+            let outcome = self
+                .propose(RaftCommand::with_internal_identity(change))
+                .await?;
+            outcome.result?;
         }
         Ok(())
     }
@@ -99,6 +101,7 @@ async fn find_hash_mismatches(
 
     let mut mismatches = Vec::new();
     for (&id, member) in machine.applied_position().membership.nodes() {
+        // At startup, Raft is not running yet, so nothing else has told the pool these URLs.
         peers.set_peer_urls(id, &member.peer_urls);
         if id == own_id {
             continue;
@@ -106,10 +109,10 @@ async fn find_hash_mismatches(
 
         let request = PeerRequest::Hash(revision);
         let response = peers.send_request(id, &request, timeout).await;
-        let Ok(PeerResponse::Hash(hash, compacted)) = response else {
+        let Ok(PeerResponse::Hash(peer_hash, compacted_revision)) = response else {
             continue;
         };
-        if compacted == local_hash.compacted && hash != local_hash.hash {
+        if compacted_revision == local_hash.compacted && peer_hash != local_hash.hash {
             mismatches.push(id);
         }
     }

@@ -16,7 +16,7 @@ use netpipe_base::{Error, Result, ResultExt as _, create_private_dir, private_op
 /// The format version of the data directory.
 const FORMAT_VERSION: u32 = 1;
 
-/// The contents of `member.json`: the member's ids and its configuration at bootstrap.
+/// The contents of the identity file: the member's ids and its configuration at bootstrap.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct MemberBootstrapRecord {
     pub(crate) format: u32,
@@ -26,9 +26,16 @@ pub(crate) struct MemberBootstrapRecord {
     pub(crate) name: String,
     /// The member's peer URLs at bootstrap.
     pub(crate) peer_urls: Vec<String>,
-    /// The cluster's founding members; empty if this member joined an existing cluster.
+    /// The cluster's founding members; empty if this member joined an existing cluster. The file's
+    /// format calls this field `begins`.
     #[serde(rename = "begins")]
     pub(crate) initial_members: BTreeMap<MemberId, RaftMember>,
+}
+
+/// The part of the identity file that every format version has.
+#[derive(Deserialize)]
+struct FormatVersionOnly {
+    format: u32,
 }
 
 impl MemberBootstrapRecord {
@@ -61,23 +68,11 @@ impl MemberBootstrapRecord {
             return Ok(None);
         };
 
-        /// The part of the identity file that every format version has.
-        #[derive(Deserialize)]
-        struct FormatVersionOnly {
-            format: u32,
-        }
-
+        // Check the version first, because another format may not parse as this one.
         let damaged_message = || format!("{} is damaged", path.display());
         let version: FormatVersionOnly =
             serde_json::from_slice(&text).or_fail_with(damaged_message)?;
-        if version.format != FORMAT_VERSION {
-            return Err(Error::failed(format!(
-                "the data in {} is of format {}, and this netpipe knows format {FORMAT_VERSION}",
-                directory.display(),
-                version.format
-            ))
-            .with_hint("use the netpipe that wrote it, or a newer one"));
-        }
+        check_format_version(directory, version.format)?;
 
         serde_json::from_slice(&text)
             .or_fail_with(damaged_message)
@@ -117,8 +112,20 @@ impl MemberBootstrapRecord {
     }
 }
 
+fn check_format_version(directory: &Path, version: u32) -> Result<()> {
+    if version == FORMAT_VERSION {
+        return Ok(());
+    }
+    Err(Error::failed(format!(
+        "the data in {} is of format {}, and this netpipe knows format {FORMAT_VERSION}",
+        directory.display(),
+        version
+    ))
+    .with_hint("use the netpipe that wrote it, or a newer one"))
+}
+
 /// Returns whether `name` is a temporary copy of the identity file, which a killed process may
-/// leave behind.
+/// leave behind. Such a name has the form `member.….new`, possibly after a dot.
 pub(super) fn is_temp_identity_file(name: &std::ffi::OsStr) -> bool {
     let name = name.to_string_lossy();
     name.trim_start_matches('.').starts_with("member.") && name.ends_with(".new")
@@ -131,7 +138,10 @@ fn identity_file_path(directory: &Path) -> PathBuf {
 /// Fails if `directory` holds a real etcd's data and no netpipe member, because this member would
 /// ignore that data and start empty.
 pub(crate) fn reject_etcd_data_dir(directory: &Path) -> Result<()> {
-    if identity_file_path(directory).exists() || !directory.join("member").is_dir() {
+    let has_netpipe_data = identity_file_path(directory).exists();
+    // etcd keeps its data in the subdirectory `member`.
+    let has_etcd_data = directory.join("member").is_dir();
+    if has_netpipe_data || !has_etcd_data {
         return Ok(());
     }
     Err(Error::conflict(format!(

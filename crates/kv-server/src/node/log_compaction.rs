@@ -1,5 +1,8 @@
-//! Keeps the Raft log short, by taking snapshots and purging the entries that they cover. Also
-//! checks the disk space and the quota.
+//! Keeps the Raft log short, by taking snapshots and purging the entries that they cover. Start at
+//! `run_log_compaction`.
+//!
+//! The same loop watches the disk space and the quota (the database's maximum size). Exceeding the
+//! quota compacts the history of the keys, which is unrelated to the log.
 
 use std::time::Duration;
 
@@ -10,7 +13,7 @@ use super::RaftNode;
 use super::background_tasks::POLL_INTERVAL;
 use crate::error::EtcdResult;
 use crate::state_machine::{AlarmKind, AlarmRequest, MemberAlarm, needs_storage_space};
-use crate::{EtcdError, RaftCommand, StateMachineOperation, TypeConfig, UserIdentity};
+use crate::{EtcdError, RaftCommand, StateMachineOperation, UserIdentity};
 use netpipe_store::Revision;
 
 /// The minimum time between snapshots triggered by the entry count. A snapshot competes with the
@@ -21,19 +24,69 @@ const MIN_SNAPSHOT_INTERVAL: Duration = Duration::from_secs(2);
 /// get a snapshot instead of the entries.
 const LOG_SOFT_LIMIT_BYTES: u64 = 64 << 20;
 
-/// The log size above which entries are purged even while a member receives a snapshot or lags.
-/// Below this size, purging waits for that member; otherwise the entries that the member needs next
-/// could be purged again and again, and it would never catch up.
+/// The log size above which purging no longer waits for a member that lags or receives a snapshot.
+/// Waiting is the norm, because a member whose next entries are purged again and again would never
+/// catch up.
 const LOG_HARD_LIMIT_BYTES: u64 = 1 << 30;
 
 /// How often the log retries allocating a segment while the disk is full.
 const DISK_SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
+/// How long the loop waits for the cluster to accept a `NoSpace` alarm.
+const RAISE_ALARM_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// The log space kept free on a full disk for openraft's own entries. With less space left, even
 /// requests that free space are rejected.
 const LOG_RESERVE_BYTES: u64 = 1 << 20;
 
+/// How urgently the log must shrink.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum LogPressure {
+    Normal,
+    /// The log exceeds `LOG_SOFT_LIMIT_BYTES`.
+    Large,
+    /// The log exceeds `LOG_HARD_LIMIT_BYTES`, or the disk is full.
+    Urgent,
+}
+
+/// What the loop remembers from one poll to the next.
+struct LogCompactor {
+    node: RaftNode,
+    last_snapshot: Instant,
+    /// The log index up to which this loop last requested a purge.
+    purged_index: u64,
+    last_space_check: Instant,
+    /// The revision at which the quota was last checked.
+    checked_revision: Revision,
+}
+
+/// The log indexes of the last applied entry and of the latest snapshot; 0 for none.
+struct LogProgress {
+    applied_index: u64,
+    snapshot_index: u64,
+}
+
 impl RaftNode {
+    /// Triggers a snapshot when the log has grown by `--snapshot-count` entries, is too large, or
+    /// is out of space. openraft then purges all but the last `--snapshot-catchup-entries` entries.
+    /// Also checks the quota on every poll.
+    pub(super) async fn run_log_compaction(self) {
+        let mut compactor = LogCompactor {
+            last_snapshot: Instant::now(),
+            purged_index: 0,
+            last_space_check: Instant::now(),
+            checked_revision: self.inner.state_machine.last_growth_revision(),
+            node: self,
+        };
+
+        loop {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            compactor.enforce_quota().await;
+            compactor.retry_full_disk();
+            compactor.shrink_log().await;
+        }
+    }
+
     /// Rejects a change that a full disk has no space for (etcd: `quotaAlarmer`). Requests that
     /// free space are accepted while the preallocated log still has room.
     pub(super) fn check_disk_space(&self, change: &StateMachineOperation) -> EtcdResult {
@@ -66,24 +119,26 @@ impl RaftNode {
         };
         self.propose(command).await.map(drop)
     }
+}
 
+impl LogCompactor {
     /// Raises the `NoSpace` alarm if the data exceeds this member's quota, which can happen if
     /// other members have a larger quota (etcd: `applierV3Capped`). Tries compacting first, if
     /// auto-compaction is on.
     ///
     /// Does nothing unless the data has grown since `checked_revision`. A disarmed alarm therefore
     /// stays off until the data grows again.
-    async fn compact_or_raise_quota_alarm(&self, checked_revision: &mut Revision) {
-        let machine = &self.inner.state_machine;
+    async fn enforce_quota(&mut self) {
+        let machine = &self.node.inner.state_machine;
         let revision = machine.last_growth_revision();
-        if revision == *checked_revision {
+        if revision == self.checked_revision {
             return;
         }
-        *checked_revision = revision;
+        self.checked_revision = revision;
 
-        // Pass 0 additional bytes, to check only the database's current size against the quota.
-        self.compact_if_over_quota(0).await;
-        if machine.fits_quota(0) {
+        let additional_bytes = 0;
+        self.node.compact_if_over_quota(additional_bytes).await;
+        if machine.fits_quota(additional_bytes) {
             return;
         }
 
@@ -94,70 +149,82 @@ impl RaftNode {
         if !has_alarm {
             // If raising the alarm fails, the next write causes another attempt.
             let _ =
-                tokio::time::timeout(DISK_SPACE_CHECK_INTERVAL, self.raise_no_space_alarm()).await;
+                tokio::time::timeout(RAISE_ALARM_TIMEOUT, self.node.raise_no_space_alarm()).await;
         }
     }
 
-    /// Triggers a snapshot when the log has grown by `--snapshot-count` entries, is too large, or
-    /// is out of space. openraft then purges all but the last `--snapshot-catchup-entries` entries.
-    /// Also checks the quota on every poll.
-    pub(super) async fn run_log_compaction(self) {
-        let mut last_snapshot = Instant::now();
-        let mut purged_index = 0;
-        let mut last_space_check = Instant::now();
-        let mut checked_revision = self.inner.state_machine.last_growth_revision();
-
-        loop {
-            tokio::time::sleep(POLL_INTERVAL).await;
-            self.compact_or_raise_quota_alarm(&mut checked_revision)
-                .await;
-
-            // Find out whether a full disk has space again.
-            let is_disk_full = self.inner.log.bytes_left_if_disk_full().is_some();
-            if is_disk_full && last_space_check.elapsed() >= DISK_SPACE_CHECK_INTERVAL {
-                last_space_check = Instant::now();
-                self.inner.log.retry_preallocation();
-            }
-
-            let (applied, snapshot_index) = self.applied_and_snapshot_index();
-            let trigger = self.inner.raft.trigger();
-            let log_status = self.inner.log.status();
-            let is_urgent = log_status.bytes > LOG_HARD_LIMIT_BYTES || log_status.full.is_some();
-            let is_log_large = is_urgent || log_status.bytes > LOG_SOFT_LIMIT_BYTES;
-
-            // Do not purge while a member receives a snapshot, because it will need the entries
-            // that follow. If space is running out, purge anyway.
-            let catch_up = &self.inner.peers.catch_up;
-            if catch_up.is_sending_snapshot() && !is_urgent {
-                continue;
-            }
-            if is_urgent && snapshot_index == purged_index {
-                catch_up.force_snapshot_below(snapshot_index);
-            }
-
-            // Shrink a large log by purging everything that the snapshot covers.
-            if is_log_large && snapshot_index > purged_index {
-                purged_index = snapshot_index;
-                let _ = trigger.purge_log(snapshot_index).await;
-            }
-
-            // Take a new snapshot, so that further entries can be purged.
-            let new_entries = applied.saturating_sub(snapshot_index);
-            let is_snapshot_due = new_entries >= self.inner.config.snapshot_count
-                && last_snapshot.elapsed() >= MIN_SNAPSHOT_INTERVAL;
-            if new_entries > 0 && (is_log_large || is_snapshot_due) {
-                last_snapshot = Instant::now();
-                let _ = trigger.snapshot().await;
-            }
+    /// Finds out from time to time whether a full disk has space again.
+    fn retry_full_disk(&mut self) {
+        let log = &self.node.inner.log;
+        let is_disk_full = log.bytes_left_if_disk_full().is_some();
+        if is_disk_full && self.last_space_check.elapsed() >= DISK_SPACE_CHECK_INTERVAL {
+            self.last_space_check = Instant::now();
+            log.retry_preallocation();
         }
     }
 
-    /// Returns the log indexes of the last applied entry and of the latest snapshot; 0 for none.
-    fn applied_and_snapshot_index(&self) -> (u64, u64) {
-        let metrics = self.inner.raft.metrics();
+    /// Purges the log and takes a snapshot, as far as either is due.
+    async fn shrink_log(&mut self) {
+        let progress = self.read_progress();
+        let pressure = self.read_pressure();
+        let catch_up = &self.node.inner.peers.catch_up;
+
+        // Do not purge while a member receives a snapshot, because it will need the entries that
+        // follow. If space is running out, purge anyway.
+        if catch_up.is_sending_snapshot() && pressure != LogPressure::Urgent {
+            return;
+        }
+
+        // The purge was already requested, so lagging members may be holding it up. Stop sending
+        // them entries; they get a snapshot instead.
+        if pressure == LogPressure::Urgent && progress.snapshot_index == self.purged_index {
+            catch_up.force_snapshot_below(progress.snapshot_index);
+        }
+
+        if pressure != LogPressure::Normal {
+            self.purge_up_to(progress.snapshot_index).await;
+        }
+        if self.is_snapshot_due(&progress, pressure) {
+            self.last_snapshot = Instant::now();
+            let _ = self.node.inner.raft.trigger().snapshot().await;
+        }
+    }
+
+    /// Asks openraft to purge the log up to `index`, unless that was already requested.
+    async fn purge_up_to(&mut self, index: u64) {
+        if index > self.purged_index {
+            self.purged_index = index;
+            let _ = self.node.inner.raft.trigger().purge_log(index).await;
+        }
+    }
+
+    /// Returns whether to take a new snapshot, so that further entries can be purged.
+    fn is_snapshot_due(&self, progress: &LogProgress, pressure: LogPressure) -> bool {
+        let new_entries = progress
+            .applied_index
+            .saturating_sub(progress.snapshot_index);
+        let is_due_by_count = new_entries >= self.node.inner.config.snapshot_count
+            && self.last_snapshot.elapsed() >= MIN_SNAPSHOT_INTERVAL;
+        new_entries > 0 && (pressure != LogPressure::Normal || is_due_by_count)
+    }
+
+    fn read_pressure(&self) -> LogPressure {
+        let status = self.node.inner.log.status();
+        if status.bytes > LOG_HARD_LIMIT_BYTES || status.full.is_some() {
+            LogPressure::Urgent
+        } else if status.bytes > LOG_SOFT_LIMIT_BYTES {
+            LogPressure::Large
+        } else {
+            LogPressure::Normal
+        }
+    }
+
+    fn read_progress(&self) -> LogProgress {
+        let metrics = self.node.inner.raft.metrics();
         let metrics = metrics.borrow_watched();
-        let index_of =
-            |id: Option<openraft::alias::LogIdOf<TypeConfig>>| id.map_or(0, |id| id.index);
-        (index_of(metrics.last_applied), index_of(metrics.snapshot))
+        LogProgress {
+            applied_index: metrics.last_applied.map_or(0, |id| id.index),
+            snapshot_index: metrics.snapshot.map_or(0, |id| id.index),
+        }
     }
 }

@@ -2,6 +2,12 @@
 //! there (etcd: `--wal-dir`). With the symlink, every program that opens the data finds the log. A
 //! forgotten flag or an unmounted disk cannot make a member start with an empty log, which would
 //! lose acknowledged entries and votes.
+//!
+//! ```text
+//! DATA_DIR/log          the log, or a symlink to EXTERNAL_DIR/log
+//! EXTERNAL_DIR/log      the external log
+//! EXTERNAL_DIR/log.of   the owner file, which holds the path of DATA_DIR
+//! ```
 
 use std::fs;
 use std::os::unix::ffi::OsStrExt as _;
@@ -17,7 +23,8 @@ const LOG_DIR_NAME: &str = "log";
 /// (`--wal-dir`). The file is next to the log directory, and holds the data directory's path.
 const LOG_OWNER_FILE: &str = "log.of";
 
-/// Returns the log directory of `data_dir`, which may not exist yet.
+/// Returns the path through which to open the log of `data_dir`. It may be a symlink, or not exist
+/// yet.
 ///
 /// # Errors
 ///
@@ -25,13 +32,17 @@ const LOG_OWNER_FILE: &str = "log.of";
 /// when `data_dir` is a copy.
 pub(super) fn resolve_log_dir(data_dir: &Path) -> Result<PathBuf> {
     let log = data_dir.join(LOG_DIR_NAME);
-    let Ok(external_dir) = fs::read_link(&log) else {
-        return Ok(log);
-    };
+    if let Ok(external_log) = fs::read_link(&log) {
+        check_external_log(data_dir, &log, &external_log)?;
+    }
+    Ok(log)
+}
 
-    let external_path = external_dir.display();
-    let link = log.display();
-    if !external_dir.is_dir() {
+/// Checks that `external_log`, the target of `symlink_path`, exists and belongs to `data_dir`.
+fn check_external_log(data_dir: &Path, symlink_path: &Path, external_log: &Path) -> Result<()> {
+    let external_path = external_log.display();
+    let link = symlink_path.display();
+    if !external_log.is_dir() {
         return Err(Error::failed(format!(
             "the log of this member is missing: {external_path}"
         ))
@@ -39,8 +50,7 @@ pub(super) fn resolve_log_dir(data_dir: &Path) -> Result<PathBuf> {
         .with_hint(format!("or, if it was moved: ln -sfn NEW {link}")));
     }
 
-    // The owner file must name this data directory.
-    let owner_file = external_dir.with_file_name(LOG_OWNER_FILE);
+    let owner_file = external_log.with_file_name(LOG_OWNER_FILE);
     let recorded_owner = fs::read(&owner_file).ok();
     let expected_owner = canonicalize_dir(data_dir)?;
     if recorded_owner.as_deref() != Some(expected_owner.as_os_str().as_bytes()) {
@@ -58,7 +68,7 @@ pub(super) fn resolve_log_dir(data_dir: &Path) -> Result<PathBuf> {
             owner_file.display()
         )));
     }
-    Ok(log)
+    Ok(())
 }
 
 /// Places the log in `external_dir`. Fails if the member already has a log somewhere else, or
@@ -110,9 +120,9 @@ fn create_and_symlink_log_dir(data_dir: &Path, external_dir: &Path) -> std::io::
 
 /// Deletes the log of `data_dir` if the log is in an external directory.
 pub(super) fn delete_external_log(data_dir: &Path) {
-    if let Ok(external_dir) = fs::read_link(data_dir.join(LOG_DIR_NAME)) {
-        let _ = fs::remove_dir_all(&external_dir);
-        let _ = fs::remove_file(external_dir.with_file_name(LOG_OWNER_FILE));
+    if let Ok(external_log) = fs::read_link(data_dir.join(LOG_DIR_NAME)) {
+        let _ = fs::remove_dir_all(&external_log);
+        let _ = fs::remove_file(external_log.with_file_name(LOG_OWNER_FILE));
     }
 }
 

@@ -1,8 +1,13 @@
 //! Membership changes, which the leader makes one at a time. The checks and error messages follow
 //! etcd (`server/etcdserver/server.go`).
 //!
-//! The quorum checks count a member as started if it has a name. A member that is added as a voter
-//! begins as a Raft learner, and is promoted automatically once it has caught up.
+//! Start at `apply_membership_change`.
+//!
+//! - A member's *intended* role is the one that it was added or promoted to (`RaftMember::learner`).
+//!   The quorum checks count intended voters.
+//! - Its *actual* role is the one in Raft (`voter_ids`). An intended voter begins as an actual
+//!   learner, and is promoted automatically once it has caught up.
+//! - A member has *started* once it has a name.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,6 +32,14 @@ const MAX_NEW_VOTER_LAG_ENTRIES: u64 = 1000;
 const MAX_PEER_URLS: usize = 16;
 
 type MemberList = Vec<(MemberId, RaftMember)>;
+
+/// How much of the leader's log a member has.
+struct ReplicationProgress {
+    /// The last index that is replicated to the member.
+    matched_index: u64,
+    /// The last index of the leader's log.
+    last_index: u64,
+}
 
 impl RaftNode {
     /// Asks the leader to change the membership. Returns the affected member's id, and all members
@@ -70,18 +83,21 @@ impl RaftNode {
         }
     }
 
-    async fn add_member(&self, peer_urls: Vec<String>, learner: bool) -> EtcdResult<MemberId> {
+    async fn add_member(&self, peer_urls: Vec<String>, as_learner: bool) -> EtcdResult<MemberId> {
         let peer_urls = normalize_peer_urls(&peer_urls)?;
         let members = self.members();
 
         if self.inner.config.strict_reconfig {
-            self.check_addition_keeps_quorum(&members, learner)?;
+            self.check_addition_keeps_quorum(&members, as_learner)?;
         }
-        if is_peer_url_in_use(&members, None, &peer_urls) {
+        if members
+            .iter()
+            .any(|(_, member)| has_any_peer_url(member, &peer_urls))
+        {
             return Err(EtcdError::PeerUrlExists);
         }
         let learners = members.iter().filter(|(_, member)| member.learner).count();
-        if learner && learners >= self.inner.config.max_learners {
+        if as_learner && learners >= self.inner.config.max_learners {
             return Err(EtcdError::TooManyLearners);
         }
 
@@ -93,7 +109,7 @@ impl RaftNode {
 
         let member = RaftMember {
             peer_urls,
-            learner,
+            learner: as_learner,
             ..RaftMember::default()
         };
         let wait_for_catch_up = false;
@@ -108,11 +124,13 @@ impl RaftNode {
     /// Checks that adding a member does not endanger the quorum. All voters must be connected.
     /// Enough voters must also have started to form a quorum of the enlarged cluster, unless the
     /// new member is a learner or only the second voter.
-    fn check_addition_keeps_quorum(&self, members: &MemberList, learner: bool) -> EtcdResult {
-        let voters = non_learner_members(members);
+    fn check_addition_keeps_quorum(&self, members: &MemberList, as_learner: bool) -> EtcdResult {
+        let voters = intended_voters(members);
         let started = count_started_members(&voters);
+        let voters_after = voters.len() + 1;
         let is_single_member = started == 1 && voters.len() == 1;
-        if !learner && !is_single_member && started < quorum_size(voters.len() + 1) {
+        let is_exempt = as_learner || is_single_member;
+        if !is_exempt && started < quorum_size(voters_after) {
             return Err(EtcdError::MemberNotEnoughStarted);
         }
 
@@ -129,15 +147,20 @@ impl RaftNode {
             return Err(EtcdError::MemberNotLearner);
         }
 
-        let (matched_index, last_index) = self.replication_progress(id);
+        let ReplicationProgress {
+            matched_index,
+            last_index,
+        } = self.replication_progress(id);
         #[allow(clippy::cast_precision_loss)]
         if (matched_index as f64) < LEARNER_READY_RATIO * (last_index as f64) {
             return Err(EtcdError::LearnerNotReady);
         }
 
         if self.inner.config.strict_reconfig {
-            let voters = non_learner_members(&members);
-            if count_started_members(&voters) + 1 < quorum_size(voters.len() + 1) {
+            let voters = intended_voters(&members);
+            let started_after = count_started_members(&voters) + 1;
+            let voters_after = voters.len() + 1;
+            if started_after < quorum_size(voters_after) {
                 return Err(EtcdError::MemberNotEnoughStarted);
             }
         }
@@ -159,7 +182,10 @@ impl RaftNode {
         let peer_urls = normalize_peer_urls(&peer_urls)?;
         let members = self.members();
         find_member_or_fail(&members, id)?;
-        if is_peer_url_in_use(&members, Some(id), &peer_urls) {
+        let is_url_in_use = members
+            .iter()
+            .any(|(other_id, other)| *other_id != id && has_any_peer_url(other, &peer_urls));
+        if is_url_in_use {
             return Err(EtcdError::PeerUrlExists);
         }
         self.update_member_info(id, |member| member.peer_urls = peer_urls)
@@ -192,7 +218,7 @@ impl RaftNode {
     /// Fails if removing the voter `id` would leave too few members for a quorum (etcd:
     /// `mayRemoveMember`).
     fn check_removal_keeps_quorum(&self, id: MemberId, members: &MemberList) -> EtcdResult {
-        let voters = non_learner_members(members);
+        let voters = intended_voters(members);
         let remaining_voters: MemberList = voters
             .iter()
             .filter(|(voter, _)| *voter != id)
@@ -207,8 +233,9 @@ impl RaftNode {
             return Ok(());
         }
 
-        let remaining_connected = self.count_connected(&voters).saturating_sub(1);
-        if remaining_connected < quorum_size(voters.len() - 1) {
+        let connected_after = self.count_connected(&voters).saturating_sub(1);
+        let voters_after = voters.len() - 1;
+        if connected_after < quorum_size(voters_after) {
             return Err(EtcdError::Unhealthy);
         }
         Ok(())
@@ -232,11 +259,12 @@ impl RaftNode {
         &self,
         change: ChangeMembers<MemberId, RaftMember>,
     ) -> EtcdResult {
-        // A removed voter leaves the cluster, instead of staying as a learner.
-        let retain = !matches!(
+        // With `retain`, openraft would keep a removed voter as a learner.
+        let is_removal = matches!(
             change,
             ChangeMembers::RemoveVoters(_) | ChangeMembers::RemoveNodes(_)
         );
+        let retain = !is_removal;
         self.inner
             .raft
             .change_membership(change, retain)
@@ -247,12 +275,14 @@ impl RaftNode {
 
     /// Promotes the members that were added as voters and have now caught up. Runs on the leader.
     pub(super) async fn promote_caught_up_members(&self) {
-        let voters = self.voter_ids();
+        let actual_voters = self.voter_ids();
         for (id, member) in self.members() {
+            let is_intended_voter = !member.learner;
             let awaits_promotion =
-                !voters.contains(&id) && !member.learner && !member.name.is_empty();
-            let (matched_index, last_index) = self.replication_progress(id);
-            let has_caught_up = matched_index + MAX_NEW_VOTER_LAG_ENTRIES >= last_index;
+                is_intended_voter && has_started(&member) && !actual_voters.contains(&id);
+            let progress = self.replication_progress(id);
+            let has_caught_up =
+                progress.matched_index + MAX_NEW_VOTER_LAG_ENTRIES >= progress.last_index;
             if !awaits_promotion || !has_caught_up || !self.is_connected(id) {
                 continue;
             }
@@ -281,8 +311,7 @@ impl RaftNode {
         is_learner || members.voter_ids().any(|voter| voter == own_id)
     }
 
-    /// Returns the last index replicated to member `id`, and the leader's last index.
-    fn replication_progress(&self, id: MemberId) -> (u64, u64) {
+    fn replication_progress(&self, id: MemberId) -> ReplicationProgress {
         let metrics = self.inner.raft.metrics();
         let metrics = metrics.borrow_watched();
         let last_index = metrics.last_log_index.unwrap_or_default();
@@ -291,7 +320,10 @@ impl RaftNode {
             .as_ref()
             .and_then(|by_member| by_member.get(&id));
         let matched_index = progress.and_then(Option::as_ref).map_or(0, |id| id.index);
-        (matched_index, last_index)
+        ReplicationProgress {
+            matched_index,
+            last_index,
+        }
     }
 
     /// Returns whether `id` is this member, or has answered this leader's heartbeat within two
@@ -325,7 +357,7 @@ fn quorum_size(voter_count: usize) -> usize {
     voter_count / 2 + 1
 }
 
-fn non_learner_members(members: &MemberList) -> MemberList {
+fn intended_voters(members: &MemberList) -> MemberList {
     members
         .iter()
         .filter(|(_, member)| !member.learner)
@@ -333,10 +365,14 @@ fn non_learner_members(members: &MemberList) -> MemberList {
         .collect()
 }
 
+fn has_started(member: &RaftMember) -> bool {
+    !member.name.is_empty()
+}
+
 fn count_started_members(members: &MemberList) -> usize {
     members
         .iter()
-        .filter(|(_, member)| !member.name.is_empty())
+        .filter(|(_, member)| has_started(member))
         .count()
 }
 
@@ -348,11 +384,8 @@ fn find_member_or_fail(members: &MemberList, id: MemberId) -> EtcdResult<RaftMem
         .ok_or(EtcdError::MemberNotFound)
 }
 
-fn is_peer_url_in_use(members: &MemberList, except: Option<MemberId>, urls: &[String]) -> bool {
-    members
-        .iter()
-        .filter(|(id, _)| Some(*id) != except)
-        .any(|(_, member)| member.peer_urls.iter().any(|url| urls.contains(url)))
+fn has_any_peer_url(member: &RaftMember, urls: &[String]) -> bool {
+    member.peer_urls.iter().any(|url| urls.contains(url))
 }
 
 /// Validates peer URLs, and returns them in canonical form, sorted as in etcd.

@@ -1,5 +1,5 @@
-//! A running member: `RaftNode` proposes changes, serves reads, and forwards requests to the
-//! leader.
+//! A running member of the etcd-compatible cluster: `RaftNode` proposes changes, serves reads, and
+//! forwards requests to the leader. Start at `RaftNode::propose` and `send_to_leader`.
 
 mod auto_compaction;
 mod background_tasks;
@@ -64,8 +64,10 @@ struct RaftNodeInner {
     /// `send_to_leader` holds a read lock from choosing a leader until the response arrives. Taking
     /// the write lock therefore waits for all such requests in flight.
     requests_in_flight: tokio::sync::RwLock<()>,
-    /// The lowest number of bytes that the database has used since the quota last forced a
-    /// compaction. The mutex is held while such a compaction runs.
+    /// The database's lowest usage in bytes since the quota last forced a compaction. If usage is
+    /// still near it, another compaction would free nothing.
+    ///
+    /// The mutex also ensures that only one such compaction runs at a time.
     lowest_used_bytes: tokio::sync::Mutex<u64>,
     /// When this member last received a message from a leader.
     last_leader_contact: Mutex<Option<Instant>>,
@@ -111,10 +113,6 @@ pub struct RaftStatus {
 }
 
 impl RaftNode {
-    pub fn config(&self) -> &MemberConfig {
-        &self.inner.config
-    }
-
     /// Replicates `command`, and returns once a majority has it on disk and this member has applied
     /// it. A follower forwards the command to the leader.
     pub async fn propose(&self, command: RaftCommand) -> EtcdResult<ApplyOutcome> {
@@ -143,11 +141,6 @@ impl RaftNode {
         Ok(&self.inner.state_machine)
     }
 
-    /// Returns the local state machine, which may lag behind the leader's.
-    pub fn state_machine(&self) -> &StateMachine {
-        &self.inner.state_machine
-    }
-
     /// Renews a lease on the leader. Returns its TTL in seconds, or 0 if the lease does not exist.
     pub async fn lease_keepalive(&self, id: LeaseId) -> EtcdResult<i64> {
         match self.send_to_leader(PeerRequest::KeepAlive(id)).await? {
@@ -166,6 +159,18 @@ impl RaftNode {
             PeerResponse::Lease(lease) => Ok(lease),
             _ => Err(unexpected_peer_response_error()),
         }
+    }
+}
+
+/// The member's identity and Raft state.
+impl RaftNode {
+    pub fn config(&self) -> &MemberConfig {
+        &self.inner.config
+    }
+
+    /// Returns the local state machine, which may lag behind the leader's.
+    pub fn state_machine(&self) -> &StateMachine {
+        &self.inner.state_machine
     }
 
     pub fn id(&self) -> MemberId {
@@ -205,13 +210,15 @@ impl RaftNode {
     ) -> impl Future<Output = ()> + Send + 'static {
         let mut leader_changes = self.watch_leader();
         async move {
-            // The outer wait fails only when the member has been dropped.
-            while leader_changes.wait_for(Option::is_none).await.is_ok() {
-                let leader_elected = leader_changes.wait_for(Option::is_some);
-                if tokio::time::timeout(duration, leader_elected)
-                    .await
-                    .is_err()
-                {
+            loop {
+                let is_member_dropped = leader_changes.wait_for(Option::is_none).await.is_err();
+                if is_member_dropped {
+                    return;
+                }
+
+                let new_leader = leader_changes.wait_for(Option::is_some);
+                let is_still_leaderless = tokio::time::timeout(duration, new_leader).await.is_err();
+                if is_still_leaderless {
                     return;
                 }
             }
@@ -260,6 +267,7 @@ impl RaftNode {
         }
     }
 
+    /// Waits until the member must stop, and returns why.
     pub async fn wait_until_stopped(&self) -> NodeStopReason {
         let mut stop_reason = self.inner.stop_reason.subscribe();
         loop {
@@ -267,11 +275,34 @@ impl RaftNode {
                 return reason;
             }
             if stop_reason.changed().await.is_err() {
+                // Without a sender, no reason can ever arrive.
                 std::future::pending::<()>().await;
             }
         }
     }
+}
 
+/// The outcome of one attempt to reach the leader.
+enum LeaderAttempt {
+    Done(EtcdResult<PeerResponse>),
+    /// No leader has handled the request, or it is safe to repeat.
+    RetryAfterPause,
+    /// The leader changed while an idempotent request was under way.
+    RetryNow,
+}
+
+impl LeaderAttempt {
+    fn from_response(response: PeerResponse) -> Self {
+        match response {
+            PeerResponse::NotLeader => Self::RetryAfterPause,
+            PeerResponse::Refused(error) => Self::Done(Err(error)),
+            response => Self::Done(Ok(response)),
+        }
+    }
+}
+
+impl RaftNode {
+    /// Waits until this member has applied the log entry `index`.
     async fn wait_until_applied(&self, index: u64) -> EtcdResult {
         // Fast path: on the leader, the entry has normally been applied already.
         if self.inner.state_machine.applied_index() >= index {
@@ -304,30 +335,20 @@ impl RaftNode {
             let leader = *leader_changes.borrow_and_update();
             let remaining = deadline.saturating_duration_since(Instant::now());
 
-            let response = match leader {
-                Some(id) if id == self.inner.id => {
-                    let call = self.handle_as_leader(request.clone());
-                    let response = tokio::time::timeout(remaining, call).await;
-                    response.unwrap_or(PeerResponse::Refused(EtcdError::Timeout))
-                }
+            let attempt = match leader {
+                Some(id) if id == self.inner.id => self.handle_locally(&request, remaining).await,
                 Some(id) => {
-                    let call = self.inner.peers.send_request(id, &request, remaining);
-                    let response = tokio::select! {
-                        response = call => response,
-                        // The old leader may never respond, so retry with the new leader at once.
-                        Ok(()) = leader_changes.changed(), if request.is_idempotent() => continue,
-                    };
-                    forwarded_response(&request, response)
+                    self.forward_to_leader(id, &request, remaining, &mut leader_changes)
+                        .await
                 }
-                None => PeerResponse::NotLeader,
+                None => LeaderAttempt::RetryAfterPause,
             };
             drop(in_flight);
 
-            // `NotLeader` means that the request should be sent again.
-            match response {
-                PeerResponse::NotLeader => {}
-                PeerResponse::Refused(error) => return Err(error),
-                response => return Ok(response),
+            match attempt {
+                LeaderAttempt::Done(result) => return result,
+                LeaderAttempt::RetryNow => continue,
+                LeaderAttempt::RetryAfterPause => {}
             }
             if Instant::now() >= deadline {
                 return Err(match leader {
@@ -336,6 +357,46 @@ impl RaftNode {
                 });
             }
             let _ = tokio::time::timeout(LEADER_RETRY_INTERVAL, leader_changes.changed()).await;
+        }
+    }
+
+    /// Handles `request` on this member, which believes that it is the leader.
+    async fn handle_locally(&self, request: &PeerRequest, timeout: Duration) -> LeaderAttempt {
+        match tokio::time::timeout(timeout, self.handle_as_leader(request.clone())).await {
+            Ok(response) => LeaderAttempt::from_response(response),
+            Err(_) => LeaderAttempt::Done(Err(EtcdError::Timeout)),
+        }
+    }
+
+    /// Sends `request` once to another member, the `leader`.
+    async fn forward_to_leader(
+        &self,
+        leader: MemberId,
+        request: &PeerRequest,
+        timeout: Duration,
+        leader_changes: &mut watch::Receiver<Option<MemberId>>,
+    ) -> LeaderAttempt {
+        let call = self.inner.peers.send_request(leader, request, timeout);
+        let result = tokio::select! {
+            result = call => result,
+            // The old leader may never respond, so retry with the new leader at once.
+            Ok(()) = leader_changes.changed(), if request.is_idempotent() => {
+                return LeaderAttempt::RetryNow;
+            }
+        };
+
+        match result {
+            Err(PeerCallError::NotSent(_)) => LeaderAttempt::RetryAfterPause,
+            // The request may have reached the leader. Do not pass on the leader's `Stopped` error:
+            // the client would think that this member has stopped.
+            Err(_) | Ok(PeerResponse::Refused(EtcdError::Stopped)) => {
+                if request.is_idempotent() {
+                    LeaderAttempt::RetryAfterPause
+                } else {
+                    LeaderAttempt::Done(Err(EtcdError::TimeoutConnectionLost))
+                }
+            }
+            Ok(response) => LeaderAttempt::from_response(response),
         }
     }
 
@@ -380,25 +441,4 @@ impl fmt::Debug for RaftNode {
 
 fn unexpected_peer_response_error() -> EtcdError {
     EtcdError::internal("a member sent a response of the wrong type")
-}
-
-/// Converts the result of forwarding `request` to the leader into a response. Returns `NotLeader`
-/// if it is safe to send the request again.
-fn forwarded_response(
-    request: &PeerRequest,
-    result: Result<PeerResponse, PeerCallError>,
-) -> PeerResponse {
-    match result {
-        Err(PeerCallError::NotSent(_)) => PeerResponse::NotLeader,
-        // The request may have reached the leader. Do not pass on the leader's `Stopped` error: the
-        // client would think that this member has stopped.
-        Err(_) | Ok(PeerResponse::Refused(EtcdError::Stopped)) => {
-            if request.is_idempotent() {
-                PeerResponse::NotLeader
-            } else {
-                PeerResponse::Refused(EtcdError::TimeoutConnectionLost)
-            }
-        }
-        Ok(response) => response,
-    }
 }

@@ -24,23 +24,13 @@ impl PeerRequestHandler for RaftNode {
     }
 
     fn is_peer_allowed(&self, id: MemberId) -> bool {
-        let is_known = {
-            let metrics = self.inner.raft.server_metrics();
-            let metrics = metrics.borrow_watched();
-            let members = &metrics.membership_config;
-            // Treat every peer as known while this member's member list is empty. The list has yet
-            // to arrive from the leader, perhaps in a snapshot.
-            members.get_node(&id).is_some()
-                || members.nodes().next().is_none()
-                || metrics.current_leader == Some(id)
-        };
+        if self.may_be_member(id) {
+            return true;
+        }
 
         // An unknown peer may be a newly added leader, so reject it only while another leader is
         // active.
         let is_leader = self.leader() == Some(self.inner.id);
-        if is_known {
-            return true;
-        }
         let has_active_leader =
             is_leader || self.has_heard_leader_within(self.inner.config.election_timeout);
         !has_active_leader
@@ -80,6 +70,16 @@ impl PeerRequestHandler for RaftNode {
 }
 
 impl RaftNode {
+    /// Returns whether `id` is a listed member or the leader, or whether this member cannot tell
+    /// because the member list has yet to arrive, perhaps in a snapshot.
+    fn may_be_member(&self, id: MemberId) -> bool {
+        let metrics = self.inner.raft.server_metrics();
+        let metrics = metrics.borrow_watched();
+        let members = &metrics.membership_config;
+        let is_list_missing = members.nodes().next().is_none();
+        is_list_missing || members.get_node(&id).is_some() || metrics.current_leader == Some(id)
+    }
+
     pub(super) fn is_leader(&self) -> bool {
         self.inner.raft.server_metrics().borrow_watched().state == ServerState::Leader
     }
@@ -96,6 +96,7 @@ impl RaftNode {
             metrics.state == ServerState::Leader
                 && metrics.membership_config.voter_ids().eq([self.inner.id])
         };
+        // The lease timers (the primary lessor) start only once those entries are applied.
         is_sole_voter && self.inner.state_machine.is_primary_lessor()
     }
 
@@ -115,6 +116,7 @@ impl RaftNode {
                 Err(EtcdError::NotLeader) => PeerResponse::NotLeader,
                 Err(error) => PeerResponse::Refused(error),
             },
+            // Only the primary lessor, a confirmed leader, knows the leases' deadlines.
             PeerRequest::TimeToLive(..) if !machine.is_primary_lessor() => PeerResponse::NotLeader,
             PeerRequest::TimeToLive(id, with_keys) => {
                 match machine.lease_time_to_live(id, with_keys) {

@@ -1,5 +1,7 @@
-//! Disaster recovery: creates a cluster from a snapshot file, or from one member's data after the
-//! quorum is lost.
+//! Disaster recovery for the etcd-compatible cluster:
+//!
+//! - `restore_member_from_snapshot` creates a cluster from a snapshot file.
+//! - `force_single_member_cluster` creates one from a member's data after the quorum is lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
@@ -27,6 +29,8 @@ const REPLAY_BATCH_ENTRIES: u64 = 1000;
 /// The log index of a restored or imported state. It is above 0, so that a member with an empty log
 /// is sent the state as a snapshot.
 const INITIAL_LOG_INDEX: u64 = 1;
+/// The Raft term of that state, before any election.
+const INITIAL_TERM: u64 = 0;
 
 /// Creates a founding member's data directory from a snapshot file (`etcdctl snapshot restore`),
 /// and returns the snapshot's revision. All founding members must be restored from the same file,
@@ -40,14 +44,7 @@ pub fn restore_member_from_snapshot(
     require_unused_data_dir(directory)?;
 
     let database = BoltReader::open(file)?;
-    let has_checksum = bolt::verify_snapshot_sha256_if_present(file)?;
-    if !has_checksum && !skip_hash_check {
-        return Err(
-            Error::failed(format!("`{}` has no checksum at its end", file.display())).with_hint(
-                "if it is a copy of a database that no server had open: pass --skip-hash-check",
-            ),
-        );
-    }
+    check_snapshot_checksum(file, skip_hash_check)?;
 
     let (own_id, members) = start::own_id_and_initial_members(config)?;
     let dir_existed = directory.exists();
@@ -59,13 +56,81 @@ pub fn restore_member_from_snapshot(
 
     let result = write_restored_member(&database, file, config, own_id, members);
     if result.is_err() {
-        delete_files_except_lock(directory);
-        let _ = fs::remove_file(directory.join(DataDirLock::FILE_NAME));
-        if !dir_existed {
-            let _ = fs::remove_dir(directory);
-        }
+        undo_failed_restore(directory, dir_existed);
     }
     result
+}
+
+/// Makes this member the only member of its cluster, after applying its whole log. Uncommitted
+/// entries are applied too, because they cannot be distinguished from acknowledged entries.
+pub(super) async fn force_single_member_cluster(
+    config: &MemberConfig,
+    identity: &MemberBootstrapRecord,
+    machine: &StateMachine,
+    log: &mut RaftLog,
+) -> Result<()> {
+    // Apply the log. A member without entries, or without peers, needs no change.
+    let last_log_id = apply_remaining_log_entries(machine, log)
+        .await
+        .or_fail_with(|| format!("cannot read the log in {}", config.data_dir.display()))?;
+    let Some(last_log_id) = last_log_id else {
+        return Ok(());
+    };
+
+    let own_id = identity.member;
+    let old_membership = machine.applied_position().membership;
+    if old_membership.nodes().all(|(id, _)| *id == own_id) {
+        return Ok(());
+    }
+
+    let own_entry = old_membership
+        .get_node(&own_id)
+        .cloned()
+        .unwrap_or_default();
+    let sole_voter = RaftMember {
+        learner: false,
+        ..own_entry
+    };
+    let membership = Membership::new(
+        vec![BTreeSet::from([own_id])],
+        BTreeMap::from([(own_id, sole_voter)]),
+    )
+    .or_fail_with(|| "cannot create a cluster from this member".into())?;
+    let position = AppliedLogIdAndMembership {
+        applied: Some(last_log_id),
+        membership: StoredMembershipOf::<TypeConfig>::new(Some(last_log_id), membership),
+    };
+
+    // The rewrite is atomic: a crash leaves either the old membership or the new.
+    machine
+        .rewrite_applied_position(position)
+        .await
+        .or_fail_with(|| format!("cannot write the state in {}", config.data_dir.display()))?;
+    log.purge(last_log_id)
+        .await
+        .or_fail_with(|| "cannot cut the log".into())
+}
+
+/// Fails if the checksum of the snapshot `file` is wrong, or is missing without `may_be_missing`.
+fn check_snapshot_checksum(file: &Path, may_be_missing: bool) -> Result<()> {
+    let has_checksum = bolt::verify_snapshot_sha256_if_present(file)?;
+    if has_checksum || may_be_missing {
+        return Ok(());
+    }
+    Err(
+        Error::failed(format!("`{}` has no checksum at its end", file.display())).with_hint(
+            "if it is a copy of a database that no server had open: pass --skip-hash-check",
+        ),
+    )
+}
+
+/// Empties `directory`, and removes it if the restore created it. Ignores errors.
+fn undo_failed_restore(directory: &Path, dir_existed: bool) {
+    delete_files_except_lock(directory);
+    let _ = fs::remove_file(directory.join(DataDirLock::FILE_NAME));
+    if !dir_existed {
+        let _ = fs::remove_dir(directory);
+    }
 }
 
 /// Writes the state from the snapshot `file` and the member's identity into the data directory.
@@ -115,11 +180,11 @@ fn delete_files_except_lock(directory: &Path) {
     }
 }
 
+/// Lists the readable entries of `directory`. A missing or unreadable directory counts as empty.
 fn list_file_names(directory: &Path) -> impl Iterator<Item = OsString> {
-    fs::read_dir(directory)
-        .into_iter()
-        .flatten()
-        .flatten()
+    let entries = fs::read_dir(directory).into_iter().flatten();
+    entries
+        .filter_map(io::Result::ok)
         .map(|entry| entry.file_name())
 }
 
@@ -127,60 +192,19 @@ fn list_file_names(directory: &Path) -> impl Iterator<Item = OsString> {
 pub(super) fn initial_applied_position(
     members: &BTreeMap<MemberId, RaftMember>,
 ) -> AppliedLogIdAndMembership {
-    let log_id = LogId::new(CommittedLeaderIdOf::<TypeConfig>::new(0), INITIAL_LOG_INDEX);
+    let log_id = LogId::new(
+        CommittedLeaderIdOf::<TypeConfig>::new(INITIAL_TERM),
+        INITIAL_LOG_INDEX,
+    );
     let voters: BTreeSet<MemberId> = members.keys().copied().collect();
-    let membership = Membership::new_with_defaults(vec![voters], []);
-    let membership = Membership::new(membership.get_joint_config().clone(), members.clone())
-        .unwrap_or(membership);
+    let ids_only = Membership::new_with_defaults(vec![voters], []);
+    // Add the members' names and URLs. That constructor can fail, so `ids_only` is the fallback.
+    let membership =
+        Membership::new(ids_only.get_joint_config().clone(), members.clone()).unwrap_or(ids_only);
     AppliedLogIdAndMembership {
         applied: Some(log_id),
         membership: StoredMembershipOf::<TypeConfig>::new(Some(log_id), membership),
     }
-}
-
-/// Makes this member the only member of its cluster, after applying its whole log. Uncommitted
-/// entries are applied too, because they cannot be distinguished from acknowledged entries.
-pub(super) async fn force_single_member_cluster(
-    config: &MemberConfig,
-    identity: &MemberBootstrapRecord,
-    machine: &StateMachine,
-    log: &mut RaftLog,
-) -> Result<()> {
-    // Apply the log. A member without entries, or without peers, needs no change.
-    let last_log_id = apply_remaining_log_entries(machine, log)
-        .await
-        .or_fail_with(|| format!("cannot read the log in {}", config.data_dir.display()))?;
-    let Some(last_log_id) = last_log_id else {
-        return Ok(());
-    };
-
-    let own_id = identity.member;
-    let members = machine.applied_position().membership;
-    if members.nodes().all(|(id, _)| *id == own_id) {
-        return Ok(());
-    }
-
-    // Build a membership with this member as the only voter.
-    let member = RaftMember {
-        learner: false,
-        ..members.get_node(&own_id).cloned().unwrap_or_default()
-    };
-    let nodes = BTreeMap::from([(own_id, member)]);
-    let membership = Membership::new(vec![BTreeSet::from([own_id])], nodes)
-        .or_fail_with(|| "cannot create a cluster from this member".into())?;
-    let position = AppliedLogIdAndMembership {
-        applied: Some(last_log_id),
-        membership: StoredMembershipOf::<TypeConfig>::new(Some(last_log_id), membership),
-    };
-
-    // The rewrite is atomic: a crash leaves either the old membership or the new.
-    machine
-        .rewrite_applied_position(position)
-        .await
-        .or_fail_with(|| format!("cannot write the state in {}", config.data_dir.display()))?;
-    log.purge(last_log_id)
-        .await
-        .or_fail_with(|| "cannot cut the log".into())
 }
 
 /// Applies all log entries that the state machine lacks. Returns the id of the last applied entry.
@@ -194,13 +218,15 @@ pub(super) async fn apply_remaining_log_entries(
         .await?
         .last_log_id
         .map_or(0, |id| id.index);
+    // A log without entries also has the last index 0.
+    let is_log_empty = last_index == 0;
 
     loop {
         let next_index = machine
             .applied_position()
             .applied
             .map_or(0, |id| id.index + 1);
-        if next_index > last_index || last_index == 0 {
+        if is_log_empty || next_index > last_index {
             return Ok(machine.applied_position().applied);
         }
 
@@ -209,6 +235,7 @@ pub(super) async fn apply_remaining_log_entries(
         if entries.is_empty() {
             return Err(io::Error::other(format!("there is no entry {next_index}")));
         }
+        // Each entry has no responder (`None`), because no client waits for its result.
         let entries = entries.into_iter().map(|entry| Ok((entry, None)));
         machine.apply(futures_util::stream::iter(entries)).await?;
     }

@@ -1,8 +1,9 @@
 //! Starts a member: determines its identity, opens its storage, and bootstraps or joins the
-//! cluster.
+//! cluster. `RaftNode::start` lists the steps.
 //!
 //! A member's identity is its member and cluster id, stored in `member.json`. The founders are the
-//! members that bootstrap a new cluster together.
+//! members that bootstrap a new cluster together. The embedded store is the database file that
+//! netpipe uses without a server.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -39,6 +40,8 @@ const READY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// bytes.
 const MAX_ENTRIES_PER_APPEND: u64 = 512;
 
+const INSTALL_SNAPSHOT_TIMEOUT_MILLIS: u64 = 60_000;
+
 impl RaftNode {
     /// Starts a member, and accepts peer connections on `listeners`.
     pub async fn start(
@@ -58,8 +61,7 @@ impl RaftNode {
             tokio::spawn(peer::serve_peers(node.clone(), listener));
         }
 
-        node.bootstrap_cluster_if_new(identity.initial_members)
-            .await?;
+        node.resume_or_bootstrap(identity.initial_members).await?;
         tokio::spawn(read_index::run_read_index_rounds(
             node.clone(),
             read_waiters,
@@ -79,7 +81,7 @@ impl RaftNode {
         let id = identity.member;
         let cluster = identity.cluster;
         let peers = Arc::new(PeerConnectionPool::new(connector.clone(), cluster, id));
-        let (machine, log) = open_state_and_log_or_force_new_cluster(config, identity).await?;
+        let (machine, log) = open_storage(config, identity).await?;
         if config.initial_corrupt_check {
             check_kv_hash_matches_peers(&machine, &peers, id).await?;
         }
@@ -112,41 +114,51 @@ impl RaftNode {
         })
     }
 
-    /// Initialises Raft with the founding `members`, unless it is already initialised or this
-    /// member joined later. Every founder calls this with an identical list. A restarted sole voter
-    /// starts an election at once.
-    async fn bootstrap_cluster_if_new(
-        &self,
-        members: BTreeMap<MemberId, RaftMember>,
-    ) -> Result<()> {
-        let raft = &self.inner.raft;
-        let is_initialized = raft
+    /// Gets Raft going. `founders` is empty for a member that joined a running cluster.
+    async fn resume_or_bootstrap(&self, founders: BTreeMap<MemberId, RaftMember>) -> Result<()> {
+        let is_initialized = self
+            .inner
+            .raft
             .is_initialized()
             .await
             .map_err(|error| start_failed_error(&error))?;
 
-        if is_initialized && raft.voter_ids().eq([self.inner.id]) {
-            // The only voter need not wait for an election timeout.
-            let pre_vote = false;
-            let result = raft.trigger().elect(pre_vote).await;
-            return result.map_err(|error| start_failed_error(&error));
+        if is_initialized {
+            self.elect_if_sole_voter().await
+        } else if founders.is_empty() {
+            Ok(())
+        } else {
+            self.bootstrap_cluster(founders).await
         }
-        if is_initialized || members.is_empty() {
+    }
+
+    /// Starts an election if this member is the only voter, which need not wait for a timeout.
+    async fn elect_if_sole_voter(&self) -> Result<()> {
+        let raft = &self.inner.raft;
+        if !raft.voter_ids().eq([self.inner.id]) {
             return Ok(());
         }
 
-        // Only the founding member with the highest id runs `trigger_first_election`. A cluster of
-        // one does not need it, because its member wins the first election alone.
-        let has_highest_id =
-            members.len() > 1 && members.keys().next_back() == Some(&self.inner.id);
-        match raft.initialize(members).await {
-            Ok(()) if has_highest_id => {
-                tokio::spawn(self.clone().trigger_first_election());
+        let pre_vote = false;
+        let result = raft.trigger().elect(pre_vote).await;
+        result.map_err(|error| start_failed_error(&error))
+    }
+
+    /// Initialises Raft. Every founder calls this with identical `founders`.
+    async fn bootstrap_cluster(&self, founders: BTreeMap<MemberId, RaftMember>) -> Result<()> {
+        // A sole founder wins the first election alone. Of several, only one may break the tie.
+        let has_other_founders = founders.len() > 1;
+        let has_highest_id = founders.keys().next_back() == Some(&self.inner.id);
+
+        match self.inner.raft.initialize(founders).await {
+            Ok(()) => {
+                if has_other_founders && has_highest_id {
+                    tokio::spawn(self.clone().trigger_first_election());
+                }
                 Ok(())
             }
-            // `NotAllowed` means that another founder initialised the cluster first, and has
-            // already contacted this member.
-            Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
+            // Another founder initialised the cluster first, and has already contacted this member.
+            Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
             Err(error) => Err(start_failed_error(&error)),
         }
     }
@@ -237,7 +249,8 @@ async fn resolve_new_identity(
         .collect();
     tokio::select! {
         result = reject_repeated_bootstrap(config, connector, cluster, own_id) => result?,
-        Some(()) = responders.next() => {}
+                // This arm only polls the responders, which serve until the check above ends.
+                Some(()) = responders.next() => {}
     }
     Ok(MemberBootstrapRecord::new(cluster, own_id, config, members))
 }
@@ -342,19 +355,29 @@ async fn reject_repeated_bootstrap(
             ));
         }
 
-        if members.is_empty() {
-            // This peer is still bootstrapping too.
-            continue;
+        // A peer with an empty list is still bootstrapping too. Any other peer decides.
+        if !members.is_empty() {
+            return check_listed_as_unstarted(&members, own_id, url);
         }
-        let own_entry = members.iter().find(|(id, _)| *id == own_id);
-        let is_listed_as_unstarted =
-            own_entry.is_some_and(|(_, member)| member.client_urls.is_empty());
-        if !is_listed_as_unstarted {
-            return Err(already_bootstrapped_error(own_id, url));
-        }
-        return Ok(());
     }
     Ok(())
+}
+
+/// Fails unless `members`, the list from `url`, has this member as one that has never started.
+fn check_listed_as_unstarted(
+    members: &[(MemberId, RaftMember)],
+    own_id: MemberId,
+    url: &MemberUrl,
+) -> Result<()> {
+    match members.iter().find(|(id, _)| *id == own_id) {
+        Some((_, member)) if has_never_started(member) => Ok(()),
+        _ => Err(already_bootstrapped_error(own_id, url)),
+    }
+}
+
+/// Returns whether `member` lacks the client URLs that a member publishes on its first start.
+fn has_never_started(member: &RaftMember) -> bool {
+    member.client_urls.is_empty()
 }
 
 fn already_bootstrapped_error(id: MemberId, url: &MemberUrl) -> Error {
@@ -370,37 +393,15 @@ async fn fetch_identity_from_peers(
     connector: &PeerConnector,
 ) -> Result<MemberBootstrapRecord> {
     let deadline = Instant::now() + JOIN_TIMEOUT;
-    let own_urls = urls_to_sorted_strings(&config.advertise_peer);
     let mut last_error = Error::usage("there is no other member in --initial-cluster to ask");
 
     loop {
         for url in list_other_peer_urls(config) {
-            let (cluster, members) = match peer::fetch_member_list(connector, url).await {
-                Ok(PeerResponse::Members(cluster, members)) => (cluster, members),
-                Ok(_) => continue,
-                Err(error) => {
-                    last_error = Error::failed(format!(
-                        "could not retrieve cluster information from {url}: {error}"
-                    ));
-                    continue;
-                }
-            };
-            // Find this member in the list, and fail if it already has client URLs. A member
-            // publishes these on its first start, so it must have run before and lost its data.
-            let own_entry = members
-                .iter()
-                .find(|(_, member)| member.peer_urls == own_urls);
-            match own_entry {
-                Some((id, member)) if member.client_urls.is_empty() => {
-                    return Ok(MemberBootstrapRecord::new(
-                        cluster,
-                        *id,
-                        config,
-                        BTreeMap::new(),
-                    ));
-                }
-                Some((id, _)) => return Err(already_bootstrapped_error(*id, url)),
-                None => last_error = member_not_added_error(config, url, &own_urls.join(",")),
+            match ask_peer_for_identity(config, connector, url).await {
+                JoinAnswer::Accepted(identity) => return Ok(*identity),
+                JoinAnswer::Rejected(error) => return Err(error),
+                JoinAnswer::TryAgain(error) => last_error = error,
+                JoinAnswer::Unexpected => {}
             }
         }
 
@@ -409,6 +410,48 @@ async fn fetch_identity_from_peers(
         }
         tokio::time::sleep(JOIN_RETRY_INTERVAL).await;
     }
+}
+
+/// What a joining member learns from one peer.
+enum JoinAnswer {
+    Accepted(Box<MemberBootstrapRecord>),
+    /// This member has run before, and has lost its data.
+    Rejected(Error),
+    /// The peer is unreachable, or does not list this member yet.
+    TryAgain(Error),
+    /// The response was not a member list.
+    Unexpected,
+}
+
+async fn ask_peer_for_identity(
+    config: &MemberConfig,
+    connector: &PeerConnector,
+    url: &MemberUrl,
+) -> JoinAnswer {
+    let (cluster, members) = match peer::fetch_member_list(connector, url).await {
+        Ok(PeerResponse::Members(cluster, members)) => (cluster, members),
+        Ok(_) => return JoinAnswer::Unexpected,
+        Err(error) => {
+            return JoinAnswer::TryAgain(Error::failed(format!(
+                "could not retrieve cluster information from {url}: {error}"
+            )));
+        }
+    };
+
+    let own_urls = urls_to_sorted_strings(&config.advertise_peer);
+    let own_entry = members
+        .iter()
+        .find(|(_, member)| member.peer_urls == own_urls);
+    let Some((id, member)) = own_entry else {
+        return JoinAnswer::TryAgain(member_not_added_error(config, url, &own_urls.join(",")));
+    };
+    if !has_never_started(member) {
+        return JoinAnswer::Rejected(already_bootstrapped_error(*id, url));
+    }
+
+    let no_founders = BTreeMap::new();
+    let identity = MemberBootstrapRecord::new(cluster, *id, config, no_founders);
+    JoinAnswer::Accepted(Box::new(identity))
 }
 
 fn member_not_added_error(config: &MemberConfig, url: &MemberUrl, own_urls: &str) -> Error {
@@ -422,12 +465,12 @@ fn member_not_added_error(config: &MemberConfig, url: &MemberUrl, own_urls: &str
 
 /// Opens the state machine and the log. With `--force-new-cluster`, makes this member the only
 /// member.
-async fn open_state_and_log_or_force_new_cluster(
+async fn open_storage(
     config: &MemberConfig,
     identity: &MemberBootstrapRecord,
 ) -> Result<(StateMachine, RaftLog)> {
-    // Use a blocking thread: repairing a large database here would stop the heartbeat that the
-    // hang watchdog expects.
+    // Use a blocking thread. Repairing a large database here would stall the runtime, and the
+    // watchdog would take the process for hung.
     let owned_config = config.clone();
     let machine = tokio::task::spawn_blocking(move || open_state_machine(&owned_config))
         .await
@@ -484,13 +527,13 @@ fn build_raft_config(config: &MemberConfig) -> Result<openraft::Config> {
     let raft_config = openraft::Config {
         cluster_name: "netpipe".into(),
         heartbeat_interval: millis(config.heartbeat_interval),
-        // Scale the timeouts so that a follower starts an election 1.4 to 1.6 times
-        // `--election-timeout` after its last contact with the leader. It first rejects votes for
-        // `election_timeout_max`, and then waits a random time between the minimum and the maximum.
+        // After its last contact with the leader, a follower rejects votes for the maximum (0.8
+        // times `--election-timeout`), and then waits a random time between the minimum (0.6) and
+        // the maximum. It therefore starts an election after 1.4 to 1.6 times `--election-timeout`.
         // The minimum also limits a vote request, which includes a disk sync.
         election_timeout_min: millis(config.election_timeout) * 3 / 5,
         election_timeout_max: millis(config.election_timeout) * 4 / 5,
-        install_snapshot_timeout: 60_000,
+        install_snapshot_timeout: INSTALL_SNAPSHOT_TIMEOUT_MILLIS,
         max_payload_entries: MAX_ENTRIES_PER_APPEND,
         // Turn off openraft's automatic snapshots: `run_log_compaction` triggers snapshots instead.
         snapshot_policy: openraft::SnapshotPolicy::Never,

@@ -1,5 +1,7 @@
-//! Stops a member, and transfers leadership.
+//! Stops a member (`stop`), and transfers its Raft leadership, either first or on request
+//! (`move_leader`).
 
+use std::cmp::Reverse;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -18,7 +20,107 @@ const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_millis(300);
 /// its peers' requests to finish.
 const SHUTDOWN_HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
 
+struct VoterProgress {
+    id: MemberId,
+    /// The last log index that is replicated to the voter.
+    matched_index: u64,
+}
+
 impl RaftNode {
+    /// Stops the member. A leader first tries to transfer leadership, and waits briefly until the
+    /// requests that peers forwarded to it are answered. Without an answer, a peer could neither
+    /// confirm nor repeat a change, which the new leader may still commit.
+    pub async fn stop(&self) {
+        if self.is_leader() {
+            self.resign_and_drain_requests().await;
+        }
+
+        // Make writes stop waiting for disk space, because they would block the shutdown.
+        self.inner.log.stop_waiting_for_space();
+        self.inner.state_machine.stop_waiting_for_space();
+        let _ = self.inner.raft.shutdown().await;
+    }
+
+    /// Gives up leadership, and then waits until the connected peers have no requests in flight to
+    /// this member.
+    async fn resign_and_drain_requests(&self) {
+        let connected_peers: Vec<MemberId> = self
+            .members()
+            .into_iter()
+            .map(|(id, _)| id)
+            .filter(|id| self.is_connected_peer(*id))
+            .collect();
+        if !self.find_successor().await {
+            return;
+        }
+
+        let peers = &self.inner.peers;
+        let leaving = PeerRequest::Leaving;
+        let requests = connected_peers
+            .iter()
+            .map(|id| peers.send_request(*id, &leaving, SHUTDOWN_HANDOVER_TIMEOUT));
+        let _ = tokio::time::timeout(SHUTDOWN_HANDOVER_TIMEOUT, join_all(requests)).await;
+    }
+
+    /// Offers leadership to the other voters in turn. Returns whether another member now leads.
+    async fn find_successor(&self) -> bool {
+        let candidates = self.leader_candidates();
+        // After an election timeout, a normal election would be as fast.
+        let election_timeout = self.inner.config.election_timeout;
+        let deadline = Instant::now() + election_timeout.min(SHUTDOWN_HANDOVER_TIMEOUT);
+
+        // Try each candidate once regardless of the deadline, and then repeat until it passes.
+        for &candidate in &candidates {
+            if self.offer_leadership(candidate).await {
+                return true;
+            }
+        }
+        for &candidate in candidates.iter().cycle() {
+            if Instant::now() >= deadline {
+                break;
+            }
+            if self.offer_leadership(candidate).await {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Asks `candidate` to take over. Returns whether any other member leads soon after.
+    async fn offer_leadership(&self, candidate: MemberId) -> bool {
+        let _ = self.inner.raft.trigger().transfer_leader(candidate).await;
+        self.wait_for_matching_leader(LEADER_TRANSFER_TIMEOUT, |id| id != self.inner.id)
+            .await
+    }
+
+    /// Returns the other connected voters, ordered from the longest log to the shortest.
+    fn leader_candidates(&self) -> Vec<MemberId> {
+        let mut voters = self.read_voter_progress();
+        voters.retain(|voter| self.is_connected_peer(voter.id));
+        voters.sort_unstable_by_key(|voter| Reverse((voter.matched_index, voter.id)));
+        voters.into_iter().map(|voter| voter.id).collect()
+    }
+
+    fn read_voter_progress(&self) -> Vec<VoterProgress> {
+        let metrics = self.inner.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let replication = metrics.replication.as_ref();
+
+        let mut voters = Vec::new();
+        for id in metrics.membership_config.voter_ids() {
+            let matched = replication.and_then(|by_member| by_member.get(&id)?.as_ref());
+            voters.push(VoterProgress {
+                id,
+                matched_index: matched.map_or(0, |log_id| log_id.index),
+            });
+        }
+        voters
+    }
+
+    fn is_connected_peer(&self, id: MemberId) -> bool {
+        id != self.inner.id && self.is_connected(id)
+    }
+
     /// Transfers leadership to `target` (etcd: `MoveLeader`). Fails unless this member is the
     /// leader.
     pub async fn move_leader(&self, target: MemberId) -> EtcdResult {
@@ -76,30 +178,6 @@ impl RaftNode {
             .is_ok_and(|result| result.is_ok())
     }
 
-    /// Transfers leadership to another voter, preferring the most up-to-date. Returns whether
-    /// another member now leads.
-    async fn transfer_leadership_to_any(&self) -> bool {
-        let candidates = self.leader_candidates();
-        // Try each candidate at least once. Then give up after an election timeout, when a normal
-        // election would be as fast.
-        let election_timeout = self.inner.config.election_timeout;
-        let deadline = Instant::now() + election_timeout.min(SHUTDOWN_HANDOVER_TIMEOUT);
-        for (attempt, candidate) in candidates.iter().cycle().enumerate() {
-            if attempt >= candidates.len() && Instant::now() >= deadline {
-                break;
-            }
-            let _ = self.inner.raft.trigger().transfer_leader(*candidate).await;
-            let is_other_member = |id| id != self.inner.id;
-            let transferred = self
-                .wait_for_matching_leader(LEADER_TRANSFER_TIMEOUT, is_other_member)
-                .await;
-            if transferred {
-                return true;
-            }
-        }
-        false
-    }
-
     /// Handles the notice that the former leader `leaving` is stopping. Waits until this member
     /// follows a new leader, and then until its own requests in flight have finished. Each wait has
     /// a timeout.
@@ -113,61 +191,5 @@ impl RaftNode {
             drop(tokio::time::timeout(SHUTDOWN_HANDOVER_TIMEOUT, all_finished).await);
         }
         PeerResponse::Done
-    }
-
-    /// Stops the member. A leader first tries to transfer leadership, and waits briefly until the
-    /// requests that peers forwarded to it are answered. The new leader commits those changes, so
-    /// the peers must not retry them.
-    pub async fn stop(&self) {
-        if self.is_leader() {
-            self.hand_over_leadership().await;
-        }
-
-        // Make writes stop waiting for disk space, because they would block the shutdown.
-        self.inner.log.stop_waiting_for_space();
-        self.inner.state_machine.stop_waiting_for_space();
-        let _ = self.inner.raft.shutdown().await;
-    }
-
-    /// Transfers leadership, and then waits until the connected peers have no requests in flight to
-    /// this member.
-    async fn hand_over_leadership(&self) {
-        let connected_peers: Vec<MemberId> = self
-            .members()
-            .into_iter()
-            .map(|(id, _)| id)
-            .filter(|id| *id != self.inner.id && self.is_connected(*id))
-            .collect();
-        if !self.transfer_leadership_to_any().await {
-            return;
-        }
-
-        let peers = &self.inner.peers;
-        let leaving = PeerRequest::Leaving;
-        let requests = connected_peers
-            .iter()
-            .map(|id| peers.send_request(*id, &leaving, SHUTDOWN_HANDOVER_TIMEOUT));
-        let _ = tokio::time::timeout(SHUTDOWN_HANDOVER_TIMEOUT, join_all(requests)).await;
-    }
-
-    /// Returns the other connected voters, ordered from the longest log to the shortest.
-    fn leader_candidates(&self) -> Vec<MemberId> {
-        let mut candidates: Vec<(u64, MemberId)> = {
-            let metrics = self.inner.raft.metrics();
-            let metrics = metrics.borrow_watched();
-            let matched_index = |id: &MemberId| {
-                let progress = metrics
-                    .replication
-                    .as_ref()
-                    .and_then(|by_member| by_member.get(id));
-                progress.and_then(Option::as_ref).map_or(0, |id| id.index)
-            };
-            let voters = metrics.membership_config.voter_ids();
-            voters.map(|id| (matched_index(&id), id)).collect()
-        };
-
-        candidates.retain(|(_, id)| *id != self.inner.id && self.is_connected(*id));
-        candidates.sort_unstable_by(|a, b| b.cmp(a));
-        candidates.into_iter().map(|(_, id)| id).collect()
     }
 }

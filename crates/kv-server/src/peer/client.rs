@@ -1,4 +1,10 @@
-//! Outgoing connections to other members, and their pool.
+//! Outgoing connections to the cluster's other members, and their pool.
+//!
+//! `PeerConnectionPool` keeps one `PeerConnection` for each member and purpose; start at its
+//! `send_request`. A connection carries many requests at once, and matches responses by frame id.
+//!
+//! A failed call says how far it got: `PeerCallError::NotSent` never left this member, `Unknown`
+//! may have arrived but got no response, and `Failed` got an error or an invalid response.
 
 use std::collections::HashMap;
 use std::io;
@@ -34,311 +40,10 @@ const STALE_CONNECTION_TIMEOUT: Duration = Duration::from_secs(2);
 
 const MAX_QUEUED_FRAMES: usize = 64;
 
-/// A connection to one member, on which many requests and streams can be in flight at once.
-#[derive(Debug)]
-pub(super) struct PeerConnection {
-    outgoing: mpsc::Sender<Vec<u8>>,
-    pending: Arc<PendingResponses>,
-    next_id: AtomicU32,
-    /// The tasks that send and receive frames.
-    tasks: [AbortHandle; 2],
-}
+/// In a handshake, replaces the id of a cluster or member that the sender does not know.
+const UNKNOWN_ID: u64 = 0;
 
-impl Drop for PeerConnection {
-    fn drop(&mut self) {
-        self.pending.close();
-        for task in &self.tasks {
-            task.abort();
-        }
-    }
-}
-
-/// The channels on which callers wait for response frames, keyed by request or stream id.
-#[derive(Debug, Default)]
-struct PendingResponses {
-    senders: Mutex<HashMap<u32, ResponseSender>>,
-    closed: AtomicBool,
-    /// The time since which the peer has been silent despite a request. Set when a request is sent,
-    /// unless already set, and reset to `None` by any received frame.
-    unanswered_since: Mutex<Option<Instant>>,
-}
-
-#[derive(Debug)]
-enum ResponseSender {
-    /// Delivers the single response to a request.
-    Once(oneshot::Sender<PeerFrame>),
-    /// Delivers each of the responses on a stream.
-    Many(mpsc::UnboundedSender<PeerFrame>),
-}
-
-impl PendingResponses {
-    fn start_stale_timer(&self) {
-        lock_ignoring_poison(&self.unanswered_since).get_or_insert_with(Instant::now);
-    }
-
-    fn deliver_response(&self, frame: PeerFrame) {
-        *lock_ignoring_poison(&self.unanswered_since) = None;
-
-        let mut senders = lock_ignoring_poison(&self.senders);
-        match senders.remove(&frame.id) {
-            Some(ResponseSender::Once(sender)) => drop(sender.send(frame)),
-            Some(ResponseSender::Many(sender)) => {
-                let id = frame.id;
-                if sender.send(frame).is_ok() {
-                    senders.insert(id, ResponseSender::Many(sender));
-                }
-            }
-            // Ignore a frame for an abandoned stream, or for a request that has timed out.
-            None => {}
-        }
-    }
-
-    fn close(&self) {
-        self.closed.store(true, Ordering::Relaxed);
-        lock_ignoring_poison(&self.senders).clear();
-    }
-}
-
-/// A sequence of requests and responses that share one frame id on a `PeerConnection`.
-#[derive(Debug)]
-pub(super) struct MultiplexedRequestStream {
-    id: u32,
-    outgoing: mpsc::Sender<Vec<u8>>,
-    responses: mpsc::UnboundedReceiver<PeerFrame>,
-    pending: Arc<PendingResponses>,
-}
-
-impl MultiplexedRequestStream {
-    pub(super) async fn send(&self, kind: PeerFrameKind, body: &impl Serialize) -> io::Result<()> {
-        self.queue_frame(frame::encode(kind, self.id, body)?).await
-    }
-
-    pub(super) async fn send_raw(&self, kind: PeerFrameKind, body: &[u8]) -> io::Result<()> {
-        self.queue_frame(frame::encode_raw(kind, self.id, body)?)
-            .await
-    }
-
-    async fn queue_frame(&self, bytes: Vec<u8>) -> io::Result<()> {
-        self.pending.start_stale_timer();
-        self.outgoing
-            .send(bytes)
-            .await
-            .map_err(|_| io::ErrorKind::BrokenPipe.into())
-    }
-
-    pub(super) async fn receive<T: DeserializeOwned>(&mut self) -> io::Result<T> {
-        let frame = self.responses.recv().await;
-        decode_response(&frame.ok_or(io::ErrorKind::ConnectionReset)?)
-    }
-}
-
-impl Drop for MultiplexedRequestStream {
-    fn drop(&mut self) {
-        lock_ignoring_poison(&self.pending.senders).remove(&self.id);
-    }
-}
-
-fn decode_response<T: DeserializeOwned>(frame: &PeerFrame) -> io::Result<T> {
-    match frame.kind {
-        PeerFrameKind::Response => frame.decode_body(),
-        PeerFrameKind::Failed => Err(io::Error::other(
-            String::from_utf8_lossy(&frame.body).into_owned(),
-        )),
-        _ => Err(io::Error::new(
-            io::ErrorKind::InvalidData,
-            "a response of the wrong type",
-        )),
-    }
-}
-
-impl PeerConnection {
-    /// Connects to the member at `url`, and performs the handshake.
-    async fn open(
-        connector: &PeerConnector,
-        url: &MemberUrl,
-        hello: &PeerHello,
-    ) -> Result<Self, ConnectError> {
-        let stream = connector
-            .connect(&url.host, url.port)
-            .await
-            .map_err(|error| ConnectError::Failed(error.to_string()))?;
-
-        let (mut reader, writer) = tokio::io::split(stream);
-        let (outgoing, outgoing_frames) = mpsc::channel(MAX_QUEUED_FRAMES);
-        let pending = Arc::new(PendingResponses::default());
-        let pending_for_sender = Arc::clone(&pending);
-        let send_task = tokio::spawn(async move {
-            let _ = frame::send_queued_frames(writer, outgoing_frames).await;
-            pending_for_sender.close();
-        });
-
-        // The handshake has the frame id 0; requests start at 1.
-        let hello_frame = frame::encode(PeerFrameKind::Hello, 0, hello)
-            .map_err(|error| ConnectError::Failed(error.to_string()))?;
-        let _ = outgoing.send(hello_frame).await;
-        receive_hello_response(&mut reader, url).await?;
-
-        let receive_task = tokio::spawn(dispatch_incoming_frames(reader, Arc::clone(&pending)));
-        Ok(Self {
-            outgoing,
-            pending,
-            next_id: AtomicU32::new(1),
-            tasks: [send_task.abort_handle(), receive_task.abort_handle()],
-        })
-    }
-
-    fn is_closed_or_stale(&self) -> bool {
-        let stale = lock_ignoring_poison(&self.pending.unanswered_since)
-            .is_some_and(|since| since.elapsed() > STALE_CONNECTION_TIMEOUT);
-        stale || self.pending.closed.load(Ordering::Relaxed)
-    }
-
-    pub(super) fn open_stream(&self) -> MultiplexedRequestStream {
-        let (sender, responses) = mpsc::unbounded_channel();
-        MultiplexedRequestStream {
-            id: self.register_response_sender(ResponseSender::Many(sender)),
-            outgoing: self.outgoing.clone(),
-            responses,
-            pending: Arc::clone(&self.pending),
-        }
-    }
-
-    /// Allocates a request id whose responses go to `sender`. If the connection is dead, drops all
-    /// senders instead, so that their callers fail at once.
-    fn register_response_sender(&self, sender: ResponseSender) -> u32 {
-        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
-        lock_ignoring_poison(&self.pending.senders).insert(id, sender);
-        if self.is_closed_or_stale() {
-            lock_ignoring_poison(&self.pending.senders).clear();
-        }
-        id
-    }
-
-    /// Sends one request, and waits up to `limit` for its response.
-    pub(super) async fn call<T: DeserializeOwned>(
-        &self,
-        kind: PeerFrameKind,
-        request: &impl Serialize,
-        limit: Duration,
-    ) -> Result<T, PeerCallError> {
-        let (sender, receiver) = oneshot::channel();
-        let id = self.register_response_sender(ResponseSender::Once(sender));
-        let bytes = frame::encode(kind, id, request)
-            .map_err(|error| PeerCallError::NotSent(error.to_string()))?;
-        self.pending.start_stale_timer();
-
-        let exchange = async {
-            if self.outgoing.send(bytes).await.is_err() {
-                return Err(PeerCallError::NotSent("the connection was lost".into()));
-            }
-            let Ok(frame) = receiver.await else {
-                return Err(PeerCallError::Unknown("the connection was lost".into()));
-            };
-            decode_response(&frame).map_err(|error| PeerCallError::Failed(error.to_string()))
-        };
-
-        let Ok(result) = timeout(limit, exchange).await else {
-            lock_ignoring_poison(&self.pending.senders).remove(&id);
-            return Err(PeerCallError::Unknown(format!(
-                "no response within {limit:?}"
-            )));
-        };
-        result
-    }
-}
-
-/// Receives the response to the handshake, and fails unless the member at `url` has accepted.
-async fn receive_hello_response(
-    reader: &mut (impl AsyncRead + Unpin),
-    url: &MemberUrl,
-) -> Result<(), ConnectError> {
-    let read_error = |error: io::Error| ConnectError::Failed(format!("{url}: {error}"));
-    let response = frame::receive(reader, frame::MAX_HANDSHAKE_BODY_BYTES)
-        .await
-        .map_err(read_error)?
-        .ok_or_else(|| ConnectError::Failed(format!("{url} closed the connection")))?;
-
-    match response.decode_body().map_err(read_error)? {
-        PeerHelloResponse::Yes(_) => Ok(()),
-        PeerHelloResponse::No(reason) => Err(ConnectError::Refused(reason)),
-    }
-}
-
-/// Delivers incoming frames to the waiting callers until the connection ends.
-async fn dispatch_incoming_frames(
-    mut reader: impl AsyncRead + Unpin,
-    pending: Arc<PendingResponses>,
-) {
-    while let Ok(Some(frame)) = frame::receive(&mut reader, frame::MAX_BODY_BYTES).await {
-        pending.deliver_response(frame);
-    }
-    pending.close();
-}
-
-#[derive(Debug, Clone)]
-enum ConnectError {
-    Failed(String),
-    Refused(HandshakeRejectionReason),
-}
-
-impl std::fmt::Display for ConnectError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Failed(reason) => f.write_str(reason),
-            Self::Refused(refusal) => refusal.fmt(f),
-        }
-    }
-}
-
-/// The purpose of a connection. Each purpose has a separate connection, so that bulk transfers do
-/// not delay urgent messages.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) enum PeerConnectionPurpose {
-    /// Replication of log entries.
-    Log,
-    /// Heartbeats, votes, and every `PeerRequest`.
-    Control,
-    Snapshot,
-}
-
-/// The connection to one member for one purpose; opened on demand, and reopened if it breaks.
-type ConnectionSlotMutex = tokio::sync::Mutex<ConnectionSlot>;
-
-#[derive(Debug, Default)]
-struct ConnectionSlot {
-    connection: Option<Arc<PeerConnection>>,
-    last_failure: Option<(Instant, ConnectError)>,
-}
-
-impl ConnectionSlot {
-    fn live_connection(&self) -> Option<Arc<PeerConnection>> {
-        self.connection
-            .as_ref()
-            .filter(|connection| !connection.is_closed_or_stale())
-            .cloned()
-    }
-
-    fn store_connect_result(
-        &mut self,
-        result: Result<PeerConnection, ConnectError>,
-    ) -> Result<Arc<PeerConnection>, PeerCallError> {
-        match result {
-            Ok(connection) => {
-                let connection = Arc::new(connection);
-                self.connection = Some(Arc::clone(&connection));
-                self.last_failure = None;
-                Ok(connection)
-            }
-            Err(error) => {
-                let message = error.to_string();
-                self.connection = None;
-                self.last_failure = Some((Instant::now(), error));
-                Err(PeerCallError::NotSent(message))
-            }
-        }
-    }
-}
-
+/// This member's connections to all other members.
 #[derive(Debug)]
 pub(in super::super) struct PeerConnectionPool {
     connector: PeerConnector,
@@ -445,7 +150,7 @@ impl PeerConnectionPool {
         for url in urls.iter().filter_map(|url| url.parse().ok()) {
             match connect_with_timeout(&self.connector, &url, &hello).await {
                 Ok(connection) => {
-                    self.set_rejected_by_peer(to, false);
+                    self.forget_rejection(to);
                     return Ok(connection);
                 }
                 Err(error) => last_error = error,
@@ -454,20 +159,25 @@ impl PeerConnectionPool {
 
         if let ConnectError::Refused(reason) = &last_error {
             tracing::warn!("member {to:x} refuses the connection: {reason}");
-            self.set_rejected_by_peer(to, *reason == HandshakeRejectionReason::Stranger);
+            if *reason == HandshakeRejectionReason::Stranger {
+                self.record_rejection(to);
+            } else {
+                self.forget_rejection(to);
+            }
         }
         Err(last_error)
     }
 
-    fn set_rejected_by_peer(&self, peer: MemberId, rejected: bool) {
-        let mut rejections = lock_ignoring_poison(&self.rejected_by);
-        if rejected {
-            rejections.insert(peer, Instant::now());
-        } else {
-            rejections.remove(&peer);
-        }
+    /// Records that `peer` does not know this member, which suggests that it was removed.
+    fn record_rejection(&self, peer: MemberId) {
+        lock_ignoring_poison(&self.rejected_by).insert(peer, Instant::now());
     }
 
+    fn forget_rejection(&self, peer: MemberId) {
+        lock_ignoring_poison(&self.rejected_by).remove(&peer);
+    }
+
+    /// Sends `request` to member `to`, and waits up to `limit` for its response.
     pub(in super::super) async fn send_request(
         self: &Arc<Self>,
         to: MemberId,
@@ -481,6 +191,25 @@ impl PeerConnectionPool {
             .call(PeerFrameKind::Request, request, limit)
             .await
     }
+}
+
+/// Requests the member list from the member at `url`. Works even if the caller is not a member.
+pub(in super::super) async fn fetch_member_list(
+    connector: &PeerConnector,
+    url: &MemberUrl,
+) -> Result<super::PeerResponse, PeerCallError> {
+    // The sender is not a member, and any member may respond.
+    let anonymous_hello = PeerHello::new(UNKNOWN_ID, UNKNOWN_ID, UNKNOWN_ID);
+    let connection = connect_with_timeout(connector, url, &anonymous_hello)
+        .await
+        .map_err(|error| PeerCallError::NotSent(error.to_string()))?;
+    connection
+        .call(
+            PeerFrameKind::Request,
+            &super::PeerRequest::ListMembers,
+            CONNECT_TIMEOUT,
+        )
+        .await
 }
 
 async fn connect_with_timeout(
@@ -497,21 +226,325 @@ async fn connect_with_timeout(
         })
 }
 
-/// Requests the member list from the member at `url`. Works even if the caller is not a member.
-pub(in super::super) async fn fetch_member_list(
-    connector: &PeerConnector,
+/// The purpose of a connection. Each purpose has a separate connection, so that bulk transfers do
+/// not delay urgent messages.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) enum PeerConnectionPurpose {
+    /// Replication of log entries.
+    Log,
+    /// Heartbeats, votes, and every `PeerRequest`.
+    Control,
+    Snapshot,
+}
+
+/// The connection to one member for one purpose; opened on demand, and reopened if it breaks.
+type ConnectionSlotMutex = tokio::sync::Mutex<ConnectionSlot>;
+
+#[derive(Debug, Default)]
+struct ConnectionSlot {
+    connection: Option<Arc<PeerConnection>>,
+    last_failure: Option<(Instant, ConnectError)>,
+}
+
+impl ConnectionSlot {
+    fn live_connection(&self) -> Option<Arc<PeerConnection>> {
+        self.connection
+            .as_ref()
+            .filter(|connection| !connection.is_closed_or_stale())
+            .cloned()
+    }
+
+    fn store_connect_result(
+        &mut self,
+        result: Result<PeerConnection, ConnectError>,
+    ) -> Result<Arc<PeerConnection>, PeerCallError> {
+        match result {
+            Ok(connection) => {
+                let connection = Arc::new(connection);
+                self.connection = Some(Arc::clone(&connection));
+                self.last_failure = None;
+                Ok(connection)
+            }
+            Err(error) => {
+                let message = error.to_string();
+                self.connection = None;
+                self.last_failure = Some((Instant::now(), error));
+                Err(PeerCallError::NotSent(message))
+            }
+        }
+    }
+}
+
+#[derive(Debug, Clone)]
+enum ConnectError {
+    /// The network or the handshake's encoding failed.
+    Failed(String),
+    /// The peer answered the handshake with a refusal.
+    Refused(HandshakeRejectionReason),
+}
+
+impl std::fmt::Display for ConnectError {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Failed(reason) => f.write_str(reason),
+            Self::Refused(refusal) => refusal.fmt(f),
+        }
+    }
+}
+
+/// A connection to one member, on which many requests and streams can be in flight at once.
+#[derive(Debug)]
+pub(super) struct PeerConnection {
+    outgoing: mpsc::Sender<Vec<u8>>,
+    pending: Arc<PendingResponses>,
+    next_id: AtomicU32,
+    /// The tasks that send and receive frames.
+    tasks: [AbortHandle; 2],
+}
+
+impl PeerConnection {
+    /// Connects to the member at `url`, and performs the handshake.
+    async fn open(
+        connector: &PeerConnector,
+        url: &MemberUrl,
+        hello: &PeerHello,
+    ) -> Result<Self, ConnectError> {
+        let stream = connector
+            .connect(&url.host, url.port)
+            .await
+            .map_err(|error| ConnectError::Failed(error.to_string()))?;
+
+        let (mut reader, writer) = tokio::io::split(stream);
+        let (outgoing, outgoing_frames) = mpsc::channel(MAX_QUEUED_FRAMES);
+        let pending = Arc::new(PendingResponses::default());
+        let pending_for_sender = Arc::clone(&pending);
+        let send_task = tokio::spawn(async move {
+            let _ = frame::send_queued_frames(writer, outgoing_frames).await;
+            pending_for_sender.close();
+        });
+
+        // The handshake has the frame id 0; requests start at 1.
+        let hello_frame = frame::encode(PeerFrameKind::Hello, 0, hello)
+            .map_err(|error| ConnectError::Failed(error.to_string()))?;
+        let _ = outgoing.send(hello_frame).await;
+        receive_hello_response(&mut reader, url).await?;
+
+        let receive_task = tokio::spawn(dispatch_incoming_frames(reader, Arc::clone(&pending)));
+        Ok(Self {
+            outgoing,
+            pending,
+            next_id: AtomicU32::new(1),
+            tasks: [send_task.abort_handle(), receive_task.abort_handle()],
+        })
+    }
+
+    fn is_closed_or_stale(&self) -> bool {
+        let stale = lock_ignoring_poison(&self.pending.unanswered_since)
+            .is_some_and(|since| since.elapsed() > STALE_CONNECTION_TIMEOUT);
+        stale || self.pending.closed.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn open_stream(&self) -> MultiplexedRequestStream {
+        let (sender, responses) = mpsc::unbounded_channel();
+        MultiplexedRequestStream {
+            id: self.register_response_sender(ResponseSender::Many(sender)),
+            outgoing: self.outgoing.clone(),
+            responses,
+            pending: Arc::clone(&self.pending),
+        }
+    }
+
+    /// Allocates a request id whose responses go to `sender`. If the connection is dead, drops all
+    /// senders instead, so that their callers fail at once.
+    fn register_response_sender(&self, sender: ResponseSender) -> u32 {
+        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
+        // Register before the check, so that a concurrent `close` cannot miss this sender.
+        self.pending.register(id, sender);
+        if self.is_closed_or_stale() {
+            self.pending.fail_all();
+        }
+        id
+    }
+
+    /// Sends one request, and waits up to `limit` for its response.
+    pub(super) async fn call<T: DeserializeOwned>(
+        &self,
+        kind: PeerFrameKind,
+        request: &impl Serialize,
+        limit: Duration,
+    ) -> Result<T, PeerCallError> {
+        let (sender, receiver) = oneshot::channel();
+        let id = self.register_response_sender(ResponseSender::Once(sender));
+        let bytes = frame::encode(kind, id, request)
+            .map_err(|error| PeerCallError::NotSent(error.to_string()))?;
+        self.pending.start_stale_timer();
+
+        let exchange = async {
+            if self.outgoing.send(bytes).await.is_err() {
+                return Err(PeerCallError::NotSent("the connection was lost".into()));
+            }
+            let Ok(frame) = receiver.await else {
+                return Err(PeerCallError::Unknown("the connection was lost".into()));
+            };
+            decode_response(&frame).map_err(|error| PeerCallError::Failed(error.to_string()))
+        };
+
+        let Ok(result) = timeout(limit, exchange).await else {
+            self.pending.unregister(id);
+            return Err(PeerCallError::Unknown(format!(
+                "no response within {limit:?}"
+            )));
+        };
+        result
+    }
+}
+
+/// Receives the response to the handshake, and fails unless the member at `url` has accepted.
+async fn receive_hello_response(
+    reader: &mut (impl AsyncRead + Unpin),
     url: &MemberUrl,
-) -> Result<super::PeerResponse, PeerCallError> {
-    // The ids are all 0: the sender is not a member, and any member may respond.
-    let anonymous_hello = PeerHello::new(0, 0, 0);
-    let connection = connect_with_timeout(connector, url, &anonymous_hello)
+) -> Result<(), ConnectError> {
+    let read_error = |error: io::Error| ConnectError::Failed(format!("{url}: {error}"));
+    let response = frame::receive(reader, frame::MAX_HANDSHAKE_BODY_BYTES)
         .await
-        .map_err(|error| PeerCallError::NotSent(error.to_string()))?;
-    connection
-        .call(
-            PeerFrameKind::Request,
-            &super::PeerRequest::ListMembers,
-            CONNECT_TIMEOUT,
-        )
-        .await
+        .map_err(read_error)?
+        .ok_or_else(|| ConnectError::Failed(format!("{url} closed the connection")))?;
+
+    match response.decode_body().map_err(read_error)? {
+        PeerHelloResponse::Yes(_) => Ok(()),
+        PeerHelloResponse::No(reason) => Err(ConnectError::Refused(reason)),
+    }
+}
+
+/// Delivers incoming frames to the waiting callers until the connection ends.
+async fn dispatch_incoming_frames(
+    mut reader: impl AsyncRead + Unpin,
+    pending: Arc<PendingResponses>,
+) {
+    while let Ok(Some(frame)) = frame::receive(&mut reader, frame::MAX_BODY_BYTES).await {
+        pending.deliver_response(frame);
+    }
+    pending.close();
+}
+
+impl Drop for PeerConnection {
+    fn drop(&mut self) {
+        self.pending.close();
+        for task in &self.tasks {
+            task.abort();
+        }
+    }
+}
+
+/// The channels on which callers wait for response frames, keyed by request or stream id.
+#[derive(Debug, Default)]
+struct PendingResponses {
+    senders: Mutex<HashMap<u32, ResponseSender>>,
+    closed: AtomicBool,
+    /// The time since which the peer has been silent despite a request. Set when a request is sent,
+    /// unless already set, and reset to `None` by any received frame.
+    unanswered_since: Mutex<Option<Instant>>,
+}
+
+#[derive(Debug)]
+enum ResponseSender {
+    /// Delivers the single response to a request.
+    Once(oneshot::Sender<PeerFrame>),
+    /// Delivers each of the responses on a stream.
+    Many(mpsc::UnboundedSender<PeerFrame>),
+}
+
+impl PendingResponses {
+    fn register(&self, id: u32, sender: ResponseSender) {
+        lock_ignoring_poison(&self.senders).insert(id, sender);
+    }
+
+    fn unregister(&self, id: u32) {
+        lock_ignoring_poison(&self.senders).remove(&id);
+    }
+
+    /// Drops all senders, so that their callers stop waiting.
+    fn fail_all(&self) {
+        lock_ignoring_poison(&self.senders).clear();
+    }
+
+    fn start_stale_timer(&self) {
+        lock_ignoring_poison(&self.unanswered_since).get_or_insert_with(Instant::now);
+    }
+
+    /// Passes `frame` to the caller that waits for it.
+    fn deliver_response(&self, frame: PeerFrame) {
+        *lock_ignoring_poison(&self.unanswered_since) = None;
+
+        let mut senders = lock_ignoring_poison(&self.senders);
+        match senders.remove(&frame.id) {
+            Some(ResponseSender::Once(sender)) => drop(sender.send(frame)),
+            Some(ResponseSender::Many(sender)) => {
+                // A stream stays registered for as long as its receiver exists.
+                let id = frame.id;
+                if sender.send(frame).is_ok() {
+                    senders.insert(id, ResponseSender::Many(sender));
+                }
+            }
+            // Ignore a frame for an abandoned stream, or for a request that has timed out.
+            None => {}
+        }
+    }
+
+    fn close(&self) {
+        self.closed.store(true, Ordering::Relaxed);
+        self.fail_all();
+    }
+}
+
+/// A sequence of requests and responses that share one frame id on a `PeerConnection`.
+#[derive(Debug)]
+pub(super) struct MultiplexedRequestStream {
+    id: u32,
+    outgoing: mpsc::Sender<Vec<u8>>,
+    responses: mpsc::UnboundedReceiver<PeerFrame>,
+    pending: Arc<PendingResponses>,
+}
+
+impl MultiplexedRequestStream {
+    pub(super) async fn send(&self, kind: PeerFrameKind, body: &impl Serialize) -> io::Result<()> {
+        self.queue_frame(frame::encode(kind, self.id, body)?).await
+    }
+
+    pub(super) async fn send_raw(&self, kind: PeerFrameKind, body: &[u8]) -> io::Result<()> {
+        self.queue_frame(frame::encode_raw(kind, self.id, body)?)
+            .await
+    }
+
+    async fn queue_frame(&self, bytes: Vec<u8>) -> io::Result<()> {
+        self.pending.start_stale_timer();
+        self.outgoing
+            .send(bytes)
+            .await
+            .map_err(|_| io::ErrorKind::BrokenPipe.into())
+    }
+
+    pub(super) async fn receive<T: DeserializeOwned>(&mut self) -> io::Result<T> {
+        let frame = self.responses.recv().await;
+        decode_response(&frame.ok_or(io::ErrorKind::ConnectionReset)?)
+    }
+}
+
+impl Drop for MultiplexedRequestStream {
+    fn drop(&mut self) {
+        self.pending.unregister(self.id);
+    }
+}
+
+fn decode_response<T: DeserializeOwned>(frame: &PeerFrame) -> io::Result<T> {
+    match frame.kind {
+        PeerFrameKind::Response => frame.decode_body(),
+        PeerFrameKind::Failed => Err(io::Error::other(
+            String::from_utf8_lossy(&frame.body).into_owned(),
+        )),
+        _ => Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            "a response of the wrong type",
+        )),
+    }
 }

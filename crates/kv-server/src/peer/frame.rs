@@ -96,17 +96,20 @@ pub(super) fn decode_body<T: DeserializeOwned>(body: &[u8]) -> io::Result<T> {
     postcard::from_bytes(body).map_err(|cause| io::Error::new(io::ErrorKind::InvalidData, cause))
 }
 
+/// Encodes a frame whose body is `body` in postcard's format.
 pub(super) fn encode(kind: PeerFrameKind, id: u32, body: &impl Serialize) -> io::Result<Vec<u8>> {
     let frame = postcard::to_extend(body, vec![0; HEADER_BYTES]).map_err(io::Error::other)?;
     fill_header(kind, id, frame)
 }
 
+/// Encodes a frame whose body is exactly `body`.
 pub(super) fn encode_raw(kind: PeerFrameKind, id: u32, body: &[u8]) -> io::Result<Vec<u8>> {
     let mut frame = vec![0; HEADER_BYTES];
     frame.extend_from_slice(body);
     fill_header(kind, id, frame)
 }
 
+/// Completes `frame`, which is room for the header followed by the body.
 fn fill_header(kind: PeerFrameKind, id: u32, mut frame: Vec<u8>) -> io::Result<Vec<u8>> {
     let (header, body) = frame.split_at_mut(HEADER_BYTES);
     if body.len() > MAX_BODY_BYTES {
@@ -134,9 +137,10 @@ fn read_u32(header: &[u8], offset: usize) -> u32 {
     u32::from_le_bytes(bytes.unwrap_or_default())
 }
 
+/// Returns the upper half of the body's 64-bit hash. The seed makes it cover `kind` and `id` too.
 fn compute_xxh3_checksum(kind: u8, id: u32, body: &[u8]) -> u32 {
-    let seed = u64::from(id) << 8 | u64::from(kind);
-    (xxh3_64_with_seed(body, seed) >> 32) as u32
+    let seed = (u64::from(id) << u8::BITS) | u64::from(kind);
+    (xxh3_64_with_seed(body, seed) >> u32::BITS) as u32
 }
 
 /// Receives a frame whose body is at most `max_body_bytes`. Returns `None` if the peer closed the
@@ -146,6 +150,7 @@ pub(super) async fn receive(
     max_body_bytes: usize,
 ) -> io::Result<Option<PeerFrame>> {
     let mut header = [0; HEADER_BYTES];
+    // Read the first byte alone, because only there is the end of the stream not an error.
     if reader.read(&mut header[..1]).await? == 0 {
         return Ok(None);
     }
@@ -200,7 +205,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_frame_comes_as_it_went() {
+    async fn a_frame_round_trips() {
         let bytes = encode(PeerFrameKind::Request, 7, &("what", 5_u64)).unwrap();
         let frame = receive_from_bytes(&bytes).await.unwrap().unwrap();
         assert_eq!((frame.kind, frame.id), (PeerFrameKind::Request, 7));
@@ -212,11 +217,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_flipped_bit_or_a_piece_is_no_frame() {
+    async fn damaged_truncated_and_foreign_frames_are_rejected() {
         let bytes = encode_raw(PeerFrameKind::Chunk, 1, b"some bytes").unwrap();
         for bit in 0..bytes.len() * 8 {
             let mut flipped = bytes.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);
+            // Only the three unused bytes of the header may change unnoticed.
             let in_padding = (KIND_OFFSET + 1..ID_OFFSET).contains(&(bit / 8));
             assert_eq!(
                 receive_from_bytes(&flipped).await.is_ok(),

@@ -1,4 +1,5 @@
-//! The messages between members.
+//! The messages between members. They are encoded with postcard, so variants and fields must keep
+//! their order.
 
 use openraft::alias::{SnapshotMetaOf, VoteOf};
 use serde::{Deserialize, Serialize};
@@ -101,6 +102,16 @@ pub(in super::super) enum PeerRequest {
     Leaving,
 }
 
+impl PeerRequest {
+    /// Returns whether the request is safe to repeat when the first attempt may have arrived.
+    pub(in super::super) fn is_idempotent(&self) -> bool {
+        !matches!(
+            self,
+            Self::Propose(_) | Self::Change(_) | Self::MoveLeader(_)
+        )
+    }
+}
+
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(in super::super) enum MemberChange {
     /// Adds a member with these peer URLs, as a voter or as a learner.
@@ -168,18 +179,9 @@ impl std::fmt::Display for PeerCallError {
 
 impl std::error::Error for PeerCallError {}
 
+/// The first message of a snapshot transfer: the leader's vote, and what the snapshot covers.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct SnapshotStartMessage {
     pub(super) vote: VoteOf<TypeConfig>,
     pub(super) meta: SnapshotMetaOf<TypeConfig>,
-}
-
-impl PeerRequest {
-    /// Returns whether the request is safe to repeat when the first attempt may have arrived.
-    pub(in super::super) fn is_idempotent(&self) -> bool {
-        !matches!(
-            self,
-            Self::Propose(_) | Self::Change(_) | Self::MoveLeader(_)
-        )
-    }
 }

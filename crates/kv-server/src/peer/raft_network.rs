@@ -1,4 +1,8 @@
 //! Implements openraft's network traits over the peer protocol.
+//!
+//! `RaftClientFactory` gives openraft a `RaftPeerClient` for each member and purpose. Entries and
+//! heartbeats go through an `AppendPipeline`, which sends requests without waiting for earlier
+//! responses.
 
 use std::future::Future;
 use std::io;
@@ -35,10 +39,12 @@ const APPEND_RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Debug)]
 pub(in super::super) struct RaftClientFactory(pub(in super::super) Arc<PeerConnectionPool>);
 
+/// Sends Raft's messages to the member `target`.
 #[derive(Debug)]
 pub(in super::super) struct RaftPeerClient {
     peers: Arc<PeerConnectionPool>,
     target: MemberId,
+    /// Selects the connection for append requests: `Log` for entries, `Control` for heartbeats.
     purpose: PeerConnectionPurpose,
 }
 
@@ -49,9 +55,10 @@ impl RaftClientFactory {
         node: &RaftMember,
         purpose: PeerConnectionPurpose,
     ) -> RaftPeerClient {
-        self.0.set_peer_urls(target, &node.peer_urls);
+        let Self(peers) = self;
+        peers.set_peer_urls(target, &node.peer_urls);
         RaftPeerClient {
-            peers: Arc::clone(&self.0),
+            peers: Arc::clone(peers),
             target,
             purpose,
         }
@@ -95,91 +102,12 @@ fn io_error_to_rpc_error(error: &io::Error) -> RPCError<TypeConfig> {
 
 type AppendResult = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>;
 
-/// A pipelined stream of append requests to one member.
-struct AppendPipeline<S> {
-    peers: Arc<PeerConnectionPool>,
-    /// The requests that are still to be sent; `None` once there are no more.
-    requests: Option<S>,
-    stream: MultiplexedRequestStream,
-    /// The number of requests that have been sent but not answered.
-    in_flight: usize,
-    /// When the last response arrived, or a request was sent while none was in flight.
-    last_progress: Instant,
-    /// The peer's id if this stream carries heartbeats. Only heartbeats measure the round-trip
-    /// time, because entries also wait for the peer's disk.
-    heartbeat_peer: Option<MemberId>,
-}
-
-impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> AppendPipeline<S> {
-    /// Returns the next response, and sends further requests while waiting. Returns `None` once all
-    /// requests are sent and answered.
-    async fn send_until_next_response(&mut self) -> Option<AppendResult> {
-        loop {
-            let can_send = self.requests.is_some() && self.in_flight < MAX_IN_FLIGHT_APPENDS;
-            let awaits_response = self.in_flight > 0;
-            if self.requests.is_none() && !awaits_response {
-                return None;
-            }
-
-            let deadline = self.last_progress + APPEND_RESPONSE_TIMEOUT;
-            tokio::select! {
-                biased;
-                response = self.stream.receive(), if awaits_response => {
-                    return Some(self.record_response(response));
-                }
-                request = next_from_optional_stream(&mut self.requests), if can_send => {
-                    let Some(request) = request else {
-                        self.requests = None;
-                        continue;
-                    };
-                    if let Err(error) = self.send_request(request).await {
-                        return Some(Err(io_error_to_rpc_error(&error)));
-                    }
-                }
-                () = tokio::time::sleep_until(deadline), if awaits_response => {
-                    return Some(Err(io_error_to_rpc_error(&io::ErrorKind::TimedOut.into())));
-                }
-            }
-        }
-    }
-
-    /// Counts a request as answered, and converts its response for openraft.
-    fn record_response(
-        &mut self,
-        response: io::Result<StreamAppendResult<TypeConfig>>,
-    ) -> AppendResult {
-        if let Some(peer) = self.heartbeat_peer
-            && response.is_ok()
-        {
-            stats::record_peer_round_trip(peer, self.last_progress.elapsed());
-        }
-        self.in_flight -= 1;
-        self.last_progress = Instant::now();
-        response.map_err(|error| io_error_to_rpc_error(&error))
-    }
-
-    /// Sends a request. Fails with a timeout instead if the request has entries and the member must
-    /// get a snapshot.
-    async fn send_request(&mut self, request: AppendEntriesRequest<TypeConfig>) -> io::Result<()> {
-        if self.in_flight == 0 {
-            self.last_progress = Instant::now();
-        }
-        self.in_flight += 1;
-
-        // Heartbeats, which have no entries, are still sent to a member that needs a snapshot.
-        let prev_index = request.prev_log_id.as_ref().map_or(0, |id| id.index);
-        if !request.entries.is_empty() && self.peers.catch_up.needs_snapshot(prev_index) {
-            return Err(io::ErrorKind::TimedOut.into());
-        }
-        self.stream.send(PeerFrameKind::Append, &request).await
-    }
-}
-
-async fn next_from_optional_stream<S: Stream + Unpin>(input: &mut Option<S>) -> Option<S::Item> {
-    input.as_mut()?.next().await
-}
-
 impl RaftPeerClient {
+    fn carries_heartbeats(&self) -> bool {
+        self.purpose == PeerConnectionPurpose::Control
+    }
+
+    /// Sends an urgent request, always on the control connection.
     async fn call<T: DeserializeOwned>(
         &self,
         kind: PeerFrameKind,
@@ -226,17 +154,12 @@ impl RaftNetworkV2<TypeConfig> for RaftPeerClient {
                 stream: connection.open_stream(),
                 in_flight: 0,
                 last_progress: Instant::now(),
-                heartbeat_peer: matches!(self.purpose, PeerConnectionPurpose::Control)
-                    .then_some(self.target),
+                heartbeat_peer: self.carries_heartbeats().then_some(self.target),
             };
 
+            // The state of `unfold` becomes `None` once the pipeline has ended.
             let responses = futures_util::stream::unfold(Some(pipeline), |pipeline| async move {
-                let mut pipeline = pipeline?;
-                let response = pipeline.send_until_next_response().await?;
-                // End the stream after an error or a conflict: later responses would be
-                // meaningless.
-                let succeeded = matches!(&response, Ok(Ok(_)));
-                Some((response, succeeded.then_some(pipeline)))
+                pipeline?.step().await
             });
             let responses: BoxStream<'s, AppendResult> = Box::pin(responses);
             Ok(responses)
@@ -307,6 +230,114 @@ async fn send_snapshot(
     while let Some(chunk) = chunks.read_chunk().await? {
         stream.send_raw(PeerFrameKind::Chunk, &chunk).await?;
     }
+    // An empty chunk marks the end.
     stream.send_raw(PeerFrameKind::Chunk, &[]).await?;
     stream.receive().await
+}
+
+/// A pipelined stream of append requests to one member.
+struct AppendPipeline<S> {
+    peers: Arc<PeerConnectionPool>,
+    /// The requests that are still to be sent; `None` once there are no more.
+    requests: Option<S>,
+    stream: MultiplexedRequestStream,
+    /// The number of requests that have been sent but not answered.
+    in_flight: usize,
+    /// When the last response arrived, or a request was sent while none was in flight.
+    last_progress: Instant,
+    /// The peer's id if this stream carries heartbeats. Only heartbeats measure the round-trip
+    /// time, because entries also wait for the peer's disk.
+    heartbeat_peer: Option<MemberId>,
+}
+
+enum PipelineEvent {
+    Response(io::Result<StreamAppendResult<TypeConfig>>),
+    Request(AppendEntriesRequest<TypeConfig>),
+    NoMoreRequests,
+    TimedOut,
+}
+
+impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> AppendPipeline<S> {
+    /// Returns the next response, and the pipeline unless the stream ends there. An error or a
+    /// conflict ends it, because later responses would be meaningless.
+    async fn step(mut self) -> Option<(AppendResult, Option<Self>)> {
+        let response = self.send_until_next_response().await?;
+        let is_accepted = response.as_ref().is_ok_and(Result::is_ok);
+        let rest = if is_accepted { Some(self) } else { None };
+        Some((response, rest))
+    }
+
+    /// Returns the next response, and sends further requests while waiting. Returns `None` once all
+    /// requests are sent and answered.
+    async fn send_until_next_response(&mut self) -> Option<AppendResult> {
+        while self.requests.is_some() || self.in_flight > 0 {
+            match self.next_event().await {
+                PipelineEvent::Response(response) => return Some(self.record_response(response)),
+                PipelineEvent::Request(request) => {
+                    if let Err(error) = self.send_request(request).await {
+                        return Some(Err(io_error_to_rpc_error(&error)));
+                    }
+                }
+                PipelineEvent::NoMoreRequests => self.requests = None,
+                PipelineEvent::TimedOut => {
+                    return Some(Err(io_error_to_rpc_error(&io::ErrorKind::TimedOut.into())));
+                }
+            }
+        }
+        None
+    }
+
+    /// Waits for a response, a request that may be sent, or a timeout, in that order of priority.
+    async fn next_event(&mut self) -> PipelineEvent {
+        let can_send = self.requests.is_some() && self.in_flight < MAX_IN_FLIGHT_APPENDS;
+        let awaits_response = self.in_flight > 0;
+        let deadline = self.last_progress + APPEND_RESPONSE_TIMEOUT;
+
+        tokio::select! {
+            biased;
+            response = self.stream.receive(), if awaits_response => {
+                PipelineEvent::Response(response)
+            }
+            request = next_from_optional_stream(&mut self.requests), if can_send => {
+                request.map_or(PipelineEvent::NoMoreRequests, PipelineEvent::Request)
+            }
+            () = tokio::time::sleep_until(deadline), if awaits_response => PipelineEvent::TimedOut,
+        }
+    }
+
+    /// Counts a request as answered, and converts its response for openraft.
+    fn record_response(
+        &mut self,
+        response: io::Result<StreamAppendResult<TypeConfig>>,
+    ) -> AppendResult {
+        if let Some(peer) = self.heartbeat_peer
+            && response.is_ok()
+        {
+            stats::record_peer_round_trip(peer, self.last_progress.elapsed());
+        }
+        self.in_flight -= 1;
+        self.last_progress = Instant::now();
+        response.map_err(|error| io_error_to_rpc_error(&error))
+    }
+
+    /// Sends a request. Fails with a timeout instead if the request has entries and the member must
+    /// get a snapshot. That ends the stream, so that the entries can be purged; openraft then has
+    /// only the snapshot to send.
+    async fn send_request(&mut self, request: AppendEntriesRequest<TypeConfig>) -> io::Result<()> {
+        if self.in_flight == 0 {
+            self.last_progress = Instant::now();
+        }
+        self.in_flight += 1;
+
+        // Heartbeats, which have no entries, are still sent to a member that needs a snapshot.
+        let prev_index = request.prev_log_id.as_ref().map_or(0, |id| id.index);
+        if !request.entries.is_empty() && self.peers.catch_up.needs_snapshot(prev_index) {
+            return Err(io::ErrorKind::TimedOut.into());
+        }
+        self.stream.send(PeerFrameKind::Append, &request).await
+    }
+}
+
+async fn next_from_optional_stream<S: Stream + Unpin>(input: &mut Option<S>) -> Option<S::Item> {
+    input.as_mut()?.next().await
 }

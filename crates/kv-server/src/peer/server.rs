@@ -1,4 +1,7 @@
-//! Serves incoming connections from other members.
+//! Serves incoming connections from the cluster's other members. Start at `serve_peers`.
+//!
+//! After a handshake (the hello), a `PeerSession` handles the connection's frames. A *joining* peer
+//! is not a member yet, and may only ask for the member list.
 
 use std::future::Future;
 use std::io;
@@ -91,60 +94,6 @@ pub(in super::super) async fn serve_peers(
     }
 }
 
-/// Answers member list requests with an empty list while this member is bootstrapping; otherwise
-/// two members that start together would wait for each other. Never returns.
-pub(in super::super) async fn tell_joining_peers_no_members_yet(
-    own_id: MemberId,
-    cluster: u64,
-    listener: &ConnectionListener,
-) {
-    loop {
-        let Some(connection) = listener.accept_one().await else {
-            tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
-            continue;
-        };
-        let responder = tell_joining_peer_no_members_yet(own_id, cluster, connection);
-        tokio::spawn(timeout(HANDSHAKE_TIMEOUT, responder));
-    }
-}
-
-/// Answers one connection's member list requests with an empty list. Closes the connection if the
-/// peer wants anything else; the peer reconnects once this member has started.
-async fn tell_joining_peer_no_members_yet(
-    own_id: MemberId,
-    cluster: u64,
-    connection: impl Future<Output = Option<IncomingConnection>>,
-) -> io::Result<()> {
-    let Some(connection) = connection.await else {
-        return Ok(());
-    };
-    let (mut reader, writer) = tokio::io::split(connection);
-    let hello = receive_hello(&mut reader).await?;
-    // The cluster id 0 marks a sender that is not a member yet.
-    let is_joining = hello.is_some_and(|hello| hello.cluster == 0);
-    if !is_joining {
-        return Ok(());
-    }
-
-    let (outgoing, outgoing_frames) = mpsc::channel(MAX_QUEUED_FRAMES);
-    let writer_task = tokio::spawn(frame::send_queued_frames(writer, outgoing_frames));
-    queue_hello_response(&outgoing, &PeerHelloResponse::Yes(own_id)).await?;
-
-    while let Some(frame) = frame::receive(&mut reader, frame::MAX_HANDSHAKE_BODY_BYTES).await? {
-        let is_list_request = frame.kind == PeerFrameKind::Request
-            && matches!(frame.decode_body()?, PeerRequest::ListMembers);
-        if !is_list_request {
-            break;
-        }
-        let empty_list = PeerResponse::Members(cluster, Vec::new());
-        queue_response_or_error_frame(&outgoing, frame.id, Ok::<_, io::Error>(empty_list)).await;
-    }
-
-    drop(outgoing);
-    let _ = writer_task.await;
-    Ok(())
-}
-
 /// Serves one connection until it ends. If `at_limit`, there are too many connections, and the
 /// handshake is rejected.
 async fn serve_connection(
@@ -160,48 +109,34 @@ async fn serve_connection(
     let (outgoing, outgoing_frames) = mpsc::channel(MAX_QUEUED_FRAMES);
     let mut writer_task = tokio::spawn(frame::send_queued_frames(writer, outgoing_frames));
 
-    // Answer the handshake.
     let rejection = if at_limit {
         Some(HandshakeRejectionReason::Busy)
     } else {
         find_handshake_rejection(&handler, &hello)
     };
-    let (own_id, _) = handler.member_and_cluster_id();
-    let hello_response = match &rejection {
-        Some(rejection) => PeerHelloResponse::No(rejection.clone()),
-        None => PeerHelloResponse::Yes(own_id),
-    };
-    queue_hello_response(&outgoing, &hello_response).await?;
-
-    // Serve an accepted peer's frames.
-    let result = match rejection {
-        Some(rejection) => {
-            tracing::info!("refused the member {:x}: {rejection}", hello.from);
-            Ok(())
-        }
-        None => {
-            let session = PeerSession {
-                handler,
-                peer_id: hello.from,
-                is_joining: hello.cluster == 0,
-                outgoing,
-                call_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_CALLS)),
-                append_stream: None,
-                incoming_snapshot: None,
-            };
-            tokio::select! {
-                result = session.handle_frames(&mut reader) => result,
-                // A write can fail while the socket stays open, for example after the CA changes.
-                // Close the connection then, or a snapshot's sender would wait forever for its
-                // response.
-                result = &mut writer_task => return result?,
-            }
+    let result = if let Some(reason) = rejection {
+        queue_hello_response(&outgoing, &PeerHelloResponse::No(reason.clone())).await?;
+        tracing::info!("refused the member {:x}: {reason}", hello.from);
+        Ok(())
+    } else {
+        let session = PeerSession::accept(handler, &hello, outgoing).await?;
+        tokio::select! {
+            result = session.handle_frames(&mut reader) => result,
+            // A write can fail while the socket stays open, for example after the CA changes.
+            // Close the connection then, or a snapshot's sender would wait forever for its
+            // response.
+            writer_result = &mut writer_task => return writer_result?,
         }
     };
 
     // Give the writer time to send the frames that are still queued.
     let _ = timeout(HANDSHAKE_TIMEOUT, writer_task).await;
     result
+}
+
+/// Returns whether the sender is not a member yet, which it marks with the cluster id 0.
+fn is_from_joining_peer(hello: &PeerHello) -> bool {
+    hello.cluster == 0
 }
 
 /// Receives the handshake. Returns `None` if the connection closes first, or the first frame has
@@ -227,8 +162,8 @@ fn find_handshake_rejection(
     if hello.version != PROTOCOL_VERSION {
         return Some(HandshakeRejectionReason::Version(PROTOCOL_VERSION));
     }
-    if hello.cluster == 0 {
-        // The sender is not a member yet. Its session only allows listing the members.
+    if is_from_joining_peer(hello) {
+        // Its session only allows listing the members.
         return None;
     }
     if hello.cluster != cluster {
@@ -254,21 +189,54 @@ async fn queue_hello_response(
 }
 
 /// The state of one accepted connection.
-struct PeerSession<D> {
-    handler: D,
+struct PeerSession<Handler> {
+    handler: Handler,
     peer_id: MemberId,
     /// Whether the peer is not a member yet, and so may only list the members.
     is_joining: bool,
     outgoing: mpsc::Sender<Vec<u8>>,
     /// Limits the number of requests that are handled concurrently.
     call_permits: Arc<Semaphore>,
-    /// The id of the open append stream, and the channel that feeds its requests to Raft.
-    append_stream: Option<(u32, mpsc::Sender<AppendEntriesRequest<TypeConfig>>)>,
-    /// The snapshot being received, with its stream id and start message.
-    incoming_snapshot: Option<(u32, SnapshotStartMessage, IncomingSnapshot)>,
+    append_stream: Option<AppendStream>,
+    snapshot_transfer: Option<SnapshotTransfer>,
 }
 
-impl<D: PeerRequestHandler> PeerSession<D> {
+/// The open stream of append requests.
+struct AppendStream {
+    id: u32,
+    /// Feeds the requests to Raft.
+    requests: mpsc::Sender<AppendEntriesRequest<TypeConfig>>,
+}
+
+/// A snapshot whose chunks are being received.
+struct SnapshotTransfer {
+    stream_id: u32,
+    start_message: SnapshotStartMessage,
+    incoming: IncomingSnapshot,
+}
+
+impl<Handler: PeerRequestHandler> PeerSession<Handler> {
+    /// Tells the sender of `hello` that it is accepted, and returns its session.
+    async fn accept(
+        handler: Handler,
+        hello: &PeerHello,
+        outgoing: mpsc::Sender<Vec<u8>>,
+    ) -> io::Result<Self> {
+        let (own_id, _) = handler.member_and_cluster_id();
+        queue_hello_response(&outgoing, &PeerHelloResponse::Yes(own_id)).await?;
+
+        Ok(Self {
+            handler,
+            peer_id: hello.from,
+            is_joining: is_from_joining_peer(hello),
+            outgoing,
+            call_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_CALLS)),
+            append_stream: None,
+            snapshot_transfer: None,
+        })
+    }
+
+    /// Handles frames until the connection closes, or the peer sends a frame that it must not.
     async fn handle_frames(mut self, reader: &mut (impl AsyncRead + Unpin)) -> io::Result<()> {
         while let Some(frame) = frame::receive(reader, self.max_body_bytes()).await? {
             if self.is_joining && frame.kind != PeerFrameKind::Request {
@@ -276,10 +244,7 @@ impl<D: PeerRequestHandler> PeerSession<D> {
             }
             match frame.kind {
                 PeerFrameKind::Append => self.handle_append_entries(&frame).await?,
-                PeerFrameKind::Snapshot => {
-                    let incoming = self.handler.state_machine().start_receiving_snapshot()?;
-                    self.incoming_snapshot = Some((frame.id, frame.decode_body()?, incoming));
-                }
+                PeerFrameKind::Snapshot => self.handle_snapshot_start(&frame)?,
                 PeerFrameKind::Chunk => self.handle_snapshot_chunk(&frame)?,
                 PeerFrameKind::Vote | PeerFrameKind::PreVote => self.handle_vote(&frame).await?,
                 PeerFrameKind::Transfer => self.handle_leader_transfer(&frame).await?,
@@ -370,23 +335,21 @@ impl<D: PeerRequestHandler> PeerSession<D> {
         }
 
         let stream = match &self.append_stream {
-            Some((id, stream)) if *id == frame.id => stream,
+            Some(stream) if stream.id == frame.id => stream,
             _ => {
-                let sender = self.start_append_stream(frame.id);
-                let (_, stream) = &*self.append_stream.insert((frame.id, sender));
-                stream
+                let new_stream = self.start_append_stream(frame.id);
+                self.append_stream.insert(new_stream)
             }
         };
 
         // Ignore a send error: Raft ends the stream after a conflict, and later requests on it are
         // meaningless.
-        let _ = stream.send(request).await;
+        let _ = stream.requests.send(request).await;
         Ok(())
     }
 
     /// Opens an append stream to Raft, and spawns a task that sends its responses to the peer.
-    /// Returns the sender for the stream's requests.
-    fn start_append_stream(&self, id: u32) -> mpsc::Sender<AppendEntriesRequest<TypeConfig>> {
+    fn start_append_stream(&self, id: u32) -> AppendStream {
         let (sender, receiver) = mpsc::channel(MAX_QUEUED_APPENDS);
         let responses = self
             .handler
@@ -397,27 +360,54 @@ impl<D: PeerRequestHandler> PeerSession<D> {
             id,
             self.outgoing.clone(),
         ));
-        sender
+        AppendStream {
+            id,
+            requests: sender,
+        }
+    }
+
+    fn handle_snapshot_start(&mut self, frame: &PeerFrame) -> io::Result<()> {
+        let incoming = self.handler.state_machine().start_receiving_snapshot()?;
+        self.snapshot_transfer = Some(SnapshotTransfer {
+            stream_id: frame.id,
+            start_message: frame.decode_body()?,
+            incoming,
+        });
+        Ok(())
     }
 
     /// Stores a chunk of the incoming snapshot. The empty last chunk starts the installation.
     fn handle_snapshot_chunk(&mut self, frame: &PeerFrame) -> io::Result<()> {
-        let no_snapshot_error =
-            || io::Error::new(io::ErrorKind::InvalidData, "a fragment without a snapshot");
-        let pending_snapshot = self
-            .incoming_snapshot
-            .take()
-            .filter(|(id, ..)| *id == frame.id);
-        let (id, start_message, mut incoming) = pending_snapshot.ok_or_else(no_snapshot_error)?;
+        // Any error abandons the transfer, so it is put back only after a successful write.
+        let mut transfer = match self.snapshot_transfer.take() {
+            Some(transfer) if transfer.stream_id == frame.id => transfer,
+            _ => {
+                return Err(io::Error::new(
+                    io::ErrorKind::InvalidData,
+                    "a fragment without a snapshot",
+                ));
+            }
+        };
 
-        if !frame.body.is_empty() {
-            incoming.write(&frame.body)?;
-            self.incoming_snapshot = Some((id, start_message, incoming));
-            return Ok(());
+        if frame.body.is_empty() {
+            self.spawn_snapshot_installation(transfer);
+        } else {
+            transfer.incoming.write(&frame.body)?;
+            self.snapshot_transfer = Some(transfer);
         }
+        Ok(())
+    }
 
+    /// Has Raft install a complete snapshot, and sends the result to the peer.
+    fn spawn_snapshot_installation(&self, transfer: SnapshotTransfer) {
+        let SnapshotTransfer {
+            stream_id,
+            start_message,
+            incoming,
+        } = transfer;
         let raft = self.handler.raft().clone();
         let out = self.outgoing.clone();
+
         tokio::spawn(async move {
             let snapshot = Snapshot {
                 meta: start_message.meta,
@@ -426,9 +416,8 @@ impl<D: PeerRequestHandler> PeerSession<D> {
             let result = raft
                 .install_full_snapshot(start_message.vote, snapshot)
                 .await;
-            queue_response_or_error_frame(&out, id, result).await;
+            queue_response_or_error_frame(&out, stream_id, result).await;
         });
-        Ok(())
     }
 }
 
@@ -443,6 +432,58 @@ async fn send_append_responses<T: Serialize, E: std::fmt::Display>(
             return;
         }
     }
+}
+
+/// Answers member list requests with an empty list while this member is bootstrapping; otherwise
+/// two members that start together would wait for each other. Never returns.
+pub(in super::super) async fn tell_joining_peers_no_members_yet(
+    own_id: MemberId,
+    cluster: u64,
+    listener: &ConnectionListener,
+) {
+    loop {
+        let Some(connection) = listener.accept_one().await else {
+            tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+            continue;
+        };
+        let responder = answer_with_empty_member_list(own_id, cluster, connection);
+        tokio::spawn(timeout(HANDSHAKE_TIMEOUT, responder));
+    }
+}
+
+/// Answers one connection's member list requests with an empty list. Closes the connection if the
+/// peer wants anything else; the peer reconnects once this member has started.
+async fn answer_with_empty_member_list(
+    own_id: MemberId,
+    cluster: u64,
+    connection: impl Future<Output = Option<IncomingConnection>>,
+) -> io::Result<()> {
+    let Some(connection) = connection.await else {
+        return Ok(());
+    };
+    let (mut reader, writer) = tokio::io::split(connection);
+    let hello = receive_hello(&mut reader).await?;
+    if !hello.as_ref().is_some_and(is_from_joining_peer) {
+        return Ok(());
+    }
+
+    let (outgoing, outgoing_frames) = mpsc::channel(MAX_QUEUED_FRAMES);
+    let writer_task = tokio::spawn(frame::send_queued_frames(writer, outgoing_frames));
+    queue_hello_response(&outgoing, &PeerHelloResponse::Yes(own_id)).await?;
+
+    while let Some(frame) = frame::receive(&mut reader, frame::MAX_HANDSHAKE_BODY_BYTES).await? {
+        let is_list_request = frame.kind == PeerFrameKind::Request
+            && matches!(frame.decode_body()?, PeerRequest::ListMembers);
+        if !is_list_request {
+            break;
+        }
+        let empty_list = PeerResponse::Members(cluster, Vec::new());
+        queue_response_or_error_frame(&outgoing, frame.id, Ok::<_, io::Error>(empty_list)).await;
+    }
+
+    drop(outgoing);
+    let _ = writer_task.await;
+    Ok(())
 }
 
 /// Queues the response or error frame for request `id`. Returns false if it cannot be encoded, or

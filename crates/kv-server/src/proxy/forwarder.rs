@@ -1,4 +1,5 @@
-//! Forwards a request to a member, and retries at another member if that is safe.
+//! The core of the gRPC proxy: forwards a client's request to a member of the cluster, and retries
+//! at another member if that is safe. Start at `RequestForwarder::forward`.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -24,6 +25,7 @@ use netpipe_store::proto::etcdserverpb::RangeRequest;
 
 /// The length of the prefix of a gRPC message: the compression flag (1) and the length (4).
 const GRPC_PREFIX_BYTES: usize = 5;
+const UNCOMPRESSED_FLAG: u8 = 0;
 
 const RANGE_METHOD: &str = "/etcdserverpb.KV/Range";
 
@@ -79,20 +81,12 @@ impl RequestForwarder {
         head.headers.remove("grpc-timeout");
         add_header_disabling_cert_auth(&mut head.headers);
 
-        let response = match head.uri.path() {
-            KEEP_ALIVE_METHOD => {
-                self.forward_stream(http::Request::from_parts(head, body))
-                    .await
-            }
-            _ => match Limited::new(body, self.max_request_bytes).collect().await {
-                Ok(body) => self.send_with_failover(&head, &body.to_bytes()).await,
-                Err(_) => Err(Status::resource_exhausted(format!(
-                    "a request through this proxy has at most {} bytes",
-                    self.max_request_bytes
-                ))),
-            },
+        let response = if head.uri.path() == KEEP_ALIVE_METHOD {
+            self.forward_stream(http::Request::from_parts(head, body))
+                .await
+        } else {
+            self.forward_buffered(&head, body).await
         };
-
         match response {
             Ok(response) => response.map(|body| {
                 Body::new(ForwardedResponseBody {
@@ -104,6 +98,21 @@ impl RequestForwarder {
         }
     }
 
+    /// Reads the whole request, so that it can be sent more than once, and forwards it.
+    async fn forward_buffered(
+        &self,
+        head: &http::request::Parts,
+        body: Body,
+    ) -> Result<RouterHttpResponse, Status> {
+        let Ok(body) = Limited::new(body, self.max_request_bytes).collect().await else {
+            return Err(Status::resource_exhausted(format!(
+                "a request through this proxy has at most {} bytes",
+                self.max_request_bytes
+            )));
+        };
+        self.send_with_failover(head, &body.to_bytes()).await
+    }
+
     /// Sends a buffered request to one member after another, until it succeeds, fails in a way that
     /// rules out a retry, or all members have been tried.
     async fn send_with_failover(
@@ -113,14 +122,7 @@ impl RequestForwarder {
     ) -> Result<RouterHttpResponse, Status> {
         let path = head.uri.path();
         let is_read = RETRYABLE_READ_METHODS.contains(&path);
-        // Choose which member to prefer.
-        let policy = if !is_read {
-            MemberSelectionPolicy::Leader
-        } else if path == RANGE_METHOD && is_serializable_range(body) {
-            MemberSelectionPolicy::Sticky
-        } else {
-            MemberSelectionPolicy::IdleLeader
-        };
+        let policy = choose_policy(path, body, is_read);
 
         let mut tried = Vec::new();
         let mut last_result = Err(Status::unavailable("no member of the store responds"));
@@ -132,15 +134,10 @@ impl RequestForwarder {
             let Some(failure) = failure_status(&last_result) else {
                 break;
             };
-            if is_member_failure(&failure) {
+            if should_avoid_member(&failure) {
                 self.members.mark_unreachable(&member);
             }
-
-            // Try another member only if the request cannot take effect twice.
-            let not_executed =
-                was_not_executed(&failure) || FAILOVER_ERROR_MESSAGES.contains(&failure.message());
-            let may_repeat = is_read && is_member_unavailable(&failure);
-            if !(not_executed || may_repeat) {
+            if !is_safe_to_retry(&failure, is_read) {
                 break;
             }
             tried.push(member);
@@ -173,19 +170,10 @@ impl RequestForwarder {
         // The member is slow to respond, so send other requests elsewhere. If it is still working,
         // the next probe marks it reachable again.
         self.members.mark_unreachable(member);
-        if !is_read {
-            return exchange.await;
-        }
-
-        // A read can be repeated elsewhere, so wait only while the member answers probes.
-        loop {
-            if let Ok(response) = timeout(SLOW_MEMBER_TIMEOUT, &mut exchange).await {
-                return response;
-            }
-            member.probe_and_update_health().await;
-            if member.is_unreachable() {
-                return Err(Status::unavailable("the member does not respond"));
-            }
+        if is_read {
+            wait_while_member_responds(member, exchange).await
+        } else {
+            exchange.await
         }
     }
 
@@ -208,6 +196,42 @@ impl RequestForwarder {
         }
 
         Err(Status::unavailable("no member of the store responds"))
+    }
+}
+
+/// Chooses which member to prefer for a call of the method `path`.
+fn choose_policy(path: &str, body: &[u8], is_read: bool) -> MemberSelectionPolicy {
+    if !is_read {
+        return MemberSelectionPolicy::Leader;
+    }
+    // Serializable reads stay with one member, because another member could return older data.
+    if path == RANGE_METHOD && may_be_serializable_range(body) {
+        return MemberSelectionPolicy::Sticky;
+    }
+    MemberSelectionPolicy::IdleLeader
+}
+
+/// Returns whether a request that failed can go to another member without taking effect twice.
+fn is_safe_to_retry(failure: &Status, is_read: bool) -> bool {
+    let had_no_effect =
+        was_not_executed(failure) || FAILOVER_ERROR_MESSAGES.contains(&failure.message());
+    had_no_effect || (is_read && is_member_unavailable(failure))
+}
+
+/// Waits for the response to a slow read, but only while `member` answers probes. The read can
+/// then be repeated elsewhere.
+async fn wait_while_member_responds(
+    member: &UpstreamMember,
+    mut exchange: impl Future<Output = Result<RouterHttpResponse, Status>> + Unpin,
+) -> Result<RouterHttpResponse, Status> {
+    loop {
+        if let Ok(response) = timeout(SLOW_MEMBER_TIMEOUT, &mut exchange).await {
+            return response;
+        }
+        member.probe_and_update_health().await;
+        if member.is_unreachable() {
+            return Err(Status::unavailable("the member does not respond"));
+        }
     }
 }
 
@@ -241,16 +265,15 @@ pub fn add_header_disabling_cert_auth(headers: &mut http::HeaderMap) {
 
 /// Returns whether an error is the member's fault, so that further requests to that member would
 /// probably fail too.
-fn is_member_failure(status: &Status) -> bool {
-    matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded)
-        || std::error::Error::source(status).is_some()
+fn should_avoid_member(status: &Status) -> bool {
+    // A status that a member sent has no source; one made from a connection error has.
+    let is_transport_error = std::error::Error::source(status).is_some();
+    is_transport_error || matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded)
 }
 
-/// Returns whether `body` is a serializable range request. A compressed request is assumed to be
-/// serializable. Serializable reads stay with one member, because another member could return older
-/// data.
-fn is_serializable_range(body: &[u8]) -> bool {
-    let is_compressed = body.first() != Some(&0);
+/// Returns whether `body` is a serializable range request, or is compressed and so might be one.
+fn may_be_serializable_range(body: &[u8]) -> bool {
+    let is_compressed = body.first() != Some(&UNCOMPRESSED_FLAG);
     let message = body.get(GRPC_PREFIX_BYTES..).unwrap_or_default();
     is_compressed || RangeRequest::decode(message).is_ok_and(|read| read.serializable)
 }
@@ -290,13 +313,12 @@ impl http_body::Body for ForwardedResponseBody {
         }
 
         let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
-        let Some(Err(_)) = frame else {
-            return Poll::Ready(frame);
-        };
-
-        self.connection_lost = true;
-        let status = Status::unavailable("the connection to the member was lost");
-        Poll::Ready(Some(status_to_trailers(&status)))
+        if let Some(Err(_)) = frame {
+            self.connection_lost = true;
+            let status = Status::unavailable("the connection to the member was lost");
+            return Poll::Ready(Some(status_to_trailers(&status)));
+        }
+        Poll::Ready(frame)
     }
 
     fn is_end_stream(&self) -> bool {

@@ -1,4 +1,6 @@
-//! The pool of members behind a proxy, and their health.
+//! The pool of cluster members behind the gRPC proxy, and their health.
+//!
+//! `pick_next_member` chooses where a request goes, and `run_member_sync` keeps the pool current.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
@@ -30,6 +32,18 @@ const UNREACHABLE_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// The minimum interval between probes, because many requests may fail at once.
 const MIN_PROBE_INTERVAL: Duration = Duration::from_millis(100);
 
+/// The member id with which etcd's API says "none" or "unknown".
+const UNKNOWN_ID: u64 = 0;
+
+/// How the proxy learned of a member.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum MemberOrigin {
+    /// From its own endpoints. Such a member is never dropped.
+    Configured,
+    /// From the cluster's member list.
+    Discovered,
+}
+
 /// A cluster member to which the proxy forwards requests.
 pub struct UpstreamMember {
     url: MemberEndpointUrl,
@@ -39,13 +53,12 @@ pub struct UpstreamMember {
     watch_transport: FailoverTransport,
     /// The connection for the proxy's own requests, authenticated as the proxy's user.
     internal_connection: EtcdConnection,
-    /// The member's id; 0 until it has responded to a probe.
+    /// The member's id; `UNKNOWN_ID` until it has responded to a probe.
     id: AtomicU64,
     unreachable: AtomicBool,
     /// Cloned by each request in flight, so that the reference count tracks them.
     in_flight: Arc<()>,
-    /// Whether the endpoint was configured, rather than discovered from the member list.
-    is_configured: bool,
+    origin: MemberOrigin,
 }
 
 /// How to choose the member for a request.
@@ -66,7 +79,7 @@ pub enum MemberSelectionPolicy {
 pub struct UpstreamMemberPool {
     client_config: KvClientConfig,
     members: RwLock<Vec<Arc<UpstreamMember>>>,
-    /// The leader's id as of the last status request; 0 if unknown.
+    /// The leader's id as of the last status request, or `UNKNOWN_ID`.
     leader: AtomicU64,
     round_robin_counter: AtomicUsize,
     /// Wakes `run_member_sync` when a member is marked as unreachable.
@@ -77,23 +90,26 @@ impl UpstreamMember {
     fn new(
         client_config: &KvClientConfig,
         url: &MemberEndpointUrl,
-        is_configured: bool,
+        origin: MemberOrigin,
     ) -> Result<Self> {
-        let mut config = client_config.clone();
-        config.endpoints = vec![url.clone()];
-        config.request_timeout = SLOW_MEMBER_TIMEOUT;
-        let internal_connection = config.connect_lazily()?;
-        config.request_timeout = REQUEST_TIMEOUT;
+        let config_with_timeout = |request_timeout| {
+            let mut config = client_config.clone();
+            config.endpoints = vec![url.clone()];
+            config.request_timeout = request_timeout;
+            config
+        };
+        let internal_connection = config_with_timeout(SLOW_MEMBER_TIMEOUT).connect_lazily()?;
+        let forwarding_config = config_with_timeout(REQUEST_TIMEOUT);
 
         Ok(Self {
             url: url.clone(),
-            transport: config.resolve_and_build_transport()?,
-            watch_transport: config.resolve_and_build_transport()?,
+            transport: forwarding_config.resolve_and_build_transport()?,
+            watch_transport: forwarding_config.resolve_and_build_transport()?,
             internal_connection,
-            id: AtomicU64::new(0),
+            id: AtomicU64::new(UNKNOWN_ID),
             unreachable: AtomicBool::new(false),
             in_flight: Arc::default(),
-            is_configured,
+            origin,
         })
     }
 
@@ -126,51 +142,58 @@ impl UpstreamMember {
     /// list request, which only a member with a quorum can answer. Returns the member list, or
     /// `None` if the request failed.
     pub async fn probe_and_update_health(&self) -> Option<pb::MemberListResponse> {
+        let result = self.request_member_list().await;
+        // A member that rejects the request, for example for lack of permission, is still
+        // reachable.
+        let is_unreachable = matches!(&result, Err(status) if is_member_unavailable(status));
+        self.record_health(is_unreachable);
+
+        let member_list = result.ok()?;
+        let id = member_list
+            .header
+            .as_ref()
+            .map_or(UNKNOWN_ID, |header| header.member_id);
+        self.id.store(id, Ordering::Relaxed);
+        Some(member_list)
+    }
+
+    /// Sends the probe. A timeout fails as `Unavailable`.
+    async fn request_member_list(&self) -> Result<pb::MemberListResponse, Status> {
         let request = pb::MemberListRequest { linearizable: true };
         let call = self
             .internal_connection
             .call_with_reauth(|connection| async move {
                 connection.cluster().member_list(request).await
             });
-        let response = timeout(2 * SLOW_MEMBER_TIMEOUT, call).await;
-        if response.is_err() {
-            // The connection may be dead too, so make the next request reconnect.
+        let Ok(response) = timeout(2 * SLOW_MEMBER_TIMEOUT, call).await else {
+            // The connection may be dead too. The transport has only this member, so switching
+            // makes the next request reconnect.
             self.transport.switch_to_next_member().await;
-        }
+            return Err(Status::unavailable("silent"));
+        };
+        Ok(response?.into_inner())
+    }
 
-        let response = response.unwrap_or_else(|_| Err(Status::unavailable("silent")));
-        // A member that rejects the request, for example for lack of permission, is still
-        // reachable.
-        let is_unreachable = matches!(&response, Err(status) if is_member_unavailable(status));
+    /// Stores the result of a probe, and logs a change.
+    fn record_health(&self, is_unreachable: bool) {
         let was_unreachable = self.unreachable.swap(is_unreachable, Ordering::Relaxed);
-        if was_unreachable != is_unreachable {
-            if is_unreachable {
-                tracing::warn!("the store at {} does not respond", self.url);
-            } else {
-                tracing::warn!("the store at {} responds again", self.url);
-            }
+        if is_unreachable && !was_unreachable {
+            tracing::warn!("the store at {} does not respond", self.url);
+        } else if was_unreachable && !is_unreachable {
+            tracing::warn!("the store at {} responds again", self.url);
         }
-
-        let response = response.ok()?.into_inner();
-        let id = response
-            .header
-            .as_ref()
-            .map_or(0, |header| header.member_id);
-        self.id.store(id, Ordering::Relaxed);
-        Some(response)
     }
 }
 
 impl UpstreamMemberPool {
     pub fn new(client_config: &KvClientConfig) -> Result<Arc<Self>> {
-        let members = client_config
-            .endpoints
-            .iter()
-            .map(|url| UpstreamMember::new(client_config, url, true).map(Arc::new));
+        let members = client_config.endpoints.iter().map(|url| {
+            UpstreamMember::new(client_config, url, MemberOrigin::Configured).map(Arc::new)
+        });
         Ok(Arc::new(Self {
             client_config: client_config.clone(),
             members: RwLock::new(members.collect::<Result<_>>()?),
-            leader: AtomicU64::new(0),
+            leader: AtomicU64::new(UNKNOWN_ID),
             round_robin_counter: AtomicUsize::new(0),
             member_failed: Notify::new(),
         }))
@@ -199,39 +222,36 @@ impl UpstreamMemberPool {
         policy: MemberSelectionPolicy,
     ) -> Option<Arc<UpstreamMember>> {
         let members = self.read_members();
-        let is_tried = |member: &Arc<UpstreamMember>| {
-            tried
-                .iter()
-                .any(|tried_member| Arc::ptr_eq(tried_member, member))
-        };
-        let untried: Vec<_> = members.iter().filter(|member| !is_tried(member)).collect();
-        let reachable: Vec<_> = untried
-            .iter()
-            .filter(|member| !member.is_unreachable())
-            .copied()
-            .collect();
-        let candidates = if reachable.is_empty() {
-            untried
-        } else {
-            reachable
-        };
+        let candidates = find_candidates(&members, tried);
+        if let Some(index) = self.preferred_index(&candidates, policy) {
+            return candidates.get(index).copied().cloned();
+        }
 
+        let turn = self.round_robin_counter.fetch_add(1, Ordering::Relaxed);
+        if candidates.is_empty() {
+            return None;
+        }
+        Some(Arc::clone(candidates[turn % candidates.len()]))
+    }
+
+    /// Returns the index of the candidate that `policy` prefers, or `None` if round robin decides.
+    fn preferred_index(
+        &self,
+        candidates: &[&Arc<UpstreamMember>],
+        policy: MemberSelectionPolicy,
+    ) -> Option<usize> {
         let leader = self.leader.load(Ordering::Relaxed);
-        let is_leader = |member: &&Arc<UpstreamMember>| leader != 0 && member.id() == leader;
-        let preferred = match policy {
+        let is_leader =
+            |member: &&Arc<UpstreamMember>| leader != UNKNOWN_ID && member.id() == leader;
+
+        match policy {
             MemberSelectionPolicy::RoundRobin => None,
             MemberSelectionPolicy::IdleLeader => candidates
                 .iter()
                 .position(|member| is_leader(member) && member.is_idle()),
             MemberSelectionPolicy::Sticky => Some(0),
             MemberSelectionPolicy::Leader => candidates.iter().position(is_leader),
-        };
-
-        let next_in_turn = || self.round_robin_counter.fetch_add(1, Ordering::Relaxed);
-        let index = preferred
-            .unwrap_or_else(next_in_turn)
-            .checked_rem(candidates.len())?;
-        Some(Arc::clone(candidates[index]))
+        }
     }
 
     /// Returns a connection to any member, for the proxy's own requests.
@@ -274,15 +294,15 @@ impl UpstreamMemberPool {
     }
 
     async fn refresh_leader_id(&self) {
-        let Ok(member) = self.pick_internal_connection() else {
+        let Ok(any_member_connection) = self.pick_internal_connection() else {
             return;
         };
-        let call = member.call_with_reauth(|connection| async move {
+        let call = any_member_connection.call_with_reauth(|connection| async move {
             connection.maintenance().status(pb::StatusRequest {}).await
         });
         let leader = match timeout(SLOW_MEMBER_TIMEOUT, call).await {
             Ok(Ok(status)) => status.into_inner().leader,
-            _ => 0,
+            _ => UNKNOWN_ID,
         };
         self.leader.store(leader, Ordering::Relaxed);
     }
@@ -305,7 +325,8 @@ impl UpstreamMemberPool {
 
         let is_listed = |id| response.members.iter().any(|listed| listed.id == id);
         let mut members = self.members.write().unwrap_or_else(PoisonError::into_inner);
-        members.retain(|member| member.is_configured || is_listed(member.id()));
+        members
+            .retain(|member| member.origin == MemberOrigin::Configured || is_listed(member.id()));
         members.extend(discovered);
     }
 
@@ -325,7 +346,9 @@ impl UpstreamMemberPool {
             .iter()
             .filter_map(|url| url.parse().ok())
         {
-            let Ok(candidate) = UpstreamMember::new(&self.client_config, &url, false) else {
+            let Ok(candidate) =
+                UpstreamMember::new(&self.client_config, &url, MemberOrigin::Discovered)
+            else {
                 continue;
             };
             let Some(member_list) = candidate.probe_and_update_health().await else {
@@ -337,6 +360,31 @@ impl UpstreamMemberPool {
             }
         }
         None
+    }
+}
+
+/// Returns the reachable members that are not in `tried`, or else the unreachable ones.
+fn find_candidates<'m>(
+    members: &'m [Arc<UpstreamMember>],
+    tried: &[Arc<UpstreamMember>],
+) -> Vec<&'m Arc<UpstreamMember>> {
+    let mut reachable = Vec::new();
+    let mut unreachable = Vec::new();
+    for member in members {
+        if tried.iter().any(|other| Arc::ptr_eq(other, member)) {
+            continue;
+        }
+        if member.is_unreachable() {
+            unreachable.push(member);
+        } else {
+            reachable.push(member);
+        }
+    }
+
+    if reachable.is_empty() {
+        unreachable
+    } else {
+        reachable
     }
 }
 

@@ -1,4 +1,5 @@
-//! A gRPC proxy for hosts without a member: a single address for the whole cluster.
+//! A gRPC proxy for hosts without a member: a single address for the whole cluster. Start at
+//! `run_proxy`.
 //!
 //! - `members`: tracks the cluster's members, and which are reachable.
 //! - `forwarder`: forwards a request to a member, and retries at another member if that is safe.
@@ -78,6 +79,56 @@ struct ProxyListeners {
     metrics: Vec<ConnectionListener>,
 }
 
+/// Runs a proxy until it receives a shutdown signal.
+pub async fn run_proxy(mut config: ProxyConfig) -> Result<()> {
+    let listeners = config.bind_all_listeners().await?;
+    let shutdown = install_shutdown_signals()?;
+    let members = UpstreamMemberPool::new(&config.client_config)?;
+    let dispatcher = ProxyServiceDispatcher::new(&members, &config)?;
+
+    let mut servers = JoinSet::new();
+    let metrics_dispatcher = dispatcher.clone_for_metrics_port();
+    spawn_servers(
+        &mut servers,
+        &config,
+        &metrics_dispatcher,
+        listeners.metrics,
+    );
+    spawn_servers(&mut servers, &config, &dispatcher, listeners.clients);
+
+    print_ready_message(&config);
+    sd_notify::send_ready();
+    let ended_server = tokio::select! {
+        Some(ended) = servers.join_next() => Some(ended),
+        () = config.run_member_sync_and_register(&members) => None,
+        () = shutdown => None,
+    };
+    sd_notify::send_stopping();
+
+    let Some(join_result) = ended_server else {
+        return Ok(());
+    };
+    let serve_error = || Error::failed("cannot serve clients");
+    let server_result = join_result.map_err(|cause| serve_error().with_cause(cause))?;
+    server_result.map_err(|cause| serve_error().with_cause(cause))
+}
+
+/// Adds to `servers` a gRPC server for each of `listeners`.
+fn spawn_servers(
+    servers: &mut JoinSet<std::result::Result<(), tonic::transport::Error>>,
+    config: &ProxyConfig,
+    dispatcher: &ProxyServiceDispatcher,
+    listeners: Vec<ConnectionListener>,
+) {
+    for listener in listeners {
+        let server = config.build_grpc_server();
+        let incoming = listener
+            .start_accepting()
+            .map(|connection| connection.map(WriteCoalescingStream::new));
+        servers.spawn(server.serve_with_incoming(dispatcher.clone(), incoming));
+    }
+}
+
 /// Parses the comma-separated listen addresses of the flag `flag`.
 pub fn parse_listen_addresses(
     flag: &str,
@@ -107,7 +158,7 @@ impl ProxyConfig {
 
     /// Binds and returns the listeners for clients, and the listeners for health checks and
     /// metrics.
-    async fn bind_listeners(&mut self) -> Result<ProxyListeners> {
+    async fn bind_all_listeners(&mut self) -> Result<ProxyListeners> {
         let hosts: Vec<_> = self
             .listen
             .iter()
@@ -152,44 +203,6 @@ impl ProxyConfig {
             }
         };
         tokio::join!(members.run_member_sync(self.sync_interval), registration);
-    }
-}
-
-/// Runs a proxy until it receives a shutdown signal.
-pub async fn run_proxy(mut config: ProxyConfig) -> Result<()> {
-    let listeners = config.bind_listeners().await?;
-    let shutdown = install_shutdown_signals()?;
-    let members = UpstreamMemberPool::new(&config.client_config)?;
-    let dispatcher = ProxyServiceDispatcher::new(&members, &config)?;
-
-    let mut servers = JoinSet::new();
-    for (dispatcher, listeners) in [
-        (dispatcher.clone_for_metrics_port(), listeners.metrics),
-        (dispatcher, listeners.clients),
-    ] {
-        for listener in listeners {
-            let server = config.build_grpc_server();
-            let dispatcher = dispatcher.clone();
-            let incoming = listener
-                .start_accepting()
-                .map(|connection| connection.map(WriteCoalescingStream::new));
-            servers.spawn(server.serve_with_incoming(dispatcher, incoming));
-        }
-    }
-
-    print_ready_message(&config);
-    sd_notify::send_ready();
-    let result = tokio::select! {
-        Some(ended) = servers.join_next() => ended,
-        () = config.run_member_sync_and_register(&members) => Ok(Ok(())),
-        () = shutdown => Ok(Ok(())),
-    };
-
-    sd_notify::send_stopping();
-    let serve_error = || Error::failed("cannot serve clients");
-    match result {
-        Ok(result) => result.map_err(|cause| serve_error().with_cause(cause)),
-        Err(cause) => Err(serve_error().with_cause(cause)),
     }
 }
 

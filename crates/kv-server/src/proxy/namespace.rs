@@ -45,7 +45,8 @@ pub struct NamespacedCall<S> {
     pub path: PathAndQuery,
 }
 
-type ResponseStream = Response<BoxStream<'static, Result<DynamicMessage, Status>>>;
+type MessageStream = BoxStream<'static, Result<DynamicMessage, Status>>;
+type ResponseStream = Response<MessageStream>;
 
 impl<S: InProcessGrpcService + 'static> NamespacedCall<S> {
     /// Handles the call as a bidirectional stream. This also suits unary calls, which on the wire
@@ -60,6 +61,8 @@ impl<S: InProcessGrpcService + 'static> NamespacedCall<S> {
             decode_type: input_type,
         })
         .max_decoding_message_size(max_request_bytes);
+        // tonic decodes the request, and comes back through `Service::call` below to
+        // `rewrite_keys_and_forward`.
         grpc.streaming(self, request).await
     }
 
@@ -67,49 +70,68 @@ impl<S: InProcessGrpcService + 'static> NamespacedCall<S> {
         self,
         request: Request<Streaming<DynamicMessage>>,
     ) -> Result<ResponseStream, Status> {
-        let (metadata, extensions, mut requests) = request.into_parts();
-        let namespace = self.namespace.clone();
-        let add_prefix =
-            move |mut message| prefix_request_keys(&namespace, &mut message).map(|()| message);
+        let (metadata, extensions, mut client_messages) = request.into_parts();
 
-        // An invalid request in the stream ends the call with its error.
-        let (error_sender, errors) = mpsc::channel(1);
-        let requests = if self.method.is_client_streaming() {
-            let prefix_or_report = move |message: Result<_, _>| match message.and_then(&add_prefix)
-            {
-                Ok(message) => Some(message),
-                Err(status) => {
-                    let _ = error_sender.try_send(status);
-                    None
-                }
-            };
-            tokio_stream::StreamExt::map_while(requests, prefix_or_report).boxed()
+        // The forwarded stream cannot carry errors. The error of an invalid request therefore goes
+        // through this channel into the responses, where it ends the call.
+        let (error_sender, error_receiver) = mpsc::channel(1);
+        let prefixed_messages = if self.method.is_client_streaming() {
+            prefix_request_stream(self.namespace.clone(), client_messages, error_sender)
         } else {
-            let message = requests.message().await?.map(add_prefix).transpose()?;
+            let mut message = client_messages.message().await?;
+            if let Some(message) = &mut message {
+                prefix_request_keys(&self.namespace, message)?;
+            }
             futures_util::stream::iter(message).boxed()
         };
 
-        // Forward the call, and strip the prefix from its responses.
-        let request = Request::from_parts(metadata, extensions, requests);
-        let mut grpc = client::Grpc::new(self.inner).max_decoding_message_size(usize::MAX);
-        let output_type = self.method.output();
-        let responses = grpc.streaming(
-            request,
-            self.path,
-            DynamicCodec {
-                decode_type: output_type,
-            },
-        );
-        let responses = responses.await?.into_inner().map_ok(move |mut response| {
-            strip_key_prefix(self.namespace.prefix(), &mut response);
-            response
-        });
-
-        let errors = ReceiverStream::new(errors).map(Err);
+        let prefixed_request = Request::from_parts(metadata, extensions, prefixed_messages);
+        let responses = self.forward_and_strip_prefix(prefixed_request).await?;
+        let errors = ReceiverStream::new(error_receiver).map(Err);
         Ok(Response::new(
             futures_util::stream::select(responses, errors).boxed(),
         ))
     }
+
+    /// Passes `request` to `inner`, and returns its responses without the prefix in their keys.
+    async fn forward_and_strip_prefix(
+        self,
+        request: Request<BoxStream<'static, DynamicMessage>>,
+    ) -> Result<MessageStream, Status> {
+        let mut grpc = client::Grpc::new(self.inner).max_decoding_message_size(usize::MAX);
+        let codec = DynamicCodec {
+            decode_type: self.method.output(),
+        };
+        let responses = grpc
+            .streaming(request, self.path, codec)
+            .await?
+            .into_inner();
+
+        let strip_prefix = move |mut response: DynamicMessage| {
+            strip_key_prefix(self.namespace.prefix(), &mut response);
+            response
+        };
+        Ok(responses.map_ok(strip_prefix).boxed())
+    }
+}
+
+/// Adds the prefix to each of `messages`. Ends at the first error, which goes to `error_sender`.
+fn prefix_request_stream(
+    namespace: KeyNamespace,
+    messages: Streaming<DynamicMessage>,
+    error_sender: mpsc::Sender<Status>,
+) -> BoxStream<'static, DynamicMessage> {
+    let add_prefix =
+        move |mut message| prefix_request_keys(&namespace, &mut message).map(|()| message);
+    let prefix_or_report =
+        move |message: Result<DynamicMessage, Status>| match message.and_then(&add_prefix) {
+            Ok(message) => Some(message),
+            Err(status) => {
+                let _ = error_sender.try_send(status);
+                None
+            }
+        };
+    tokio_stream::StreamExt::map_while(messages, prefix_or_report).boxed()
 }
 
 impl<S: InProcessGrpcService + 'static> Service<Request<Streaming<DynamicMessage>>>
@@ -133,36 +155,46 @@ fn prefix_request_keys(
     namespace: &KeyNamespace,
     message: &mut DynamicMessage,
 ) -> Result<(), Status> {
-    let get_bytes = |name| Some(message.get_field_by_name(name)?.as_bytes()?.to_vec());
-    let name = get_bytes("name");
-    let key = get_bytes("key");
-    let end = get_bytes("range_end");
-    let is_watch = message.descriptor().name() == "WatchCreateRequest";
-    let mut set_bytes =
-        |name, value: Vec<u8>| message.set_field_by_name(name, Value::Bytes(value.into()));
-
-    if let Some(name) = name {
-        set_bytes("name", namespace.prefixed_key(&name));
+    if let Some(name) = get_bytes_field(message, "name") {
+        set_bytes_field(message, "name", namespace.prefixed_key(&name));
     }
-    if let Some(mut key) = key {
-        if is_watch && key.is_empty() {
-            // A watch with an empty key starts at the lowest key.
-            key.push(0);
-        }
-        let mut end = end.unwrap_or_default();
-        namespace
-            .add_prefix_to_range(&mut key, &mut end)
-            .map_err(EtcdError::from)?;
-        set_bytes("key", key);
-        if !end.is_empty() {
-            set_bytes("range_end", end);
-        }
-    }
+    prefix_key_range(namespace, message)?;
 
     for child in child_protobuf_messages_mut(message) {
         prefix_request_keys(namespace, child)?;
     }
     Ok(())
+}
+
+/// Adds the prefix to the message's own `key` and `range_end`, if it has a key.
+fn prefix_key_range(namespace: &KeyNamespace, message: &mut DynamicMessage) -> Result<(), Status> {
+    let Some(mut key) = get_bytes_field(message, "key") else {
+        return Ok(());
+    };
+    let mut range_end = get_bytes_field(message, "range_end").unwrap_or_default();
+
+    // A watch with an empty key starts at the lowest key.
+    let is_watch = message.descriptor().name() == "WatchCreateRequest";
+    if is_watch && key.is_empty() {
+        key.push(0);
+    }
+
+    namespace
+        .add_prefix_to_range(&mut key, &mut range_end)
+        .map_err(EtcdError::from)?;
+    set_bytes_field(message, "key", key);
+    if !range_end.is_empty() {
+        set_bytes_field(message, "range_end", range_end);
+    }
+    Ok(())
+}
+
+fn get_bytes_field(message: &DynamicMessage, field: &str) -> Option<Vec<u8>> {
+    Some(message.get_field_by_name(field)?.as_bytes()?.to_vec())
+}
+
+fn set_bytes_field(message: &mut DynamicMessage, field: &str, value: Vec<u8>) {
+    message.set_field_by_name(field, Value::Bytes(value.into()));
 }
 
 /// Strips the prefix from all keys in a response. A lease's keys outside the prefix are omitted.
@@ -171,6 +203,7 @@ fn strip_key_prefix(prefix: &[u8], message: &mut DynamicMessage) {
         match (field.name(), value) {
             ("keys", Value::List(keys)) => keys.retain_mut(|key| strip_value_prefix(prefix, key)),
             ("key" | "name", value) => {
+                // A single value without the prefix stays as it is.
                 strip_value_prefix(prefix, value);
             }
             _ => {}

@@ -14,6 +14,12 @@ use netpipe_store::etcd::EtcdConnection;
 use netpipe_store::proto::etcdserverpb as pb;
 use netpipe_store::{LeaseId, prefix_range_end};
 
+/// The operation that adds an endpoint, in etcd's format.
+const ADD_ENDPOINT_OP: u8 = 0;
+
+/// As a proxy's lease: none has been granted yet. In a grant request: the member chooses the id.
+const NO_LEASE_ID: LeaseId = 0;
+
 #[derive(Debug, Clone)]
 pub struct ProxyRegistrar {
     /// The key prefix under which proxies register, without the trailing slash.
@@ -26,7 +32,6 @@ pub struct ProxyRegistrar {
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 struct RegisteredEndpoint {
-    /// The operation; 0 means that the endpoint is added.
     op: u8,
     addr: String,
     /// A string that contains JSON with the proxy's name.
@@ -38,8 +43,7 @@ impl ProxyRegistrar {
     /// unreachable. Never returns.
     pub async fn keep_registered(&self, members: &UpstreamMemberPool, own_member: &pb::Member) {
         let renew_interval = Duration::from_secs(self.ttl.into()) / 3;
-        // 0 means that no lease has been granted yet.
-        let mut lease = 0;
+        let mut lease = NO_LEASE_ID;
         loop {
             let delay = match self.register(members, own_member, &mut lease).await {
                 Ok(()) => renew_interval,
@@ -64,42 +68,33 @@ impl ProxyRegistrar {
         *lease = self
             .renew_or_grant_lease(&connection_to_member, *lease)
             .await?;
+        let put = self.build_registration(own_member, *lease);
+        put_unless_present(&connection_to_member, &put).await
+    }
 
+    fn build_registration(&self, own_member: &pb::Member, lease: LeaseId) -> pb::PutRequest {
         let endpoint = RegisteredEndpoint {
-            op: 0,
+            op: ADD_ENDPOINT_OP,
+            // A proxy has exactly one client URL.
             addr: own_member.client_ur_ls.concat(),
             metadata: json!({ "name": own_member.name }).to_string(),
         };
-        let put = &pb::PutRequest {
+        pb::PutRequest {
             key: format!("{}/{}", self.prefix, endpoint.addr).into(),
             value: json!(endpoint).to_string().into(),
-            lease: *lease,
+            lease,
             ..pb::PutRequest::default()
-        };
-        let get = &pb::RangeRequest {
-            key: put.key.clone(),
-            ..pb::RangeRequest::default()
-        };
-
-        let existing = connection_to_member
-            .call_with_reauth(|connection| async move { connection.kv().range(get.clone()).await })
-            .await?;
-        if existing.get_ref().kvs.iter().any(|kv| kv.lease == *lease) {
-            return Ok(());
         }
-
-        let put_call = connection_to_member
-            .call_with_reauth(|connection| async move { connection.kv().put(put.clone()).await });
-        put_call.await.map(drop)
     }
 
-    /// Renews the lease `id` and returns it. Grants a new lease if `id` is 0 or has expired.
+    /// Renews the lease `id` and returns it. Grants a new lease if there is none, or it has
+    /// expired.
     async fn renew_or_grant_lease(
         &self,
         connection_to_member: &EtcdConnection,
         id: LeaseId,
     ) -> Result<LeaseId, Status> {
-        if id != 0 {
+        if id != NO_LEASE_ID {
             let renewal = connection_to_member
                 .call_with_reauth(|connection| async move {
                     connection.renew_lease(id, SLOW_MEMBER_TIMEOUT).await
@@ -111,7 +106,10 @@ impl ProxyRegistrar {
         }
 
         let ttl = self.ttl.into();
-        let grant = pb::LeaseGrantRequest { ttl, id: 0 };
+        let grant = pb::LeaseGrantRequest {
+            ttl,
+            id: NO_LEASE_ID,
+        };
         let grant_call = connection_to_member.call_with_reauth(|connection| async move {
             connection.lease().lease_grant(grant).await
         });
@@ -140,6 +138,32 @@ impl ProxyRegistrar {
             .filter_map(|kv| parse_registered_proxy(&kv.value))
             .collect())
     }
+}
+
+/// Sends `put`, unless its key already exists with its lease.
+async fn put_unless_present(
+    connection_to_member: &EtcdConnection,
+    put: &pb::PutRequest,
+) -> Result<(), Status> {
+    let get = &pb::RangeRequest {
+        key: put.key.clone(),
+        ..pb::RangeRequest::default()
+    };
+    let existing = connection_to_member
+        .call_with_reauth(|connection| async move { connection.kv().range(get.clone()).await })
+        .await?;
+    if existing
+        .get_ref()
+        .kvs
+        .iter()
+        .any(|kv| kv.lease == put.lease)
+    {
+        return Ok(());
+    }
+
+    let put_call = connection_to_member
+        .call_with_reauth(|connection| async move { connection.kv().put(put.clone()).await });
+    put_call.await.map(drop)
 }
 
 fn parse_registered_proxy(value: &[u8]) -> Option<pb::Member> {

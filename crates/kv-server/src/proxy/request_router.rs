@@ -1,5 +1,5 @@
 //! Dispatches a proxy's requests: to the watch or cluster service, the forwarder, the JSON gateway,
-//! or health checks and metrics.
+//! or health checks and metrics. Start at `Service::call`.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -29,7 +29,7 @@ use pb::watch_server::WatchServer;
 /// The proxy's top-level HTTP service. Clones share the underlying services.
 #[derive(Clone)]
 pub struct ProxyServiceDispatcher {
-    services: Arc<RouterServices>,
+    services: Arc<SharedServices>,
     mode: ServingMode,
 }
 
@@ -43,7 +43,7 @@ enum ServingMode {
     MetricsOnly,
 }
 
-struct RouterServices {
+struct SharedServices {
     forwarder: RequestForwarder,
     upstream_watches: Arc<SharedUpstreamWatches>,
     watch: WatchServer<ProxyWatchService>,
@@ -51,6 +51,44 @@ struct RouterServices {
     cluster: Option<ClusterServer<ProxyClusterService>>,
     gateway: JsonGateway,
     max_request_bytes: usize,
+}
+
+impl Service<http::Request<Body>> for ProxyServiceDispatcher {
+    type Response = RouterHttpResponse;
+    type Error = Infallible;
+    type Future = BoxFuture<RouterHttpResponse, Infallible>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<std::result::Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
+        if !is_grpc_request(&request) || matches!(self.mode, ServingMode::MetricsOnly) {
+            let dispatcher = self.clone();
+            return Box::pin(async move { Ok(dispatcher.handle_plain_http(request).await) });
+        }
+
+        if let ServingMode::Namespaced(namespace) = &self.mode
+            && !request.uri().path().starts_with("/grpc.health.")
+        {
+            let response = self
+                .clone()
+                .handle_namespaced_call(namespace.clone(), request);
+            return Box::pin(async move { Ok(response.await) });
+        }
+
+        let services = &*self.services;
+        let path = request.uri().path();
+        if path.starts_with("/etcdserverpb.Watch/") {
+            return services.watch.clone().call(request);
+        }
+        if let Some(cluster) = &services.cluster
+            && path.starts_with("/etcdserverpb.Cluster/")
+        {
+            return cluster.clone().call(request);
+        }
+        services.forwarder.clone().call(request)
+    }
 }
 
 impl ProxyServiceDispatcher {
@@ -66,7 +104,7 @@ impl ProxyServiceDispatcher {
                 resolver: config.resolver.clone(),
             });
 
-        let services = Arc::new(RouterServices {
+        let services = Arc::new(SharedServices {
             forwarder,
             upstream_watches,
             watch: WatchServer::new(watch_service)
@@ -105,6 +143,8 @@ impl ProxyServiceDispatcher {
             return Status::unimplemented("unknown method").into_http();
         };
 
+        // The call comes back to this dispatcher, without the namespace, once its keys are
+        // prefixed.
         let mut inner = self.clone_with_mode(ServingMode::All);
         if !is_namespaced_method(path.path()) {
             let Ok(response) = inner.call(request).await;
@@ -150,11 +190,11 @@ impl ProxyServiceDispatcher {
             ..pb::RangeRequest::default()
         };
         match client.range(request).await {
-            // Any other error, such as a denied permission, still shows that the cluster responds.
             Err(status) if netpipe_store::etcd::is_member_unavailable(&status) => text_response(
                 StatusCode::SERVICE_UNAVAILABLE,
                 r#"{"health":"false","reason":"no member of the store answers"}"#,
             ),
+            // Any other error, such as a denied permission, still shows that the cluster responds.
             _ => text_response(StatusCode::OK, r#"{"health":"true","reason":""}"#),
         }
     }
@@ -165,67 +205,27 @@ impl ProxyServiceDispatcher {
             .services
             .upstream_watches
             .count_watches_and_subscribers();
-        let rows = [
-            (
-                "members",
-                "Members of the store that are known",
-                members.count(),
-            ),
-            (
-                "members_away",
-                "Members that do not respond",
-                members.count_unreachable(),
-            ),
-            ("watches", "Watches of clients", watches),
-            (
-                "feeds",
-                "Watches at members, for all clients",
-                upstream_watches,
-            ),
-        ];
 
         let mut text = MetricsTextBuilder::default();
-        for (name, help, value) in rows {
+        let mut gauge = |name: &str, help: &str, value: usize| {
             text.write_gauge(&format!("netpipe_proxy_{name}"), help, value);
-        }
+        };
+        gauge(
+            "members",
+            "Members of the store that are known",
+            members.count(),
+        );
+        gauge(
+            "members_away",
+            "Members that do not respond",
+            members.count_unreachable(),
+        );
+        gauge("watches", "Watches of clients", watches);
+        gauge(
+            "feeds",
+            "Watches at members, for all clients",
+            upstream_watches,
+        );
         text.into_string()
-    }
-}
-
-impl Service<http::Request<Body>> for ProxyServiceDispatcher {
-    type Response = RouterHttpResponse;
-    type Error = Infallible;
-    type Future = BoxFuture<RouterHttpResponse, Infallible>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<std::result::Result<(), Infallible>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        if !is_grpc_request(&request) || matches!(self.mode, ServingMode::MetricsOnly) {
-            let dispatcher = self.clone();
-            return Box::pin(async move { Ok(dispatcher.handle_plain_http(request).await) });
-        }
-
-        if let ServingMode::Namespaced(namespace) = &self.mode
-            && !request.uri().path().starts_with("/grpc.health.")
-        {
-            let response = self
-                .clone()
-                .handle_namespaced_call(namespace.clone(), request);
-            return Box::pin(async move { Ok(response.await) });
-        }
-
-        let services = &*self.services;
-        let path = request.uri().path();
-        if path.starts_with("/etcdserverpb.Watch/") {
-            return services.watch.clone().call(request);
-        }
-        if let Some(cluster) = &services.cluster
-            && path.starts_with("/etcdserverpb.Cluster/")
-        {
-            return cluster.clone().call(request);
-        }
-        services.forwarder.clone().call(request)
     }
 }

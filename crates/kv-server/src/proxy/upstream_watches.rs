@@ -1,7 +1,12 @@
 //! The proxy's watches at members, called upstream watches. Clients that watch the same keys with
 //! the same options and credentials can share one upstream watch, as its subscribers.
+//!
+//! Start at `SharedUpstreamWatches::subscribe`. Each upstream watch is a task that runs
+//! `watch_with_failover`. A watch is *live* if it has no history left to replay, because it has
+//! caught up or starts in the future.
 
 use std::collections::HashMap;
+use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -32,6 +37,304 @@ pub const NO_LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The initial delay before a lost watch resumes at another member; doubled after each failure.
 const MIN_RECONNECT_DELAY: Duration = Duration::from_millis(20);
 const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(1);
+
+/// The start revision with which etcd watches from now on.
+const START_NOW: Revision = 0;
+
+pub struct SharedUpstreamWatches {
+    forwarder: RequestForwarder,
+    /// The upstream watches by their parameters. Watches with equal parameters can be at different
+    /// revisions.
+    watches: Mutex<HashMap<Arc<UpstreamWatchSpec>, Vec<UpstreamWatch>>>,
+    next_id: AtomicU64,
+}
+
+impl SharedUpstreamWatches {
+    pub fn new(forwarder: RequestForwarder) -> Arc<Self> {
+        Arc::new(Self {
+            forwarder,
+            watches: Mutex::default(),
+            next_id: AtomicU64::new(0),
+        })
+    }
+
+    pub fn forwarder(&self) -> RequestForwarder {
+        self.forwarder.clone()
+    }
+
+    /// Returns the number of upstream watches, and their total number of subscribers.
+    pub fn count_watches_and_subscribers(&self) -> (usize, usize) {
+        let watches_by_spec = lock_ignoring_poison(&self.watches);
+        let upstream_watches = watches_by_spec.values().flatten();
+        let subscriber_counts = upstream_watches
+            .clone()
+            .map(|watch| watch.subscribers.len());
+        (upstream_watches.clone().count(), subscriber_counts.sum())
+    }
+
+    /// Subscribes to the events from revision `start` on. Shares an existing upstream watch if its
+    /// next revision is `start`, or if it is live and has not yet passed `start`. Otherwise starts
+    /// a new watch. `is_live` says that `start` is in the future, so that a new watch is live at
+    /// once.
+    pub fn subscribe(
+        self: &Arc<Self>,
+        spec: &Arc<UpstreamWatchSpec>,
+        start: Revision,
+        is_live: bool,
+    ) -> WatchSubscription {
+        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
+        let (sender, updates) = mpsc::channel(MAX_QUEUED_UPDATES);
+        let subscriber = Subscriber {
+            id,
+            updates: sender,
+        };
+
+        let mut watches_by_spec = lock_ignoring_poison(&self.watches);
+        let watches = watches_by_spec.entry(Arc::clone(spec)).or_default();
+        let can_join = |watch: &&mut UpstreamWatch| {
+            watch.next_revision == start || (watch.is_live && watch.next_revision <= start)
+        };
+        let latest = watches
+            .iter_mut()
+            .filter(can_join)
+            .max_by_key(|watch| watch.next_revision);
+        if let Some(watch) = latest {
+            watch.subscribers.push(subscriber);
+        } else {
+            let task = tokio::spawn(Arc::clone(self).watch_with_failover(Arc::clone(spec), id));
+            watches.push(UpstreamWatch {
+                id,
+                next_revision: start,
+                is_live,
+                subscribers: vec![subscriber],
+                progress_requested: Arc::default(),
+                task: task.abort_handle(),
+            });
+        }
+
+        WatchSubscription {
+            upstream_watches: Arc::clone(self),
+            spec: Arc::clone(spec),
+            id,
+            updates,
+        }
+    }
+
+    /// Runs an upstream watch. After a failure, resumes it at another member from the next unsent
+    /// revision.
+    async fn watch_with_failover(self: Arc<Self>, spec: Arc<UpstreamWatchSpec>, id: u64) {
+        let mut failures = ConsecutiveFailures::NONE;
+        loop {
+            let Some((position, progress_requested)) = self.find_watch_state(&spec, id) else {
+                return;
+            };
+
+            let end_reason = self
+                .watch_one_member(&spec, id, position, &progress_requested, &mut failures)
+                .await;
+            let status = match end_reason {
+                WatchEndReason::Unwanted => return,
+                WatchEndReason::Refused(response) => {
+                    let update = UpstreamWatchUpdate::Refused(Arc::new(response));
+                    let _ = self.broadcast(&spec, id, &update);
+                    return;
+                }
+                WatchEndReason::Lost(status) => status,
+            };
+
+            tracing::debug!("a watch is lost: {status}");
+            let is_lost_too_long = failures.record() > NO_LEADER_TIMEOUT;
+            if is_lost_too_long
+                && self
+                    .broadcast(&spec, id, &UpstreamWatchUpdate::Lost)
+                    .is_break()
+            {
+                return;
+            }
+            failures.back_off().await;
+        }
+    }
+
+    /// Returns the position of the upstream watch `id` and its signal for progress requests, or
+    /// `None` if the watch has been removed.
+    fn find_watch_state(
+        &self,
+        spec: &UpstreamWatchSpec,
+        id: u64,
+    ) -> Option<(WatchPosition, Arc<Notify>)> {
+        let watches_by_spec = lock_ignoring_poison(&self.watches);
+        let watch = watches_by_spec
+            .get(spec)?
+            .iter()
+            .find(|watch| watch.id == id)?;
+        let position = WatchPosition {
+            next_revision: watch.next_revision,
+            is_live: watch.is_live,
+        };
+        Some((position, Arc::clone(&watch.progress_requested)))
+    }
+
+    /// Runs an upstream watch at one member, until it fails, is cancelled, or is no longer needed.
+    async fn watch_one_member(
+        &self,
+        spec: &UpstreamWatchSpec,
+        id: u64,
+        position: WatchPosition,
+        progress_requested: &Notify,
+        failures: &mut ConsecutiveFailures,
+    ) -> WatchEndReason {
+        let members = &self.forwarder.members;
+        let already_tried = [];
+        let Some(member) =
+            members.pick_next_member(&already_tried, MemberSelectionPolicy::RoundRobin)
+        else {
+            return WatchEndReason::Lost(Status::unavailable("no member of the store is known"));
+        };
+        let member_failed = |status| {
+            members.mark_unreachable(&member);
+            WatchEndReason::Lost(status)
+        };
+        let stream = match open_watch_at_position(&member, spec, position).await {
+            Ok(stream) => stream,
+            Err(status) => return member_failed(status),
+        };
+
+        // A member that rejects the auth token may just not have received it yet from the member
+        // that issued it. Try the other members.
+        let is_token_rejected =
+            stream.first_response.canceled && is_canceled_for_auth_token(&stream.first_response);
+        if is_token_rejected && failures.count < members.count() {
+            return WatchEndReason::Lost(Status::unavailable(stream.first_response.cancel_reason));
+        }
+
+        if failures.count > 0 {
+            // Repeat any progress request, which may have been lost with the previous member.
+            progress_requested.notify_one();
+        }
+        *failures = ConsecutiveFailures::NONE;
+
+        let relay = self.relay_responses(spec, id, stream, progress_requested);
+        relay.await.unwrap_or_else(member_failed)
+    }
+
+    /// Passes a member's responses on to the subscribers. An error means that the member failed.
+    async fn relay_responses(
+        &self,
+        spec: &UpstreamWatchSpec,
+        id: u64,
+        mut stream: OpenWatchStream,
+        progress_requested: &Notify,
+    ) -> Result<WatchEndReason, Status> {
+        let mut response = stream.first_response;
+        loop {
+            if response.canceled {
+                return Ok(WatchEndReason::Refused(response));
+            }
+            if !response.created && self.broadcast_response(spec, id, response).is_break() {
+                return Ok(WatchEndReason::Unwanted);
+            }
+            response =
+                receive_response(&mut stream.responses, &stream.requests, progress_requested)
+                    .await?;
+        }
+    }
+
+    /// Sends a member's response to the subscribers. `Break` means that the watch has ended.
+    fn broadcast_response(
+        &self,
+        spec: &UpstreamWatchSpec,
+        id: u64,
+        response: pb::WatchResponse,
+    ) -> ControlFlow<()> {
+        let header = response.header.unwrap_or_default();
+        if let Some(revision) = last_event_revision(&response) {
+            let position = WatchPosition {
+                next_revision: revision + 1,
+                is_live: revision == header.revision,
+            };
+            let update = UpstreamWatchUpdate::Events(Arc::new(response));
+            return self.broadcast_and_advance(spec, id, &update, Some(position));
+        }
+
+        // etcd marks the answer to a progress request with a negative watch id.
+        if response.watch_id < 0 {
+            let update = UpstreamWatchUpdate::RequestedProgress(header);
+            // Do not advance: some etcd releases send that answer before they have sent all events.
+            return self.broadcast(spec, id, &update);
+        }
+
+        let position = WatchPosition {
+            next_revision: header.revision + 1,
+            is_live: true,
+        };
+        let update = UpstreamWatchUpdate::PeriodicProgress(header);
+        self.broadcast_and_advance(spec, id, &update, Some(position))
+    }
+
+    /// Sends an `update` that does not move the watch. `Break` means that the watch has ended.
+    fn broadcast(
+        &self,
+        spec: &UpstreamWatchSpec,
+        id: u64,
+        update: &UpstreamWatchUpdate,
+    ) -> ControlFlow<()> {
+        let new_position = None;
+        self.broadcast_and_advance(spec, id, update, new_position)
+    }
+
+    /// Sends `update` to the subscribers of the upstream watch `id`, and moves the watch to any
+    /// `new_position`. `Break` means that the watch has ended: it was refused, has no subscribers,
+    /// or was merged into another watch that has reached the same revision.
+    fn broadcast_and_advance(
+        &self,
+        spec: &UpstreamWatchSpec,
+        id: u64,
+        update: &UpstreamWatchUpdate,
+        new_position: Option<WatchPosition>,
+    ) -> ControlFlow<()> {
+        let mut watches_by_spec = lock_ignoring_poison(&self.watches);
+        let Some(watches) = watches_by_spec.get_mut(spec) else {
+            return ControlFlow::Break(());
+        };
+        let Some(index) = watches.iter().position(|watch| watch.id == id) else {
+            return ControlFlow::Break(());
+        };
+
+        // The watch returns to the list only if it continues.
+        let mut watch = watches.swap_remove(index);
+        watch.send_to_subscribers(update);
+
+        if let Some(position) = new_position {
+            watch.advance_to(position);
+            let twin = watches
+                .iter_mut()
+                .find(|other| other.next_revision == watch.next_revision);
+            if let Some(twin) = twin {
+                twin.absorb(watch);
+                return ControlFlow::Break(());
+            }
+        }
+
+        let is_refused = matches!(update, UpstreamWatchUpdate::Refused(_));
+        if is_refused || watch.subscribers.is_empty() {
+            if watches.is_empty() {
+                watches_by_spec.remove(spec);
+            }
+            return ControlFlow::Break(());
+        }
+        watches.push(watch);
+        ControlFlow::Continue(())
+    }
+}
+
+fn last_event_revision(response: &pb::WatchResponse) -> Option<Revision> {
+    response
+        .events
+        .iter()
+        .filter_map(|event| event.kv.as_ref())
+        .map(|kv| kv.mod_revision)
+        .max()
+}
 
 /// The authentication headers of a client's call, which are passed on to the members.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
@@ -75,9 +378,10 @@ pub struct UpstreamWatchSpec {
 #[derive(Debug, Clone)]
 pub enum UpstreamWatchUpdate {
     Events(Arc<pb::WatchResponse>),
-    /// A progress notification up to the header's revision. The `bool` is true if this update
-    /// answers a progress request, and false if it is periodic.
-    Progress(pb::ResponseHeader, bool),
+    /// The answer to a progress request: the watch has reached the header's revision.
+    RequestedProgress(pb::ResponseHeader),
+    /// The same notice, which the member sends by itself from time to time.
+    PeriodicProgress(pb::ResponseHeader),
     /// The member cancelled the watch: it was rejected, or its start revision has been compacted.
     Refused(Arc<pb::WatchResponse>),
     /// No member has responded for `NO_LEADER_TIMEOUT`.
@@ -95,20 +399,39 @@ struct WatchPosition {
 
 /// One watch at a member, with the subscribers that share it.
 struct UpstreamWatch {
+    /// The id of the subscription that started this watch.
     id: u64,
     /// The first revision that has not been sent to the subscribers.
     next_revision: Revision,
     /// Whether the watch has caught up with the current revision, and is no longer replaying
     /// history.
     is_live: bool,
-    /// Each subscription's id and update queue.
-    subscribers: Vec<(u64, mpsc::Sender<UpstreamWatchUpdate>)>,
+    subscribers: Vec<Subscriber>,
     /// Signalled to ask the member for a progress notification.
     progress_requested: Arc<Notify>,
     task: AbortHandle,
 }
 
+/// The sending side of a `WatchSubscription`.
+struct Subscriber {
+    id: u64,
+    updates: mpsc::Sender<UpstreamWatchUpdate>,
+}
+
 impl UpstreamWatch {
+    fn has_subscriber(&self, id: u64) -> bool {
+        self.subscribers
+            .iter()
+            .any(|subscriber| subscriber.id == id)
+    }
+
+    /// Queues `update` for all subscribers. A subscriber whose queue is full is dropped; it sees
+    /// its channel close, and subscribes again.
+    fn send_to_subscribers(&mut self, update: &UpstreamWatchUpdate) {
+        self.subscribers
+            .retain(|subscriber| subscriber.updates.try_send(update.clone()).is_ok());
+    }
+
     fn advance_to(&mut self, position: WatchPosition) {
         self.next_revision = self.next_revision.max(position.next_revision);
         if position.is_live {
@@ -124,14 +447,6 @@ impl UpstreamWatch {
         self.subscribers.append(&mut other.subscribers);
         self.progress_requested.notify_one();
     }
-}
-
-pub struct SharedUpstreamWatches {
-    forwarder: RequestForwarder,
-    /// The upstream watches by their parameters. Watches with equal parameters can be at different
-    /// revisions.
-    watches: Mutex<HashMap<Arc<UpstreamWatchSpec>, Vec<UpstreamWatch>>>,
-    next_id: AtomicU64,
 }
 
 /// A client's subscription to an upstream watch. Dropping the last subscription ends that watch.
@@ -152,9 +467,7 @@ impl WatchSubscription {
     pub fn request_progress(&self) {
         let watches_by_spec = lock_ignoring_poison(&self.upstream_watches.watches);
         let watches = watches_by_spec.get(&self.spec).into_iter().flatten();
-        let is_own =
-            |watch: &&UpstreamWatch| watch.subscribers.iter().any(|(id, _)| *id == self.id);
-        for watch in watches.filter(is_own) {
+        for watch in watches.filter(|watch| watch.has_subscriber(self.id)) {
             watch.progress_requested.notify_one();
         }
     }
@@ -168,7 +481,9 @@ impl Drop for WatchSubscription {
         };
 
         watches.retain_mut(|watch| {
-            watch.subscribers.retain(|(id, _)| *id != self.id);
+            watch
+                .subscribers
+                .retain(|subscriber| subscriber.id != self.id);
             let has_subscribers = !watch.subscribers.is_empty();
             if !has_subscribers {
                 watch.task.abort();
@@ -182,10 +497,30 @@ impl Drop for WatchSubscription {
 }
 
 /// The consecutive failures of an upstream watch.
-#[derive(Default)]
 struct ConsecutiveFailures {
     count: usize,
     since: Option<Instant>,
+    /// How long to wait before the next attempt.
+    delay: Duration,
+}
+
+impl ConsecutiveFailures {
+    const NONE: Self = Self {
+        count: 0,
+        since: None,
+        delay: MIN_RECONNECT_DELAY,
+    };
+
+    /// Counts a failure, and returns the time since the first.
+    fn record(&mut self) -> Duration {
+        self.count += 1;
+        self.since.get_or_insert_with(Instant::now).elapsed()
+    }
+
+    async fn back_off(&mut self) {
+        sleep(self.delay).await;
+        self.delay = (self.delay * 2).min(MAX_RECONNECT_DELAY);
+    }
 }
 
 enum WatchEndReason {
@@ -195,288 +530,6 @@ enum WatchEndReason {
     Refused(pb::WatchResponse),
     /// The member failed; the watch can resume at another member.
     Lost(Status),
-}
-
-impl SharedUpstreamWatches {
-    pub fn new(forwarder: RequestForwarder) -> Arc<Self> {
-        Arc::new(Self {
-            forwarder,
-            watches: Mutex::default(),
-            next_id: AtomicU64::new(0),
-        })
-    }
-
-    pub fn forwarder(&self) -> RequestForwarder {
-        self.forwarder.clone()
-    }
-
-    /// Returns the number of upstream watches, and their total number of subscribers.
-    pub fn count_watches_and_subscribers(&self) -> (usize, usize) {
-        let watches_by_spec = lock_ignoring_poison(&self.watches);
-        let upstream_watches = watches_by_spec.values().flatten();
-        let subscriber_counts = upstream_watches
-            .clone()
-            .map(|watch| watch.subscribers.len());
-        (upstream_watches.clone().count(), subscriber_counts.sum())
-    }
-
-    /// Subscribes to the events from revision `start` on. Shares an existing upstream watch if its
-    /// next revision is `start`, or if it has caught up and not yet passed `start`. Otherwise
-    /// starts a new watch. `is_live` says that `start` is still in the future.
-    pub fn subscribe(
-        self: &Arc<Self>,
-        spec: &Arc<UpstreamWatchSpec>,
-        start: Revision,
-        is_live: bool,
-    ) -> WatchSubscription {
-        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
-        let (sender, updates) = mpsc::channel(MAX_QUEUED_UPDATES);
-
-        let mut watches_by_spec = lock_ignoring_poison(&self.watches);
-        let watches = watches_by_spec.entry(Arc::clone(spec)).or_default();
-        let can_join = |watch: &&mut UpstreamWatch| {
-            watch.next_revision == start || (watch.is_live && watch.next_revision <= start)
-        };
-        let latest = watches
-            .iter_mut()
-            .filter(can_join)
-            .max_by_key(|watch| watch.next_revision);
-        if let Some(watch) = latest {
-            watch.subscribers.push((id, sender));
-        } else {
-            let task = tokio::spawn(Arc::clone(self).watch_with_failover(Arc::clone(spec), id));
-            watches.push(UpstreamWatch {
-                id,
-                next_revision: start,
-                is_live,
-                subscribers: vec![(id, sender)],
-                progress_requested: Arc::default(),
-                task: task.abort_handle(),
-            });
-        }
-
-        WatchSubscription {
-            upstream_watches: Arc::clone(self),
-            spec: Arc::clone(spec),
-            id,
-            updates,
-        }
-    }
-
-    /// Runs an upstream watch. After a failure, resumes it at another member from the next unsent
-    /// revision.
-    async fn watch_with_failover(self: Arc<Self>, spec: Arc<UpstreamWatchSpec>, id: u64) {
-        let mut delay = MIN_RECONNECT_DELAY;
-        let mut failures = ConsecutiveFailures::default();
-        loop {
-            let Some((position, progress_requested)) = self.find_watch_state(&spec, id) else {
-                return;
-            };
-
-            let end_reason = self
-                .watch_one_member(&spec, id, position, &progress_requested, &mut failures)
-                .await;
-            let status = match end_reason {
-                WatchEndReason::Unwanted => return,
-                WatchEndReason::Refused(response) => {
-                    let update = UpstreamWatchUpdate::Refused(Arc::new(response));
-                    self.broadcast_and_coalesce(&spec, id, &update, None);
-                    return;
-                }
-                WatchEndReason::Lost(status) => status,
-            };
-
-            tracing::debug!("a watch is lost: {status}");
-            if failures.count == 0 {
-                delay = MIN_RECONNECT_DELAY;
-            }
-            failures.count += 1;
-            let since = failures.since.get_or_insert_with(Instant::now);
-
-            // If the watch has been failing for longer than `NO_LEADER_TIMEOUT`, send `Lost` to its
-            // subscribers.
-            if since.elapsed() > NO_LEADER_TIMEOUT {
-                let is_wanted =
-                    self.broadcast_and_coalesce(&spec, id, &UpstreamWatchUpdate::Lost, None);
-                if !is_wanted {
-                    return;
-                }
-            }
-
-            sleep(delay).await;
-            delay = (delay * 2).min(MAX_RECONNECT_DELAY);
-        }
-    }
-
-    /// Returns the position of the upstream watch `id` and its signal for progress requests, or
-    /// `None` if the watch has been removed.
-    fn find_watch_state(
-        &self,
-        spec: &UpstreamWatchSpec,
-        id: u64,
-    ) -> Option<(WatchPosition, Arc<Notify>)> {
-        let watches_by_spec = lock_ignoring_poison(&self.watches);
-        let watch = watches_by_spec
-            .get(spec)?
-            .iter()
-            .find(|watch| watch.id == id)?;
-        let position = WatchPosition {
-            next_revision: watch.next_revision,
-            is_live: watch.is_live,
-        };
-        Some((position, Arc::clone(&watch.progress_requested)))
-    }
-
-    /// Runs an upstream watch at one member, until it fails, is cancelled, or is no longer needed.
-    async fn watch_one_member(
-        &self,
-        spec: &UpstreamWatchSpec,
-        id: u64,
-        position: WatchPosition,
-        progress_requested: &Notify,
-        failures: &mut ConsecutiveFailures,
-    ) -> WatchEndReason {
-        // Open the watch at the next member.
-        let Some(member) = self
-            .forwarder
-            .members
-            .pick_next_member(&[], MemberSelectionPolicy::RoundRobin)
-        else {
-            return WatchEndReason::Lost(Status::unavailable("no member of the store is known"));
-        };
-        let member_failed = |status| {
-            self.forwarder.members.mark_unreachable(&member);
-            WatchEndReason::Lost(status)
-        };
-
-        let (requests, mut responses, mut response) =
-            match open_watch_at_position(&member, spec, position).await {
-                Ok(stream) => stream,
-                Err(status) => return member_failed(status),
-            };
-
-        if response.canceled
-            && is_canceled_for_auth_token(&response)
-            && failures.count < self.forwarder.members.count()
-        {
-            // This member rejected the auth token, but may just not have received it yet from the
-            // member that issued it. Try the other members.
-            return WatchEndReason::Lost(Status::unavailable(response.cancel_reason));
-        }
-
-        if failures.count > 0 {
-            // Repeat any progress request, which may have been lost with the previous member.
-            progress_requested.notify_one();
-        }
-        *failures = ConsecutiveFailures::default();
-
-        // Pass the member's responses on to the subscribers.
-        loop {
-            if response.canceled {
-                return WatchEndReason::Refused(response);
-            }
-            if !response.created {
-                let is_wanted = self.broadcast_response(spec, id, response);
-                if !is_wanted {
-                    return WatchEndReason::Unwanted;
-                }
-            }
-
-            response = match receive_response(&mut responses, &requests, progress_requested).await {
-                Ok(response) => response,
-                Err(status) => return member_failed(status),
-            };
-        }
-    }
-
-    /// Sends a member's response to the subscribers, and returns whether the watch should continue.
-    fn broadcast_response(
-        &self,
-        spec: &UpstreamWatchSpec,
-        id: u64,
-        response: pb::WatchResponse,
-    ) -> bool {
-        let header = response.header.unwrap_or_default();
-        let last_revision = response
-            .events
-            .iter()
-            .filter_map(|event| event.kv.as_ref())
-            .map(|kv| kv.mod_revision)
-            .max();
-        let (position, update) = match last_revision {
-            Some(revision) => (
-                Some(WatchPosition {
-                    next_revision: revision + 1,
-                    is_live: revision == header.revision,
-                }),
-                UpstreamWatchUpdate::Events(Arc::new(response)),
-            ),
-            // A negative watch id marks the answer to a progress request. Do not advance the
-            // watch's revision then: some etcd releases send that answer before they have sent all
-            // events.
-            None if response.watch_id < 0 => (None, UpstreamWatchUpdate::Progress(header, true)),
-            None => (
-                Some(WatchPosition {
-                    next_revision: header.revision + 1,
-                    is_live: true,
-                }),
-                UpstreamWatchUpdate::Progress(header, false),
-            ),
-        };
-        self.broadcast_and_coalesce(spec, id, &update, position)
-    }
-
-    /// Sends `update` to the subscribers of the upstream watch `id`, and returns whether that watch
-    /// should continue.
-    ///
-    /// If `position` is set, the watch advances to it. The watch is then merged into any other
-    /// watch that has reached the same revision.
-    fn broadcast_and_coalesce(
-        &self,
-        spec: &UpstreamWatchSpec,
-        id: u64,
-        update: &UpstreamWatchUpdate,
-        position: Option<WatchPosition>,
-    ) -> bool {
-        let mut watches_by_spec = lock_ignoring_poison(&self.watches);
-        let Some(watches) = watches_by_spec.get_mut(spec) else {
-            return false;
-        };
-        let Some(index) = watches.iter().position(|watch| watch.id == id) else {
-            return false;
-        };
-
-        let mut watch = watches.swap_remove(index);
-        // Drop a subscriber whose queue is full. It sees its channel close, and subscribes again.
-        watch
-            .subscribers
-            .retain(|(_, sender)| sender.try_send(update.clone()).is_ok());
-
-        // The watch now either merges with another watch at the same revision, ends, or returns to
-        // the `watches` list.
-        let is_over =
-            matches!(update, UpstreamWatchUpdate::Refused(_)) || watch.subscribers.is_empty();
-
-        if let Some(position) = position {
-            watch.advance_to(position);
-            let same_revision_watch = watches
-                .iter_mut()
-                .find(|other| other.next_revision == watch.next_revision);
-            if let Some(other) = same_revision_watch {
-                other.absorb(watch);
-                return false;
-            }
-        }
-
-        if is_over {
-            if watches.is_empty() {
-                watches_by_spec.remove(spec);
-            }
-            return false;
-        }
-        watches.push(watch);
-        true
-    }
 }
 
 fn response_revision(response: &pb::WatchResponse) -> Revision {
@@ -498,13 +551,13 @@ fn wrap_oneof_in_watch_request(union: RequestUnion) -> pb::WatchRequest {
     }
 }
 
-/// An open watch stream: the request sender (dropping it ends the stream), the responses, and the
-/// first response.
-type OpenWatchStream = (
-    mpsc::Sender<pb::WatchRequest>,
-    Streaming<pb::WatchResponse>,
-    pb::WatchResponse,
-);
+/// A watch that a member has answered.
+struct OpenWatchStream {
+    first_response: pb::WatchResponse,
+    responses: Streaming<pb::WatchResponse>,
+    /// Dropping this sender ends the stream.
+    requests: mpsc::Sender<pb::WatchRequest>,
+}
 
 /// Opens a watch at `member` that continues from `position`.
 async fn open_watch_at_position(
@@ -513,24 +566,24 @@ async fn open_watch_at_position(
     position: WatchPosition,
 ) -> Result<OpenWatchStream, Status> {
     // A watch that starts at a future revision gets no progress notifications. So start a live
-    // watch at 0 ("now"), and reopen it at `next_revision` if that would skip events.
-    let mut start = if position.is_live {
-        0
-    } else {
-        position.next_revision
-    };
-    loop {
-        let stream = timeout(SLOW_MEMBER_TIMEOUT, open_watch_stream(member, spec, start))
-            .await
-            .map_err(|_| Status::unavailable("the member does not respond"))??;
-        let (_, _, first_response) = &stream;
-        let skips_events =
-            start == 0 && response_revision(first_response) >= position.next_revision;
-        if !skips_events {
+    // watch now, unless it turns out that this skips events.
+    if position.is_live {
+        let stream = open_watch_with_timeout(member, spec, START_NOW).await?;
+        if response_revision(&stream.first_response) < position.next_revision {
             return Ok(stream);
         }
-        start = position.next_revision;
     }
+    open_watch_with_timeout(member, spec, position.next_revision).await
+}
+
+async fn open_watch_with_timeout(
+    member: &UpstreamMember,
+    spec: &UpstreamWatchSpec,
+    start: Revision,
+) -> Result<OpenWatchStream, Status> {
+    timeout(SLOW_MEMBER_TIMEOUT, open_watch_stream(member, spec, start))
+        .await
+        .map_err(|_| Status::unavailable("the member does not respond"))?
 }
 
 /// Waits for the member's next response, and meanwhile passes progress requests on to the member.
@@ -581,5 +634,9 @@ async fn open_watch_stream(
         .message()
         .await?
         .ok_or_else(|| Status::unavailable("the member refused the watch"))?;
-    Ok((sender, responses, first_response))
+    Ok(OpenWatchStream {
+        first_response,
+        responses,
+        requests: sender,
+    })
 }

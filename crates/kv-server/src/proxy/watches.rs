@@ -1,7 +1,11 @@
 //! The proxy's `Watch` service. It serves clients' watches from upstream watches, which are the
 //! proxy's shared watches at members.
+//!
+//! Each gRPC call has one `ClientWatchStream`, which handles the client's requests. It spawns a
+//! `ClientWatcher` task for each watch, and controls that task through a `WatcherHandle`.
 
 use std::collections::{BTreeSet, HashMap};
+use std::ops::ControlFlow;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -82,7 +86,7 @@ impl Watch for ProxyWatchService {
             watches: HashMap::new(),
             next_id: 0,
             tasks: JoinSet::new(),
-            pending_progress: Arc::default(),
+            progress_round: Arc::default(),
         };
         tokio::spawn(client.serve_requests(request.into_inner()));
         let responses = ReceiverStream::new(responses).flat_map(stream::iter);
@@ -91,7 +95,7 @@ impl Watch for ProxyWatchService {
 }
 
 /// The handles to the task that serves one watch.
-struct WatchTask {
+struct WatcherHandle {
     abort_handle: AbortHandle,
     /// The signal that asks the task to report its progress.
     progress_requested: Arc<Notify>,
@@ -106,23 +110,23 @@ struct ClientWatchStream {
     needs_leader: bool,
     responses: ResponseSender,
     /// The stream's watches by id.
-    watches: HashMap<i64, WatchTask>,
+    watches: HashMap<i64, WatcherHandle>,
     next_id: i64,
     /// The task of each watch; a task returns its watch's id.
     tasks: JoinSet<i64>,
-    pending_progress: Arc<Mutex<PendingProgressRequest>>,
+    progress_round: Arc<Mutex<ProgressRound>>,
 }
 
-/// A client's request for the progress of all watches on its stream.
+/// Collects the answers to a client's request for the progress of all watches on its stream.
 #[derive(Default)]
-struct PendingProgressRequest {
+struct ProgressRound {
     /// The ids of the watches that have not reported their progress yet.
     waiting_for: BTreeSet<i64>,
     /// The header with the lowest revision that has been reported so far.
     lowest_header: Option<pb::ResponseHeader>,
 }
 
-impl PendingProgressRequest {
+impl ProgressRound {
     /// Records that watch `id` reported its progress, or ended if `header` is `None`. Once every
     /// watch has done so, returns a progress response with the lowest reported revision, if any
     /// watch reported one.
@@ -134,8 +138,13 @@ impl PendingProgressRequest {
         if !self.waiting_for.remove(&id) {
             return None;
         }
-        let headers = self.lowest_header.take().into_iter().chain(header);
-        self.lowest_header = headers.min_by_key(|header| header.revision);
+        if let Some(header) = header
+            && self
+                .lowest_header
+                .is_none_or(|lowest| header.revision < lowest.revision)
+        {
+            self.lowest_header = Some(header);
+        }
         if !self.waiting_for.is_empty() {
             return None;
         }
@@ -149,36 +158,63 @@ impl PendingProgressRequest {
     }
 }
 
+/// What a `ClientWatchStream` reacts to.
+enum StreamEvent {
+    Disconnected,
+    Request(pb::WatchRequest),
+    NoMoreRequests,
+    RequestFailed(Status),
+    WatcherEnded(Result<(tokio::task::Id, i64), tokio::task::JoinError>),
+}
+
+/// The result of reading a watched range on the client's behalf.
+enum PermissionCheck {
+    /// The header has the current revision.
+    Allowed(pb::ResponseHeader),
+    /// A member refused the read, for example for lack of permission.
+    Rejected(Status),
+}
+
 impl ClientWatchStream {
     /// Handles the client's requests until it disconnects. Its watches keep running after it closes
     /// the request stream.
     async fn serve_requests(mut self, mut requests: Streaming<pb::WatchRequest>) {
+        if let Err(status) = self.handle_events(&mut requests).await {
+            let _ = self.responses.send(vec![Err(status)]).await;
+        }
+    }
+
+    /// Runs until the client disconnects, or an error ends the stream.
+    async fn handle_events(
+        &mut self,
+        requests: &mut Streaming<pb::WatchRequest>,
+    ) -> Result<(), Status> {
+        let sender = self.responses.clone();
         let mut requests_open = true;
         loop {
-            let sender = self.responses.clone();
-            let result = tokio::select! {
-                () = sender.closed() => return,
+            let event = tokio::select! {
+                () = sender.closed() => StreamEvent::Disconnected,
                 request = requests.message(), if requests_open => match request {
-                    Ok(Some(request)) => tokio::select! {
-                        () = sender.closed() => return,
-                        result = self.handle_request(request) => result,
-                    },
-                    Ok(None) => {
-                        requests_open = false;
-                        Ok(())
-                    }
-                    Err(status) => Err(status),
+                    Ok(Some(request)) => StreamEvent::Request(request),
+                    Ok(None) => StreamEvent::NoMoreRequests,
+                    Err(status) => StreamEvent::RequestFailed(status),
                 },
-                Some(ended) = self.tasks.join_next_with_id() => {
-                    if let Ok((task_id, watch_id)) = ended {
-                        self.remove_ended_watch(task_id, watch_id).await;
-                    }
-                    Ok(())
-                }
+                Some(ended) = self.tasks.join_next_with_id() => StreamEvent::WatcherEnded(ended),
             };
-            if let Err(status) = result {
-                let _ = sender.send(vec![Err(status)]).await;
-                return;
+
+            match event {
+                StreamEvent::Disconnected => return Ok(()),
+                // A request may wait long for a member, so keep watching for a disconnection.
+                StreamEvent::Request(request) => tokio::select! {
+                    () = sender.closed() => return Ok(()),
+                    result = self.handle_request(request) => result?,
+                },
+                StreamEvent::NoMoreRequests => requests_open = false,
+                StreamEvent::RequestFailed(status) => return Err(status),
+                StreamEvent::WatcherEnded(Ok((task_id, watch_id))) => {
+                    self.remove_ended_watch(task_id, watch_id).await;
+                }
+                StreamEvent::WatcherEnded(Err(_)) => {}
             }
         }
     }
@@ -221,7 +257,7 @@ impl ClientWatchStream {
 
     /// Asks every watch for its progress. The last watch to report sends the response.
     fn request_progress(&self) {
-        *lock_ignoring_poison(&self.pending_progress) = PendingProgressRequest {
+        *lock_ignoring_poison(&self.progress_round) = ProgressRound {
             waiting_for: self.watches.keys().copied().collect(),
             lowest_header: None,
         };
@@ -232,7 +268,7 @@ impl ClientWatchStream {
 
     async fn remove_watch(&mut self, id: i64) {
         self.watches.remove(&id);
-        let response = lock_ignoring_poison(&self.pending_progress).record_watch_progress(id, None);
+        let response = lock_ignoring_poison(&self.progress_round).record_watch_progress(id, None);
         if let Some(response) = response {
             self.send_response(response).await;
         }
@@ -274,10 +310,9 @@ impl ClientWatchStream {
             auth: self.auth.clone(),
         };
 
-        // Check the client's permission, and get the current revision.
-        let header = match self.fetch_current_revision(&spec).await? {
-            Ok(header) => header,
-            Err(status) => {
+        let header = match self.check_permission(&spec).await? {
+            PermissionCheck::Allowed(header) => header,
+            PermissionCheck::Rejected(status) => {
                 // etcd sends the status in Go's text format here.
                 let code = status.code();
                 let text = status.message();
@@ -331,22 +366,23 @@ impl ClientWatchStream {
             is_live: next_revision > current_revision,
             responses: self.responses.clone(),
             progress_requested: Arc::clone(&progress_requested),
-            pending_progress: Arc::clone(&self.pending_progress),
+            progress_round: Arc::clone(&self.progress_round),
+            awaits_upstream_progress: false,
         };
 
         let abort_handle = self.tasks.spawn(watcher.forward_updates());
 
         // If a progress request is pending, it must wait for the new watch too.
-        let mut pending_progress = lock_ignoring_poison(&self.pending_progress);
-        if !pending_progress.waiting_for.is_empty() {
-            pending_progress.waiting_for.insert(id);
+        let mut round = lock_ignoring_poison(&self.progress_round);
+        if !round.waiting_for.is_empty() {
+            round.waiting_for.insert(id);
             progress_requested.notify_one();
         }
-        drop(pending_progress);
+        drop(round);
 
         self.watches.insert(
             id,
-            WatchTask {
+            WatcherHandle {
                 abort_handle,
                 progress_requested,
             },
@@ -367,17 +403,12 @@ impl ClientWatchStream {
         Some(id)
     }
 
-    /// Reads the watched range with the client's credentials, and returns the response header,
-    /// which has the current revision. The inner error is the member's rejection, such as a denied
-    /// permission.
+    /// Checks that the client may watch the range, by reading it with the client's credentials.
     ///
     /// # Errors
     ///
     /// Fails if the cluster has no leader and the client requires one.
-    async fn fetch_current_revision(
-        &self,
-        spec: &UpstreamWatchSpec,
-    ) -> Result<Result<pb::ResponseHeader, Status>, Status> {
+    async fn check_permission(&self, spec: &UpstreamWatchSpec) -> Result<PermissionCheck, Status> {
         // A watch with an empty key starts at the lowest key.
         let key = if spec.key.is_empty() {
             vec![0]
@@ -402,8 +433,13 @@ impl ClientWatchStream {
         let start = Instant::now();
         loop {
             match client.range(self.auth.build_request(request.clone())).await {
-                Ok(response) => return Ok(Ok(response.into_inner().header.unwrap_or_default())),
-                Err(status) if !is_member_unavailable(&status) => return Ok(Err(status)),
+                Ok(response) => {
+                    let header = response.into_inner().header.unwrap_or_default();
+                    return Ok(PermissionCheck::Allowed(header));
+                }
+                Err(status) if !is_member_unavailable(&status) => {
+                    return Ok(PermissionCheck::Rejected(status));
+                }
                 Err(status) if self.needs_leader && start.elapsed() > NO_LEADER_TIMEOUT => {
                     tracing::debug!("no leader: {status}");
                     return Err(EtcdError::NoLeader.into());
@@ -428,114 +464,140 @@ struct ClientWatcher {
     /// Whether the client has received all events up to the current revision.
     is_live: bool,
     responses: ResponseSender,
+    /// Signalled when the client asks for the progress of its watches.
     progress_requested: Arc<Notify>,
-    pending_progress: Arc<Mutex<PendingProgressRequest>>,
+    /// Whether that request was passed upstream, and is still unanswered.
+    awaits_upstream_progress: bool,
+    /// Where the answer is recorded.
+    progress_round: Arc<Mutex<ProgressRound>>,
 }
 
 impl ClientWatcher {
     /// Forwards updates to the client until the watch ends, and returns the watch's id.
     async fn forward_updates(mut self) -> i64 {
-        // `false`: no progress request is pending yet.
-        let mut subscription = self.subscribe_upstream(false);
-        let mut progress_pending = false;
+        let mut subscription = self.subscribe_upstream();
         loop {
-            let update = tokio::select! {
-                update = subscription.next_update() => update,
-                () = self.progress_requested.notified() => {
-                    progress_pending = true;
-                    subscription.request_progress();
-                    continue;
+            match self.next_update(&mut subscription).await {
+                Some(update) if !self.is_compaction_of_older_revision(&update) => {
+                    if self.send_update(update).await.is_break() {
+                        return self.id;
+                    }
                 }
-            };
-
-            // No update means that this watch fell behind, and the upstream watch has dropped it.
-            let Some(update) = update else {
-                subscription = self.subscribe_upstream(progress_pending);
-                continue;
-            };
-            if matches!(update, UpstreamWatchUpdate::Progress(_, true)) {
-                progress_pending = false;
-            }
-
-            // The shared upstream watch may be cancelled because another client's start revision has
-            // been compacted. If this client's revision still exists, subscribe again.
-            if let UpstreamWatchUpdate::Refused(response) = &update
-                && (1..self.next_revision).contains(&response.compact_revision)
-            {
-                subscription = self.subscribe_upstream(progress_pending);
-                continue;
-            }
-
-            let is_over = matches!(update, UpstreamWatchUpdate::Refused(_));
-            let responses = self.advance_and_build_responses(update);
-            if !responses.is_empty() {
-                let Ok(()) = self.responses.send(responses).await else {
-                    return self.id;
-                };
-            }
-            if is_over {
-                return self.id;
+                // The upstream watch has dropped this watch because it fell behind, or was
+                // cancelled for a reason that does not apply to this client.
+                _ => subscription = self.subscribe_upstream(),
             }
         }
     }
 
-    /// Subscribes from this watch's next revision, and repeats the progress request if one is
-    /// pending.
-    fn subscribe_upstream(&self, progress_pending: bool) -> WatchSubscription {
+    /// Subscribes from this watch's next revision, and repeats an unanswered progress request.
+    fn subscribe_upstream(&self) -> WatchSubscription {
         let subscription =
             self.upstream_watches
                 .subscribe(&self.spec, self.next_revision, self.is_live);
-        if progress_pending {
+        if self.awaits_upstream_progress {
             subscription.request_progress();
         }
         subscription
     }
 
+    /// Waits for the next update, and meanwhile passes progress requests upstream. Returns `None`
+    /// if the subscription has ended.
+    async fn next_update(
+        &mut self,
+        subscription: &mut WatchSubscription,
+    ) -> Option<UpstreamWatchUpdate> {
+        loop {
+            tokio::select! {
+                update = subscription.next_update() => return update,
+                () = self.progress_requested.notified() => {
+                    self.awaits_upstream_progress = true;
+                    subscription.request_progress();
+                }
+            }
+        }
+    }
+
+    /// Returns whether `update` cancels the shared watch only because another client's start
+    /// revision has been compacted, while this client's revision still exists.
+    fn is_compaction_of_older_revision(&self, update: &UpstreamWatchUpdate) -> bool {
+        let UpstreamWatchUpdate::Refused(response) = update else {
+            return false;
+        };
+        let is_compaction = response.compact_revision > 0;
+        is_compaction && response.compact_revision < self.next_revision
+    }
+
+    /// Sends the client whatever `update` means for it. `Break` means that the watch has ended.
+    async fn send_update(&mut self, update: UpstreamWatchUpdate) -> ControlFlow<()> {
+        let is_refused = matches!(update, UpstreamWatchUpdate::Refused(_));
+        let responses = self.advance_and_build_responses(update);
+        let is_disconnected =
+            !responses.is_empty() && self.responses.send(responses).await.is_err();
+
+        if is_refused || is_disconnected {
+            ControlFlow::Break(())
+        } else {
+            ControlFlow::Continue(())
+        }
+    }
+
     /// Advances this watch past `update`, and returns the responses for the client, if any.
     fn advance_and_build_responses(&mut self, update: UpstreamWatchUpdate) -> Vec<WatchResult> {
-        let base_response = pb::WatchResponse {
+        match update {
+            UpstreamWatchUpdate::Events(upstream) => {
+                let fragments = self.take_unsent_events(&upstream);
+                fragments.into_iter().map(Ok).collect()
+            }
+            UpstreamWatchUpdate::RequestedProgress(header) => {
+                let response = self.record_requested_progress(header);
+                response.into_iter().map(Ok).collect()
+            }
+            UpstreamWatchUpdate::PeriodicProgress(header) => {
+                let response = self.record_periodic_progress(header);
+                response.into_iter().map(Ok).collect()
+            }
+            UpstreamWatchUpdate::Refused(upstream) => vec![self.build_cancellation(&upstream)],
+            UpstreamWatchUpdate::Lost if self.needs_leader => vec![Err(EtcdError::NoLeader.into())],
+            UpstreamWatchUpdate::Lost => Vec::new(),
+        }
+    }
+
+    /// Returns the answer to the client's progress request, if this watch was the last to report.
+    fn record_requested_progress(
+        &mut self,
+        header: pb::ResponseHeader,
+    ) -> Option<pb::WatchResponse> {
+        self.awaits_upstream_progress = false;
+        lock_ignoring_poison(&self.progress_round).record_watch_progress(self.id, Some(header))
+    }
+
+    /// Advances past the header's revision. Returns a notification if the client wants one.
+    fn record_periodic_progress(
+        &mut self,
+        header: pb::ResponseHeader,
+    ) -> Option<pb::WatchResponse> {
+        // A watch that starts at a future revision gets no progress notifications yet.
+        let is_due = self.progress_notify && header.revision + 1 >= self.next_revision;
+        self.next_revision = self.next_revision.max(header.revision + 1);
+        is_due.then(|| pb::WatchResponse {
+            header: Some(header),
             watch_id: self.id,
             ..pb::WatchResponse::default()
-        };
+        })
+    }
 
-        let response = match update {
-            UpstreamWatchUpdate::Events(upstream) => {
-                return self
-                    .take_unsent_events(&upstream)
-                    .into_iter()
-                    .map(Ok)
-                    .collect();
-            }
-            UpstreamWatchUpdate::Progress(header, true) => {
-                lock_ignoring_poison(&self.pending_progress)
-                    .record_watch_progress(self.id, Some(header))
-            }
-            UpstreamWatchUpdate::Progress(header, false) => {
-                // A watch that starts at a future revision gets no progress notifications yet.
-                let is_due = self.progress_notify && header.revision + 1 >= self.next_revision;
-                self.next_revision = self.next_revision.max(header.revision + 1);
-                is_due.then_some(pb::WatchResponse {
-                    header: Some(header),
-                    ..base_response
-                })
-            }
-            // `Unavailable` makes the client open the watch again, with a new token.
-            UpstreamWatchUpdate::Refused(cancellation)
-                if is_canceled_for_auth_token(&cancellation) =>
-            {
-                return vec![Err(Status::unavailable(cancellation.cancel_reason.clone()))];
-            }
-            UpstreamWatchUpdate::Refused(cancellation) => Some(pb::WatchResponse {
-                watch_id: self.id,
-                created: false,
-                ..pb::WatchResponse::clone(&cancellation)
-            }),
-            UpstreamWatchUpdate::Lost if self.needs_leader => {
-                return vec![Err(EtcdError::NoLeader.into())];
-            }
-            UpstreamWatchUpdate::Lost => None,
-        };
-        response.into_iter().map(Ok).collect()
+    /// Translates a member's cancellation for the client.
+    fn build_cancellation(&self, upstream: &pb::WatchResponse) -> WatchResult {
+        // `Unavailable` makes the client open the watch again, with a new token.
+        if is_canceled_for_auth_token(upstream) {
+            return Err(Status::unavailable(upstream.cancel_reason.clone()));
+        }
+        Ok(pb::WatchResponse {
+            watch_id: self.id,
+            created: false,
+            ..upstream.clone()
+        })
     }
 
     /// Builds responses from those events in `upstream` that this client has not been sent yet.

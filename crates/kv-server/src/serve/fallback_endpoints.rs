@@ -19,6 +19,7 @@ pub(super) async fn keep_endpoints_file_updated(node: RaftNode, socket: PathBuf)
 
 fn save_endpoints(node: &RaftNode, socket: &Path, tls: &ClientTlsFiles) {
     let members = node.members();
+    // An empty list means that the membership is not known yet, so keep the saved URLs.
     if members.is_empty() {
         return;
     }
@@ -37,16 +38,18 @@ fn save_endpoints(node: &RaftNode, socket: &Path, tls: &ClientTlsFiles) {
 /// certificate if clients and peers share a CA, because that certificate is sure to allow client
 /// authentication. Returns no files if no client CA is configured.
 fn select_outgoing_tls_files(client: &MemberTlsConfig, peer: &MemberTlsConfig) -> ClientTlsFiles {
+    let Some(ca) = &client.ca else {
+        return ClientTlsFiles::default();
+    };
+
     let use_peer_cert = client.ca == peer.ca && peer.cert.is_some();
-    let files = if use_peer_cert { peer } else { client };
-    match &client.ca {
-        None => ClientTlsFiles::default(),
-        Some(ca) => ClientTlsFiles {
-            ca: Some(ca.clone()),
-            cert: files.client_cert.clone().or_else(|| files.cert.clone()),
-            key: files.client_key.clone().or_else(|| files.key.clone()),
-            server_name: None,
-        },
+    let source = if use_peer_cert { peer } else { client };
+    // `client_cert` is an optional separate certificate for outgoing connections.
+    ClientTlsFiles {
+        ca: Some(ca.clone()),
+        cert: source.client_cert.clone().or_else(|| source.cert.clone()),
+        key: source.client_key.clone().or_else(|| source.key.clone()),
+        server_name: None,
     }
 }
 
@@ -56,6 +59,7 @@ fn select_outgoing_tls_files(client: &MemberTlsConfig, peer: &MemberTlsConfig) -
 fn dialable_client_urls(member: &RaftMember, tls: &ClientTlsFiles) -> Vec<String> {
     let parse_url = |url: &String| url.parse::<MemberUrl>().ok();
     let is_wildcard = |url: &MemberUrl| ["0.0.0.0", "::"].contains(&url.host.as_str());
+    // A member that its peers reach only over loopback must run on this host.
     let is_on_this_host = member
         .peer_urls
         .iter()
@@ -77,7 +81,7 @@ mod tests {
     use super::{ClientTlsFiles, RaftMember, dialable_client_urls};
 
     #[test]
-    fn only_urls_that_lead_to_the_member_safely_are_used() {
+    fn wildcard_loopback_and_wrong_scheme_urls_are_omitted() {
         let urls = [
             "https://b:1",
             "http://b:2",

@@ -1,5 +1,8 @@
-//! Runs a member as a server: binds its listeners, starts it, and shuts it down. Start reading at
-//! `run_member`.
+//! Runs a member of the etcd-compatible cluster as a server: binds its listeners, starts it, and
+//! shuts it down. Start reading at `run_member`.
+//!
+//! A server that runs "as etcd" uses etcd's defaults and log format. The host socket is the Unix
+//! socket through which netpipe on this host reaches the member.
 
 mod fallback_endpoints;
 
@@ -8,7 +11,7 @@ use std::io::ErrorKind;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::unix::fs::{FileTypeExt as _, PermissionsExt as _};
 use std::os::unix::net::UnixStream;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +21,7 @@ use tokio::net::{TcpListener, TcpSocket, UnixListener};
 use tokio::runtime::Handle;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Semaphore;
-use tokio::task::JoinSet;
+use tokio::task::{JoinError, JoinSet};
 
 use super::config::{MemberConfig, MemberUrl};
 use super::connection_threads::ConnectionThreads;
@@ -44,11 +47,29 @@ const LISTEN_BACKLOG: u32 = 4096;
 const SIGTERM_EXIT_STATUS: i32 = 143;
 const SIGINT_EXIT_STATUS: i32 = 130;
 
+const LOCALHOST: &str = "localhost";
+
 struct MemberListeners {
     clients: Vec<ConnectionListener>,
     /// The listeners that serve only health checks and metrics.
     metrics: Vec<ConnectionListener>,
     peers: Vec<ConnectionListener>,
+}
+
+/// A member that has finished starting, but does not serve clients yet.
+struct StartedMember {
+    node: RaftNode,
+    host_socket: Option<ConnectionListener>,
+    readiness: Readiness,
+}
+
+enum ShutdownCause {
+    Signal,
+    /// A client or metrics server returned.
+    ServerExited(Result<()>),
+    /// The task of such a server panicked or was cancelled.
+    ServerCrashed(JoinError),
+    NodeStopped(NodeStopReason),
 }
 
 /// Runs a member until it receives a shutdown signal, is removed from the cluster, or fails.
@@ -59,19 +80,17 @@ pub async fn run_member(mut config: MemberConfig) -> Result<()> {
     config.fill_in_bound_ports();
     let mut shutdown = install_shutdown_signals()?;
 
-    // Start the member and wait until it is ready, unless a signal arrives first.
-    let startup = async {
-        let node = RaftNode::start(&config, PeerConnector::new(peer_tls), listeners.peers).await?;
-        let host_socket = bind_unix_socket_and_sync_members_file(&node)?;
-        let readiness = wait_until_ready(&node).await;
-        Ok::<_, Error>((node, host_socket, readiness))
-    };
-    let (node, host_socket, readiness) = tokio::select! {
+    let startup = start_member(&config, PeerConnector::new(peer_tls), listeners.peers);
+    let StartedMember {
+        node,
+        host_socket,
+        readiness,
+    } = tokio::select! {
         started = startup => started?,
         () = &mut shutdown => return Ok(()),
     };
     if let Err(reason) = readiness.result {
-        return print_removal_or_fail(&config, &reason);
+        return report_stop_reason(&config, &reason);
     }
 
     // Serve clients until something ends the member.
@@ -89,7 +108,10 @@ pub async fn run_member(mut config: MemberConfig) -> Result<()> {
     }
 
     let cause = tokio::select! {
-        Some(result) = servers.join_next() => ShutdownCause::ServerExited(result),
+                Some(joined) = servers.join_next() => match joined {
+                    Ok(result) => ShutdownCause::ServerExited(result),
+                    Err(error) => ShutdownCause::ServerCrashed(error),
+                },
         reason = node.wait_until_stopped() => ShutdownCause::NodeStopped(reason),
         () = shutdown => ShutdownCause::Signal,
     };
@@ -99,12 +121,28 @@ pub async fn run_member(mut config: MemberConfig) -> Result<()> {
     node.stop().await;
     match cause {
         ShutdownCause::Signal => Ok(()),
-        ShutdownCause::ServerExited(Ok(result)) => result,
-        ShutdownCause::ServerExited(Err(error)) => {
+        ShutdownCause::ServerExited(result) => result,
+        ShutdownCause::ServerCrashed(error) => {
             Err(Error::failed("cannot serve clients").with_cause(error))
         }
-        ShutdownCause::NodeStopped(reason) => print_removal_or_fail(&config, &reason),
+        ShutdownCause::NodeStopped(reason) => report_stop_reason(&config, &reason),
     }
+}
+
+/// Starts the member, and waits until it is ready or has stopped.
+async fn start_member(
+    config: &MemberConfig,
+    connector: PeerConnector,
+    peer_listeners: Vec<ConnectionListener>,
+) -> Result<StartedMember> {
+    let node = RaftNode::start(config, connector, peer_listeners).await?;
+    let host_socket = open_host_socket(&node)?;
+    let readiness = wait_until_ready(&node).await;
+    Ok(StartedMember {
+        node,
+        host_socket,
+        readiness,
+    })
 }
 
 /// The outcome of waiting for a starting member.
@@ -160,36 +198,38 @@ fn spawn_client_servers(
     servers
 }
 
-/// Binds the Unix socket through which netpipe on this host reaches the member, and keeps the file
-/// of fallback endpoints next to it updated.
-///
-/// Returns `None` when running as etcd. With `--data-dir`, also returns `None` if binding fails,
-/// for example because the state directory is missing or another member has the socket.
-fn bind_unix_socket_and_sync_members_file(node: &RaftNode) -> Result<Option<ConnectionListener>> {
+/// Opens the host socket. Returns `None` if this member has none.
+fn open_host_socket(node: &RaftNode) -> Result<Option<ConnectionListener>> {
     let config = node.config();
-    let (listener, path) = if let Some(state_dir) = &config.local_state_dir {
-        let path = host_store_socket_path(state_dir);
-        (bind_unix_socket(&path)?, path)
-    } else if let Some(state_dir) = &config.state_dir {
-        let path = custom_data_dir_member_socket_path(state_dir);
-        let Ok(listener) = bind_unix_socket(&path) else {
-            return Ok(None);
-        };
-        (listener, path)
-    } else {
+
+    // Without `--data-dir`, the member is this host's store, so the socket is required.
+    if let Some(state_dir) = &config.local_state_dir {
+        return bind_host_socket(node, host_store_socket_path(state_dir)).map(Some);
+    }
+
+    // When running as etcd, there is no state directory.
+    let Some(state_dir) = &config.state_dir else {
         return Ok(None);
     };
 
+    // With `--data-dir`, the socket is optional: the state directory may be missing, or another
+    // member may have the socket.
+    Ok(bind_host_socket(node, custom_data_dir_member_socket_path(state_dir)).ok())
+}
+
+/// Binds the socket at `path`, and keeps the file of fallback endpoints next to it updated.
+fn bind_host_socket(node: &RaftNode, path: PathBuf) -> Result<ConnectionListener> {
+    let listener = bind_unix_socket(&path)?;
     tokio::spawn(fallback_endpoints::keep_endpoints_file_updated(
         node.clone(),
         path,
     ));
-    Ok(Some(listener))
+    Ok(listener)
 }
 
 /// Returns the exit result of a member that stopped by itself. Removal counts as success, so that
 /// systemd does not restart the member.
-fn print_removal_or_fail(config: &MemberConfig, reason: &NodeStopReason) -> Result<()> {
+fn report_stop_reason(config: &MemberConfig, reason: &NodeStopReason) -> Result<()> {
     match reason {
         NodeStopReason::Removed => {
             print_plain_or_etcd_log_line(config, &reason.to_string());
@@ -197,12 +237,6 @@ fn print_removal_or_fail(config: &MemberConfig, reason: &NodeStopReason) -> Resu
         }
         NodeStopReason::Failed(_) => Err(Error::failed(format!("the member stopped: {reason}"))),
     }
-}
-
-enum ShutdownCause {
-    Signal,
-    ServerExited(std::result::Result<Result<()>, tokio::task::JoinError>),
-    NodeStopped(NodeStopReason),
 }
 
 /// Loads the TLS configuration for client or peer listeners; `None` without TLS. A self-signed
@@ -249,13 +283,22 @@ async fn bind_all_listeners(
     peer_tls: Option<Arc<ReloadingTls>>,
 ) -> Result<MemberListeners> {
     let insecure = config.insecure;
-    let urls = &mut config.listen_client;
-    let client_listeners =
-        bind_listeners("--listen-client", urls, client_tls.clone(), insecure).await?;
-    let urls = &mut config.listen_metrics;
-    let metrics_listeners = bind_listeners("--listen-metrics", urls, client_tls, insecure).await?;
-    let urls = &mut config.listen_peer;
-    let peer_listeners = bind_listeners("--listen-peer", urls, peer_tls, insecure).await?;
+    let client_listeners = bind_listeners(
+        "--listen-client",
+        &mut config.listen_client,
+        client_tls.clone(),
+        insecure,
+    )
+    .await?;
+    let metrics_listeners = bind_listeners(
+        "--listen-metrics",
+        &mut config.listen_metrics,
+        client_tls,
+        insecure,
+    )
+    .await?;
+    let peer_listeners =
+        bind_listeners("--listen-peer", &mut config.listen_peer, peer_tls, insecure).await?;
 
     for listener in client_listeners.iter().chain(&peer_listeners) {
         listener
@@ -320,8 +363,6 @@ pub(super) async fn bind_listeners(
     }
     Ok(listeners)
 }
-
-const LOCALHOST: &str = "localhost";
 
 /// Binds a TCP listener to a URL's address. Under systemd, binds even if the host does not have the
 /// address yet, because DHCP may assign it later. Outside systemd, a missing address is more likely
@@ -432,13 +473,16 @@ fn print_plain_or_etcd_log_line(config: &MemberConfig, text: &str) {
 /// Prints a log line in etcd's format (zap's JSON), with the time in UTC.
 #[allow(clippy::print_stderr)]
 fn print_etcd_log_line(message: &str, fields: &[(&str, &str)]) {
-    let now = rcgen::date_time_ymd(1970, 1, 1) + since_epoch();
+    // rcgen only provides the calendar type here.
+    let unix_epoch = rcgen::date_time_ymd(1970, 1, 1);
+    let now = unix_epoch + since_epoch();
     let date = now.date();
     let hour = now.hour();
     let minute = now.minute();
     let second = now.second();
     let micros = now.microsecond();
 
+    // The line is built by hand to keep etcd's order of fields.
     let mut line = format!(
         "{{\"level\":\"info\",\"ts\":\"{date}T{hour:02}:{minute:02}:{second:02}.{micros:06}Z\",\"msg\":{}",
         serde_json::Value::from(message)

@@ -1,9 +1,10 @@
-//! The service `Auth`: users, roles, permissions and tokens.
-
-use std::pin::Pin;
+//! etcd's gRPC service `Auth`: users, roles, permissions and tokens.
+//!
+//! A change is proposed to Raft, and the state machine checks that its user is an administrator. A
+//! *simple token* is etcd's default alternative to a JWT: a random text that all members store.
 
 use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
+use base64::engine::general_purpose::STANDARD as BASE64;
 use tonic::{Request, Response, Status};
 
 use super::{EtcdServices, GrpcResult};
@@ -43,13 +44,12 @@ impl EtcdServices {
         self.node.state_machine().auth()
     }
 
-    /// Proposes an auth command as the request's user. Returns the response header and the
-    /// command's result.
+    /// Proposes an auth command as the request's user, and returns the response header.
     async fn propose_auth_command<T: prost::Message>(
         &self,
         request: &Request<T>,
         command: AuthCommand,
-    ) -> Result<(Option<pb::ResponseHeader>, ApplyResponse), Status> {
+    ) -> Result<Option<pb::ResponseHeader>, Status> {
         self.check_request_size(request.get_ref().encoded_len())?;
         let identity = self.identify_user(request).await?;
 
@@ -60,7 +60,9 @@ impl EtcdServices {
                 change: StateMachineOperation::Auth(command).into(),
             })
             .await?;
-        Ok((self.response_header(revision), result?))
+        let header = self.response_header(revision);
+        result?;
+        Ok(header)
     }
 
     /// Runs `read` on the users and roles, after a linearizable read. Returns the response header
@@ -97,96 +99,14 @@ impl EtcdServices {
         self.require_admin_linearized(request).await?;
         Ok(self.auth().hash_password(password).await?)
     }
-}
 
-/// Proposes an auth command, and returns a response that has only a header.
-macro_rules! propose_and_respond {
-    ($self:ident, $request:ident, $response:ident, $command:expr) => {{
-        let (header, _) = $self.propose_auth_command(&$request, $command).await?;
-        Ok(Response::new(pb::$response { header }))
-    }};
-}
-
-/// Defines RPC handlers that only propose a command:
-/// `name(Request { fields }) -> Response: command;`. The macro writes out the signatures that
-/// `async_trait` would generate, because `async_trait` cannot see macro output.
-macro_rules! define_auth_change_rpcs {
-    ($($name:ident($request_type:ident { $($field:ident),* }) -> $response:ident: $command:expr;)*) => {$(
-        fn $name<'life0, 'async_trait>(
-            &'life0 self,
-            request: Request<pb::$request_type>,
-        ) -> Pin<Box<dyn Future<Output = GrpcResult<pb::$response>> + Send + 'async_trait>>
-        where
-            'life0: 'async_trait,
-            Self: 'async_trait,
-        {
-            Box::pin(async move {
-                let pb::$request_type { $($field),* } = request.get_ref().clone();
-                propose_and_respond!(self, request, $response, $command)
-            })
-        }
-    )*};
-}
-
-#[tonic::async_trait]
-impl pb::auth_server::Auth for EtcdServices {
-    define_auth_change_rpcs! {
-        auth_enable(AuthEnableRequest {}) -> AuthEnableResponse: AuthCommand::Enable;
-        auth_disable(AuthDisableRequest {}) -> AuthDisableResponse: AuthCommand::Disable;
-        user_delete(AuthUserDeleteRequest { name }) -> AuthUserDeleteResponse:
-            AuthCommand::UserDelete { name };
-        user_grant_role(AuthUserGrantRoleRequest { user, role }) -> AuthUserGrantRoleResponse:
-            AuthCommand::UserGrantRole { user, role };
-        user_revoke_role(AuthUserRevokeRoleRequest { name, role }) -> AuthUserRevokeRoleResponse:
-            AuthCommand::UserRevokeRole { user: name, role };
-        role_add(AuthRoleAddRequest { name }) -> AuthRoleAddResponse:
-            AuthCommand::RoleAdd { name };
-        role_delete(AuthRoleDeleteRequest { role }) -> AuthRoleDeleteResponse:
-            AuthCommand::RoleDelete { name: role };
-        role_revoke_permission(AuthRoleRevokePermissionRequest { role, key, range_end })
-            -> AuthRoleRevokePermissionResponse:
-            AuthCommand::RoleRevokePermission { role, key, range_end };
-    }
-
-    async fn auth_status(
+    /// Checks the password, and replicates a simple token through the log. Retries if users or
+    /// roles changed in between, because the password may have changed too.
+    async fn issue_simple_token(
         &self,
-        request: Request<pb::AuthStatusRequest>,
-    ) -> GrpcResult<pb::AuthStatusResponse> {
-        let (header, (enabled, auth_revision)) = self
-            .read_auth_state(&request, |state, identity| {
-                state.check_admin(identity)?;
-                Ok((state.enabled(), state.revision()))
-            })
-            .await?;
-        Ok(Response::new(pb::AuthStatusResponse {
-            header,
-            enabled,
-            auth_revision,
-        }))
-    }
-
-    /// Checks the password locally, then signs a JWT or replicates a simple token through the log.
-    /// For a simple token, retries if users or roles changed in between, because the password may
-    /// have changed too.
-    async fn authenticate(
-        &self,
-        request: Request<pb::AuthenticateRequest>,
+        name: String,
+        password: String,
     ) -> GrpcResult<pb::AuthenticateResponse> {
-        let pb::AuthenticateRequest { name, password } = request.into_inner();
-        let machine = self.node.wait_for_linearizable_state().await?;
-
-        if let Some(signer) = self.auth().signer() {
-            let auth_revision = self.auth().check_password(&name, password).await?;
-            let token = signer.sign(&name, auth_revision)?;
-            let revision = machine.with_reader(|reader| Ok(reader.revision()));
-            return Ok(Response::new(pb::AuthenticateResponse {
-                header: self.response_header(revision.map_err(EtcdError::from)?),
-                token,
-            }));
-        }
-
-        // Issue a simple token, and return it only if the auth revision has not changed since the
-        // password check.
         for _ in 0..MAX_AUTHENTICATE_ATTEMPTS {
             let auth_revision = self.auth().check_password(&name, password.clone()).await?;
 
@@ -210,6 +130,68 @@ impl pb::auth_server::Auth for EtcdServices {
         }
         Err(EtcdError::AuthOldRevision.into())
     }
+}
+
+#[tonic::async_trait]
+impl pb::auth_server::Auth for EtcdServices {
+    async fn auth_enable(
+        &self,
+        request: Request<pb::AuthEnableRequest>,
+    ) -> GrpcResult<pb::AuthEnableResponse> {
+        let header = self
+            .propose_auth_command(&request, AuthCommand::Enable)
+            .await?;
+        Ok(Response::new(pb::AuthEnableResponse { header }))
+    }
+
+    async fn auth_disable(
+        &self,
+        request: Request<pb::AuthDisableRequest>,
+    ) -> GrpcResult<pb::AuthDisableResponse> {
+        let header = self
+            .propose_auth_command(&request, AuthCommand::Disable)
+            .await?;
+        Ok(Response::new(pb::AuthDisableResponse { header }))
+    }
+
+    async fn auth_status(
+        &self,
+        request: Request<pb::AuthStatusRequest>,
+    ) -> GrpcResult<pb::AuthStatusResponse> {
+        let (header, status) = self
+            .read_auth_state(&request, |state, identity| {
+                state.check_admin(identity)?;
+                Ok(pb::AuthStatusResponse {
+                    header: None,
+                    enabled: state.enabled(),
+                    auth_revision: state.revision(),
+                })
+            })
+            .await?;
+        Ok(Response::new(pb::AuthStatusResponse { header, ..status }))
+    }
+
+    /// Checks the password locally, and returns a JWT if this member has a signer, or else a simple
+    /// token.
+    async fn authenticate(
+        &self,
+        request: Request<pb::AuthenticateRequest>,
+    ) -> GrpcResult<pb::AuthenticateResponse> {
+        let pb::AuthenticateRequest { name, password } = request.into_inner();
+        let machine = self.node.wait_for_linearizable_state().await?;
+
+        let Some(signer) = self.auth().signer() else {
+            return self.issue_simple_token(name, password).await;
+        };
+
+        let auth_revision = self.auth().check_password(&name, password).await?;
+        let token = signer.sign(&name, auth_revision)?;
+        let revision = machine.with_reader(|reader| Ok(reader.revision()));
+        Ok(Response::new(pb::AuthenticateResponse {
+            header: self.response_header(revision.map_err(EtcdError::from)?),
+            token,
+        }))
+    }
 
     async fn user_add(
         &self,
@@ -225,12 +207,39 @@ impl pb::auth_server::Auth for EtcdServices {
         };
 
         let name = message.name;
-        propose_and_respond!(
-            self,
-            request,
-            AuthUserAddResponse,
-            AuthCommand::UserAdd { name, hash }
-        )
+        let command = AuthCommand::UserAdd { name, hash };
+        let header = self.propose_auth_command(&request, command).await?;
+        Ok(Response::new(pb::AuthUserAddResponse { header }))
+    }
+
+    async fn user_delete(
+        &self,
+        request: Request<pb::AuthUserDeleteRequest>,
+    ) -> GrpcResult<pb::AuthUserDeleteResponse> {
+        let pb::AuthUserDeleteRequest { name } = request.get_ref().clone();
+        let command = AuthCommand::UserDelete { name };
+        let header = self.propose_auth_command(&request, command).await?;
+        Ok(Response::new(pb::AuthUserDeleteResponse { header }))
+    }
+
+    async fn user_grant_role(
+        &self,
+        request: Request<pb::AuthUserGrantRoleRequest>,
+    ) -> GrpcResult<pb::AuthUserGrantRoleResponse> {
+        let pb::AuthUserGrantRoleRequest { user, role } = request.get_ref().clone();
+        let command = AuthCommand::UserGrantRole { user, role };
+        let header = self.propose_auth_command(&request, command).await?;
+        Ok(Response::new(pb::AuthUserGrantRoleResponse { header }))
+    }
+
+    async fn user_revoke_role(
+        &self,
+        request: Request<pb::AuthUserRevokeRoleRequest>,
+    ) -> GrpcResult<pb::AuthUserRevokeRoleResponse> {
+        let pb::AuthUserRevokeRoleRequest { name, role } = request.get_ref().clone();
+        let command = AuthCommand::UserRevokeRole { user: name, role };
+        let header = self.propose_auth_command(&request, command).await?;
+        Ok(Response::new(pb::AuthUserRevokeRoleResponse { header }))
     }
 
     async fn user_get(
@@ -261,9 +270,9 @@ impl pb::auth_server::Auth for EtcdServices {
         let message = request.get_ref().clone();
         let hash = if message.password.is_empty() {
             self.require_admin_linearized(&request).await?;
-            // As in etcd, use the client's precomputed hash. If that is empty too, no password will
-            // match.
-            STANDARD
+            // As in etcd, use the client's precomputed hash, and report invalid Base64 with the
+            // error for a user without a password. If the hash is empty too, no password will match.
+            BASE64
                 .decode(message.hashed_password)
                 .map_err(|_| no_password_user_error())?
         } else {
@@ -272,12 +281,29 @@ impl pb::auth_server::Auth for EtcdServices {
         };
 
         let name = message.name;
-        propose_and_respond!(
-            self,
-            request,
-            AuthUserChangePasswordResponse,
-            AuthCommand::UserChangePassword { name, hash }
-        )
+        let command = AuthCommand::UserChangePassword { name, hash };
+        let header = self.propose_auth_command(&request, command).await?;
+        Ok(Response::new(pb::AuthUserChangePasswordResponse { header }))
+    }
+
+    async fn role_add(
+        &self,
+        request: Request<pb::AuthRoleAddRequest>,
+    ) -> GrpcResult<pb::AuthRoleAddResponse> {
+        let pb::AuthRoleAddRequest { name } = request.get_ref().clone();
+        let command = AuthCommand::RoleAdd { name };
+        let header = self.propose_auth_command(&request, command).await?;
+        Ok(Response::new(pb::AuthRoleAddResponse { header }))
+    }
+
+    async fn role_delete(
+        &self,
+        request: Request<pb::AuthRoleDeleteRequest>,
+    ) -> GrpcResult<pb::AuthRoleDeleteResponse> {
+        let pb::AuthRoleDeleteRequest { role } = request.get_ref().clone();
+        let command = AuthCommand::RoleDelete { name: role };
+        let header = self.propose_auth_command(&request, command).await?;
+        Ok(Response::new(pb::AuthRoleDeleteResponse { header }))
     }
 
     async fn role_get(
@@ -307,6 +333,8 @@ impl pb::auth_server::Auth for EtcdServices {
         request: Request<pb::AuthRoleGrantPermissionRequest>,
     ) -> GrpcResult<pb::AuthRoleGrantPermissionResponse> {
         let message = request.get_ref().clone();
+        // An invalid request never reaches the state machine. Check the user here, so that others
+        // than administrators get a permission error instead.
         let Some(permission) = message.perm else {
             self.require_admin_linearized(&request).await?;
             return Err(EtcdError::PermissionNotGiven.into());
@@ -317,11 +345,30 @@ impl pb::auth_server::Auth for EtcdServices {
         };
 
         let role = message.name;
-        propose_and_respond!(
-            self,
-            request,
-            AuthRoleGrantPermissionResponse,
-            AuthCommand::RoleGrantPermission { role, permission }
-        )
+        let command = AuthCommand::RoleGrantPermission { role, permission };
+        let header = self.propose_auth_command(&request, command).await?;
+        Ok(Response::new(pb::AuthRoleGrantPermissionResponse {
+            header,
+        }))
+    }
+
+    async fn role_revoke_permission(
+        &self,
+        request: Request<pb::AuthRoleRevokePermissionRequest>,
+    ) -> GrpcResult<pb::AuthRoleRevokePermissionResponse> {
+        let pb::AuthRoleRevokePermissionRequest {
+            role,
+            key,
+            range_end,
+        } = request.get_ref().clone();
+        let command = AuthCommand::RoleRevokePermission {
+            role,
+            key,
+            range_end,
+        };
+        let header = self.propose_auth_command(&request, command).await?;
+        Ok(Response::new(pb::AuthRoleRevokePermissionResponse {
+            header,
+        }))
     }
 }

@@ -1,6 +1,6 @@
 //! The shared basis of locks and elections. Each candidate (a client that wants the lock or the
 //! leadership) creates a key with a lease under `name/`, and the oldest key wins (etcd:
-//! `client/v3/concurrency`).
+//! `client/v3/concurrency`). That lease is the candidate's *session*: if it expires, the key goes.
 
 use futures_util::StreamExt as _;
 use tonic::Status;
@@ -25,7 +25,7 @@ pub fn error_to_unknown_status(error: &EtcdError) -> Status {
 }
 
 /// Replaces a status's code with `Unknown`, like [`error_to_unknown_status`].
-fn status_to_unknown_status(status: &Status) -> Status {
+fn with_unknown_code(status: &Status) -> Status {
     Status::unknown(status.message())
 }
 
@@ -75,8 +75,18 @@ impl Drop for CandidateKeyGuard {
     }
 }
 
+/// Returns the key of the candidate whose session is `lease`.
+pub fn candidate_key(name: &[u8], lease: LeaseId) -> Vec<u8> {
+    [name, format!("/{lease:x}").as_bytes()].concat()
+}
+
+/// Builds a request for the oldest key under `name/`, which is the winner's.
+pub fn oldest_key_request(name: &[u8]) -> RangeRequest {
+    first_key_by_age_request(name, SortOrder::Ascend)
+}
+
 /// Builds a request for the oldest (`Ascend`) or newest (`Descend`) key under `name/`.
-pub fn oldest_or_newest_key_request(name: &[u8], order: SortOrder) -> RangeRequest {
+fn first_key_by_age_request(name: &[u8], order: SortOrder) -> RangeRequest {
     let prefix = [name, b"/"].concat();
     RangeRequest::for_prefix(prefix)
         .sorted_by(SortTarget::Create, order)
@@ -108,11 +118,11 @@ impl EtcdServices {
             return Ok(lease);
         }
         let identity = self.identify_candidate(credentials).await?;
-        // The id 0 lets the server choose the lease's id.
+        let any_id = 0;
         let (_, grant) = self
-            .grant_lease(identity, DEFAULT_SESSION_TTL_SECS, 0)
+            .grant_lease(identity, DEFAULT_SESSION_TTL_SECS, any_id)
             .await
-            .map_err(|status| status_to_unknown_status(&status))?;
+            .map_err(|status| with_unknown_code(&status))?;
         Ok(grant.id)
     }
 
@@ -136,24 +146,25 @@ impl EtcdServices {
         let identity = self.identify_candidate(credentials).await?;
         self.propose_txn(identity, txn)
             .await
-            .map_err(|status| status_to_unknown_status(&status))
+            .map_err(|status| with_unknown_code(&status))
     }
 
-    /// Waits until all keys under `name/` that were created before `revision` have been deleted.
+    /// Waits until all keys under `name/` that are older than `create_revision` have been deleted.
     pub(super) async fn wait_for_older_keys_deleted(
         &self,
         credentials: &RequestCredentials,
         name: &[u8],
-        revision: Revision,
+        create_revision: Revision,
     ) -> Result<(), Status> {
-        let newest_older_key = RangeRequest {
-            max_create_revision: revision - 1,
-            ..oldest_or_newest_key_request(name, SortOrder::Descend)
+        let predecessor_request = RangeRequest {
+            max_create_revision: create_revision - 1,
+            ..first_key_by_age_request(name, SortOrder::Descend)
         };
 
+        // The predecessor may give up while older keys remain, so look again after each deletion.
         loop {
             let response = self
-                .read_range_as_user(credentials, &newest_older_key)
+                .read_range_as_user(credentials, &predecessor_request)
                 .await?;
             let Some(kv) = response.kvs.into_iter().next() else {
                 return Ok(());

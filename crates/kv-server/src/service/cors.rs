@@ -5,6 +5,7 @@
 use std::ops::ControlFlow;
 
 use tonic::body::Body;
+use tonic::codegen::http::uri::Authority;
 use tonic::codegen::http::{HeaderValue, Method, Request, StatusCode, header};
 
 use super::EtcdServices;
@@ -35,40 +36,9 @@ impl EtcdServices {
         request: &Request<Body>,
     ) -> ControlFlow<RouterHttpResponse, AllowedCorsOrigin> {
         let config = self.node.config();
-        let peer = request.extensions().get::<RemoteAddrAndTlsInfo>();
-        let is_encrypted = peer.is_some_and(|peer| peer.encrypted);
-
-        // Without TLS, require the `Host` header to be on the whitelist. That is then the only
-        // protection against DNS rebinding.
-        if !is_encrypted {
-            let host = extract_host_name(request);
-            if !is_in_allowlist(&config.host_whitelist, &host) {
-                let message = format_unknown_host_error(&host);
-                return ControlFlow::Break(text_response(StatusCode::MISDIRECTED_REQUEST, message));
-            }
-        }
-
-        // Reject a JSON gateway request if its client certificate has a common name and
-        // authentication is on. The client may expect that name to identify it, but the gateway
-        // ignores it.
-        let has_common_name = peer.is_some_and(|peer| peer.common_name.is_some());
-        let uses_cert_auth = is_encrypted
-            && has_common_name
-            && config.client_tls.client_auth
-            && self.auth().enabled();
-        if uses_cert_auth && request.uri().path().starts_with("/v3/") {
-            let message = "CommonName of client sending a request against gateway will be ignored \
-                       and not used as expected\n";
-            return ControlFlow::Break(text_response(StatusCode::BAD_REQUEST, message));
-        }
-
-        let is_from_browser = request.headers().contains_key(header::ORIGIN);
-        if is_from_browser && config.cors_origins.is_empty() && request.method() != Method::GET {
-            // No origin is allowed, so reject the request: omitting the CORS headers would hide the
-            // response, but not prevent the write.
-            let message = "no page may use this store: name those that may with --cors\n";
-            return ControlFlow::Break(text_response(StatusCode::FORBIDDEN, message));
-        }
+        self.check_host_header(request)?;
+        self.check_gateway_client_cert(request)?;
+        check_browser_write(request, &config.cors_origins)?;
 
         let origin = AllowedCorsOrigin::from_request(request, &config.cors_origins);
         if request.method() == Method::OPTIONS {
@@ -78,12 +48,61 @@ impl EtcdServices {
         }
         ControlFlow::Continue(origin)
     }
+
+    /// Requires the `Host` header to be on the whitelist, as protection against DNS rebinding. TLS
+    /// has its own protection, so this applies only to plain connections.
+    fn check_host_header(&self, request: &Request<Body>) -> ControlFlow<RouterHttpResponse> {
+        let peer = request.extensions().get::<RemoteAddrAndTlsInfo>();
+        if peer.is_some_and(|peer| peer.encrypted) {
+            return ControlFlow::Continue(());
+        }
+
+        let host = extract_host_name(request);
+        if is_in_allowlist(&self.node.config().host_whitelist, &host) {
+            return ControlFlow::Continue(());
+        }
+        let message = format_unknown_host_error(&host);
+        ControlFlow::Break(text_response(StatusCode::MISDIRECTED_REQUEST, message))
+    }
+
+    /// Rejects a JSON gateway request if its client certificate has a common name and
+    /// authentication is on. The client may expect that name to identify it, but the gateway
+    /// ignores it.
+    fn check_gateway_client_cert(
+        &self,
+        request: &Request<Body>,
+    ) -> ControlFlow<RouterHttpResponse> {
+        let peer = request.extensions().get::<RemoteAddrAndTlsInfo>();
+        let has_named_cert = peer.is_some_and(|peer| peer.encrypted && peer.common_name.is_some());
+        let uses_cert_auth =
+            has_named_cert && self.node.config().client_tls.client_auth && self.auth().enabled();
+        if uses_cert_auth && request.uri().path().starts_with("/v3/") {
+            let message = "CommonName of client sending a request against gateway will be ignored \
+                               and not used as expected\n";
+            return ControlFlow::Break(text_response(StatusCode::BAD_REQUEST, message));
+        }
+        ControlFlow::Continue(())
+    }
+}
+
+/// Rejects everything but `GET` from browsers if no origin is allowed. Omitting the CORS headers
+/// would hide the response, but not prevent the write.
+fn check_browser_write(
+    request: &Request<Body>,
+    allowed_origins: &[String],
+) -> ControlFlow<RouterHttpResponse> {
+    let is_from_browser = request.headers().contains_key(header::ORIGIN);
+    if is_from_browser && allowed_origins.is_empty() && request.method() != Method::GET {
+        let message = "no page may use this store: name those that may with --cors\n";
+        return ControlFlow::Break(text_response(StatusCode::FORBIDDEN, message));
+    }
+    ControlFlow::Continue(())
 }
 
 impl AllowedCorsOrigin {
     /// Returns `*` if `allowed` has it, or else the request's origin if that is in `allowed`.
     fn from_request(request: &Request<Body>, allowed: &[String]) -> Self {
-        if is_in_allowlist(allowed, "*") {
+        if allowed.iter().any(|entry| entry == "*") {
             return Self(Some(HeaderValue::from_static("*")));
         }
         let origin = request.headers().get(header::ORIGIN);
@@ -112,12 +131,12 @@ fn is_in_allowlist(list: &[String], value: &str) -> bool {
 }
 
 fn extract_host_name(request: &Request<Body>) -> String {
-    let host_header = request
+    let header_authority = request
         .headers()
         .get(header::HOST)
-        .and_then(|host| host.to_str().ok()?.parse().ok());
-    let host = request.uri().authority().cloned().or(host_header);
-    let host = host.as_ref().map_or("", |host| host.host());
+        .and_then(|value| value.to_str().ok()?.parse::<Authority>().ok());
+    let authority = request.uri().authority().or(header_authority.as_ref());
+    let host = authority.map_or("", Authority::host);
     host.trim_matches(['[', ']']).to_owned()
 }
 

@@ -10,14 +10,14 @@ use futures_util::stream::unfold;
 use futures_util::{Stream, StreamExt as _};
 use tonic::{Request, Response, Status};
 
-use super::concurrency::{CandidateKeyGuard, oldest_or_newest_key_request};
+use super::concurrency::{CandidateKeyGuard, candidate_key, oldest_key_request};
 use super::watch::WatchResponseStream;
 use super::{EtcdServices, GrpcResult};
 use crate::auth::RequestCredentials;
 use netpipe_store::proto::etcdserverpb::WatchResponse;
 use netpipe_store::proto::mvccpb::event::EventType;
 use netpipe_store::proto::v3electionpb as pb;
-use netpipe_store::{Compare, Op, OpResponse, Revision, SortOrder, Txn};
+use netpipe_store::{Compare, KeyValue, Op, OpResponse, Revision, Txn};
 
 #[tonic::async_trait]
 impl pb::election_server::Election for EtcdServices {
@@ -33,16 +33,10 @@ impl pb::election_server::Election for EtcdServices {
             .renew_or_grant_session_lease(&credentials, lease)
             .await?;
 
-        // Create the candidate's key, or read it if this lease is already campaigning.
-        let key = [&name[..], format!("/{lease:x}").as_bytes()].concat();
-        let create_key = Txn::when([Compare::key_missing(key.clone())])
-            .then([Op::put_leased(key.clone(), value.clone(), lease)])
-            .otherwise([Op::get(key.clone())]);
-        let (revision, response) = self.propose_txn_as_user(&credentials, create_key).await?;
-        let existing = match response.responses.into_iter().next() {
-            Some(OpResponse::Range(range)) => range.kvs.into_iter().next(),
-            _ => None,
-        };
+        let key = candidate_key(&name, lease);
+        let (revision, existing) = self
+            .create_or_get_key(&credentials, &key, &value, lease)
+            .await?;
 
         // Create a guard that deletes the candidate's key if this request is cancelled. If the key
         // already existed with another value, update the value.
@@ -96,7 +90,7 @@ impl pb::election_server::Election for EtcdServices {
     async fn leader(&self, request: Request<pb::LeaderRequest>) -> GrpcResult<pb::LeaderResponse> {
         let credentials = self.extract_credentials(&request);
         let name = request.into_inner().name;
-        let oldest_key = oldest_or_newest_key_request(&name, SortOrder::Ascend);
+        let oldest_key = oldest_key_request(&name);
         let response = self.read_range_as_user(&credentials, &oldest_key).await?;
 
         let Some(kv) = response.kvs.into_iter().next() else {
@@ -133,6 +127,7 @@ impl pb::election_server::Election for EtcdServices {
             .into_inner()
             .leader
             .ok_or_else(missing_leader_field_error)?;
+        // etcd opens a session for every election call, even though resigning needs no lease.
         self.renew_or_grant_session_lease(&credentials, leader.lease)
             .await?;
 
@@ -150,6 +145,26 @@ fn missing_leader_field_error() -> Status {
 }
 
 impl EtcdServices {
+    /// Creates a candidate's key. Returns the store's revision, and the existing key if this lease
+    /// is already campaigning.
+    async fn create_or_get_key(
+        &self,
+        credentials: &RequestCredentials,
+        key: &[u8],
+        value: &[u8],
+        lease: i64,
+    ) -> Result<(Revision, Option<KeyValue>), Status> {
+        let create_key = Txn::when([Compare::key_missing(key.to_vec())])
+            .then([Op::put_leased(key.to_vec(), value.to_vec(), lease)])
+            .otherwise([Op::get(key.to_vec())]);
+        let (revision, response) = self.propose_txn_as_user(credentials, create_key).await?;
+        let existing = match response.responses.into_iter().next() {
+            Some(OpResponse::Range(range)) => range.kvs.into_iter().next(),
+            _ => None,
+        };
+        Ok((revision, existing))
+    }
+
     /// Changes the value of a candidate's key, and returns the revision of that change. Fails
     /// unless the key exists with this `create_revision`.
     async fn put_leader_value(
@@ -193,13 +208,14 @@ impl ElectionObserver {
             if let Some(update) = self.pending_updates.pop_front() {
                 return Some(update);
             }
-            let Some(leader) = &mut self.leader_watch else {
+            let Some(leader_watch) = &mut self.leader_watch else {
                 return self.find_and_watch_leader().await;
             };
 
-            let response = watch_response_if_active(leader.next().await)?;
+            let response = watch_response_if_active(leader_watch.next().await)?;
             for event in response.events {
                 if event.r#type() == EventType::Delete {
+                    // The leader is gone, so look for the next one after the pending updates.
                     self.leader_watch = None;
                     break;
                 }
@@ -214,7 +230,7 @@ impl ElectionObserver {
     /// Returns the current leader, waiting for a candidate if there is none, and starts watching
     /// the leader's key.
     async fn find_and_watch_leader(&mut self) -> Option<pb::LeaderResponse> {
-        let oldest_key = oldest_or_newest_key_request(&self.name, SortOrder::Ascend);
+        let oldest_key = oldest_key_request(&self.name);
         let response = self
             .services
             .read_range_as_user(&self.credentials, &oldest_key)

@@ -15,6 +15,36 @@ use super::request_router::RouterHttpResponse;
 use super::{CLUSTER_VERSION, ETCD_VERSION, EtcdServices};
 use crate::state_machine::AlarmKind;
 
+/// A check of `/livez` or `/readyz`.
+#[derive(Clone, Copy)]
+enum HealthCheck {
+    DataCorruption,
+    SerializableRead,
+    LinearizableRead,
+    NonLearner,
+}
+
+const LIVENESS_CHECKS: [HealthCheck; 1] = [HealthCheck::SerializableRead];
+
+const READINESS_CHECKS: [HealthCheck; 4] = [
+    HealthCheck::DataCorruption,
+    HealthCheck::SerializableRead,
+    HealthCheck::LinearizableRead,
+    HealthCheck::NonLearner,
+];
+
+impl HealthCheck {
+    /// Returns the check's name in URLs and reports.
+    fn name(self) -> &'static str {
+        match self {
+            Self::DataCorruption => "data_corruption",
+            Self::SerializableRead => "serializable_read",
+            Self::LinearizableRead => "linearizable_read",
+            Self::NonLearner => "non_learner",
+        }
+    }
+}
+
 pub async fn handle_monitoring_request(
     services: &EtcdServices,
     request: &Parts,
@@ -35,23 +65,21 @@ pub async fn handle_monitoring_request(
         "/metrics" => text_response(StatusCode::OK, services.format_metrics()),
         "/livez" => handle_livez_or_readyz(services, &LIVENESS_CHECKS, &query).await,
         "/readyz" => handle_livez_or_readyz(services, &READINESS_CHECKS, &query).await,
-        _ => match single_check_name(path) {
-            Some(name) => handle_livez_or_readyz(services, &[name], &query).await,
+        _ => match find_single_check(path) {
+            Some(check) => handle_livez_or_readyz(services, &[check], &query).await,
             None => not_found_response(),
         },
     }
 }
 
 /// Returns the check that `/livez/NAME` or `/readyz/NAME` selects, if there is such a check.
-fn single_check_name(path: &str) -> Option<&str> {
-    let checks: &[&str] = if path.starts_with("/livez/") {
-        &LIVENESS_CHECKS
-    } else if path.starts_with("/readyz/") {
-        &READINESS_CHECKS
-    } else {
-        return None;
+fn find_single_check(path: &str) -> Option<HealthCheck> {
+    let (checks, rest) = match path.strip_prefix("/livez/") {
+        Some(rest) => (LIVENESS_CHECKS.as_slice(), rest),
+        None => (READINESS_CHECKS.as_slice(), path.strip_prefix("/readyz/")?),
     };
-    path.split('/').nth(2).filter(|name| checks.contains(name))
+    let name = rest.split('/').next()?;
+    checks.iter().copied().find(|check| check.name() == name)
 }
 
 fn only_get_allowed_response() -> RouterHttpResponse {
@@ -80,6 +108,7 @@ impl Service<Request<Body>> for MetricsPortService {
         Box::pin(async move {
             let (head, _) = request.into_parts();
             Ok(match head.uri.path() {
+                // This port is only for health checks and metrics.
                 "/version" => not_found_response(),
                 _ => handle_monitoring_request(&services, &head).await,
             })
@@ -90,15 +119,6 @@ impl Service<Request<Body>> for MetricsPortService {
 fn not_found_response() -> RouterHttpResponse {
     text_response(StatusCode::NOT_FOUND, "404 page not found\n")
 }
-
-const LIVENESS_CHECKS: [&str; 1] = ["serializable_read"];
-
-const READINESS_CHECKS: [&str; 4] = [
-    "data_corruption",
-    "serializable_read",
-    "linearizable_read",
-    "non_learner",
-];
 
 struct HealthQueryParams<'a> {
     /// The checks or alarms to ignore, from `?exclude=NAME`.
@@ -187,13 +207,17 @@ pub fn alarm_name(kind: AlarmKind) -> &'static str {
 
 async fn handle_livez_or_readyz(
     services: &EtcdServices,
-    names: &[&str],
+    checks: &[HealthCheck],
     query: &HealthQueryParams<'_>,
 ) -> RouterHttpResponse {
     let mut report = String::new();
     let mut failed = false;
-    for name in names.iter().filter(|name| !query.excluded.contains(name)) {
-        match run_named_health_check(services, name).await {
+    for &check in checks {
+        let name = check.name();
+        if query.excluded.contains(&name) {
+            continue;
+        }
+        match run_health_check(services, check).await {
             Ok(()) => report.push_str(&format!("[+]{name} ok\n")),
             Err(error) => {
                 failed = true;
@@ -211,9 +235,9 @@ async fn handle_livez_or_readyz(
     text_response(StatusCode::OK, report + "ok\n")
 }
 
-async fn run_named_health_check(services: &EtcdServices, name: &str) -> Result<(), String> {
-    match name {
-        "data_corruption" => {
+async fn run_health_check(services: &EtcdServices, check: HealthCheck) -> Result<(), String> {
+    match check {
+        HealthCheck::DataCorruption => {
             let alarms = services.node.state_machine().alarms();
             let corrupt = alarms.iter().any(|alarm| alarm.kind == AlarmKind::Corrupt);
             if corrupt {
@@ -222,12 +246,12 @@ async fn run_named_health_check(services: &EtcdServices, name: &str) -> Result<(
                 Ok(())
             }
         }
-        "non_learner" if services.is_learner() => Err("not supported for learner".into()),
-        "non_learner" => Ok(()),
-        // The boolean selects a serializable read. The `_` arm handles the check
-        // `serializable_read`.
-        "linearizable_read" => check_store_readable(services, false).await,
-        _ => check_store_readable(services, true).await,
+        HealthCheck::NonLearner if services.is_learner() => Err("not supported for learner".into()),
+        HealthCheck::NonLearner => Ok(()),
+        HealthCheck::SerializableRead | HealthCheck::LinearizableRead => {
+            let serializable = matches!(check, HealthCheck::SerializableRead);
+            check_store_readable(services, serializable).await
+        }
     }
 }
 

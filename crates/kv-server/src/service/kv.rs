@@ -1,4 +1,5 @@
-//! The service `KV`.
+//! etcd's gRPC service `KV`, and the helpers with which all services read, check limits, and
+//! propose changes.
 
 use prost::Message as _;
 use tonic::{Request, Response, Status};
@@ -14,7 +15,8 @@ use netpipe_store::proto::etcdserverpb as pb;
 use netpipe_store::proto::etcdserverpb::request_op::Request as OpRequest;
 use netpipe_store::state::check_txn_is_well_formed;
 use netpipe_store::{
-    DeleteRequest, Op, OpResponse, PutRequest, RangeRequest, RangeResponse, Txn, TxnResponse,
+    DeleteRequest, Op, OpResponse, PutRequest, RangeRequest, RangeResponse, Revision, Txn,
+    TxnResponse,
 };
 
 /// The bytes added to a request's size to estimate the size of its Raft log entry. This is no more
@@ -95,24 +97,16 @@ impl pb::kv_server::Kv for EtcdServices {
         validate_txn_request(request.get_ref(), self.node.config().max_txn_ops)?;
         let identity = self.identify_user(&request).await?;
         let size = request.get_ref().encoded_len();
-        let read_mode = TxnReadMode::from_txn(request.get_ref());
+        let access = TxnAccess::from_txn(request.get_ref());
         let has_put = txn_request_has_put(request.get_ref());
         let txn = Txn::try_from(request.into_inner()).map_err(EtcdError::from)?;
 
-        let (revision, response) = match read_mode {
-            TxnReadMode::Write => {
-                self.check_request_size(size)?;
-                if has_put {
-                    self.ensure_quota_or_raise_alarm(KV_OVERHEAD_BYTES + size)
-                        .await?;
-                }
-                check_txn_is_well_formed(&txn).map_err(EtcdError::from)?;
-                self.propose_txn(identity, txn).await?
-            }
-            read_mode => {
-                self.run_read_only_txn(identity, txn, read_mode == TxnReadMode::Serializable)
-                    .await?
-            }
+        let (revision, response) = if access == TxnAccess::Write {
+            self.check_write_txn(&txn, size, has_put).await?;
+            self.propose_txn(identity, txn).await?
+        } else {
+            let serializable = access == TxnAccess::SerializableRead;
+            self.run_read_only_txn(identity, txn, serializable).await?
         };
 
         let header = self.response_header(revision);
@@ -219,11 +213,22 @@ impl EtcdServices {
         Err(EtcdError::NoSpace)
     }
 
+    /// Checks the limits for a writing transaction of `size` bytes, and that it is well formed.
+    async fn check_write_txn(&self, txn: &Txn, size: usize, has_put: bool) -> EtcdResult {
+        self.check_request_size(size)?;
+        if has_put {
+            self.ensure_quota_or_raise_alarm(KV_OVERHEAD_BYTES + size)
+                .await?;
+        }
+        check_txn_is_well_formed(txn).map_err(EtcdError::from)?;
+        Ok(())
+    }
+
     async fn propose_single_op(
         &self,
         identity: UserIdentity,
         op: Op,
-    ) -> Result<(i64, OpResponse), Status> {
+    ) -> Result<(Revision, OpResponse), Status> {
         let (revision, response) = self.propose_txn(identity, Txn::unconditional([op])).await?;
         let op_response = response.responses.into_iter().next();
         Ok((
@@ -237,7 +242,7 @@ impl EtcdServices {
         &self,
         identity: UserIdentity,
         txn: Txn,
-    ) -> Result<(i64, TxnResponse), Status> {
+    ) -> Result<(Revision, TxnResponse), Status> {
         let outcome = self
             .propose(identity, StateMachineOperation::Txn(txn))
             .await?;
@@ -253,7 +258,7 @@ impl EtcdServices {
         identity: UserIdentity,
         txn: Txn,
         serializable: bool,
-    ) -> Result<(i64, TxnResponse), Status> {
+    ) -> Result<(Revision, TxnResponse), Status> {
         let machine = self.state_machine_for_read(serializable).await?;
         let auth = machine.auth();
         if auth.enabled() {
@@ -305,24 +310,24 @@ fn txn_request_has_put(txn: &pb::TxnRequest) -> bool {
 
 /// Whether a transaction is read-only, and if so, how fresh its reads must be.
 #[derive(PartialEq, Eq, Clone, Copy)]
-enum TxnReadMode {
+enum TxnAccess {
     /// The transaction may write.
     Write,
     /// Read-only, and must see all acknowledged changes.
-    Linearizable,
+    LinearizableRead,
     /// Read-only, and may return stale data.
-    Serializable,
+    SerializableRead,
 }
 
-impl TxnReadMode {
+impl TxnAccess {
     /// Classifies a transaction like etcd's `isTxnReadonly` and `isTxnSerializable`: a nested
     /// transaction counts as a write.
     fn from_txn(txn: &pb::TxnRequest) -> Self {
-        let mut mode = Self::Serializable;
+        let mut mode = Self::SerializableRead;
         for op in txn.success.iter().chain(&txn.failure) {
             match &op.request {
                 Some(OpRequest::RequestRange(range)) if range.serializable => {}
-                Some(OpRequest::RequestRange(_)) => mode = Self::Linearizable,
+                Some(OpRequest::RequestRange(_)) => mode = Self::LinearizableRead,
                 _ => return Self::Write,
             }
         }
@@ -333,14 +338,16 @@ impl TxnReadMode {
 /// Validates a transaction in etcd's order (`checkTxnRequest`), because the client sees only the
 /// first error.
 fn validate_txn_request(txn: &pb::TxnRequest, max_ops: usize) -> EtcdResult {
-    let op_count = txn
+    let longest_list_len = txn
         .compare
         .len()
         .max(txn.success.len())
         .max(txn.failure.len());
     // Subtract this transaction's operations from the `max_ops` limit. Nested transactions may use
     // only the remainder.
-    let remaining_ops = max_ops.checked_sub(op_count).ok_or(EtcdError::TooManyOps)?;
+    let remaining_ops = max_ops
+        .checked_sub(longest_list_len)
+        .ok_or(EtcdError::TooManyOps)?;
 
     if txn.compare.iter().any(|compare| compare.key.is_empty()) {
         return Err(EtcdError::EmptyKey);
@@ -359,6 +366,7 @@ fn validate_txn_request(txn: &pb::TxnRequest, max_ops: usize) -> EtcdResult {
             Some(OpRequest::RequestPut(put)) => validate_put_request(put)?,
             Some(OpRequest::RequestDeleteRange(delete)) => require_key(&delete.key)?,
             Some(OpRequest::RequestTxn(nested)) => validate_txn_request(nested, remaining_ops)?,
+            // etcd reports an operation without a request with this error.
             None => return Err(EtcdError::KeyNotFound),
         }
     }

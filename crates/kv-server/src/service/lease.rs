@@ -109,10 +109,7 @@ impl pb::lease_server::Lease for EtcdServices {
         if self.auth().enabled() {
             let mut keys = Vec::new();
             for id in &leases {
-                let lease = machine
-                    .lease_time_to_live(*id, true)
-                    .map_err(EtcdError::from)?;
-                keys.extend(lease.keys);
+                keys.extend(self.keys_of_lease(*id)?);
             }
             let auth_state = self.auth().state();
             auth_state.check_authenticated(&identity)?;
@@ -174,12 +171,11 @@ impl EtcdServices {
         self.ensure_quota_or_raise_alarm(LEASE_OVERHEAD_BYTES)
             .await?;
 
-        let id_is_requested = id != 0;
+        let requested_id = (id != 0).then_some(id);
         loop {
-            let id = if id_is_requested {
-                id
-            } else {
-                generate_lease_id()?
+            let id = match requested_id {
+                Some(id) => id,
+                None => generate_lease_id()?,
             };
             let change = StateMachineOperation::LeaseGrant { id, ttl };
             let outcome = self.propose(identity.clone(), change).await?;
@@ -187,7 +183,7 @@ impl EtcdServices {
                 Ok(ApplyResponse::Lease(grant)) => return Ok((outcome.revision, grant)),
                 Ok(_) => return Err(wrong_apply_response_error()),
                 // The random id is taken, so try another one.
-                Err(EtcdError::LeaseExists) if !id_is_requested => {}
+                Err(EtcdError::LeaseExists) if requested_id.is_none() => {}
                 Err(error) => return Err(error.into()),
             }
         }
@@ -197,14 +193,26 @@ impl EtcdServices {
     /// outlasts an election (etcd: `NewServer`, `minTTL`).
     fn min_ttl_secs(&self) -> i64 {
         let config = self.node.config();
-        let heartbeat = config.heartbeat_interval.as_millis().max(1);
-        let ticks = config.election_timeout.as_millis() / heartbeat;
-        let min_ttl = (3 * ticks / 2 * heartbeat).div_ceil(1000);
-        i64::try_from(min_ttl).unwrap_or(MAX_LEASE_TTL_SECS)
+        // As in etcd, round down to whole heartbeats first.
+        let heartbeat_millis = config.heartbeat_interval.as_millis().max(1);
+        let election_heartbeats = config.election_timeout.as_millis() / heartbeat_millis;
+        let min_ttl_millis = (3 * election_heartbeats / 2) * heartbeat_millis;
+        i64::try_from(min_ttl_millis.div_ceil(1000)).unwrap_or(MAX_LEASE_TTL_SECS)
     }
 
-    /// Renews a lease. The header's revision is read before the renewal, so that no client sees a
-    /// lease renewed at a revision at which it was already revoked.
+    /// Returns the keys of the lease `id`, from the local state.
+    fn keys_of_lease(&self, id: LeaseId) -> EtcdResult<Vec<Vec<u8>>> {
+        let with_keys = true;
+        let lease = self
+            .node
+            .state_machine()
+            .lease_time_to_live(id, with_keys)
+            .map_err(EtcdError::from)?;
+        Ok(lease.keys)
+    }
+
+    /// Renews a lease. The header's revision is read before the renewal. A later revision could
+    /// already include the lease's revocation, and so contradict the response.
     pub(super) async fn renew_lease(
         &self,
         credentials: &RequestCredentials,
@@ -216,14 +224,11 @@ impl EtcdServices {
         let auth = self.auth();
         if auth.enabled() {
             let identity = auth.identify_user(credentials).await?;
-            // Fetch the lease with its keys (`true`): renewing it requires write access to all of
-            // them.
-            let lease = machine
-                .lease_time_to_live(id, true)
-                .map_err(EtcdError::from)?;
+            // Renewing a lease requires write access to all its keys.
+            let keys = self.keys_of_lease(id)?;
             let auth_state = auth.state();
             auth_state.check_authenticated(&identity)?;
-            auth_state.check_lease_write(&identity, &lease.keys)?;
+            auth_state.check_lease_write(&identity, &keys)?;
         }
 
         let ttl = self.node.lease_keepalive(id).await?;

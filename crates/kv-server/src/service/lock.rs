@@ -3,13 +3,14 @@
 use tonic::{Request, Response, Status};
 
 use super::concurrency::{
-    CandidateKeyGuard, error_to_unknown_status, oldest_or_newest_key_request,
+    CandidateKeyGuard, candidate_key, error_to_unknown_status, oldest_key_request,
 };
 use super::kv::wrong_apply_response_error;
 use super::{EtcdServices, GrpcResult};
 use crate::EtcdError;
+use crate::auth::RequestCredentials;
 use netpipe_store::proto::v3lockpb as pb;
-use netpipe_store::{Compare, KeyValue, Op, OpResponse, RangeRequest, SortOrder, Txn};
+use netpipe_store::{Compare, KeyValue, LeaseId, Op, OpResponse, RangeRequest, Revision, Txn};
 
 #[tonic::async_trait]
 impl pb::lock_server::Lock for EtcdServices {
@@ -20,50 +21,31 @@ impl pb::lock_server::Lock for EtcdServices {
             .renew_or_grant_session_lease(&credentials, lease)
             .await?;
 
-        // Create this lease's key unless it exists, and read the lock's owner, which is the oldest
-        // key.
-        let key = [&name[..], format!("/{lease:x}").as_bytes()].concat();
-        let get_owner = || Op::Range(oldest_or_newest_key_request(&name, SortOrder::Ascend));
-        let create_key = Txn::when([Compare::key_missing(key.clone())])
-            .then([Op::put_leased(key.clone(), "", lease), get_owner()])
-            .otherwise([Op::get(key.clone()), get_owner()]);
-        let (revision, response) = self.propose_txn_as_user(&credentials, create_key).await?;
-
-        // Find the create revision of this lease's key, which is its place in the queue.
-        let mut responses = response.responses.into_iter();
-        let create_revision = match responses.next() {
-            Some(OpResponse::Put(_)) => revision,
-            Some(own_range) => {
-                first_kv_of_range(own_range)
-                    .ok_or_else(wrong_apply_response_error)?
-                    .create_revision
-            }
-            None => return Err(wrong_apply_response_error()),
-        };
-        let key_guard = CandidateKeyGuard::new(self, key, create_revision);
-
-        // The lock is acquired at once if this key is the oldest.
-        let owner = responses.next().and_then(first_kv_of_range);
-        if owner.is_none_or(|owner| owner.create_revision == create_revision) {
-            let header = self.response_header(revision);
+        let key = candidate_key(&name, lease);
+        let place = self
+            .join_lock_queue(&credentials, &name, &key, lease)
+            .await?;
+        let key_guard = CandidateKeyGuard::new(self, key, place.create_revision);
+        if place.is_first {
+            let header = self.response_header(place.store_revision);
             let key = key_guard.disarm();
             return Ok(Response::new(pb::LockResponse { header, key }));
         }
 
-        self.wait_for_older_keys_deleted(&credentials, &name, create_revision)
+        self.wait_for_older_keys_deleted(&credentials, &name, place.create_revision)
             .await?;
         // Check that this request's key still exists. It is deleted if its lease expired during the
         // wait.
-        let own_key = self
+        let own_key_lookup = self
             .read_range_as_user(&credentials, &RangeRequest::for_key(key_guard.key.clone()))
             .await?;
-        if own_key.kvs.is_empty() {
+        if own_key_lookup.kvs.is_empty() {
             key_guard.disarm();
             return Err(Status::unknown("mutex: session is expired"));
         }
 
         Ok(Response::new(pb::LockResponse {
-            header: self.response_header(own_key.revision),
+            header: self.response_header(own_key_lookup.revision),
             key: key_guard.disarm(),
         }))
     }
@@ -81,6 +63,49 @@ impl pb::lock_server::Lock for EtcdServices {
         Ok(Response::new(pb::UnlockResponse {
             header: self.response_header(revision),
         }))
+    }
+}
+
+/// Where a candidate stands among those that want a lock.
+struct QueuePlace {
+    /// The create revision of the candidate's key, by which the queue is ordered.
+    create_revision: Revision,
+    /// Whether no key is older, so that the candidate has the lock.
+    is_first: bool,
+    store_revision: Revision,
+}
+
+impl EtcdServices {
+    /// Creates the candidate's `key` unless it exists, and compares it with the lock's oldest key.
+    async fn join_lock_queue(
+        &self,
+        credentials: &RequestCredentials,
+        name: &[u8],
+        key: &[u8],
+        lease: LeaseId,
+    ) -> Result<QueuePlace, Status> {
+        let get_oldest = || Op::Range(oldest_key_request(name));
+        let create_key = Txn::when([Compare::key_missing(key.to_vec())])
+            .then([Op::put_leased(key.to_vec(), "", lease), get_oldest()])
+            .otherwise([Op::get(key.to_vec()), get_oldest()]);
+        let (store_revision, response) = self.propose_txn_as_user(credentials, create_key).await?;
+
+        let mut responses = response.responses.into_iter();
+        let put_or_get = responses.next().ok_or_else(wrong_apply_response_error)?;
+        let oldest = responses.next().and_then(first_kv_of_range);
+
+        let create_revision = match put_or_get {
+            OpResponse::Put(_) => store_revision,
+            get => {
+                let existing = first_kv_of_range(get).ok_or_else(wrong_apply_response_error)?;
+                existing.create_revision
+            }
+        };
+        Ok(QueuePlace {
+            create_revision,
+            is_first: oldest.is_none_or(|oldest| oldest.create_revision == create_revision),
+            store_revision,
+        })
     }
 }
 

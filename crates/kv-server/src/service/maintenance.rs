@@ -1,4 +1,7 @@
-//! The service `Maintenance`.
+//! etcd's gRPC service `Maintenance`: alarms, status, hashes, snapshots and leader transfer.
+//!
+//! All calls except listing the alarms need an administrator. Those that work on the whole database
+//! report a refusal in another format, as in etcd; see `require_maintenance_admin`.
 
 use std::pin::Pin;
 
@@ -24,29 +27,8 @@ impl pb::maintenance_server::Maintenance for EtcdServices {
     type SnapshotStream = Pin<Box<dyn Stream<Item = Result<pb::SnapshotResponse, Status>> + Send>>;
 
     async fn alarm(&self, request: Request<pb::AlarmRequest>) -> GrpcResult<pb::AlarmResponse> {
-        let is_get = request.get_ref().action() == AlarmAction::Get;
-        let identity = if is_get {
-            let identity = self.identify_user(&request).await?;
-            self.auth().state().check_authenticated(&identity)?;
-            identity
-        } else {
-            self.require_admin(&request).await?
-        };
-
-        let message = request.into_inner();
-        let kind = alarm_type_to_kind(message.alarm())?;
-        let alarm = |kind| MemberAlarm {
-            kind,
-            member: message.member_id,
-        };
-        let change = match (message.action(), kind) {
-            (AlarmAction::Get, kind) => AlarmRequest::Get(kind),
-            (AlarmAction::Activate, Some(kind)) => AlarmRequest::Raise(alarm(kind)),
-            (AlarmAction::Deactivate, Some(kind)) => AlarmRequest::End(alarm(kind)),
-            // For an alarm without a kind, etcd records an alarm that has no effect. Treat such a
-            // request as a query for `NoSpace` alarms.
-            _ => AlarmRequest::Get(Some(AlarmKind::NoSpace)),
-        };
+        let identity = self.authorize_alarm_request(&request).await?;
+        let change = parse_alarm_request(request.get_ref());
 
         let (revision, alarms) = self.propose_alarm_request(identity, change).await?;
         Ok(Response::new(pb::AlarmResponse {
@@ -118,6 +100,7 @@ impl pb::maintenance_server::Maintenance for EtcdServices {
             header: self.response_header(machine.revision()),
             hash: hash.hash,
             compact_revision: hash.compacted,
+            // This field was added after the etcd version that this server reports.
             hash_revision: 0,
         }))
     }
@@ -134,7 +117,8 @@ impl pb::maintenance_server::Maintenance for EtcdServices {
             .await
             .map_err(EtcdError::internal)?;
 
-        // `remaining_bytes` does not count the SHA-256 that follows the data.
+        // The stream's state is the snapshot and the number of its unsent bytes. That number does
+        // not count the SHA-256 that follows the data.
         let data_bytes = snapshot.length;
         let responses = try_unfold(
             (snapshot, data_bytes),
@@ -177,30 +161,19 @@ impl pb::maintenance_server::Maintenance for EtcdServices {
         let message = request.into_inner();
         let action = DowngradeAction::try_from(message.action)
             .map_err(|_| Status::unknown("etcdserver: unknown method"))?;
-        let target = match action {
-            DowngradeAction::Cancel => None,
-            _ => Some(parse_major_minor_version(&message.version)?),
-        };
 
-        let in_progress = self
-            .node
-            .wait_for_linearizable_state()
-            .await?
-            .is_downgrading()
-            .map_err(EtcdError::from)?;
-        match target {
-            Some(target) if target != DOWNGRADE_TARGET_VERSION => {
-                return Err(EtcdError::InvalidDowngradeTargetVersion.into());
+        match action {
+            DowngradeAction::Validate | DowngradeAction::Enable => {
+                self.check_can_downgrade(&message.version).await?;
             }
-            Some(_) if in_progress => return Err(EtcdError::DowngradeInProcess.into()),
-            None if !in_progress => return Err(EtcdError::NoInflightDowngrade.into()),
-            _ => {}
+            DowngradeAction::Cancel => self.check_downgrade_in_progress().await?,
         }
-
         if action != DowngradeAction::Validate {
-            let change = StateMachineOperation::Downgrade(target.is_some());
+            let is_downgrading = action == DowngradeAction::Enable;
+            let change = StateMachineOperation::Downgrade(is_downgrading);
             self.propose(identity, change).await?.result?;
         }
+
         Ok(Response::new(pb::DowngradeResponse {
             header: self.response_header(self.node.state_machine().revision()),
             version: CLUSTER_VERSION.to_owned(),
@@ -220,6 +193,47 @@ impl EtcdServices {
         Err(Status::unknown(format!("auth: {text}")))
     }
 
+    /// Any authenticated user may list the alarms, but only an administrator may change them.
+    async fn authorize_alarm_request(
+        &self,
+        request: &Request<pb::AlarmRequest>,
+    ) -> EtcdResult<UserIdentity> {
+        if request.get_ref().action() != AlarmAction::Get {
+            return self.require_admin(request).await;
+        }
+
+        let identity = self.identify_user(request).await?;
+        self.auth().state().check_authenticated(&identity)?;
+        Ok(identity)
+    }
+
+    /// Fails if `version` is not the possible target, or a downgrade is already in progress.
+    async fn check_can_downgrade(&self, version: &str) -> EtcdResult {
+        let target = parse_major_minor_version(version)?;
+        let is_in_progress = self.read_is_downgrading().await?;
+        if target != DOWNGRADE_TARGET_VERSION {
+            return Err(EtcdError::InvalidDowngradeTargetVersion);
+        }
+        if is_in_progress {
+            return Err(EtcdError::DowngradeInProcess);
+        }
+        Ok(())
+    }
+
+    async fn check_downgrade_in_progress(&self) -> EtcdResult {
+        if self.read_is_downgrading().await? {
+            Ok(())
+        } else {
+            Err(EtcdError::NoInflightDowngrade)
+        }
+    }
+
+    async fn read_is_downgrading(&self) -> EtcdResult<bool> {
+        let machine = self.node.wait_for_linearizable_state().await?;
+        machine.is_downgrading().map_err(EtcdError::from)
+    }
+
+    /// Returns the store's revision, and the alarms that the request selected or changed.
     async fn propose_alarm_request(
         &self,
         identity: UserIdentity,
@@ -235,12 +249,24 @@ impl EtcdServices {
     }
 }
 
-fn alarm_type_to_kind(alarm: pb::AlarmType) -> Result<Option<AlarmKind>, Status> {
-    Ok(match alarm {
+fn parse_alarm_request(message: &pb::AlarmRequest) -> AlarmRequest {
+    let kind = match message.alarm() {
         pb::AlarmType::None => None,
         pb::AlarmType::Nospace => Some(AlarmKind::NoSpace),
         pb::AlarmType::Corrupt => Some(AlarmKind::Corrupt),
-    })
+    };
+    let member = message.member_id;
+
+    match (message.action(), kind) {
+        (AlarmAction::Get, kind) => AlarmRequest::Get(kind),
+        (AlarmAction::Activate, Some(kind)) => AlarmRequest::Raise(MemberAlarm { kind, member }),
+        (AlarmAction::Deactivate, Some(kind)) => AlarmRequest::End(MemberAlarm { kind, member }),
+        // For an alarm without a kind, etcd records an alarm that has no effect. A query has no
+        // effect either, so such a request just lists the `NoSpace` alarms.
+        (AlarmAction::Activate | AlarmAction::Deactivate, None) => {
+            AlarmRequest::Get(Some(AlarmKind::NoSpace))
+        }
+    }
 }
 
 /// Parses the major and minor version from `X.Y` or `X.Y.Z` (etcd: `convertToClusterVersion`).

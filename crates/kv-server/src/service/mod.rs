@@ -4,8 +4,10 @@
 //! - `request_router`: separates gRPC from plain HTTP on one port.
 //! - `require_leader`: ends streams when the member has no leader.
 //! - `kv`, `watch`, `lease`, `cluster`, `maintenance`, `auth`, `lock`, `election`: the services.
+//! - `concurrency`: what `lock` and `election` share.
 //! - `gateway`: the gRPC calls as JSON over HTTP.
-//! - `http`: health checks, metrics and the version.
+//! - `http`: the endpoints for health checks, metrics and the version.
+//! - `metrics`: the counters, and their text format.
 //! - `cors`: the restrictions on HTTP requests from browsers.
 
 mod auth;
@@ -108,6 +110,18 @@ impl EtcdServices {
         listener: ConnectionListener,
         runtimes: Vec<Handle>,
     ) -> netpipe_base::Result<()> {
+        let listener = listener.with_client_filter(self.known_user_filter());
+        self.serve_on_runtimes(&MemberRequestRouter::new(&self)?, listener, &runtimes)
+            .await
+    }
+
+    /// Returns the filter for `--known-users-only`, if that is set. It disconnects a client whose
+    /// certificate names no user, or whose key has been revoked.
+    fn known_user_filter(&self) -> Option<ClientAllowedPredicate> {
+        if !self.node.config().known_users_only {
+            return None;
+        }
+
         let node = self.node.clone();
         let is_known_user = move |client: &super::tls::CertNameAndRevokingAuthRole| {
             node.state_machine()
@@ -115,13 +129,7 @@ impl EtcdServices {
                 .state()
                 .has_unrevoked_user(&client.name, &client.revocation_role)
         };
-
-        let known_users_only = self.node.config().known_users_only;
-        let listener = listener.with_client_filter(
-            known_users_only.then(|| ClientAllowedPredicate(Arc::new(is_known_user))),
-        );
-        self.serve_on_runtimes(&MemberRequestRouter::new(&self)?, listener, &runtimes)
-            .await
+        Some(ClientAllowedPredicate(Arc::new(is_known_user)))
     }
 
     /// Serves only health checks and metrics, until the listener fails.
@@ -131,6 +139,7 @@ impl EtcdServices {
             .await
     }
 
+    /// Runs a server for `service` on each of `runtimes`, and returns when the first one ends.
     async fn serve_on_runtimes<S>(
         &self,
         service: &S,
@@ -153,24 +162,23 @@ impl EtcdServices {
             .http2_keepalive_timeout(Some(config.keepalive_timeout));
 
         let mut servers = JoinSet::new();
-        for (runtime, connections) in runtimes
-            .iter()
-            .zip(listener.start_accepting_on_runtimes(runtimes))
-        {
+        let connection_streams = listener.start_accepting_on_runtimes(runtimes);
+        for (runtime, connections) in runtimes.iter().zip(connection_streams) {
             let server_task = server
                 .clone()
                 .serve_with_incoming(service.clone(), connections);
             servers.spawn_on(server_task, runtime);
         }
 
+        let Some(join_result) = servers.join_next().await else {
+            return Ok(());
+        };
         let serve_error = || Error::failed("cannot serve clients");
-        match servers.join_next().await {
-            Some(Ok(result)) => result.map_err(|cause| serve_error().with_cause(cause)),
-            Some(Err(cause)) => Err(serve_error().with_cause(cause)),
-            None => Ok(()),
-        }
+        let server_result = join_result.map_err(|cause| serve_error().with_cause(cause))?;
+        server_result.map_err(|cause| serve_error().with_cause(cause))
     }
 
+    /// Returns the `header` field of a response. It is always `Some`, as protobuf's type requires.
     fn response_header(&self, revision: Revision) -> Option<ResponseHeader> {
         Some(ResponseHeader {
             cluster_id: self.node.cluster_id(),

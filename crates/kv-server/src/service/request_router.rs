@@ -23,6 +23,7 @@ use crate::error::EtcdResult;
 use netpipe_store::proto::{etcdserverpb as pb, v3electionpb, v3lockpb};
 
 pub type RouterHttpResponse = http::Response<Body>;
+type GrpcResponseFuture = BoxFuture<RouterHttpResponse, Infallible>;
 
 /// The top-level HTTP service for a member's client port. Clones share the underlying services.
 #[derive(Clone)]
@@ -48,6 +49,24 @@ macro_rules! build_grpc_service {
     ($server:path, $services:expr) => {
         <$server>::new($services.clone()).max_decoding_message_size($services.max_message_bytes())
     };
+}
+
+impl Service<http::Request<Body>> for MemberRequestRouter {
+    type Response = RouterHttpResponse;
+    type Error = Infallible;
+    type Future = RouterResponseFuture;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: http::Request<Body>) -> RouterResponseFuture {
+        if is_grpc_request(&request) {
+            return RouterResponseFuture::Grpc(self.dispatch_grpc(request));
+        }
+
+        RouterResponseFuture::Plain(Box::pin(self.clone().handle_plain_http(request)))
+    }
 }
 
 impl MemberRequestRouter {
@@ -100,26 +119,32 @@ impl MemberRequestRouter {
 
     /// Routes a gRPC call to its service, and counts the call in the metrics.
     pub fn dispatch_grpc(&self, request: http::Request<Body>) -> StatusCountingGrpcCall {
-        let routes = &*self.0;
-        let call_counters = &routes.services.call_counters;
+        let services = &self.0.services;
         let path = request.uri().path();
-        let method_counters = call_counters.find_method(path);
-        let service = path.get(1..).unwrap_or_default().split('/').next();
+        let method_counters = services.call_counters.find_method(path);
         let is_streaming = method_counters
             .as_ref()
-            .is_some_and(|method_counters| method_counters.is_server_streaming);
-        let requires_leader = is_streaming && has_require_leader_header(request.headers());
+            .is_some_and(|counters| counters.is_server_streaming);
 
-        // Reject calls that this member cannot serve at present.
-        if let Err(error) = routes
-            .services
-            .check_leader_and_learner(path, request.headers())
-        {
-            let response = Status::from(error).into_http();
-            return StatusCountingGrpcCall::new(Box::pin(ready(Ok(response))), method_counters);
-        }
+        let response_future: GrpcResponseFuture =
+            if let Err(error) = services.check_leader_and_learner(path, request.headers()) {
+                respond_with_error(error.into())
+            } else if is_streaming && has_require_leader_header(request.headers()) {
+                let call = self.call_grpc_service(request);
+                let services = services.clone();
+                Box::pin(async move { services.end_stream_on_leader_loss(call).await })
+            } else {
+                self.call_grpc_service(request)
+            };
+        StatusCountingGrpcCall::new(response_future, method_counters)
+    }
 
-        let response_future: BoxFuture<RouterHttpResponse, Infallible> = match service {
+    /// Passes `request` to the service that its path, `/SERVICE/METHOD`, names.
+    fn call_grpc_service(&self, request: http::Request<Body>) -> GrpcResponseFuture {
+        let routes = &*self.0;
+        let path = request.uri().path();
+        let without_slash = path.get(1..).unwrap_or_default();
+        match without_slash.split('/').next() {
             Some("etcdserverpb.KV") => routes.kv.clone().call(request),
             Some("etcdserverpb.Watch") => routes.watch.clone().call(request),
             Some("etcdserverpb.Auth") => routes.auth.clone().call(request),
@@ -129,19 +154,13 @@ impl MemberRequestRouter {
             Some("v3lockpb.Lock") => routes.lock.clone().call(request),
             Some("v3electionpb.Election") => routes.election.clone().call(request),
             Some("grpc.health.v1.Health") => routes.health.clone().call(request),
-            _ => Box::pin(ready(Ok(unknown_service_error(path).into_http()))),
-        };
-
-        // A stream that requires a leader must end when the leader is lost.
-        if requires_leader {
-            let services = routes.services.clone();
-            return StatusCountingGrpcCall::new(
-                Box::pin(async move { services.end_stream_on_leader_loss(response_future).await }),
-                method_counters,
-            );
+            _ => respond_with_error(unknown_service_error(path)),
         }
-        StatusCountingGrpcCall::new(response_future, method_counters)
     }
+}
+
+fn respond_with_error(status: Status) -> GrpcResponseFuture {
+    Box::pin(ready(Ok(status.into_http())))
 }
 
 impl EtcdServices {
@@ -169,24 +188,6 @@ const LEARNER_ALLOWED_METHODS: [&str; 3] = [
 fn unknown_service_error(path: &str) -> Status {
     let service = path.trim_start_matches('/').split('/').next();
     Status::unimplemented(format!("unknown service {}", service.unwrap_or_default()))
-}
-
-impl Service<http::Request<Body>> for MemberRequestRouter {
-    type Response = RouterHttpResponse;
-    type Error = Infallible;
-    type Future = RouterResponseFuture;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, request: http::Request<Body>) -> RouterResponseFuture {
-        if is_grpc_request(&request) {
-            return RouterResponseFuture::Grpc(self.dispatch_grpc(request));
-        }
-
-        RouterResponseFuture::Plain(Box::pin(self.clone().handle_plain_http(request)))
-    }
 }
 
 /// Returns whether a request is gRPC. HTTP/2 is required, so that a browser cannot bypass the CORS
@@ -240,9 +241,7 @@ impl Future for StatusCountingGrpcCall {
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let this = self.get_mut();
-        let Poll::Ready(Ok(mut response)) = this.inner.as_mut().poll(cx) else {
-            return Poll::Pending;
-        };
+        let Ok(mut response) = std::task::ready!(this.inner.as_mut().poll(cx));
 
         // A call that fails at once has its status in the headers.
         let mut code = Code::Ok;
@@ -268,8 +267,8 @@ impl Future for StatusCountingGrpcCall {
     }
 }
 
-/// Converts tonic's error for an oversized message to grpc-go's code and text. Returns `None` for
-/// other errors.
+/// Converts tonic's error for an oversized message to the code and text that grpc-go, and so etcd,
+/// would return. Returns `None` for other errors.
 pub fn too_large_error_to_grpc_go(status: &Status) -> Option<Status> {
     let text = status
         .message()

@@ -39,40 +39,6 @@ pub enum AlarmRequest {
 
 pub(super) type AlarmSet = BTreeSet<MemberAlarm>;
 
-pub(super) fn encode_alarm_set(alarms: &AlarmSet) -> KvResult<Vec<u8>> {
-    postcard::to_stdvec(alarms).map_err(|cause| {
-        KvError::from_storage_error(Error::failed("cannot write the alarms").with_cause(cause))
-    })
-}
-
-impl MemberAlarm {
-    /// Converts etcd's `AlarmMember` message. Returns `None` for the alarm type `NONE`.
-    pub(super) fn from_proto(message: &pb::AlarmMember) -> Option<Self> {
-        let kind = match message.alarm() {
-            pb::AlarmType::None => return None,
-            pb::AlarmType::Nospace => AlarmKind::NoSpace,
-            pb::AlarmType::Corrupt => AlarmKind::Corrupt,
-        };
-        Some(Self {
-            kind,
-            member: message.member_id,
-        })
-    }
-}
-
-impl From<MemberAlarm> for pb::AlarmMember {
-    fn from(alarm: MemberAlarm) -> Self {
-        let kind = match alarm.kind {
-            AlarmKind::NoSpace => pb::AlarmType::Nospace,
-            AlarmKind::Corrupt => pb::AlarmType::Corrupt,
-        };
-        Self {
-            member_id: alarm.member,
-            alarm: kind.into(),
-        }
-    }
-}
-
 /// Applies an alarm request. Returns the alarms for the response, and whether the set changed.
 pub(super) fn apply_alarm_request(
     alarms: &mut AlarmSet,
@@ -85,7 +51,10 @@ pub(super) fn apply_alarm_request(
                 .filter(|alarm| kind.is_none_or(|kind_filter| kind_filter == alarm.kind));
             (matching.copied().collect(), false)
         }
-        AlarmRequest::Raise(alarm) => (vec![alarm], alarms.insert(alarm)),
+        AlarmRequest::Raise(alarm) => {
+            let is_new = alarms.insert(alarm);
+            (vec![alarm], is_new)
+        }
         AlarmRequest::End(alarm) => {
             let was_raised = alarms.remove(&alarm);
             let affected = if was_raised { vec![alarm] } else { Vec::new() };
@@ -135,4 +104,38 @@ fn txn_contains_put(txn: &Txn) -> bool {
         Op::Txn(nested) => txn_contains_put(nested),
         Op::DeleteRange(_) | Op::Range(_) => false,
     })
+}
+
+pub(super) fn encode_alarm_set(alarms: &AlarmSet) -> KvResult<Vec<u8>> {
+    postcard::to_stdvec(alarms).map_err(|cause| {
+        KvError::from_storage_error(Error::failed("cannot write the alarms").with_cause(cause))
+    })
+}
+
+impl MemberAlarm {
+    /// Converts etcd's `AlarmMember` message. Returns `None` for the alarm type `NONE`.
+    pub(super) fn from_proto(message: &pb::AlarmMember) -> Option<Self> {
+        let kind = match message.alarm() {
+            pb::AlarmType::None => return None,
+            pb::AlarmType::Nospace => AlarmKind::NoSpace,
+            pb::AlarmType::Corrupt => AlarmKind::Corrupt,
+        };
+        Some(Self {
+            kind,
+            member: message.member_id,
+        })
+    }
+}
+
+impl From<MemberAlarm> for pb::AlarmMember {
+    fn from(alarm: MemberAlarm) -> Self {
+        let kind = match alarm.kind {
+            AlarmKind::NoSpace => pb::AlarmType::Nospace,
+            AlarmKind::Corrupt => pb::AlarmType::Corrupt,
+        };
+        Self {
+            member_id: alarm.member,
+            alarm: kind.into(),
+        }
+    }
 }

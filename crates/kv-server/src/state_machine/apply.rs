@@ -1,4 +1,5 @@
-//! Applies Raft commands to the state.
+//! Applies Raft commands to the state; see `AppliedStoreData::apply`. A system row is a stored
+//! value that is not a key of the clients, such as the alarms or a user.
 //!
 //! A command succeeds or is rejected identically on every member. A disk error is local, so it
 //! stops this member, whose state would otherwise diverge.
@@ -8,15 +9,24 @@ use std::io;
 use std::sync::Arc;
 use std::time::Instant;
 
-use super::alarms;
+use super::alarms::{self, AlarmRequest};
 use super::state::{ALARMS_KEY, AUTH_KEY_PREFIX, AppliedStoreData, DOWNGRADE_KEY};
 use crate::auth::{AuthCommand, UserIdentity};
 use crate::error::EtcdResult;
 use crate::{ApplyOutcome, ApplyResponse, EtcdError, RaftCommand, StateMachineOperation, stats};
 use netpipe_store::state::{KvEvent, MvccWriter};
-use netpipe_store::{KvError, KvResult};
+use netpipe_store::{KvError, KvResult, LeaseId};
 
-type ApplyResult = EtcdResult<ApplyResponse>;
+/// The system row whose presence says that a downgrade is in progress.
+const DOWNGRADE_ROW: &[u8] = &[1];
+
+/// Why a command was not applied.
+enum ApplyError {
+    /// The command is invalid or not allowed. The client gets this error.
+    Rejected(EtcdError),
+    /// This member's storage has failed.
+    Storage(KvError),
+}
 
 impl AppliedStoreData {
     /// Applies the command at log index `index`. After a storage failure, this and all later calls
@@ -24,8 +34,9 @@ impl AppliedStoreData {
     pub(super) fn apply(&mut self, index: u64, command: &RaftCommand) -> io::Result<ApplyOutcome> {
         self.check_not_failed()?;
         let result = match self.try_apply(index, command) {
-            Ok(result) => result,
-            Err(error) => {
+            Ok(response) => Ok(response),
+            Err(ApplyError::Rejected(error)) => Err(error),
+            Err(ApplyError::Storage(error)) => {
                 let reason = error.to_string();
                 self.failure = Some(reason.clone());
                 return Err(io::Error::other(reason));
@@ -41,80 +52,43 @@ impl AppliedStoreData {
         })
     }
 
-    /// Applies a command. The outer error is a storage failure, and the inner error is a rejection
-    /// that is returned to the client.
-    fn try_apply(&mut self, index: u64, command: &RaftCommand) -> KvResult<ApplyResult> {
-        if let Err(error) = self.check_permissions_and_alarms(command)? {
-            return Ok(Err(error));
-        }
-
-        match &*command.change {
-            StateMachineOperation::Auth(change) => {
-                Ok(self.apply_auth_command(index, &command.identity, change))
-            }
-            StateMachineOperation::Alarm(request) => {
-                let (affected, changed) = alarms::apply_alarm_request(&mut self.alarms, *request);
-                if changed {
-                    let row = alarms::encode_alarm_set(&self.alarms)?;
-                    self.tables.set_system_row(ALARMS_KEY, Some(&row));
-                }
-                Ok(Ok(ApplyResponse::Alarms(affected)))
-            }
-            StateMachineOperation::Downgrade(enabled) => {
-                self.tables
-                    .set_system_row(DOWNGRADE_KEY, enabled.then_some(&[1]));
-                Ok(Ok(ApplyResponse::Done))
-            }
-            change => match self.apply_kv_change(change) {
-                Ok(response) => {
-                    self.track_lease_or_compaction(change, &response);
-                    Ok(Ok(response))
-                }
-                Err(KvError::Storage(error)) => Err(KvError::Storage(error)),
-                Err(error) => Ok(Err(error.into())),
-            },
-        }
-    }
-
-    fn apply_auth_command(
+    fn try_apply(
         &mut self,
         index: u64,
-        identity: &UserIdentity,
-        command: &AuthCommand,
-    ) -> ApplyResult {
-        let updates = self.auth.apply(index, identity, command)?;
-        for (key, row) in &updates.rows {
-            self.tables
-                .set_system_row(&[AUTH_KEY_PREFIX, key].concat(), row.as_deref());
+        command: &RaftCommand,
+    ) -> Result<ApplyResponse, ApplyError> {
+        if self.auth.enabled() {
+            self.check_permissions(command)?;
         }
-        Ok(updates
-            .token
-            .map_or(ApplyResponse::Done, ApplyResponse::Token))
+        alarms::reject_write_blocked_by_alarm(&self.alarms, &command.change)
+            .map_err(ApplyError::Rejected)?;
+
+        match &*command.change {
+            StateMachineOperation::Auth(change) => self
+                .apply_auth_command(index, &command.identity, change)
+                .map_err(ApplyError::Rejected),
+            StateMachineOperation::Alarm(request) => self
+                .apply_alarm_request(*request)
+                .map_err(ApplyError::Storage),
+            StateMachineOperation::Downgrade(is_downgrading) => {
+                let row = is_downgrading.then_some(DOWNGRADE_ROW);
+                self.tables.set_system_row(DOWNGRADE_KEY, row);
+                Ok(ApplyResponse::Done)
+            }
+            change => {
+                let response = self.apply_kv_change(change).map_err(classify_kv_error)?;
+                self.track_lease_or_compaction(change, &response);
+                Ok(response)
+            }
+        }
     }
 
-    /// Checks whether a command may be applied. The inner error is the rejection.
-    fn check_permissions_and_alarms(&self, command: &RaftCommand) -> KvResult<EtcdResult> {
-        if self.auth.enabled()
-            && let Err(rejection) = self.check_permissions(command)?
-        {
-            return Ok(Err(rejection));
-        }
-        Ok(alarms::reject_write_blocked_by_alarm(
-            &self.alarms,
-            &command.change,
-        ))
-    }
-
-    fn check_permissions(&self, command: &RaftCommand) -> KvResult<EtcdResult> {
+    fn check_permissions(&self, command: &RaftCommand) -> Result<(), ApplyError> {
         // The `lease_keys` callback can only return an `EtcdError`, which would count as rejecting
-        // the command. Save any storage error here instead, and return it as a failure after the
-        // check.
+        // the command. Save any storage error here instead, and return it after the check.
         let storage_error = Cell::new(None);
-        let lease_keys = |id| match self
-            .reader()
-            .and_then(|reader| reader.lease_time_to_live(id, true))
-        {
-            Ok(lease) => Ok(lease.keys),
+        let lease_keys = |id| match self.read_lease_keys(id) {
+            Ok(keys) => Ok(keys),
             Err(error) => {
                 let etcd_error = EtcdError::internal(&error);
                 storage_error.set(Some(error));
@@ -125,9 +99,39 @@ impl AppliedStoreData {
         let auth = self.auth.state();
         let result = auth.check_change(&command.identity, &command.change, &lease_keys);
         match storage_error.take() {
-            Some(error) => Err(error),
-            None => Ok(result),
+            Some(error) => Err(ApplyError::Storage(error)),
+            None => result.map_err(ApplyError::Rejected),
         }
+    }
+
+    fn read_lease_keys(&self, id: LeaseId) -> KvResult<Vec<Vec<u8>>> {
+        let with_keys = true;
+        Ok(self.reader()?.lease_time_to_live(id, with_keys)?.keys)
+    }
+
+    fn apply_auth_command(
+        &mut self,
+        index: u64,
+        identity: &UserIdentity,
+        command: &AuthCommand,
+    ) -> EtcdResult<ApplyResponse> {
+        let updates = self.auth.apply(index, identity, command)?;
+        for (key, row) in &updates.rows {
+            self.tables
+                .set_system_row(&[AUTH_KEY_PREFIX, key].concat(), row.as_deref());
+        }
+        Ok(updates
+            .token
+            .map_or(ApplyResponse::Done, ApplyResponse::Token))
+    }
+
+    fn apply_alarm_request(&mut self, request: AlarmRequest) -> KvResult<ApplyResponse> {
+        let (affected, changed) = alarms::apply_alarm_request(&mut self.alarms, request);
+        if changed {
+            let row = alarms::encode_alarm_set(&self.alarms)?;
+            self.tables.set_system_row(ALARMS_KEY, Some(&row));
+        }
+        Ok(ApplyResponse::Alarms(affected))
     }
 
     /// Applies a change to keys or leases atomically, and notifies the observer of its events.
@@ -136,9 +140,9 @@ impl AppliedStoreData {
             .observer
             .clone()
             .filter(|observer| observer.needs_events());
-        // Pass 0 as the current time, so that no lease expires here. Only the leader expires
-        // leases, by proposing `LeaseRevoke`.
-        let mut writer = MvccWriter::begin_and_expire_leases(&mut self.tables, 0)?;
+        // No lease may expire here. Only the leader expires leases, by proposing `LeaseRevoke`.
+        let before_any_expiry = 0;
+        let mut writer = MvccWriter::begin_and_expire_leases(&mut self.tables, before_any_expiry)?;
         if observer.is_some() {
             writer.start_collecting_events();
         }
@@ -170,17 +174,24 @@ impl AppliedStoreData {
         change: &StateMachineOperation,
         response: &ApplyResponse,
     ) {
-        match (change, response) {
-            (_, ApplyResponse::Lease(lease)) => {
-                self.lessor.grant(lease.id, lease.ttl, Instant::now());
-            }
-            (StateMachineOperation::LeaseRevoke(id), _) => {
+        if let ApplyResponse::Lease(lease) = response {
+            self.lessor.grant(lease.id, lease.ttl, Instant::now());
+        }
+        match change {
+            StateMachineOperation::LeaseRevoke(id) => {
                 self.lessor.revoke(*id);
                 self.lease_ended.notify_waiters();
             }
-            (StateMachineOperation::Compact(_), _) => self.needs_sweep = true,
+            StateMachineOperation::Compact(_) => self.needs_sweep = true,
             _ => {}
         }
+    }
+}
+
+fn classify_kv_error(error: KvError) -> ApplyError {
+    match error {
+        KvError::Storage(_) => ApplyError::Storage(error),
+        _ => ApplyError::Rejected(error.into()),
     }
 }
 

@@ -2,13 +2,17 @@
 //! do not wait for the disk.
 //!
 //! Changes stay in memory, and are read from there, until a checkpoint has written them. A
-//! checkpoint also sweeps: it deletes a batch of compacted rows. Only the task that set
-//! `checkpointing` may write or replace the database.
+//! checkpoint also *sweeps*: it deletes a batch of compacted rows. Start at `checkpoint_if_due`.
+//!
+//! - `checkpointing` is the lock on the database: only the task that set it may write or replace
+//!   the database. The channel `checkpoints` signals each release.
+//! - `needs_sweep` says that compacted rows are left for the next checkpoint, and `sweep_running`
+//!   that the running checkpoint has taken over that work.
 
 use std::io;
 use std::sync::{Arc, Weak};
 
-use super::checkpoint_db::{AppliedLogIdAndMembership, CheckpointView};
+use super::checkpoint_db::{AppliedLogIdAndMembership, CheckpointView, WrittenCheckpoint};
 use super::state::AppliedStoreData;
 use super::{StateMachine, StateMachineInner};
 use crate::allocator;
@@ -33,7 +37,8 @@ impl CheckpointJob {
     /// collected separately.
     fn freeze_pending_changes(state: &mut AppliedStoreData) -> Self {
         state.checkpointing = true;
-        state.sweep_running = std::mem::take(&mut state.needs_sweep);
+        state.sweep_running = state.needs_sweep;
+        state.needs_sweep = false;
         Self {
             view: state.view.clone(),
             frozen: state.tables.freeze_changes(),
@@ -55,13 +60,15 @@ impl CheckpointJob {
         let mut state = inner.lock_state();
         state.checkpointing = false;
         state.sweep_running = false;
-        let replaced = match result {
-            Ok((view, more_to_sweep)) => {
-                if more_to_sweep {
-                    state.needs_sweep = true;
-                }
-                let replaced = state.tables.rebase_on_checkpoint(&view.rows);
-                Some((replaced, std::mem::replace(&mut state.view, view)))
+        let old_data = match result {
+            Ok(WrittenCheckpoint {
+                view,
+                more_to_sweep,
+            }) => {
+                state.needs_sweep |= more_to_sweep;
+                let old_tables = state.tables.rebase_on_checkpoint(&view.rows);
+                let old_view = std::mem::replace(&mut state.view, view);
+                Some((old_tables, old_view))
             }
             Err(error) => {
                 tracing::error!("cannot write the store's database: {error}");
@@ -71,12 +78,18 @@ impl CheckpointJob {
         };
 
         drop(state);
-        inner
-            .checkpoints
-            .send_modify(|checkpoints| *checkpoints += 1);
+        inner.signal_checkpoint_db_released();
+
         // Drop the old data only after releasing the lock, because freeing a large map is slow.
-        drop((self.frozen, self.view, replaced));
+        drop((self.frozen, self.view, old_data));
         allocator::release_freed_memory();
+    }
+}
+
+impl StateMachineInner {
+    /// Wakes the tasks that wait for `checkpointing` to be cleared.
+    fn signal_checkpoint_db_released(&self) {
+        self.checkpoints.send_modify(|count| *count += 1);
     }
 }
 
@@ -102,12 +115,27 @@ impl StateMachine {
     /// Waits until the database on disk has everything that was applied before this call.
     pub async fn write_checkpoint(&self) -> io::Result<()> {
         let target = self.inner.lock_state().position.applied;
+        self.checkpoint_until(|state| state.view.position.applied >= target)
+            .await
+    }
+
+    /// Runs checkpoints until all compacted rows have been deleted from the database.
+    pub async fn delete_compacted_rows(&self) -> io::Result<()> {
+        self.checkpoint_until(|state| !state.needs_sweep && !state.sweep_running)
+            .await
+    }
+
+    /// Runs one checkpoint after another until `is_done` holds, or the state has failed.
+    async fn checkpoint_until(
+        &self,
+        is_done: impl Fn(&AppliedStoreData) -> bool,
+    ) -> io::Result<()> {
         loop {
             let mut checkpoints = self.inner.checkpoints.subscribe();
             {
                 let mut state = self.inner.lock_state();
                 state.check_not_failed()?;
-                if state.view.position.applied >= target {
+                if is_done(&state) {
                     return Ok(());
                 }
                 if !state.checkpointing {
@@ -115,24 +143,6 @@ impl StateMachine {
                 }
             }
             // `changed` cannot fail, because `self` keeps the sender alive.
-            let _ = checkpoints.changed().await;
-        }
-    }
-
-    /// Runs checkpoints until all compacted rows have been deleted from the database.
-    pub async fn delete_compacted_rows(&self) -> io::Result<()> {
-        loop {
-            let mut checkpoints = self.inner.checkpoints.subscribe();
-            {
-                let mut state = self.inner.lock_state();
-                state.check_not_failed()?;
-                if !state.needs_sweep && !state.sweep_running {
-                    return Ok(());
-                }
-                if !state.checkpointing {
-                    self.start_checkpoint(&mut state);
-                }
-            }
             let _ = checkpoints.changed().await;
         }
     }
@@ -174,9 +184,6 @@ impl Drop for CheckpointWriteGuard {
     fn drop(&mut self) {
         let Self(machine) = self;
         machine.inner.lock_state().checkpointing = false;
-        machine
-            .inner
-            .checkpoints
-            .send_modify(|checkpoints| *checkpoints += 1);
+        machine.inner.signal_checkpoint_db_released();
     }
 }

@@ -57,8 +57,8 @@ const BULK_LOAD_LIMITS: CacheAndSyncLimits = CacheAndSyncLimits {
 /// again.
 pub(super) const BULK_LOAD_COMMIT_BYTES: usize = BULK_LOAD_LIMITS.cache_bytes / 8;
 
-/// The maximum number of change-log rows that one checkpoint deletes after a compaction, each with
-/// its history row. This many take about a second.
+/// The maximum number of compacted changes that one checkpoint deletes (its "sweep"), each with the
+/// old value that it made obsolete. This many take about a second.
 const MAX_COMPACTED_ROWS_PER_SWEEP: usize = 100_000;
 
 const APPLIED_POSITION_KEY: &[u8] = b"raft";
@@ -89,13 +89,31 @@ pub(super) struct CheckpointView {
     pub(super) live_bytes: u64,
 }
 
+/// The result of a checkpoint.
+pub(super) struct WrittenCheckpoint {
+    pub(super) view: CheckpointView,
+    /// Whether compacted rows are left for the next checkpoint to delete.
+    pub(super) more_to_sweep: bool,
+}
+
+/// The state of the database after the writes of one commit.
+#[derive(Default)]
+struct CommitOutcome {
+    /// The approximate bytes of all stored rows.
+    live_bytes: u64,
+    /// Whether work is left for another commit.
+    has_more: bool,
+}
+
 impl CheckpointDb {
     /// Opens and locks the database at `path`, and creates it if it is missing.
     pub(super) fn open_or_create(
         path: &Path,
         disk_full_flags: &Arc<DiskFullRetryFlags>,
     ) -> netpipe_base::Result<Self> {
-        let disk = Arc::new(Arc::new(Self::open_and_lock_file(path)?));
+        // `StorageFile` is implemented for `Arc<File>`.
+        let file = Arc::new(Self::open_and_lock_file(path)?);
+        let disk: Arc<dyn StorageFile> = Arc::new(file);
         let add_path = |error| Error::from(error).with_prefix(&path.display().to_string());
         Self::open_or_create_on_disk(disk, disk_full_flags).map_err(add_path)
     }
@@ -148,7 +166,9 @@ impl CheckpointDb {
         disk.set_len(0)?;
         checksummed_file::reset_to_blank_header(&*disk)?;
         let database = Self::open_redb(disk, disk_full_flags, limits)?;
-        database.commit_with_position(&AppliedLogIdAndMembership::default(), |_| Ok((0, false)))?;
+        database.commit_with_position(&AppliedLogIdAndMembership::default(), |_| {
+            Ok(CommitOutcome::default())
+        })?;
         checksummed_file::write_and_sync_magic_header(&*database.disk)?;
         Ok(database)
     }
@@ -192,23 +212,28 @@ impl CheckpointDb {
     }
 
     /// Commits the frozen changes with their log position, and deletes a batch of compacted rows.
-    /// Returns the new view, and whether compacted rows remain.
     pub(super) fn write_checkpoint(
         self: &Arc<Self>,
         frozen: &ChangesToCheckpoint,
         position: &AppliedLogIdAndMembership,
-    ) -> KvResult<(CheckpointView, bool)> {
+    ) -> KvResult<WrittenCheckpoint> {
         let live_before = self.open_read_view()?.live_bytes;
-        let (_, more_to_sweep) = self.commit_with_position(position, |txn| {
-            let added_bytes = frozen.write_checkpoint(txn)?;
-            let (swept_bytes, more_to_sweep) =
+        let outcome = self.commit_with_position(position, |txn| {
+            // Both byte counts are signed differences; the sweep's is zero or negative.
+            let write_delta = frozen.write_checkpoint(txn)?;
+            let (sweep_delta, has_more) =
                 netpipe_store::state::purge_compacted_rows(txn, MAX_COMPACTED_ROWS_PER_SWEEP)?;
-            Ok((
-                live_before.saturating_add_signed(added_bytes + swept_bytes),
-                more_to_sweep,
-            ))
+            let live_bytes = live_before.saturating_add_signed(write_delta + sweep_delta);
+            Ok(CommitOutcome {
+                live_bytes,
+                has_more,
+            })
         })?;
-        Ok((self.open_read_view()?, more_to_sweep))
+
+        Ok(WrittenCheckpoint {
+            view: self.open_read_view()?,
+            more_to_sweep: outcome.has_more,
+        })
     }
 
     /// Bulk-loads a new, compact database at `path`. `load_batch` fills one commit, and returns the
@@ -220,54 +245,31 @@ impl CheckpointDb {
         position: &AppliedLogIdAndMembership,
         load_batch: impl FnMut(&WriteTransaction) -> KvResult<(u64, bool)>,
     ) -> netpipe_base::Result<()> {
-        // The default flags, used without `retry_flags`. They have `shutting_down` set, so that a
-        // write fails on a full disk instead of waiting for space.
-        let no_retries = Arc::new(DiskFullRetryFlags {
-            shutting_down: AtomicBool::new(true),
-            ..DiskFullRetryFlags::default()
-        });
+        let no_retries = flags_without_retries();
         let disk_full_flags = retry_flags.unwrap_or(&no_retries);
         let fill = |disk| Self::bulk_load_disk(&disk, disk_full_flags, position, load_batch);
-        let result = background_sync::write_while_syncing(Self::open_and_lock_file(path)?, fill);
-        Ok(result.map_err(KvError::from).flatten()?)
+
+        let file = Self::open_and_lock_file(path)?;
+        let load_result =
+            background_sync::write_while_syncing(file, fill).map_err(KvError::from)?;
+        Ok(load_result?)
     }
 
+    /// Creates, fills and compacts a database on `disk`.
+    ///
+    /// Each step opens and closes the database, for two reasons. redb trims trailing free pages on
+    /// close. And it can skip a full scan for free pages after a crash only if it was once closed
+    /// cleanly.
     fn bulk_load_disk(
         disk: &Arc<dyn StorageFile>,
         disk_full_flags: &Arc<DiskFullRetryFlags>,
         position: &AppliedLogIdAndMembership,
-        mut load_batch: impl FnMut(&WriteTransaction) -> KvResult<(u64, bool)>,
+        load_batch: impl FnMut(&WriteTransaction) -> KvResult<(u64, bool)>,
     ) -> KvResult<()> {
-        // Create an empty database, and grow its file.
-        drop(Self::create_empty(
-            disk.clone(),
-            disk_full_flags,
-            BULK_LOAD_LIMITS,
-        )?);
-        let file = ChecksummedFile::open(disk.clone(), disk_full_flags.clone(), 0)?;
-        grow_file_to_power_of_two(&file)?;
-        drop(file);
-
-        // Close and reopen the database, for two reasons. redb trims trailing free pages on close.
-        // And redb can skip a full scan for free pages after a crash only if it was once closed
-        // cleanly.
         let open = || Self::open_redb(disk.clone(), disk_full_flags, BULK_LOAD_LIMITS);
 
-        // Load the rows, one commit for each batch.
-        let database = open()?;
-        let mut live_bytes = 0;
-        loop {
-            let (total_bytes, has_more) = database.commit_with_position(position, |txn| {
-                let (added_bytes, has_more) = load_batch(txn)?;
-                Ok((live_bytes + added_bytes, has_more))
-            })?;
-            live_bytes = total_bytes;
-            if !has_more {
-                break;
-            }
-        }
-
-        drop(database);
+        Self::create_for_bulk_load(disk, disk_full_flags)?;
+        let live_bytes = open()?.load_all_batches(position, load_batch)?;
 
         // Compact the file if it is over one and a half times as large as its data.
         let max_file_size = live_bytes + live_bytes / 2;
@@ -277,22 +279,57 @@ impl CheckpointDb {
         Ok(())
     }
 
+    /// Creates an empty database, closes it, and grows its file.
+    fn create_for_bulk_load(
+        disk: &Arc<dyn StorageFile>,
+        disk_full_flags: &Arc<DiskFullRetryFlags>,
+    ) -> KvResult<()> {
+        let database = Self::create_empty(disk.clone(), disk_full_flags, BULK_LOAD_LIMITS)?;
+        drop(database);
+
+        let max_unsynced_bytes = 0;
+        let file =
+            ChecksummedFile::open(disk.clone(), disk_full_flags.clone(), max_unsynced_bytes)?;
+        Ok(grow_file_to_power_of_two(&file)?)
+    }
+
+    /// Makes one commit for each batch of `load_batch`, and returns the total live bytes.
+    fn load_all_batches(
+        &self,
+        position: &AppliedLogIdAndMembership,
+        mut load_batch: impl FnMut(&WriteTransaction) -> KvResult<(u64, bool)>,
+    ) -> KvResult<u64> {
+        let mut live_bytes = 0;
+        loop {
+            let outcome = self.commit_with_position(position, |txn| {
+                let (added_bytes, has_more) = load_batch(txn)?;
+                Ok(CommitOutcome {
+                    live_bytes: live_bytes + added_bytes,
+                    has_more,
+                })
+            })?;
+            live_bytes = outcome.live_bytes;
+            if !outcome.has_more {
+                return Ok(live_bytes);
+            }
+        }
+    }
+
     /// Runs `write` in a transaction, and commits it durably together with the log position
-    /// `position`. `write` returns the total live bytes and whether work remains, and both are
-    /// passed on to the caller.
+    /// `position`. Returns what `write` returned.
     ///
     /// The commit uses redb's quick repair mode, which syncs in two phases and avoids a full scan
     /// after a crash.
     fn commit_with_position(
         &self,
         position: &AppliedLogIdAndMembership,
-        write: impl FnOnce(&WriteTransaction) -> KvResult<(u64, bool)>,
-    ) -> KvResult<(u64, bool)> {
+        write: impl FnOnce(&WriteTransaction) -> KvResult<CommitOutcome>,
+    ) -> KvResult<CommitOutcome> {
         let mut txn = self.db.begin_write()?;
         txn.set_quick_repair(true);
-        let outcome = write(&txn).and_then(|(live_bytes, has_more)| {
-            put_position_and_live_bytes(&txn, position, live_bytes)?;
-            Ok((live_bytes, has_more))
+        let outcome = write(&txn).and_then(|outcome| {
+            put_position_and_live_bytes(&txn, position, outcome.live_bytes)?;
+            Ok(outcome)
         });
 
         match outcome {
@@ -313,6 +350,15 @@ impl CheckpointDb {
     pub(super) fn file_size(&self) -> u64 {
         self.disk.len().unwrap_or(0)
     }
+}
+
+/// Returns flags with which a write fails on a full disk. Writes wait for space unless the member
+/// is shutting down, so these flags say that it is.
+fn flags_without_retries() -> Arc<DiskFullRetryFlags> {
+    Arc::new(DiskFullRetryFlags {
+        shutting_down: AtomicBool::new(true),
+        ..DiskFullRetryFlags::default()
+    })
 }
 
 fn put_position_and_live_bytes(
@@ -336,7 +382,9 @@ fn put_position_and_live_bytes(
 /// load.
 fn grow_file_to_power_of_two(file: &ChecksummedFile) -> io::Result<()> {
     const PAGE_BYTES: u64 = 4096;
-    file.set_len(PAGE_BYTES + file.len()?.max(64 * PAGE_BYTES).next_power_of_two())
+    const MIN_DATA_BYTES: u64 = 64 * PAGE_BYTES;
+    let data_bytes = file.len()?.max(MIN_DATA_BYTES).next_power_of_two();
+    file.set_len(PAGE_BYTES + data_bytes)
 }
 
 /// Locks the file, and retries for about two seconds in case a process is just exiting. Returns

@@ -6,14 +6,20 @@
 //! 4096   512 checksums (8 each), then their 512 blocks of 4 KiB; repeated
 //! ```
 //!
-//! redb's first block is not verified here, because redb overwrites it in place and verifies it
-//! itself. redb writes any other block only while no committed page refers to it, and the block's
-//! checksum is written by the sync before that commit. So after a power cut, the checksums of all
-//! referenced blocks are intact, even if a checksum sector is out of step with its unreferenced
-//! blocks.
+//! A *block* is 4 KiB of redb's data, and a *group* is 512 blocks with their checksums.
+//!
+//! A power cut cannot make valid data look damaged:
+//!
+//! - redb writes a block only while no committed page refers to it.
+//! - The sync before a commit writes the checksums of all blocks that the commit refers to.
+//! - A checksum can therefore be out of date only for a block that redb will not read.
+//!
+//! The exception is redb's first block, which it overwrites in place. That block is not verified
+//! here, because redb verifies it itself.
 
 use std::collections::BTreeSet;
 use std::io;
+use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -28,8 +34,15 @@ use netpipe_store::local::disk::StorageFile;
 pub(super) const FORMAT_VERSION: u32 = 2;
 
 const MAGIC: &[u8; 8] = b"npstate\n";
+const HEADER_SIZE: usize = MAGIC.len() + size_of::<u32>();
+/// The size of a block, for buffers in memory.
 const BLOCK_SIZE: usize = 4096;
+/// The same size, for offsets in the file.
 const BLOCK_BYTES: u64 = BLOCK_SIZE as u64;
+/// redb's first block, whose checksum is never verified.
+const REDB_HEADER_BLOCK: u64 = 0;
+/// The checksum of a block that was never written, and so is all zeroes.
+const UNWRITTEN_CHECKSUM: u64 = 0;
 /// The number of data blocks that follow each block of checksums.
 const BLOCKS_PER_GROUP: u64 = 512;
 /// The number of blocks that a group takes in the file: its checksum block and its data blocks.
@@ -65,7 +78,7 @@ pub(super) struct DiskFullRetryFlags {
 
 #[derive(Debug, Default)]
 struct BlockChecksums {
-    /// The checksum of each block; 0 for a block that was never written and is all zeroes.
+    /// The checksum of each block, or `UNWRITTEN_CHECKSUM`.
     by_block: Vec<u64>,
     /// The checksum sectors that have changed since the last sync.
     dirty_sectors: BTreeSet<usize>,
@@ -74,6 +87,19 @@ struct BlockChecksums {
 }
 
 impl BlockChecksums {
+    /// Adds or removes checksums at the end, and marks their sectors as changed.
+    fn resize(&mut self, new_blocks: usize) {
+        let old_blocks = self.by_block.len();
+        self.by_block.resize(new_blocks, UNWRITTEN_CHECKSUM);
+
+        // Checksum sectors beyond the new end are never read, so they need not be written.
+        let first_changed_sector = old_blocks.min(new_blocks) / CHECKSUMS_PER_SECTOR;
+        let sector_count = new_blocks.div_ceil(CHECKSUMS_PER_SECTOR);
+        self.dirty_sectors.retain(|sector| *sector < sector_count);
+        self.dirty_sectors
+            .extend(first_changed_sector..sector_count);
+    }
+
     /// Returns each changed sector of checksums, with the number of the first block that it covers.
     fn take_dirty_sectors(&mut self) -> Vec<(u64, Vec<u8>)> {
         let mut sectors = Vec::with_capacity(self.dirty_sectors.len());
@@ -110,16 +136,18 @@ pub(super) fn detect_blank_foreign_or_state_file(
         return Ok(StateFileFormatCheck::Blank);
     }
 
-    let mut bytes = [0; 12];
-    disk.read(0, &mut bytes)?;
-    let [magic @ .., f0, f1, f2, f3] = bytes;
-    Ok(if bytes == [0; 12] {
-        StateFileFormatCheck::Blank
-    } else if magic == *MAGIC {
-        StateFileFormatCheck::State(u32::from_be_bytes([f0, f1, f2, f3]))
-    } else {
-        StateFileFormatCheck::Foreign
-    })
+    let mut header = [0; HEADER_SIZE];
+    disk.read(0, &mut header)?;
+    if header == [0; HEADER_SIZE] {
+        return Ok(StateFileFormatCheck::Blank);
+    }
+
+    match header.split_last_chunk() {
+        Some((magic, version)) if magic == MAGIC => {
+            Ok(StateFileFormatCheck::State(u32::from_be_bytes(*version)))
+        }
+        _ => Ok(StateFileFormatCheck::Foreign),
+    }
 }
 
 pub(super) fn reset_to_blank_header(disk: &dyn StorageFile) -> io::Result<()> {
@@ -153,7 +181,7 @@ impl ChecksummedFile {
                     .map(|checksum| u64::from_be_bytes(*checksum)),
             );
         }
-        by_block.truncate(usize::try_from(blocks).unwrap_or(usize::MAX));
+        by_block.truncate(to_usize(blocks));
 
         Ok(Self {
             disk,
@@ -167,7 +195,7 @@ impl ChecksummedFile {
     }
 
     fn read_block(&self, block: u64, out: &mut [u8]) -> io::Result<()> {
-        let index = usize::try_from(block).unwrap_or(usize::MAX);
+        let index = to_usize(block);
         let checksum = lock_ignoring_poison(&self.checksums)
             .by_block
             .get(index)
@@ -175,12 +203,7 @@ impl ChecksummedFile {
         let checksum = checksum.ok_or(io::ErrorKind::UnexpectedEof)?;
 
         self.disk.read(data_block_offset(block), out)?;
-        let is_valid = match checksum {
-            _ if block == 0 => true,
-            0 => out.iter().all(|byte| *byte == 0),
-            checksum => xxh3_64_with_seed(out, block) == checksum,
-        };
-        if is_valid {
+        if is_block_intact(block, out, checksum) {
             return Ok(());
         }
         Err(io::Error::new(
@@ -191,7 +214,7 @@ impl ChecksummedFile {
 
     fn write_block(&self, block: u64, data: &[u8]) -> io::Result<()> {
         let checksum = xxh3_64_with_seed(data, block);
-        let index = usize::try_from(block).unwrap_or(usize::MAX);
+        let index = to_usize(block);
         self.retry_while_disk_full(|| self.disk.write(data_block_offset(block), data))?;
 
         let mut checksums = lock_ignoring_poison(&self.checksums);
@@ -213,44 +236,79 @@ impl ChecksummedFile {
     /// error would make redb fail permanently, even for readers. Waiting is safe, because the data
     /// is in the Raft log.
     fn retry_while_disk_full(&self, write: impl Fn() -> io::Result<()>) -> io::Result<()> {
-        let flags = &self.disk_full_flags;
-        let mut is_waiting = false;
-        loop {
-            let result = write();
-            let is_disk_full = result
-                .as_ref()
-                .is_err_and(|error| error.kind() == io::ErrorKind::StorageFull);
-            if !is_disk_full || flags.shutting_down.load(Ordering::Relaxed) {
-                if is_waiting {
-                    flags.waiting_for_space.store(false, Ordering::Relaxed);
-                }
-                return result;
-            }
-
-            if !is_waiting {
-                tracing::warn!("the disk is full: writes to the store's database wait");
-                is_waiting = true;
-                flags.waiting_for_space.store(true, Ordering::Relaxed);
-            }
-            std::thread::sleep(DISK_FULL_RETRY_INTERVAL);
+        let mut result = write();
+        if !self.should_wait_for_space(&result) {
+            return result;
         }
+
+        tracing::warn!("the disk is full: writes to the store's database wait");
+        let waiting_for_space = &self.disk_full_flags.waiting_for_space;
+        waiting_for_space.store(true, Ordering::Relaxed);
+        while self.should_wait_for_space(&result) {
+            std::thread::sleep(DISK_FULL_RETRY_INTERVAL);
+            result = write();
+        }
+        waiting_for_space.store(false, Ordering::Relaxed);
+        result
     }
 
-    /// Splits a byte range at block boundaries. Yields each part's block number, its offset in the
-    /// block, and its range within the caller's buffer.
-    fn split_range_by_block(
-        offset: u64,
-        len: usize,
-    ) -> impl Iterator<Item = (u64, usize, std::ops::Range<usize>)> {
-        let mut consumed = 0;
-        std::iter::from_fn(move || {
-            let position = offset + consumed as u64;
-            let block_offset = usize::try_from(position % BLOCK_BYTES).unwrap_or(0);
-            let part_len = (BLOCK_SIZE - block_offset).min(len - consumed);
-            let span = consumed..consumed + part_len;
-            consumed += part_len;
-            (part_len > 0).then_some((position / BLOCK_BYTES, block_offset, span))
+    fn should_wait_for_space(&self, result: &io::Result<()>) -> bool {
+        let is_disk_full = result
+            .as_ref()
+            .is_err_and(|error| error.kind() == io::ErrorKind::StorageFull);
+        is_disk_full && !self.disk_full_flags.shutting_down.load(Ordering::Relaxed)
+    }
+}
+
+fn is_block_intact(block: u64, data: &[u8], checksum: u64) -> bool {
+    if block == REDB_HEADER_BLOCK {
+        return true;
+    }
+    if checksum == UNWRITTEN_CHECKSUM {
+        return data.iter().all(|byte| *byte == 0);
+    }
+    xxh3_64_with_seed(data, block) == checksum
+}
+
+/// The part of a read or write that lies in one block.
+struct BlockPart {
+    block: u64,
+    offset_in_block: usize,
+    /// Where the part is in the caller's buffer.
+    buffer_range: Range<usize>,
+}
+
+/// Splits the `len` bytes at `offset` at block boundaries.
+fn split_range_by_block(offset: u64, len: usize) -> impl Iterator<Item = BlockPart> {
+    let mut consumed = 0;
+    std::iter::from_fn(move || {
+        if consumed == len {
+            return None;
+        }
+
+        let position = offset + consumed as u64;
+        let offset_in_block = to_usize(position % BLOCK_BYTES);
+        let part_len = (BLOCK_SIZE - offset_in_block).min(len - consumed);
+        let buffer_range = consumed..consumed + part_len;
+        consumed += part_len;
+        Some(BlockPart {
+            block: position / BLOCK_BYTES,
+            offset_in_block,
+            buffer_range,
         })
+    })
+}
+
+fn to_usize(number: u64) -> usize {
+    usize::try_from(number).unwrap_or(usize::MAX)
+}
+
+/// Returns the length of a file that holds `blocks` data blocks.
+fn file_len_for(blocks: u64) -> u64 {
+    if blocks == 0 {
+        HEADER_BLOCKS * BLOCK_BYTES
+    } else {
+        data_block_offset(blocks - 1) + BLOCK_BYTES
     }
 }
 
@@ -284,13 +342,18 @@ impl StorageBackend for ChecksummedFile {
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
         let mut block_buffer = [0; BLOCK_SIZE];
-        for (block, block_offset, span) in Self::split_range_by_block(offset, out.len()) {
-            let out = out.get_mut(span).ok_or_else(unexpected_eof_error)?;
+        for BlockPart {
+            block,
+            offset_in_block,
+            buffer_range,
+        } in split_range_by_block(offset, out.len())
+        {
+            let out = out.get_mut(buffer_range).ok_or_else(unexpected_eof_error)?;
             if out.len() == BLOCK_SIZE {
                 self.read_block(block, out)?;
             } else {
                 self.read_block(block, &mut block_buffer)?;
-                let part = block_buffer.get(block_offset..block_offset + out.len());
+                let part = block_buffer.get(offset_in_block..offset_in_block + out.len());
                 out.copy_from_slice(part.ok_or_else(unexpected_eof_error)?);
             }
         }
@@ -302,25 +365,8 @@ impl StorageBackend for ChecksummedFile {
             return Err(io::ErrorKind::InvalidInput.into());
         }
         let blocks = len / BLOCK_BYTES;
-        let end = blocks
-            .checked_sub(1)
-            .map_or(BLOCK_BYTES, |last| data_block_offset(last) + BLOCK_BYTES);
-        self.retry_while_disk_full(|| self.disk.set_len(end))?;
-
-        let mut checksums = lock_ignoring_poison(&self.checksums);
-        let old_blocks = checksums.by_block.len();
-        let new_blocks = usize::try_from(blocks).unwrap_or(usize::MAX);
-        checksums.by_block.resize(new_blocks, 0);
-
-        // Checksum sectors beyond the new end are never read, so they need not be written.
-        let first_changed_sector = old_blocks.min(new_blocks) / CHECKSUMS_PER_SECTOR;
-        let sector_count = new_blocks.div_ceil(CHECKSUMS_PER_SECTOR);
-        checksums
-            .dirty_sectors
-            .retain(|sector| *sector < sector_count);
-        checksums
-            .dirty_sectors
-            .extend(first_changed_sector..sector_count);
+        self.retry_while_disk_full(|| self.disk.set_len(file_len_for(blocks)))?;
+        lock_ignoring_poison(&self.checksums).resize(to_usize(blocks));
         Ok(())
     }
 
@@ -336,21 +382,26 @@ impl StorageBackend for ChecksummedFile {
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        for (block, block_offset, span) in Self::split_range_by_block(offset, data.len()) {
-            let data = data.get(span).ok_or_else(unexpected_eof_error)?;
+        for BlockPart {
+            block,
+            offset_in_block,
+            buffer_range,
+        } in split_range_by_block(offset, data.len())
+        {
+            let data = data.get(buffer_range).ok_or_else(unexpected_eof_error)?;
             if data.len() == BLOCK_SIZE {
                 self.write_block(block, data)?;
-            } else if block == 0 {
+            } else if block == REDB_HEADER_BLOCK {
                 // The checksum of redb's first block is not verified, so write these bytes directly
                 // instead of rewriting the whole block.
                 self.retry_while_disk_full(|| {
                     self.disk
-                        .write(data_block_offset(0) + block_offset as u64, data)
+                        .write(data_block_offset(block) + offset_in_block as u64, data)
                 })?;
             } else {
                 let mut block_buffer = vec![0; BLOCK_SIZE];
                 self.read_block(block, &mut block_buffer)?;
-                let part = block_buffer.get_mut(block_offset..block_offset + data.len());
+                let part = block_buffer.get_mut(offset_in_block..offset_in_block + data.len());
                 part.ok_or_else(unexpected_eof_error)?.copy_from_slice(data);
                 self.write_block(block, &block_buffer)?;
             }

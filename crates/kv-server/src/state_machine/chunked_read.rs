@@ -5,7 +5,8 @@ use super::StateMachine;
 use netpipe_store::state::{MvccReader, RangeScan};
 use netpipe_store::{KvError, KvResult, OpResponse, RangeRequest, RangeResponse, Txn, TxnResponse};
 
-/// The budget for one chunk, in the units of [`RangeScan::read_next_chunk`]: about a thousand rows.
+/// The budget for one chunk: the bytes to copy, where each row also counts as 1 KiB (see
+/// [`RangeScan::read_next_chunk`]). That is about a thousand small rows.
 const CHUNK_BUDGET: usize = 1 << 20;
 
 /// How many chunked attempts may be interrupted by compaction before the read is done in one piece.
@@ -20,11 +21,12 @@ impl StateMachine {
     }
 
     pub async fn run_read_only_txn(&self, txn: &Txn) -> KvResult<TxnResponse> {
+        // Each attempt replaces the response, because it may read at another revision.
         let mut response = TxnResponse::default();
         let scans = self
             .read_in_chunks(|reader| {
-                let scans;
-                (response, scans) = reader.begin_read_only_txn(txn)?;
+                let (new_response, scans) = reader.begin_read_only_txn(txn)?;
+                response = new_response;
                 Ok(scans)
             })
             .await?;
@@ -63,6 +65,7 @@ impl StateMachine {
 
             match self.finish_scans(scans.as_mut(), budget).await {
                 Ok(()) => return Ok(scans),
+                // Start again at a newer revision.
                 Err(KvError::Compacted) => {}
                 Err(error) => return Err(error),
             }

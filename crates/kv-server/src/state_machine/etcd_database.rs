@@ -4,6 +4,13 @@
 //! The buckets and their rows follow etcd 3.5 (`server/mvcc/buckets`, `mvcc/kvstore.go`,
 //! `lease/lessor.go`, `auth/store.go`, `etcdserver/api/v3alarm`, `etcdserver/api/membership`,
 //! `etcdserver/cindex`). The member list is written for inspection tools, but a restore ignores it.
+//!
+//! Each change in the bucket `key` has a *revision key*, in which `sub` is the change's index
+//! within its revision:
+//!
+//! ```text
+//! revision (8 bytes)  '_'  sub (8 bytes)  't' only for a deletion
+//! ```
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -29,10 +36,9 @@ use netpipe_store::{KeyValue, KvResult, Revision};
 const COMPACT_REVISION_KEYS: [&[u8]; 2] = [b"finishedCompactRev", b"scheduledCompactRev"];
 const AUTH_ENABLED_KEY: &[u8] = b"authEnabled";
 const AUTH_REVISION_KEY: &[u8] = b"authRevision";
-/// The byte that ends the key of a deletion in etcd's `key` bucket.
+/// The byte that ends the revision key of a deletion.
 const TOMBSTONE_SUFFIX: u8 = b't';
-/// The offsets in a key of etcd's `key` bucket: revision (8), `_`, index within the revision (8),
-/// suffix.
+/// The offsets of the parts of a revision key.
 const SUB_REVISION_OFFSET: usize = 9;
 const TOMBSTONE_SUFFIX_OFFSET: usize = 17;
 
@@ -47,41 +53,36 @@ struct LeaseProto {
 /// Writes a checkpoint as a bbolt database into an empty file, and returns the file's length.
 pub(super) fn export_checkpoint_to_bolt_file(view: &CheckpointView, file: &File) -> KvResult<u64> {
     let mut state = LoadedCheckpoint::new(view)?;
-    // The time is 0, so that no lease counts as expired.
-    let reader = MvccReader::begin(&state.tables, 0)?;
+    let before_any_expiry = 0;
+    let reader = MvccReader::begin(&state.tables, before_any_expiry)?;
     let mut out = BoltWriter::new(file);
 
-    write_alarms_and_auth(&mut out, &state)?;
-    out.begin_bucket(b"cluster")?;
-    out.append_pair(b"clusterVersion", CLUSTER_VERSION.as_bytes())?;
-    out.begin_bucket(b"key")?;
-    reader.for_each_change(&mut |sub, event| Ok(write_key_event(&mut out, sub, event)?))?;
+    // bbolt needs the buckets, and the keys in each bucket, in ascending order.
+    write_alarm_bucket(&mut out, &state.alarms)?;
+    write_auth_buckets(&mut out, &state)?;
+    write_cluster_bucket(&mut out)?;
+    write_key_bucket(&mut out, &reader)?;
     let compacted = reader.compacted_revision();
-
-    out.begin_bucket(b"lease")?;
-    state
-        .leases
-        .sort_unstable_by_key(|(id, _)| id.to_be_bytes());
-    for (id, ttl) in state.leases {
-        out.append_pair(&id.to_be_bytes(), &LeaseProto { id, ttl }.encode_to_vec())?;
-    }
-
-    write_members_and_meta(&mut out, &view.position, compacted)?;
+    write_lease_bucket(&mut out, &mut state.leases)?;
+    write_member_buckets(&mut out, &view.position)?;
+    write_meta_bucket(&mut out, &view.position, compacted)?;
     Ok(out.finish()?)
 }
 
-/// Writes the buckets of the alarms, the auth settings, the roles and the users.
-fn write_alarms_and_auth(out: &mut BoltWriter<'_>, state: &LoadedCheckpoint) -> KvResult<()> {
+fn write_alarm_bucket(out: &mut BoltWriter<'_>, alarms: &AlarmSet) -> std::io::Result<()> {
     out.begin_bucket(b"alarm")?;
-    let alarms: BTreeSet<_> = state
-        .alarms
+    let sorted_keys: BTreeSet<_> = alarms
         .iter()
         .map(|alarm| pb::AlarmMember::from(*alarm).encode_to_vec())
         .collect();
-    for alarm in alarms {
-        out.append_pair(&alarm, &[])?;
+    for key in sorted_keys {
+        out.append_pair(&key, &[])?;
     }
+    Ok(())
+}
 
+/// Writes the buckets of the auth settings, the roles and the users.
+fn write_auth_buckets(out: &mut BoltWriter<'_>, state: &LoadedCheckpoint) -> KvResult<()> {
     out.begin_bucket(b"auth")?;
     out.append_pair(AUTH_ENABLED_KEY, &[state.auth.enabled().into()])?;
     out.append_pair(AUTH_REVISION_KEY, &state.auth.revision().to_be_bytes())?;
@@ -99,14 +100,33 @@ fn write_alarms_and_auth(out: &mut BoltWriter<'_>, state: &LoadedCheckpoint) -> 
     Ok(())
 }
 
-/// Encodes etcd's key for a change: the revision, `_`, and the change's index within the revision.
+fn write_cluster_bucket(out: &mut BoltWriter<'_>) -> std::io::Result<()> {
+    out.begin_bucket(b"cluster")?;
+    out.append_pair(b"clusterVersion", CLUSTER_VERSION.as_bytes())
+}
+
+fn write_key_bucket(out: &mut BoltWriter<'_>, reader: &MvccReader<'_>) -> KvResult<()> {
+    out.begin_bucket(b"key")?;
+    reader.for_each_change(&mut |sub, event| Ok(write_key_event(out, sub, event)?))?;
+    Ok(())
+}
+
+/// Writes `leases`, which are pairs of id and TTL.
+fn write_lease_bucket(out: &mut BoltWriter<'_>, leases: &mut [(i64, i64)]) -> std::io::Result<()> {
+    out.begin_bucket(b"lease")?;
+    leases.sort_unstable_by_key(|(id, _)| id.to_be_bytes());
+    for &(id, ttl) in &*leases {
+        out.append_pair(&id.to_be_bytes(), &LeaseProto { id, ttl }.encode_to_vec())?;
+    }
+    Ok(())
+}
+
 fn encode_revision_key(revision: Revision, sub: u32) -> Vec<u8> {
     let sub = i64::from(sub).to_be_bytes();
     [&revision.to_be_bytes()[..], b"_", &sub].concat()
 }
 
-/// Appends a put or a deletion to the `key` bucket. `sub` is the change's index within its
-/// revision.
+/// Appends a put or a deletion to the `key` bucket.
 fn write_key_event(out: &mut BoltWriter<'_>, sub: u32, event: KvEvent) -> std::io::Result<()> {
     let mut revision_key = encode_revision_key(event.kv.mod_revision, sub);
     let kv = match event.kind {
@@ -122,10 +142,9 @@ fn write_key_event(out: &mut BoltWriter<'_>, sub: u32, event: KvEvent) -> std::i
     out.append_pair(&revision_key, &kv.encode_to_vec())
 }
 
-fn write_members_and_meta(
+fn write_member_buckets(
     out: &mut BoltWriter<'_>,
     position: &AppliedLogIdAndMembership,
-    compacted: Revision,
 ) -> std::io::Result<()> {
     out.begin_bucket(b"members")?;
     let members = position.membership.nodes().map(|(id, member)| {
@@ -143,7 +162,14 @@ fn write_members_and_meta(
         out.append_pair(id.as_bytes(), member.as_bytes())?;
     }
 
-    out.begin_bucket(b"members_removed")?;
+    out.begin_bucket(b"members_removed")
+}
+
+fn write_meta_bucket(
+    out: &mut BoltWriter<'_>,
+    position: &AppliedLogIdAndMembership,
+    compacted: Revision,
+) -> std::io::Result<()> {
     out.begin_bucket(b"meta")?;
     let (index, term) = position
         .applied
@@ -163,7 +189,17 @@ pub(super) fn import_state_from_bolt_file(
     bolt: &BoltReader,
     txn: &WriteTransaction,
 ) -> netpipe_base::Result<(Revision, u64)> {
-    // Find the compacted revision.
+    let compacted = read_compacted_revision(bolt)?;
+    let mut importer = HistoryImporter::begin(txn, compacted)?;
+
+    let newest_revision = import_key_history(bolt, &mut importer)?;
+    import_leases(bolt, &mut importer)?;
+    import_alarms(bolt, &mut importer)?;
+    import_auth(bolt, &mut importer)?;
+    Ok(importer.finish(newest_revision)?)
+}
+
+fn read_compacted_revision(bolt: &BoltReader) -> netpipe_base::Result<Revision> {
     let mut compacted = 0;
     bolt.for_each_in_bucket(b"meta", &mut |name, value| {
         if COMPACT_REVISION_KEYS.contains(&name) {
@@ -172,38 +208,59 @@ pub(super) fn import_state_from_bolt_file(
         }
         Ok(())
     })?;
+    Ok(compacted)
+}
 
-    // Import the key history, and then the leases.
-    let mut importer = HistoryImporter::begin(txn, compacted)?;
-    let mut last_revision = 0;
+/// Imports all changes, and returns the revision of the newest.
+fn import_key_history(
+    bolt: &BoltReader,
+    importer: &mut HistoryImporter<'_>,
+) -> netpipe_base::Result<Revision> {
+    let mut newest_revision = 0;
     bolt.for_each_in_bucket(b"key", &mut |revision_key, value| {
-        last_revision = decode_non_negative_i64(revision_key)?;
-        let sub = decode_sub_revision(revision_key)?;
-        let kv = KeyValue::from(decode_protobuf::<mvccpb::KeyValue>(value)?);
-        if kv.key.is_empty() {
-            // Skip the entry without a key that `etcdutl snapshot restore --bump-revision` writes.
-            return Ok(());
-        }
-
-        let mod_revision = last_revision;
-        let event = match revision_key.get(TOMBSTONE_SUFFIX_OFFSET) {
-            Some(&TOMBSTONE_SUFFIX) => KvEvent::new_delete(kv.key, last_revision, None),
-            _ => KvEvent::new_put(KeyValue { mod_revision, ..kv }, None),
-        };
-        Ok(importer.add_change(sub, &event)?)
+        newest_revision = import_change(importer, revision_key, value)?;
+        Ok(())
     })?;
+    Ok(newest_revision)
+}
 
+/// Imports one row of the `key` bucket, and returns its revision.
+fn import_change(
+    importer: &mut HistoryImporter<'_>,
+    revision_key: &[u8],
+    value: &[u8],
+) -> netpipe_base::Result<Revision> {
+    let mod_revision = decode_non_negative_i64(revision_key)?;
+    let sub = decode_sub_revision(revision_key)?;
+    let kv = KeyValue::from(decode_protobuf::<mvccpb::KeyValue>(value)?);
+    if kv.key.is_empty() {
+        // Skip the entry without a key that `etcdutl snapshot restore --bump-revision` writes.
+        return Ok(mod_revision);
+    }
+
+    let is_deletion = revision_key.get(TOMBSTONE_SUFFIX_OFFSET) == Some(&TOMBSTONE_SUFFIX);
+    let prev_kv = None;
+    let event = if is_deletion {
+        KvEvent::new_delete(kv.key, mod_revision, prev_kv)
+    } else {
+        KvEvent::new_put(KeyValue { mod_revision, ..kv }, prev_kv)
+    };
+    importer.add_change(sub, &event)?;
+    Ok(mod_revision)
+}
+
+fn import_leases(
+    bolt: &BoltReader,
+    importer: &mut HistoryImporter<'_>,
+) -> netpipe_base::Result<()> {
     bolt.for_each_in_bucket(b"lease", &mut |_, value| {
         let lease: LeaseProto = decode_protobuf(value)?;
         Ok(importer.add_lease(lease.id, lease.ttl)?)
     })?;
-
-    import_alarms_and_auth(bolt, &mut importer)?;
-    Ok(importer.finish(last_revision)?)
+    Ok(())
 }
 
-/// Imports the alarms, the auth settings, the users and the roles.
-fn import_alarms_and_auth(
+fn import_alarms(
     bolt: &BoltReader,
     importer: &mut HistoryImporter<'_>,
 ) -> netpipe_base::Result<()> {
@@ -215,12 +272,16 @@ fn import_alarms_and_auth(
         Ok(())
     })?;
     importer.add_system_row(ALARMS_KEY, &alarms::encode_alarm_set(&alarms)?)?;
+    Ok(())
+}
 
+/// Imports the auth settings, the roles and the users.
+fn import_auth(bolt: &BoltReader, importer: &mut HistoryImporter<'_>) -> netpipe_base::Result<()> {
     let mut enabled = false;
     let mut revision = 0;
     bolt.for_each_in_bucket(b"auth", &mut |name, value| {
         match name {
-            AUTH_ENABLED_KEY => enabled = value == [1],
+            AUTH_ENABLED_KEY => enabled = value == [u8::from(true)],
             AUTH_REVISION_KEY => revision = decode_non_negative_i64(value)?.unsigned_abs(),
             _ => {}
         }

@@ -2,7 +2,7 @@
 //! migrate between an embedded store and a cluster.
 //!
 //! The state file is the member's database. A partial file is a temporary file that is still being
-//! written.
+//! written. The embedded store is the database file that netpipe uses without a cluster.
 
 use std::ffi::OsStr;
 use std::io;
@@ -73,17 +73,19 @@ pub fn import_embedded_store(
     dir: &Path,
     position: &AppliedLogIdAndMembership,
 ) -> netpipe_base::Result<()> {
-    let mut rows = store.export_rows(0)?.into_iter().map(Ok);
+    // A cluster keeps no deadlines in its tables, so the leases' start time is arbitrary.
+    let lease_start = 0;
+    let mut rows = store.export_rows(lease_start)?.into_iter().map(Ok);
     create_state_file(dir, position, |txn| {
         netpipe_store::state::import_rows_into_empty_db(txn, &mut rows)
     })
 }
 
-/// Creates an embedded store in `state_dir` from the state in `dir`. The member must be stopped and
-/// checkpointed, because entries that are only in its log are not exported. Every lease restarts
-/// with its full TTL.
-pub fn export_to_embedded_store(dir: &Path, state_dir: &Path) -> netpipe_base::Result<()> {
-    let path = dir.join(STATE_FILE);
+/// Creates an embedded store in `store_dir` from the member's state in `data_dir`. The member must
+/// be stopped and checkpointed, because entries that are only in its log are not exported. Every
+/// lease restarts with its full TTL.
+pub fn export_to_embedded_store(data_dir: &Path, store_dir: &Path) -> netpipe_base::Result<()> {
+    let path = data_dir.join(STATE_FILE);
     if !path.exists() {
         return Err(Error::not_found(format!(
             "there is no member state at {}",
@@ -91,11 +93,12 @@ pub fn export_to_embedded_store(dir: &Path, state_dir: &Path) -> netpipe_base::R
         )));
     }
 
-    let view = Arc::new(CheckpointDb::open_or_create(&path, &Arc::default())?).open_read_view()?;
+    let disk_full_flags = Arc::default();
+    let view = Arc::new(CheckpointDb::open_or_create(&path, &disk_full_flags)?).open_read_view()?;
     let rows = MvccTables::new_without_rollback(&view.rows)
         .export_rows(netpipe_store::local::unix_millis_now())?;
     Ok(LocalKv::create_from_rows(
-        state_dir,
+        store_dir,
         rows.into_iter().map(Ok),
     )?)
 }
@@ -118,10 +121,16 @@ fn create_state_file(
 
     let partial = dir.join(format!("{PARTIAL_FILE_PREFIX}made"));
     file::remove_if_exists(&partial)?;
-    CheckpointDb::bulk_load_file(&partial, None, position, |txn| Ok((fill(txn)?, false)))?;
+    // Write all rows in one batch, and fail on a full disk.
+    let retry_flags = None;
+    let has_more = false;
+    CheckpointDb::bulk_load_file(&partial, retry_flags, position, |txn| {
+        Ok((fill(txn)?, has_more))
+    })?;
 
     // Check that the new file loads before it gets its final name.
-    let database = CheckpointDb::open_or_create(&partial, &Arc::default())?;
+    let disk_full_flags = Arc::default();
+    let database = CheckpointDb::open_or_create(&partial, &disk_full_flags)?;
     LoadedCheckpoint::new(&Arc::new(database).open_read_view()?)?;
     std::fs::rename(&partial, &path).or_file_error("create", &path)?;
     file::sync_dir(dir).or_file_error("create", &path)

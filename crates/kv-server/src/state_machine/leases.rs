@@ -15,12 +15,12 @@ use netpipe_store::{KvResult, LeaseId, LeaseTtl};
 const MAX_PENDING_REVOKES: usize = 16;
 
 impl StateMachine {
-    /// Starts the lease timers, each with its TTL plus `extend`. Call this on becoming leader, once
+    /// Starts the lease timers, each with its TTL plus `extension`. Call this on becoming leader, once
     /// all earlier leaders' entries are applied.
-    pub fn start_lease_timers(&self, extend: Duration) {
+    pub fn start_lease_timers(&self, extension: Duration) {
         self.lock_state()
             .lessor
-            .start_all_timers(extend, Instant::now());
+            .start_all_timers(extension, Instant::now());
     }
 
     pub fn stop_lease_timers(&self) {
@@ -44,16 +44,17 @@ impl StateMachine {
     /// [`EtcdError::NotLeader`] if this member's lease timers are not running.
     pub async fn lease_keepalive(&self, id: LeaseId) -> EtcdResult<i64> {
         loop {
-            let revoked = {
+            let lease_ended = {
                 let mut state = self.lock_state();
                 match state.lessor.renew(id, Instant::now()) {
                     KeepAliveOutcome::Renewed(ttl) => return Ok(ttl),
                     KeepAliveOutcome::Unknown => return Ok(0),
                     KeepAliveOutcome::NotLeader => return Err(EtcdError::NotLeader),
+                    // Subscribe under the lock, so that a revocation right after it is not missed.
                     KeepAliveOutcome::Expired => state.lease_ended.clone().notified_owned(),
                 }
             };
-            revoked.await;
+            lease_ended.await;
         }
     }
 
@@ -63,9 +64,8 @@ impl StateMachine {
     pub fn lease_time_to_live(&self, id: LeaseId, with_keys: bool) -> KvResult<LeaseTtl> {
         let state = self.lock_state();
         let mut lease = state.reader()?.lease_time_to_live(id, with_keys)?;
-        if lease.ttl >= 0
-            && let Some(remaining) = state.lessor.remaining_time(id, Instant::now())
-        {
+        let exists = lease.ttl >= 0;
+        if exists && let Some(remaining) = state.lessor.remaining_time(id, Instant::now()) {
             lease.ttl = i64::try_from(remaining.as_secs()).unwrap_or(i64::MAX);
         }
         Ok(lease)

@@ -1,9 +1,11 @@
 //! Lease deadlines, which only the leader keeps, in memory and on a monotonic clock (etcd:
 //! `server/lease/lessor.go`).
 //!
-//! The tables store each lease and its granted TTL. A renewal only moves the leader's deadline and
+//! The store has each lease and its granted TTL. A renewal only moves the leader's deadline and
 //! writes nothing, and an expired lease is revoked by a command in the log. A new leader does not
 //! know of earlier renewals, so it restarts every lease with its full TTL.
+//!
+//! As in etcd, the leader's lessor is called the *primary*.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant};
@@ -65,6 +67,41 @@ impl LeaseTimer {
     }
 }
 
+/// A period in which the expiring leases are counted, to limit their rate.
+struct ExpiryWindow {
+    start: Instant,
+    end: Instant,
+    lease_count: u32,
+}
+
+impl ExpiryWindow {
+    const LENGTH: Duration = Duration::from_secs(1);
+    const TARGET_LEASES: u32 = (MAX_REVOKES_PER_SECOND * 3 / 4) as u32;
+
+    fn starting_at(start: Instant) -> Self {
+        Self {
+            start,
+            end: start + Self::LENGTH,
+            lease_count: 0,
+        }
+    }
+
+    /// Counts a lease, and returns how long to postpone it if the window is full. For example, the
+    /// 1500th lease with the same deadline is postponed by 2 s, at 750 leases per second.
+    fn add_lease(&mut self, deadline: Instant) -> Option<Duration> {
+        self.lease_count += 1;
+        if self.lease_count <= Self::TARGET_LEASES {
+            return None;
+        }
+
+        let offset_at_target_rate = Self::LENGTH * self.lease_count / Self::TARGET_LEASES;
+        let current_offset = deadline - self.start;
+        let delay = offset_at_target_rate.saturating_sub(current_offset);
+        self.end = self.start + delay;
+        Some(delay)
+    }
+}
+
 impl Lessor {
     /// Replaces all leases with `leases`, which are pairs of id and TTL.
     pub(super) fn replace_leases(
@@ -97,14 +134,14 @@ impl Lessor {
         }
     }
 
-    /// Sets a lease's deadline to its full TTL plus `extra` from `now`.
-    fn restart_timer(&mut self, id: LeaseId, extra: Duration, now: Instant) {
+    /// Sets a lease's deadline to its full TTL plus `extension` from `now`.
+    fn restart_timer(&mut self, id: LeaseId, extension: Duration, now: Instant) {
         let Some(lease) = self.leases.get_mut(&id) else {
             return;
         };
 
         let duration =
-            Duration::from_secs(u64::try_from(lease.ttl).unwrap_or(0)).saturating_add(extra);
+            Duration::from_secs(u64::try_from(lease.ttl).unwrap_or(0)).saturating_add(extension);
         let deadline = now + duration.min(MAX_LEASE_DURATION);
         if let Some(previous) = lease.due.replace(deadline) {
             self.due.remove(&(previous, id));
@@ -113,48 +150,35 @@ impl Lessor {
         self.due.insert((deadline, id));
     }
 
-    /// Restarts the timer of every lease, with its TTL plus `extend`. The extension gives clients
+    /// Restarts the timer of every lease, with its TTL plus `extension`. The extension gives clients
     /// time to find the new leader.
-    pub(super) fn start_all_timers(&mut self, extend: Duration, now: Instant) {
+    pub(super) fn start_all_timers(&mut self, extension: Duration, now: Instant) {
         self.is_primary = true;
         let ids: Vec<_> = self.leases.keys().copied().collect();
         for id in ids {
-            self.restart_timer(id, extend, now);
+            self.restart_timer(id, extension, now);
         }
         if self.leases.len() >= MAX_REVOKES_PER_SECOND {
-            self.spread_deadlines(extend, now);
+            self.spread_deadlines(extension, now);
         }
     }
 
     /// Spreads out the deadlines, as etcd does, so that leases restarted together do not all expire
     /// together. If more than three quarters of `MAX_REVOKES_PER_SECOND` leases would expire in one
     /// second, the excess is postponed.
-    fn spread_deadlines(&mut self, extend: Duration, now: Instant) {
-        const TARGET_EXPIRIES_PER_SECOND: u32 = (MAX_REVOKES_PER_SECOND * 3 / 4) as u32;
-        const SECOND: Duration = Duration::from_secs(1);
-
+    fn spread_deadlines(&mut self, extension: Duration, now: Instant) {
         let sorted: Vec<_> = self.due.iter().copied().collect();
-        let Some(&(mut window_start, _)) = sorted.first() else {
+        let Some(&(first_deadline, _)) = sorted.first() else {
             return;
         };
-        let mut window_end = window_start + SECOND;
-        let mut expiring = 0;
 
+        let mut window = ExpiryWindow::starting_at(first_deadline);
         for (deadline, id) in sorted {
-            if deadline > window_end {
-                // This lease starts a new window of one second.
-                window_start = deadline;
-                window_end = deadline + SECOND;
-                expiring = 1;
-                continue;
+            if deadline > window.end {
+                window = ExpiryWindow::starting_at(deadline);
             }
-
-            expiring += 1;
-            if expiring > TARGET_EXPIRIES_PER_SECOND {
-                let delay = (SECOND * expiring / TARGET_EXPIRIES_PER_SECOND)
-                    .saturating_sub(deadline - window_start);
-                window_end = window_start + delay;
-                self.restart_timer(id, delay + extend, now);
+            if let Some(delay) = window.add_lease(deadline) {
+                self.restart_timer(id, delay + extension, now);
             }
         }
     }
@@ -231,6 +255,7 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
     const NO_LEASES: [LeaseId; 0] = [];
 
+    /// Returns a leader's lessor with `leases`, which are pairs of id and TTL in seconds.
     fn build_primary_lessor(leases: &[(LeaseId, i64)], now: Instant) -> Lessor {
         let mut lessor = Lessor::default();
         lessor.start_all_timers(Duration::ZERO, now);
@@ -241,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_ends_at_its_time_and_is_told_of_again() {
+    fn an_expired_lease_is_returned_again_until_revoked() {
         let now = Instant::now();
         let mut lessor = build_primary_lessor(&[(1, 5), (2, 10)], now);
 
@@ -258,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn a_renewal_counts_from_now_and_comes_too_late_for_what_has_expired() {
+    fn renewal_restarts_the_ttl_unless_the_lease_has_expired() {
         let now = Instant::now();
         let mut lessor = build_primary_lessor(&[(1, 5)], now);
 
@@ -273,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_leader_lets_leases_run_and_a_new_one_lets_them_begin_anew() {
+    fn timers_run_only_on_the_leader_and_restart_on_a_new_leader() {
         let now = Instant::now();
         let mut lessor = build_primary_lessor(&[(1, 5)], now);
 
@@ -292,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn many_leases_of_one_time_end_no_faster_than_the_rate() {
+    fn equal_deadlines_are_spread_to_respect_the_revoke_rate() {
         let now = Instant::now();
         let mut lessor = Lessor::default();
         lessor.replace_leases((1..=5000).map(|id| (id, 10)), now);
@@ -323,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_lease_of_all_ends_some_day() {
+    fn the_maximum_ttl_does_not_overflow() {
         let now = Instant::now();
         let mut lessor =
             build_primary_lessor(&[(1, netpipe_store::state::MAX_LEASE_TTL_SECS)], now);

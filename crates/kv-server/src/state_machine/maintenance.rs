@@ -1,17 +1,21 @@
 //! The state machine's maintenance operations: database sizes, the quota, hashes and
 //! defragmentation.
+//!
+//! A view is the database as of one checkpoint. Changes since then are only in memory.
 
 use std::io;
 use std::sync::mpsc::{self, SyncSender};
+use std::thread::ScopedJoinHandle;
 
 use redb::ReadTransaction;
 
 use super::StateMachine;
+use super::checkpoint::CheckpointWriteGuard;
 use super::checkpoint_db::CheckpointView;
 use crate::EtcdError;
 use crate::error::EtcdResult;
-use netpipe_store::Revision;
 use netpipe_store::state::{MvccReader, SnapshotRow, StoreHash, iter_uncompacted_rows};
+use netpipe_store::{KvError, KvResult, Revision};
 
 /// The number of row batches that defragmentation reads ahead of its writer.
 const READ_AHEAD_BATCHES: usize = 32;
@@ -73,9 +77,7 @@ impl StateMachine {
     /// Runs `compute_hash` on a snapshot of the current state, on a blocking thread.
     async fn hash_on_blocking_thread(
         &self,
-        compute_hash: impl FnOnce(&MvccReader<'_>) -> netpipe_store::KvResult<StoreHash>
-        + Send
-        + 'static,
+        compute_hash: impl FnOnce(&MvccReader<'_>) -> KvResult<StoreHash> + Send + 'static,
     ) -> EtcdResult<StoreHash> {
         let (tables, view) = {
             let state = self.lock_state();
@@ -84,7 +86,9 @@ impl StateMachine {
         };
 
         let task = tokio::task::spawn_blocking(move || {
-            let hash = compute_hash(&MvccReader::begin(&tables, 0)?);
+            let before_any_expiry = 0;
+            let hash = compute_hash(&MvccReader::begin(&tables, before_any_expiry)?);
+            // `tables` reads from the database, which the view has kept open until here.
             drop(view);
             hash
         });
@@ -97,46 +101,40 @@ impl StateMachine {
         self.write_checkpoint().await?;
         let db_guard = self.lock_checkpoint_db().await?;
         let machine = self.clone();
-
-        let rebuild = move || {
-            let old_view = machine.lock_state().view.clone();
-            let result = machine.rebuild_from_view(&old_view);
-            drop(old_view);
-            let new_view = result?;
-
-            let mut state = machine.lock_state();
-            let old_rows = state.tables.rebase_on_checkpoint(&new_view.rows);
-            let replaced = (old_rows, std::mem::replace(&mut state.view, new_view));
-            drop(state);
-            drop(db_guard);
-
-            // Close the old file on another thread, because freeing its blocks is slow.
-            tokio::task::spawn_blocking(|| drop(replaced));
-            Ok(())
-        };
-        tokio::task::spawn_blocking(rebuild).await?
+        tokio::task::spawn_blocking(move || machine.defragment_blocking(db_guard)).await?
     }
 
-    /// Writes a new database with the rows of `view` that survive compaction, and returns a view of
-    /// it. A second thread reads the rows ahead of the writer.
+    fn defragment_blocking(&self, db_guard: CheckpointWriteGuard) -> io::Result<()> {
+        let new_view = {
+            let old_view = self.lock_state().view.clone();
+            self.rebuild_from_view(&old_view)?
+        };
+
+        let mut state = self.lock_state();
+        let old_rows = state.tables.rebase_on_checkpoint(&new_view.rows);
+        let old_view = std::mem::replace(&mut state.view, new_view);
+        // Unlock the state first, because dropping the guard locks it again.
+        drop(state);
+        drop(db_guard);
+
+        // Close the old file on another thread, because freeing its blocks is slow.
+        tokio::task::spawn_blocking(|| drop((old_rows, old_view)));
+        Ok(())
+    }
+
+    /// Writes a new database with the uncompacted rows of `view`, and returns a view of it. A
+    /// second thread reads the rows ahead of the writer.
     fn rebuild_from_view(&self, view: &CheckpointView) -> io::Result<CheckpointView> {
         std::thread::scope(|scope| {
             let (sender, batches) = mpsc::sync_channel(READ_AHEAD_BATCHES);
             let old_rows = &view.rows;
-            let reader = scope.spawn(move || send_retained_rows_to_defragmenter(old_rows, &sender));
+            let reader = scope.spawn(move || send_uncompacted_rows(old_rows, &sender));
 
-            // If the reader thread fails, yield its error after the last row. Otherwise a failed
-            // read would look like a complete copy.
-            let reader_panicked =
-                || Err(netpipe_store::KvError::from(io::Error::other("no reader")));
-            let reader_error =
-                std::iter::once_with(|| reader.join().unwrap_or_else(|_| reader_panicked()))
-                    .filter_map(Result::err);
-            let rows = batches
-                .into_iter()
-                .flatten()
-                .map(Ok)
-                .chain(reader_error.map(Err));
+            // If the reader fails, yield its error after the last row. Otherwise a failed read
+            // would look like a complete copy.
+            let received_rows = batches.into_iter().flatten().map(Ok);
+            let reader_error = std::iter::once(reader).filter_map(wait_for_reader_error);
+            let rows = received_rows.chain(reader_error.map(Err));
 
             let wait_for_space = false;
             let (new_view, _) = self.rebuild_checkpoint_db(&view.position, rows, wait_for_space)?;
@@ -145,18 +143,25 @@ impl StateMachine {
     }
 }
 
-/// Sends the rows that survive compaction to `sender` in batches. Stops early if the receiver is
-/// dropped.
-fn send_retained_rows_to_defragmenter(
+/// Joins the reader thread, and returns its error, if any.
+fn wait_for_reader_error(reader: ScopedJoinHandle<'_, KvResult<()>>) -> Option<KvError> {
+    match reader.join() {
+        Ok(result) => result.err(),
+        Err(_panic) => Some(KvError::from(io::Error::other("no reader"))),
+    }
+}
+
+/// Sends the uncompacted rows to `sender` in batches. Stops early if the receiver is dropped.
+fn send_uncompacted_rows(
     txn: &ReadTransaction,
     sender: &SyncSender<Vec<SnapshotRow>>,
-) -> netpipe_store::KvResult<()> {
+) -> KvResult<()> {
     let mut batch = Vec::new();
     let mut bytes = 0;
-    for row in iter_uncompacted_rows(txn)? {
-        let row = row?;
-        bytes += row.key.len() + row.row.len();
-        batch.push(row);
+    for snapshot_row in iter_uncompacted_rows(txn)? {
+        let snapshot_row = snapshot_row?;
+        bytes += snapshot_row.key.len() + snapshot_row.row.len();
+        batch.push(snapshot_row);
         if bytes >= READ_AHEAD_BATCH_BYTES {
             if sender.send(std::mem::take(&mut batch)).is_err() {
                 break;

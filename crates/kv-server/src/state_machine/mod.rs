@@ -2,6 +2,9 @@
 //! identically on every member. Changes are kept in memory until a checkpoint writes them to the
 //! database.
 //!
+//! A *view* is the database as of one checkpoint. A *system row* is a stored value that is not a
+//! client's key, such as the alarms or a user.
+//!
 //! - `apply`: applies one command; `state`: the in-memory result of all commands so far.
 //! - `lessor`, `leases`: lease expiry, which only the leader decides.
 //! - `alarms`: the alarms, and the writes that they block.
@@ -58,6 +61,7 @@ use netpipe_store::local::disk::StorageFile;
 use netpipe_store::state::{EventHistoryRequest, EventHistoryResponse, MvccReader};
 use netpipe_store::{KvResult, Revision};
 
+/// The name of the database's file in the data directory.
 pub const STATE_FILE: &str = "state";
 
 /// The default limit on the database's size, in bytes (etcd: `--quota-backend-bytes`).
@@ -90,7 +94,8 @@ pub struct StateMachine {
 struct StateMachineInner {
     state: Mutex<AppliedStoreData>,
     auth: Arc<AuthStore>,
-    /// Incremented whenever a checkpoint, or another exclusive use of the database, finishes.
+    /// Signals that a checkpoint, or another exclusive use of the database, has finished. The
+    /// number itself is only incremented.
     checkpoints: watch::Sender<u64>,
     /// The directory of the database and its temporary replacements; `None` if the database is not
     /// on a file system.
@@ -100,6 +105,12 @@ struct StateMachineInner {
 }
 
 impl StateMachineInner {
+    fn stop_waiting_for_space(&self) {
+        self.disk_full_flags
+            .shutting_down
+            .store(true, Ordering::Relaxed);
+    }
+
     fn lock_state(&self) -> MutexGuard<'_, AppliedStoreData> {
         lock_ignoring_poison(&self.state)
     }
@@ -107,9 +118,8 @@ impl StateMachineInner {
 
 impl Drop for StateMachineInner {
     fn drop(&mut self) {
-        self.disk_full_flags
-            .shutting_down
-            .store(true, Ordering::Relaxed);
+        // A checkpoint may still be running, and must not wait for disk space forever.
+        self.stop_waiting_for_space();
     }
 }
 
@@ -145,12 +155,9 @@ impl StateMachine {
     /// replaced by a snapshot.
     pub fn open_on_disk(disk: Arc<dyn StorageFile>, config: &QuotaAndAuthConfig) -> KvResult<Self> {
         let disk_full_flags = Arc::default();
-        Self::from_checkpoint_db(
-            CheckpointDb::open_or_create_on_disk(disk, &disk_full_flags)?,
-            disk_full_flags,
-            None,
-            config,
-        )
+        let db = CheckpointDb::open_or_create_on_disk(disk, &disk_full_flags)?;
+        let no_dir = None;
+        Self::from_checkpoint_db(db, disk_full_flags, no_dir, config)
     }
 
     fn from_checkpoint_db(
@@ -231,19 +238,16 @@ impl StateMachine {
     }
 
     pub fn is_downgrading(&self) -> netpipe_store::KvResult<bool> {
-        Ok(!self
+        let downgrade_rows = self
             .lock_state()
             .tables
-            .list_system_rows(state::DOWNGRADE_KEY)?
-            .is_empty())
+            .list_system_rows(state::DOWNGRADE_KEY)?;
+        Ok(!downgrade_rows.is_empty())
     }
 
     /// Marks the member as shutting down, so that database writes stop waiting for disk space.
     pub fn stop_waiting_for_space(&self) {
-        self.inner
-            .disk_full_flags
-            .shutting_down
-            .store(true, Ordering::Relaxed);
+        self.inner.stop_waiting_for_space();
     }
 
     /// Returns whether a database write is currently waiting for disk space.

@@ -1,5 +1,11 @@
-//! Snapshots of the state: sending them to other members, installing them, and saving them in
-//! etcd's format.
+//! Snapshots of the state machine. There are three flows:
+//!
+//! - Sending to another member: `LocalOrReceivedSnapshot::into_chunks`.
+//! - Receiving: `start_receiving_snapshot` collects the chunks in a temporary file, from which
+//!   `install_snapshot_data` builds a new database.
+//! - Saving in etcd's format for a client: `save_etcd_snapshot`.
+//!
+//! A view is this member's database as of one checkpoint.
 
 use std::fs::File;
 use std::io::{self, BufReader, Read as _, Seek as _, Write as _};
@@ -9,7 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use redb::WriteTransaction;
-use ring::digest::{Context, SHA256};
+use ring::digest::{Context as Hasher, SHA256};
 
 use super::checkpoint_db::{AppliedLogIdAndMembership, CheckpointDb, CheckpointView};
 use super::snapshot_codec::{SnapshotDecoder, SnapshotEncoder};
@@ -23,6 +29,179 @@ pub(super) const PARTIAL_FILE_PREFIX: &str = "partial-";
 
 /// The number of bytes that are read from a snapshot file at once.
 const FILE_CHUNK_BYTES: usize = 256 << 10;
+
+impl StateMachine {
+    pub fn start_receiving_snapshot(&self) -> io::Result<IncomingSnapshot> {
+        // Limit the incoming snapshot to twice the quota, counting the quota as at least 8 GiB. The
+        // limit is generous, because another member's snapshot may be larger than this member's
+        // data.
+        const MIN_SNAPSHOT_QUOTA_BYTES: u64 = 8 << 30;
+        let quota = self.inner.quota.max(MIN_SNAPSHOT_QUOTA_BYTES);
+        Ok(IncomingSnapshot {
+            temp_file: TempSnapshotFile::create(self.dir()?)?,
+            remaining_bytes: quota.saturating_mul(2),
+        })
+    }
+
+    /// Saves everything applied so far as an etcd snapshot, in a temporary file that is deleted
+    /// when the reader is dropped.
+    pub async fn save_etcd_snapshot(&self) -> io::Result<EtcdSnapshotReader> {
+        self.write_checkpoint().await?;
+        let view = self.lock_state().view.clone();
+        let dir = self.dir()?.to_owned();
+
+        let (temp_file, length) = tokio::task::spawn_blocking(move || {
+            // The export uses positioned writes, so the file's read offset stays at the start.
+            let temp_file = TempSnapshotFile::create(&dir)?;
+            let length = etcd_database::export_checkpoint_to_bolt_file(&view, &temp_file.file)?;
+            io::Result::Ok((temp_file, length))
+        })
+        .await??;
+
+        let reader = ChunkReader::FileWithDigest {
+            file: temp_file,
+            hasher: Some(Hasher::new(&SHA256)),
+        };
+        Ok(EtcdSnapshotReader {
+            chunks: SnapshotChunks(Some(reader)),
+            length,
+        })
+    }
+
+    /// Rebuilds the database with all applied data, but with `position` as its log id and
+    /// membership.
+    pub async fn rewrite_applied_position(
+        &self,
+        position: AppliedLogIdAndMembership,
+    ) -> io::Result<()> {
+        self.write_checkpoint().await?;
+        let view = self.lock_state().view.clone();
+        self.install_snapshot_data(position, LocalOrReceivedSnapshot::from_view(view))
+            .await
+    }
+
+    pub(super) fn dir(&self) -> io::Result<&Path> {
+        self.inner
+            .dir
+            .as_deref()
+            .ok_or_else(|| io::ErrorKind::Unsupported.into())
+    }
+
+    /// Replaces this member's state with a snapshot.
+    pub(super) async fn install_snapshot_data(
+        &self,
+        position: AppliedLogIdAndMembership,
+        data: LocalOrReceivedSnapshot,
+    ) -> io::Result<()> {
+        let db_guard = self.lock_checkpoint_db().await?;
+        let machine = self.clone();
+        let install = move || {
+            let result = machine.replace_state_blocking(&position, data);
+            drop(db_guard);
+            result
+        };
+        tokio::task::spawn_blocking(install).await?
+    }
+
+    /// Builds a new database from the snapshot `data`, and switches the in-memory state to it.
+    fn replace_state_blocking(
+        &self,
+        position: &AppliedLogIdAndMembership,
+        data: LocalOrReceivedSnapshot,
+    ) -> io::Result<()> {
+        let wait_for_space = true;
+        let rebuilt = match data.0 {
+            SnapshotSource::View(view) => {
+                let rows = netpipe_store::state::iter_rows_of_all_tables(&view.rows);
+                self.rebuild_checkpoint_db(position, rows, wait_for_space)?
+            }
+            SnapshotSource::Received(mut temp_file) => {
+                temp_file.file.rewind()?;
+                let reader = BufReader::with_capacity(FILE_CHUNK_BYTES, &temp_file.file);
+                let mut decoder = SnapshotDecoder::new(reader).map_err(io::Error::other)?;
+                if decoder.header().position != *position {
+                    return Err(io::Error::new(
+                        io::ErrorKind::InvalidData,
+                        "the snapshot's log position differs from the announced one",
+                    ));
+                }
+                self.rebuild_checkpoint_db(position, &mut decoder, wait_for_space)?
+            }
+        };
+
+        let (view, loaded) = rebuilt;
+        let old_data = self.lock_state().replace_from_checkpoint(view, loaded);
+        // Free the old data only now that the state is unlocked, because that is slow.
+        drop(old_data);
+        Ok(())
+    }
+
+    /// Builds a new database from `rows`, and renames it over the current file. The caller must
+    /// hold the `CheckpointWriteGuard`. On a full disk, waits if `wait_for_space` is set, and
+    /// otherwise fails.
+    pub(super) fn rebuild_checkpoint_db(
+        &self,
+        position: &AppliedLogIdAndMembership,
+        rows: impl Iterator<Item = netpipe_store::KvResult<SnapshotRow>>,
+        wait_for_space: bool,
+    ) -> io::Result<(CheckpointView, LoadedCheckpoint)> {
+        let dir = self.dir()?;
+        let temp_file = TempSnapshotFile::create(dir)?;
+        let disk_full_flags = &self.inner.disk_full_flags;
+        let retry_flags = wait_for_space.then_some(disk_full_flags);
+
+        let mut rows = rows.peekable();
+        let fill = |txn: &_| import_next_batch(txn, &mut rows);
+        CheckpointDb::bulk_load_file(&temp_file.path, retry_flags, position, fill)
+            .map_err(io::Error::other)?;
+
+        // Check that the new database opens, before it replaces the current one.
+        let database = CheckpointDb::open_or_create(&temp_file.path, disk_full_flags)
+            .map_err(io::Error::other)?;
+        let view = Arc::new(database)
+            .open_read_view()
+            .map_err(io::Error::other)?;
+        let loaded = LoadedCheckpoint::new(&view).map_err(io::Error::other)?;
+
+        self.replace_state_file(dir, &temp_file.path)?;
+        Ok((view, loaded))
+    }
+
+    /// Durably renames `new_file` over the state file in `dir`.
+    fn replace_state_file(&self, dir: &Path, new_file: &Path) -> io::Result<()> {
+        let dir_handle = File::open(dir)?;
+        std::fs::rename(new_file, dir.join(STATE_FILE))?;
+        if let Err(error) = dir_handle.sync_all() {
+            // The old database has been unlinked, so later checkpoints to it would be lost. Stop
+            // the state machine.
+            self.lock_state().failure = Some(error.to_string());
+            return Err(error);
+        }
+        Ok(())
+    }
+}
+
+/// Imports as many of `rows` as make up one commit. Returns the approximate bytes added, and whether
+/// more rows remain.
+fn import_next_batch(
+    txn: &WriteTransaction,
+    rows: &mut Peekable<impl Iterator<Item = netpipe_store::KvResult<SnapshotRow>>>,
+) -> netpipe_store::KvResult<(u64, bool)> {
+    let mut batch_bytes = 0;
+    let batch = std::iter::from_fn(|| {
+        if batch_bytes >= super::checkpoint_db::BULK_LOAD_COMMIT_BYTES {
+            return None;
+        }
+        let next = rows.next()?;
+        if let Ok(row) = &next {
+            batch_bytes += row.key.len() + row.row.len();
+        }
+        Some(next)
+    });
+
+    let added_bytes = netpipe_store::state::import_rows_into_empty_db(txn, batch)?;
+    Ok((added_bytes, rows.peek().is_some()))
+}
 
 /// A snapshot: a view of this member's database, or a file received from another member.
 #[derive(Debug)]
@@ -90,17 +269,22 @@ impl LocalOrReceivedSnapshot {
     }
 }
 
-/// The bytes of a snapshot, read in chunks of about 256 KiB. The reader is `None` while a blocking
-/// thread uses it.
+/// The bytes of a snapshot, read in chunks of about 256 KiB.
 #[derive(Debug)]
-pub struct SnapshotChunks(Option<ChunkReader>);
+pub struct SnapshotChunks(
+    /// `None` while a blocking thread uses the reader.
+    Option<ChunkReader>,
+);
 
 enum ChunkReader {
     Database(SnapshotEncoder),
     File(TempSnapshotFile),
-    /// A file followed by its SHA-256, which is computed while reading. The context is `None` once
-    /// the digest has been returned.
-    FileWithDigest(TempSnapshotFile, Option<Context>),
+    /// A file followed by its SHA-256, which is computed while reading.
+    FileWithDigest {
+        file: TempSnapshotFile,
+        /// `None` once the digest has been returned.
+        hasher: Option<Hasher>,
+    },
 }
 
 impl std::fmt::Debug for ChunkReader {
@@ -114,15 +298,14 @@ impl ChunkReader {
         match self {
             Self::Database(encoder) => encoder.encode_next_chunk().map_err(io::Error::other),
             Self::File(temp_file) => temp_file.read_chunk(),
-            Self::FileWithDigest(temp_file, digest) => {
-                let Some(chunk) = temp_file.read_chunk()? else {
+            Self::FileWithDigest { file, hasher } => {
+                let Some(chunk) = file.read_chunk()? else {
                     // The file has ended. Its digest is the last chunk.
-                    return Ok(digest
-                        .take()
-                        .map(|digest| digest.finish().as_ref().to_vec()));
+                    let digest = hasher.take().map(Hasher::finish);
+                    return Ok(digest.map(|digest| digest.as_ref().to_vec()));
                 };
-                if let Some(digest) = digest {
-                    digest.update(&chunk);
+                if let Some(hasher) = hasher {
+                    hasher.update(&chunk);
                 }
                 Ok(Some(chunk))
             }
@@ -176,170 +359,5 @@ pub struct EtcdSnapshotReader {
 impl EtcdSnapshotReader {
     pub async fn read_chunk(&mut self) -> io::Result<Option<Vec<u8>>> {
         self.chunks.read_chunk().await
-    }
-}
-
-/// Imports as many of `rows` as make up one commit. Returns the approximate bytes added, and whether
-/// more rows remain.
-fn import_next_batch(
-    txn: &WriteTransaction,
-    rows: &mut Peekable<impl Iterator<Item = netpipe_store::KvResult<SnapshotRow>>>,
-) -> netpipe_store::KvResult<(u64, bool)> {
-    let mut batch_bytes = 0;
-    let batch = std::iter::from_fn(|| {
-        if batch_bytes >= super::checkpoint_db::BULK_LOAD_COMMIT_BYTES {
-            return None;
-        }
-        let next = rows.next()?;
-        if let Ok(row) = &next {
-            batch_bytes += row.key.len() + row.row.len();
-        }
-        Some(next)
-    });
-
-    let added_bytes = netpipe_store::state::import_rows_into_empty_db(txn, batch)?;
-    Ok((added_bytes, rows.peek().is_some()))
-}
-
-impl StateMachine {
-    pub fn start_receiving_snapshot(&self) -> io::Result<IncomingSnapshot> {
-        // Limit the incoming snapshot to twice the quota, counting the quota as at least 8 GiB. The
-        // limit is generous, because another member's snapshot may be larger than this member's
-        // data.
-        const MIN_SNAPSHOT_QUOTA_BYTES: u64 = 8 << 30;
-        let quota = self.inner.quota.max(MIN_SNAPSHOT_QUOTA_BYTES);
-        Ok(IncomingSnapshot {
-            temp_file: TempSnapshotFile::create(self.dir()?)?,
-            remaining_bytes: quota.saturating_mul(2),
-        })
-    }
-
-    /// Saves everything applied so far as an etcd snapshot, in a temporary file that is deleted
-    /// when the reader is dropped.
-    pub async fn save_etcd_snapshot(&self) -> io::Result<EtcdSnapshotReader> {
-        self.write_checkpoint().await?;
-        let view = self.lock_state().view.clone();
-        let dir = self.dir()?.to_owned();
-
-        let (temp_file, length) = tokio::task::spawn_blocking(move || {
-            // The export uses positioned writes, so the file's read offset stays at the start.
-            let temp_file = TempSnapshotFile::create(&dir)?;
-            let length = etcd_database::export_checkpoint_to_bolt_file(&view, &temp_file.file)?;
-            io::Result::Ok((temp_file, length))
-        })
-        .await??;
-
-        Ok(EtcdSnapshotReader {
-            chunks: SnapshotChunks(Some(ChunkReader::FileWithDigest(
-                temp_file,
-                Some(Context::new(&SHA256)),
-            ))),
-            length,
-        })
-    }
-
-    /// Rebuilds the database with all applied data, but with `position` as its log id and
-    /// membership.
-    pub async fn rewrite_applied_position(
-        &self,
-        position: AppliedLogIdAndMembership,
-    ) -> io::Result<()> {
-        self.write_checkpoint().await?;
-        let view = self.lock_state().view.clone();
-        self.install_snapshot_data(position, LocalOrReceivedSnapshot::from_view(view))
-            .await
-    }
-
-    pub(super) fn dir(&self) -> io::Result<&Path> {
-        self.inner
-            .dir
-            .as_deref()
-            .ok_or_else(|| io::ErrorKind::Unsupported.into())
-    }
-
-    /// Replaces this member's state with a snapshot.
-    pub(super) async fn install_snapshot_data(
-        &self,
-        position: AppliedLogIdAndMembership,
-        data: LocalOrReceivedSnapshot,
-    ) -> io::Result<()> {
-        let db_guard = self.lock_checkpoint_db().await?;
-        let machine = self.clone();
-        let install = move || {
-            let result = machine.replace_state_blocking(&position, data);
-            drop(db_guard);
-            result
-        };
-        tokio::task::spawn_blocking(install).await?
-    }
-
-    /// Builds a new database from the snapshot `data`, and switches the in-memory state to it.
-    fn replace_state_blocking(
-        &self,
-        position: &AppliedLogIdAndMembership,
-        data: LocalOrReceivedSnapshot,
-    ) -> io::Result<()> {
-        let wait_for_space = true;
-        let rebuilt = match data.0 {
-            SnapshotSource::View(view) => {
-                let rows = netpipe_store::state::iter_rows_of_all_tables(&view.rows);
-                self.rebuild_checkpoint_db(position, rows, wait_for_space)?
-            }
-            SnapshotSource::Received(mut temp_file) => {
-                temp_file.file.rewind()?;
-                let reader = BufReader::with_capacity(FILE_CHUNK_BYTES, &temp_file.file);
-                let mut decoder = SnapshotDecoder::new(reader).map_err(io::Error::other)?;
-                if decoder.header().position != *position {
-                    return Err(io::Error::new(
-                        io::ErrorKind::InvalidData,
-                        "the snapshot's log position differs from the announced one",
-                    ));
-                }
-                self.rebuild_checkpoint_db(position, &mut decoder, wait_for_space)?
-            }
-        };
-
-        let (view, loaded) = rebuilt;
-        let replaced = self.lock_state().replace_from_checkpoint(view, loaded);
-        drop(replaced);
-        Ok(())
-    }
-
-    /// Builds a new database from `rows`, and renames it over the current file. The caller must
-    /// hold the `CheckpointWriteGuard`. On a full disk, waits if `wait_for_space` is set, and
-    /// otherwise fails.
-    pub(super) fn rebuild_checkpoint_db(
-        &self,
-        position: &AppliedLogIdAndMembership,
-        rows: impl Iterator<Item = netpipe_store::KvResult<SnapshotRow>>,
-        wait_for_space: bool,
-    ) -> io::Result<(CheckpointView, LoadedCheckpoint)> {
-        let dir = self.dir()?;
-        let to_io_error = |error: netpipe_store::KvError| io::Error::other(error);
-        let temp_file = TempSnapshotFile::create(dir)?;
-        let disk_full_flags = &self.inner.disk_full_flags;
-        let retry_flags = wait_for_space.then_some(disk_full_flags);
-
-        // Load the rows into the temporary file, and check that the result opens.
-        let mut rows = rows.peekable();
-        let fill = |txn: &_| import_next_batch(txn, &mut rows);
-
-        CheckpointDb::bulk_load_file(&temp_file.path, retry_flags, position, fill)
-            .map_err(io::Error::other)?;
-        let database = CheckpointDb::open_or_create(&temp_file.path, disk_full_flags)
-            .map_err(io::Error::other)?;
-        let view = Arc::new(database).open_read_view().map_err(to_io_error)?;
-        let loaded = LoadedCheckpoint::new(&view).map_err(to_io_error)?;
-
-        // Replace the state file.
-        let dir_handle = File::open(dir)?;
-        std::fs::rename(&temp_file.path, dir.join(STATE_FILE))?;
-        if let Err(error) = dir_handle.sync_all() {
-            // The old database has been unlinked, so later checkpoints to it would be lost. Stop
-            // the state machine.
-            self.lock_state().failure = Some(error.to_string());
-            return Err(error);
-        }
-        Ok((view, loaded))
     }
 }

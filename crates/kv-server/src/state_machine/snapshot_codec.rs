@@ -69,37 +69,46 @@ impl SnapshotEncoder {
     /// `None` after the end marker.
     pub(super) fn encode_next_chunk(&mut self) -> KvResult<Option<Vec<u8>>> {
         if let Some(header) = self.header.take() {
-            let header = postcard::to_stdvec(&header).map_err(|cause| {
-                KvError::from_storage_error(
-                    Error::failed("cannot write a snapshot").with_cause(cause),
-                )
-            })?;
-            let mut out = [&MAGIC[..], &FORMAT_VERSION.to_be_bytes()].concat();
-            out.extend(self.frame_with_checksum(&header));
-            return Ok(Some(out));
+            return self.encode_header(&header).map(Some);
         }
         if self.ended {
             return Ok(None);
         }
 
-        let mut rows = Vec::with_capacity(TARGET_BLOCK_BYTES + TARGET_BLOCK_BYTES / 8);
+        let mut block = Vec::with_capacity(TARGET_BLOCK_BYTES + TARGET_BLOCK_BYTES / 8);
         let has_more = netpipe_store::state::encode_next_rows(
             &self.rows,
             &mut self.cursor,
             TARGET_BLOCK_BYTES,
-            &mut rows,
+            &mut block,
         )?;
         if has_more {
-            return Ok(Some(self.frame_with_checksum(&rows)));
+            return Ok(Some(self.frame_with_checksum(&block)));
         }
 
         self.ended = true;
-        let mut out = Vec::new();
-        if !rows.is_empty() {
-            out = self.frame_with_checksum(&rows);
-        }
+        Ok(Some(self.encode_last_chunk(&block)))
+    }
+
+    fn encode_header(&mut self, header: &SnapshotHeader) -> KvResult<Vec<u8>> {
+        let block = postcard::to_stdvec(header).map_err(|cause| {
+            KvError::from_storage_error(Error::failed("cannot write a snapshot").with_cause(cause))
+        })?;
+        let mut out = [&MAGIC[..], &FORMAT_VERSION.to_be_bytes()].concat();
+        out.extend(self.frame_with_checksum(&block));
+        Ok(out)
+    }
+
+    /// Encodes the last `block` and the end marker. An empty block is omitted, because the length 0
+    /// marks the end.
+    fn encode_last_chunk(&mut self, block: &[u8]) -> Vec<u8> {
+        let mut out = if block.is_empty() {
+            Vec::new()
+        } else {
+            self.frame_with_checksum(block)
+        };
         self.append_end_marker(&mut out);
-        Ok(Some(out))
+        out
     }
 
     /// Appends the end of the snapshot: the length 0, a checksum, and the number of rows.
@@ -215,6 +224,7 @@ impl<R: Read> SnapshotDecoder<R> {
     fn next_row(&mut self) -> KvResult<Option<SnapshotRow>> {
         while !self.ended && self.block_offset >= self.block.len() {
             self.read_block()?;
+            // The end marker's block is the number of rows that the encoder wrote.
             if self.ended && self.block != self.row_count.to_be_bytes() {
                 return Err(corrupt_snapshot_error("rows are missing"));
             }

@@ -1,5 +1,8 @@
-//! The state machine's in-memory state: the tables, the alarms, the lessor (which keeps the lease
-//! timers), and the flags of checkpoints (which write the changes to the database).
+//! The state machine's in-memory state.
+//!
+//! The *lessor* keeps the lease timers. A *checkpoint* writes the changes to the database. A
+//! *system row* is a stored value that is not a client's key; the constants below are the keys of
+//! such rows.
 
 use std::io;
 use std::sync::Arc;
@@ -32,20 +35,24 @@ pub(super) struct AppliedStoreData {
     pub(super) revision: Revision,
     pub(super) alarms: AlarmSet,
     pub(super) auth: Arc<AuthStore>,
+
     pub(super) lessor: Lessor,
     /// Notified when a lease is revoked, a snapshot is installed, or this member stops being the
     /// leader.
     pub(super) lease_ended: Arc<Notify>,
+
     pub(super) observer: Option<Arc<dyn ApplyObserver>>,
     pub(super) position: AppliedLogIdAndMembership,
     /// The database as of the last checkpoint; `tables` holds later changes on top of it.
     pub(super) view: CheckpointView,
+
     /// Whether a task is writing the database, or building its replacement.
     pub(super) checkpointing: bool,
     /// Whether there are compacted rows that the next checkpoint should delete.
     pub(super) needs_sweep: bool,
     /// Whether the running checkpoint deletes compacted rows.
     pub(super) sweep_running: bool,
+
     /// The revision after the last lease grant or transaction with a put; 0 if there has been none
     /// since startup.
     pub(super) last_growth_revision: Revision,
@@ -67,25 +74,11 @@ pub(super) struct LoadedCheckpoint {
 impl LoadedCheckpoint {
     pub(super) fn new(view: &CheckpointView) -> KvResult<Self> {
         let tables = MvccTables::new_without_rollback(&view.rows);
-        let reader = MvccReader::begin(&tables, 0)?;
+        let before_any_expiry = 0;
+        let reader = MvccReader::begin(&tables, before_any_expiry)?;
         let revision = reader.revision();
-
-        let with_ttl = |id| Ok((id, reader.lease_time_to_live(id, false)?.granted_ttl));
-        let leases = reader
-            .list_leases()?
-            .into_iter()
-            .map(with_ttl)
-            .collect::<KvResult<_>>()?;
-
-        let alarms = match tables.list_system_rows(ALARMS_KEY)?.first() {
-            Some((_, row)) => postcard::from_bytes(row).map_err(|cause| {
-                KvError::from_storage_error(
-                    netpipe_store::damaged_store_error("the alarms cannot be read")
-                        .with_cause(cause),
-                )
-            })?,
-            None => AlarmSet::new(),
-        };
+        let leases = load_leases(&reader)?;
+        let alarms = load_alarms(&tables)?;
         let auth = AuthState::from_rows(tables.list_system_rows(AUTH_KEY_PREFIX)?)?;
 
         Ok(Self {
@@ -96,6 +89,28 @@ impl LoadedCheckpoint {
             auth,
         })
     }
+}
+
+/// Returns each lease's id and granted TTL.
+fn load_leases(reader: &MvccReader<'_>) -> KvResult<Vec<(LeaseId, i64)>> {
+    let with_keys = false;
+    let mut leases = Vec::new();
+    for id in reader.list_leases()? {
+        leases.push((id, reader.lease_time_to_live(id, with_keys)?.granted_ttl));
+    }
+    Ok(leases)
+}
+
+fn load_alarms(tables: &MvccTables) -> KvResult<AlarmSet> {
+    let rows = tables.list_system_rows(ALARMS_KEY)?;
+    let Some((_, row)) = rows.first() else {
+        return Ok(AlarmSet::new());
+    };
+    postcard::from_bytes(row).map_err(|cause| {
+        KvError::from_storage_error(
+            netpipe_store::damaged_store_error("the alarms cannot be read").with_cause(cause),
+        )
+    })
 }
 
 impl AppliedStoreData {
@@ -142,12 +157,12 @@ impl AppliedStoreData {
         self.alarms = loaded.alarms;
         self.position = view.position.clone();
         let old_tables = std::mem::replace(&mut self.tables, loaded.tables);
-        let replaced = (old_tables, std::mem::replace(&mut self.view, view));
+        let old_view = std::mem::replace(&mut self.view, view);
 
         if let Some(observer) = &self.observer {
             observer.on_snapshot_installed(self.revision);
         }
-        replaced
+        (old_tables, old_view)
     }
 
     /// Returns a reader of the tables. The reader's clock is fixed at 0, so it never treats a lease

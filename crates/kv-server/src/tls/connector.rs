@@ -22,6 +22,8 @@ use netpipe_base::{Error, Result};
 /// The timeout for opening a gRPC connection, including the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
+const DEFAULT_HTTP_PORT: u16 = 80;
+
 /// Opens connections to members, each with the certificate that is current at that time.
 #[derive(Debug, Clone)]
 pub struct PeerConnector {
@@ -40,59 +42,71 @@ impl PeerConnector {
     /// Returns a gRPC channel to the member at `url` (`http://…` or `https://…`). It connects on
     /// first use, and reconnects after failures.
     pub fn lazy_grpc_channel(&self, url: &str) -> Result<Channel> {
-        let (https, rest) = match url.split_once("://") {
-            Some(("https", rest)) => (true, rest),
-            Some(("http", rest)) => (false, rest),
+        let (tls, authority) = match url.split_once("://") {
+            Some(("https", authority)) => (Some(self.require_tls(url)?), authority),
+            Some(("http", authority)) => (None, authority),
             _ => return Err(Error::usage(format!("`{url}` is not a member's URL"))),
-        };
-        let tls = match (&self.tls, https) {
-            (_, false) => None,
-            (Some(tls), true) => Some(Arc::clone(tls)),
-            (None, true) => {
-                let message = format!("cannot reach the member at {url}: there is no certificate");
-                return Err(
-                    Error::usage(message).with_hint("pass --peer-cert-file and --peer-key-file")
-                );
-            }
         };
 
         // Give tonic an `http://` URL, because this connector does the TLS itself.
-        let endpoint = Endpoint::from_shared(format!("http://{rest}"))
+        let endpoint = Endpoint::from_shared(format!("http://{authority}"))
             .map_err(|cause| Error::usage(format!("`{url}` is not a URL")).with_cause(cause))?;
         let endpoint = endpoint.tcp_nodelay(true).connect_timeout(CONNECT_TIMEOUT);
         Ok(endpoint.connect_with_connector_lazy(Self { tls }))
     }
 
+    /// Returns the TLS configuration, which the `https` URL `url` needs.
+    fn require_tls(&self, url: &str) -> Result<Arc<ReloadingTls>> {
+        self.tls.clone().ok_or_else(|| {
+            let message = format!("cannot reach the member at {url}: there is no certificate");
+            Error::usage(message).with_hint("pass --peer-cert-file and --peer-key-file")
+        })
+    }
+
     /// Connects to `host`. Uses TLS if this connector has a TLS configuration, and then also checks
     /// the server's allowed names.
     pub async fn connect(&self, host: &str, port: u16) -> Result<Box<dyn AsyncByteStream>> {
-        let connect_error = || Error::failed(format!("cannot connect to {host}:{port}"));
         let stream = TcpStream::connect((host, port))
             .await
-            .map_err(|cause| connect_error().with_cause(cause))?;
+            .map_err(|cause| connect_error(host, port).with_cause(cause))?;
         let _ = stream.set_nodelay(true);
         tcp_keepalive::enable(&stream);
         tcp_keepalive::set_user_timeout(&stream);
 
-        let Some(tls) = &self.tls else {
-            return Ok(Box::new(stream));
-        };
-        let name = ServerName::try_from(host.to_owned())
-            .map_err(|cause| connect_error().with_cause(cause))?;
-        let stream = TlsConnector::from(tls.reload_and_get_client_config()?)
-            .connect(name, stream)
-            .await
-            .map_err(|cause| tls.log_handshake_failure(connect_error().with_cause(cause)))?;
-
-        let (_, session) = stream.get_ref();
-        tls.check_allowed_names(session.peer_certificates())
-            .map_err(|error| {
-                tls.log_handshake_failure(error.with_prefix(&connect_error().to_string()))
-            })?;
-        Ok(Box::new(stream))
+        match &self.tls {
+            Some(tls) => perform_handshake(tls, stream, host, port).await,
+            None => Ok(Box::new(stream)),
+        }
     }
 }
 
+/// Starts TLS on `tcp`, and checks the server's certificate against the allowed names.
+async fn perform_handshake(
+    tls: &ReloadingTls,
+    tcp: TcpStream,
+    host: &str,
+    port: u16,
+) -> Result<Box<dyn AsyncByteStream>> {
+    let name = ServerName::try_from(host.to_owned())
+        .map_err(|cause| connect_error(host, port).with_cause(cause))?;
+    let stream = TlsConnector::from(tls.reload_and_get_client_config()?)
+        .connect(name, tcp)
+        .await
+        .map_err(|cause| tls.log_handshake_failure(connect_error(host, port).with_cause(cause)))?;
+
+    let (_, session) = stream.get_ref();
+    if let Err(error) = tls.check_allowed_names(session.peer_certificates()) {
+        let prefix = connect_error(host, port).to_string();
+        return Err(tls.log_handshake_failure(error.with_prefix(&prefix)));
+    }
+    Ok(Box::new(stream))
+}
+
+fn connect_error(host: &str, port: u16) -> Error {
+    Error::failed(format!("cannot connect to {host}:{port}"))
+}
+
+/// tonic calls this whenever a channel from `lazy_grpc_channel` needs a connection.
 impl Service<Uri> for PeerConnector {
     type Response = TokioIo<Box<dyn AsyncByteStream>>;
     type Error = io::Error;
@@ -108,7 +122,9 @@ impl Service<Uri> for PeerConnector {
             let host = uri.host().unwrap_or_default();
             // Strip the brackets that enclose an IPv6 address in a URL.
             let host = host.trim_start_matches('[').trim_end_matches(']');
-            let result = connector.connect(host, uri.port_u16().unwrap_or(80)).await;
+            let result = connector
+                .connect(host, uri.port_u16().unwrap_or(DEFAULT_HTTP_PORT))
+                .await;
             result.map(TokioIo::new).map_err(io::Error::other)
         })
     }

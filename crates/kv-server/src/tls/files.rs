@@ -1,4 +1,8 @@
 //! Reads the certificate, key, CA and revocation files, and builds rustls configurations from them.
+//! Start at `RustlsConfigs::read`.
+//!
+//! For incoming connections, this process is the server and verifies clients. For outgoing
+//! connections, it is the client and verifies servers.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -27,8 +31,8 @@ use webpki::{BorrowedCertRevocationList, CertRevocationList, EndEntityCert};
 
 const MAX_PEM_FILE_BYTES: u64 = 1 << 20;
 
-/// The protocols offered by ALPN: HTTP/2 for gRPC, and HTTP/1.1 for JSON.
-const ALPN_PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
+const ALPN_HTTP2: &[u8] = b"h2";
+const ALPN_HTTP1: &[u8] = b"http/1.1";
 
 /// The length, modification time and inode of each TLS file, for detecting changes; `None` for a
 /// missing file.
@@ -46,27 +50,30 @@ struct FileStamp {
 impl TlsFileChangeStamps {
     /// Reads the length, modification time and inode of each TLS file.
     pub(super) fn stat_files(files: &TlsPathsAndPolicy) -> Self {
-        let stamp = |path: &std::path::PathBuf| {
-            let meta = fs::metadata(path).ok()?;
-            Some(FileStamp {
-                len: meta.len(),
-                mtime_secs: meta.mtime(),
-                mtime_nanos: meta.mtime_nsec(),
-                inode: meta.ino(),
-            })
-        };
+        let mut paths = vec![&files.cert, &files.key];
+        paths.extend(&files.trusted_ca);
+        paths.extend(&files.crl);
+        if let Some((cert, key)) = &files.client_cert_and_key {
+            paths.extend([cert, key]);
+        }
+        Self(
+            paths
+                .into_iter()
+                .map(|path| FileStamp::read(path))
+                .collect(),
+        )
+    }
+}
 
-        let paths = [&files.cert, &files.key]
-            .into_iter()
-            .chain(&files.trusted_ca)
-            .chain(&files.crl)
-            .chain(
-                files
-                    .client_cert_and_key
-                    .iter()
-                    .flat_map(|(cert, key)| [cert, key]),
-            );
-        Self(paths.map(stamp).collect())
+impl FileStamp {
+    fn read(path: &Path) -> Option<Self> {
+        let meta = fs::metadata(path).ok()?;
+        Some(Self {
+            len: meta.len(),
+            mtime_secs: meta.mtime(),
+            mtime_nanos: meta.mtime_nsec(),
+            inode: meta.ino(),
+        })
     }
 }
 
@@ -93,13 +100,12 @@ struct CertsAndKeys {
 
 impl RustlsConfigs {
     pub(super) fn read(files: &TlsPathsAndPolicy) -> Result<Self> {
-        let provider = Arc::clone(&files.policy.provider);
         let certs = CertsAndKeys::read(files)?;
-        let client_verifier = build_client_verifier(files, &certs, &provider)?;
-        let server = build_server_config(files, &certs, &provider, Arc::clone(&client_verifier))?;
+        let client_verifier = build_incoming_verifier(files, &certs)?;
+        let server = build_incoming_config(files, &certs, Arc::clone(&client_verifier))?;
 
-        let client = match build_server_verifier(files, &certs, &provider)? {
-            Some(verifier) => Some(build_client_config(files, &certs, &provider, verifier)?),
+        let client = match build_outgoing_verifier(files, &certs)? {
+            Some(verifier) => Some(build_outgoing_config(files, &certs, verifier)?),
             None => None,
         };
 
@@ -121,24 +127,24 @@ impl CertsAndKeys {
             None => None,
         };
 
-        let ca_certs = files
-            .trusted_ca
-            .as_deref()
-            .map(read_certificates)
-            .transpose()?;
-        let roots = match &ca_certs {
-            Some(ca_certs) => Some(build_root_store(ca_path_else_cert_path(files), ca_certs)?),
-            None => None,
+        let mut ca_certs = Vec::new();
+        let mut roots = None;
+        if let Some(ca_path) = &files.trusted_ca {
+            ca_certs = read_certificates(ca_path)?;
+            roots = Some(Arc::new(build_root_store(ca_path, &ca_certs)?));
+        }
+        let crls = match &files.crl {
+            Some(path) => read_crls(path)?,
+            None => Vec::new(),
         };
-        let crls = files.crl.as_deref().map(read_crls).transpose()?;
 
         Ok(Self {
             chain,
             key,
             client_chain_and_key,
-            roots: roots.map(Arc::new),
-            ca_certs: ca_certs.unwrap_or_default(),
-            crls: crls.unwrap_or_default(),
+            roots,
+            ca_certs,
+            crls,
         })
     }
 
@@ -156,23 +162,29 @@ impl CertsAndKeys {
         let Ok(certificate) = EndEntityCert::try_from(certificate) else {
             return false;
         };
-        self.crls.iter().any(|crl| {
-            let crl = BorrowedCertRevocationList::from_der(crl).map(CertRevocationList::from);
-            crl.is_ok_and(|crl| {
-                let entry = crl.find_serial(certificate.serial());
-                crl.issuer() == certificate.issuer() && !matches!(entry, Ok(None))
-            })
-        })
+        self.crls.iter().any(|crl| is_revoked_by(crl, &certificate))
     }
+}
+
+/// Returns whether `crl` revokes `certificate`. A list that cannot be parsed at all revokes nothing,
+/// but an unreadable entry in the issuer's list counts as a revocation.
+fn is_revoked_by(crl: &CertificateRevocationListDer<'_>, certificate: &EndEntityCert<'_>) -> bool {
+    let Ok(crl) = BorrowedCertRevocationList::from_der(crl) else {
+        return false;
+    };
+    let crl = CertRevocationList::from(crl);
+
+    let is_absent = matches!(crl.find_serial(certificate.serial()), Ok(None));
+    crl.issuer() == certificate.issuer() && !is_absent
 }
 
 /// Builds the verifier for outgoing connections. Returns `None` if servers must be verified but
 /// there is no CA.
-fn build_server_verifier(
+fn build_outgoing_verifier(
     files: &TlsPathsAndPolicy,
     certs: &CertsAndKeys,
-    provider: &Arc<CryptoProvider>,
 ) -> Result<Option<Arc<dyn ServerCertVerifier>>> {
+    let provider = &files.policy.provider;
     if files.skip_verification {
         return Ok(Some(Arc::new(AcceptAnyServerCert(Arc::clone(provider)))));
     }
@@ -186,7 +198,7 @@ fn build_server_verifier(
             .only_check_end_entity_revocation()
             .allow_unknown_revocation_status()
             .build()
-            .map_err(|cause| unusable_file_error(ca_path_else_cert_path(files), cause))?;
+            .map_err(|cause| unusable_ca_error(files, cause))?;
     let verifier = SelfSignedAwareVerifier::<dyn ServerCertVerifier>::new(
         standard_verifier,
         certs.unrevoked_ca_certs(),
@@ -196,11 +208,11 @@ fn build_server_verifier(
 
 /// Builds the verifier for incoming connections, which requires a client certificate only if there
 /// is a CA.
-fn build_client_verifier(
+fn build_incoming_verifier(
     files: &TlsPathsAndPolicy,
     certs: &CertsAndKeys,
-    provider: &Arc<CryptoProvider>,
 ) -> Result<Arc<dyn ClientCertVerifier>> {
+    let provider = &files.policy.provider;
     Ok(match &certs.roots {
         None => WebPkiClientVerifier::no_client_auth(),
         Some(roots) => {
@@ -211,32 +223,31 @@ fn build_client_verifier(
                     .only_check_end_entity_revocation()
                     .allow_unknown_revocation_status()
                     .build()
-                    .map_err(|cause| unusable_file_error(ca_path_else_cert_path(files), cause))?;
+                    .map_err(|cause| unusable_ca_error(files, cause))?;
             SelfSignedAwareVerifier::new(standard_verifier, certs.unrevoked_ca_certs())
         }
     })
 }
 
-fn build_server_config(
+fn build_incoming_config(
     files: &TlsPathsAndPolicy,
     certs: &CertsAndKeys,
-    provider: &Arc<CryptoProvider>,
     verifier: Arc<dyn ClientCertVerifier>,
 ) -> Result<ServerConfig> {
-    let mut config = ServerConfig::builder_with_provider(Arc::clone(provider))
+    let mut config = ServerConfig::builder_with_provider(Arc::clone(&files.policy.provider))
         .with_protocol_versions(&files.policy.versions)
         .map_err(|cause| unusable_file_error(&files.cert, cause))?
         .with_client_cert_verifier(verifier)
         .with_single_cert(certs.chain.clone(), certs.key.clone_key())
         .map_err(|cause| unusable_file_error(&files.cert, cause))?;
-    config.alpn_protocols = ALPN_PROTOCOLS.map(<[u8]>::to_vec).into();
+    // gRPC uses HTTP/2, and the JSON API uses HTTP/1.1.
+    config.alpn_protocols = vec![ALPN_HTTP2.to_vec(), ALPN_HTTP1.to_vec()];
     Ok(config)
 }
 
-fn build_client_config(
+fn build_outgoing_config(
     files: &TlsPathsAndPolicy,
     certs: &CertsAndKeys,
-    provider: &Arc<CryptoProvider>,
     verifier: Arc<dyn ServerCertVerifier>,
 ) -> Result<ClientConfig> {
     let (chain, key) = match &certs.client_chain_and_key {
@@ -244,15 +255,14 @@ fn build_client_config(
         None => (&certs.chain, &certs.key),
     };
 
-    let mut config = ClientConfig::builder_with_provider(Arc::clone(provider))
+    let mut config = ClientConfig::builder_with_provider(Arc::clone(&files.policy.provider))
         .with_protocol_versions(&files.policy.versions)
         .map_err(|cause| unusable_file_error(&files.cert, cause))?
         .dangerous()
         .with_custom_certificate_verifier(verifier)
         .with_client_auth_cert(chain.clone(), key.clone_key())
         .map_err(|cause| unusable_file_error(&files.cert, cause))?;
-    // Outgoing connections offer only HTTP/2.
-    config.alpn_protocols = vec![ALPN_PROTOCOLS[0].to_vec()];
+    config.alpn_protocols = vec![ALPN_HTTP2.to_vec()];
     Ok(config)
 }
 
@@ -308,8 +318,10 @@ fn read_crls(path: &Path) -> Result<Vec<CertificateRevocationListDer<'static>>> 
     })
 }
 
-fn ca_path_else_cert_path(files: &TlsPathsAndPolicy) -> &Path {
-    files.trusted_ca.as_deref().unwrap_or(&files.cert)
+/// Blames the CA file for `cause`, or the certificate if there is no CA file.
+fn unusable_ca_error(files: &TlsPathsAndPolicy, cause: impl Into<anyhow::Error>) -> Error {
+    let path = files.trusted_ca.as_deref().unwrap_or(&files.cert);
+    unusable_file_error(path, cause)
 }
 
 fn unusable_file_error(path: &Path, cause: impl Into<anyhow::Error>) -> Error {

@@ -24,11 +24,11 @@ impl TlsListenerKind {
         }
     }
 
-    /// Returns the usage error that `flag` was set without `required`.
-    fn missing_flag_error<T>(self, flag: &str, required: &str) -> Result<T> {
-        let flag = self.flag_name(flag);
+    /// Fails because the flag `given` was set without the flag `required`.
+    fn missing_flag_error<T>(self, given: &str, required: &str) -> Result<T> {
+        let given = self.flag_name(given);
         let required = self.flag_name(required);
-        Err(Error::usage(format!("{flag} needs {required}")))
+        Err(Error::usage(format!("{given} needs {required}")))
     }
 }
 
@@ -60,6 +60,52 @@ fn client_cert_and_key_paths(
     }
 }
 
+/// The files of the certificate that a listener presents.
+struct ServerCert {
+    cert: PathBuf,
+    key: PathBuf,
+    is_self_signed: bool,
+}
+
+/// Returns the certificate that the flags name, or a self-signed one, or `None` without TLS.
+fn find_or_create_server_cert(
+    kind: TlsListenerKind,
+    flags: &MemberTlsConfig,
+    directory: &Path,
+    hosts: &[String],
+) -> Result<Option<ServerCert>> {
+    match (&flags.cert, &flags.key) {
+        (Some(cert), Some(key)) => {
+            return Ok(Some(ServerCert {
+                cert: cert.clone(),
+                key: key.clone(),
+                is_self_signed: false,
+            }));
+        }
+        (Some(_), None) => return kind.missing_flag_error("cert-file", "key-file"),
+        (None, Some(_)) => return kind.missing_flag_error("key-file", "cert-file"),
+        (None, None) => {}
+    }
+
+    if let Some(days) = flags.self_signed_days {
+        let (cert, key) = certs::ensure_self_signed(directory, hosts, days)?;
+        return Ok(Some(ServerCert {
+            cert,
+            key,
+            is_self_signed: true,
+        }));
+    }
+
+    // There is no certificate, so reject the flags that would need one.
+    if flags.client_auth {
+        return kind.missing_flag_error("client-cert-auth", "cert-file");
+    }
+    if flags.ca.is_some() {
+        return kind.missing_flag_error("trusted-ca-file", "cert-file");
+    }
+    Ok(None)
+}
+
 /// Loads the TLS configuration from the client or peer flags; `None` if they enable no TLS. With
 /// `--auto-tls` and no certificate file, uses a self-signed certificate in `directory`, which is
 /// created for `hosts` if it is missing.
@@ -70,33 +116,22 @@ pub fn load_or_create_from_flags(
     directory: &Path,
     hosts: &[String],
 ) -> Result<Option<Arc<ReloadingTls>>> {
-    let missing_flag = |flag, required| kind.missing_flag_error(flag, required);
     require_ca_for_cert_checks(kind, flags)?;
     let client_cert_and_key = client_cert_and_key_paths(kind, flags)?;
-
-    let (cert, key, skip_verification) = match (&flags.cert, &flags.key, flags.self_signed_days) {
-        (Some(cert), Some(key), _) => (cert.clone(), key.clone(), false),
-        (Some(_), None, _) => return missing_flag("cert-file", "key-file"),
-        (None, Some(_), _) => return missing_flag("key-file", "cert-file"),
-        (None, None, Some(days)) => {
-            let (cert, key) = certs::ensure_self_signed(directory, hosts, days)?;
-            (cert, key, true)
-        }
-        _ if flags.client_auth => return missing_flag("client-cert-auth", "cert-file"),
-        _ if flags.ca.is_some() => return missing_flag("trusted-ca-file", "cert-file"),
-        _ => return Ok(None),
+    let Some(server_cert) = find_or_create_server_cert(kind, flags, directory, hosts)? else {
+        return Ok(None);
     };
 
     ReloadingTls::load(TlsPathsAndPolicy {
-        cert,
-        key,
+        cert: server_cert.cert,
+        key: server_cert.key,
         client_cert_and_key,
         trusted_ca: flags.ca.clone(),
         crl: flags.crl.clone(),
         allowed_cn: flags.allowed_names.clone(),
         allowed_hostname: flags.allowed_hosts.clone(),
         policy: policy.clone(),
-        skip_verification,
+        skip_verification: server_cert.is_self_signed,
     })
     .map(Some)
 }
@@ -111,22 +146,21 @@ pub fn require_https_cert_or_loopback(
     tls: Option<&Arc<ReloadingTls>>,
     insecure: bool,
 ) -> Result<Option<Arc<ReloadingTls>>> {
-    match (https, tls) {
-        (true, Some(tls)) => Ok(Some(Arc::clone(tls))),
-        (true, None) => Err(
-            Error::usage(format!("{flag} https://{address} needs a certificate"))
-                .with_hint("create one with `netpipe kv certs`, and specify its files"),
-        ),
-        (false, tls) => {
-            if tls.is_some() {
-                tracing::warn!(
-                    "{flag} http://{address} is without TLS: the certificate is not used"
-                );
-            }
-            reject_non_loopback_plaintext(flag, address, insecure)?;
-            Ok(None)
-        }
+    if https {
+        let Some(tls) = tls else {
+            return Err(
+                Error::usage(format!("{flag} https://{address} needs a certificate"))
+                    .with_hint("create one with `netpipe kv certs`, and specify its files"),
+            );
+        };
+        return Ok(Some(Arc::clone(tls)));
     }
+
+    if tls.is_some() {
+        tracing::warn!("{flag} http://{address} is without TLS: the certificate is not used");
+    }
+    reject_non_loopback_plaintext(flag, address, insecure)?;
+    Ok(None)
 }
 
 /// Fails if a listener without TLS is on a non-loopback address, unless `insecure` is set.

@@ -6,6 +6,7 @@
 //! length before `h2` sees it.
 
 use std::io;
+use std::ops::Range;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
@@ -33,8 +34,9 @@ const HPACK_AUTHORITY_INDEX: usize = 1;
 const HPACK_HUFFMAN_FLAG: u8 = 0x80;
 const HPACK_LENGTH_PREFIX_BITS: u32 = 7;
 
-/// The six-bit Huffman code of `/`.
+/// The Huffman code of `/`, and its length.
 const HUFFMAN_SLASH: u8 = 0b01_1000;
+const HUFFMAN_SLASH_BITS: u32 = 6;
 
 /// The URL prefixes `http:/`, `https:/` and `unix:/` in HPACK's Huffman code (RFC 7541, appendix
 /// B). Go uses that code whenever it is shorter than plain text.
@@ -65,8 +67,10 @@ enum FrameScanState {
     #[default]
     Unknown,
     /// The connection is HTTP/2, and this many bytes remain of the most recently scanned frame.
+    /// With 0, the next byte starts a frame.
     Frames(usize),
-    NotHttp2,
+    /// Nothing more is scanned, because the connection is not HTTP/2 or has ended.
+    PassThrough,
 }
 
 impl AuthorityRewriter {
@@ -77,76 +81,111 @@ impl AuthorityRewriter {
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         loop {
-            // Pass on the buffered bytes that are already scanned.
             if self.ready_len > 0 {
-                let count = self.ready_len.min(buf.remaining());
-                buf.put_slice(&self.buffer[..count]);
-                self.buffer.drain(..count);
-                self.ready_len -= count;
+                self.pass_on_scanned_bytes(buf);
                 return Poll::Ready(Ok(()));
             }
 
-            // If no bytes are held back, read directly into the caller's buffer. Move any
-            // incomplete frame at its end to `self.buffer`.
             if self.buffer.is_empty() {
-                let filled_before = buf.filled().len();
-                ready!(stream.as_mut().poll_read(cx, buf))?;
-                let received = &mut buf.filled_mut()[filled_before..];
-                let ready_len = self.scan_state.rewrite_authority_in_frames(received);
-                let at_eof = received.is_empty();
-                self.buffer.extend_from_slice(&received[ready_len..]);
-                buf.set_filled(filled_before + ready_len);
-                if ready_len > 0 || at_eof {
+                let is_done = ready!(self.poll_read_unbuffered(stream.as_mut(), cx, buf))?;
+                if is_done {
                     return Poll::Ready(Ok(()));
                 }
             }
-
-            // Read more of the incomplete frame.
-            let mut chunk = [0; 1024];
-            let mut chunk = ReadBuf::new(&mut chunk);
-            ready!(stream.as_mut().poll_read(cx, &mut chunk))?;
-            if chunk.filled().is_empty() {
-                // The stream ended inside a frame. Pass the rest on, and let `h2` report it.
-                self.scan_state = FrameScanState::NotHttp2;
-            }
-            self.buffer.extend_from_slice(chunk.filled());
-            self.ready_len = self
-                .scan_state
-                .rewrite_authority_in_frames(&mut self.buffer);
+            ready!(self.poll_extend_incomplete_frame(stream.as_mut(), cx))?;
         }
+    }
+
+    fn pass_on_scanned_bytes(&mut self, buf: &mut ReadBuf<'_>) {
+        let count = self.ready_len.min(buf.remaining());
+        buf.put_slice(&self.buffer[..count]);
+        self.buffer.drain(..count);
+        self.ready_len -= count;
+    }
+
+    /// Reads directly into the caller's buffer, and holds back any incomplete frame at its end.
+    /// Returns whether the caller's read is done: it has got some bytes, or the stream has ended.
+    fn poll_read_unbuffered(
+        &mut self,
+        stream: Pin<&mut (impl AsyncRead + ?Sized)>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<bool>> {
+        let filled_before = buf.filled().len();
+        ready!(stream.poll_read(cx, buf))?;
+        let received = &mut buf.filled_mut()[filled_before..];
+        let at_eof = received.is_empty();
+
+        let scanned_len = self.scan_state.rewrite_authority_in_frames(received);
+        self.buffer.extend_from_slice(&received[scanned_len..]);
+        buf.set_filled(filled_before + scanned_len);
+        Poll::Ready(Ok(scanned_len > 0 || at_eof))
+    }
+
+    /// Reads more bytes into `self.buffer`, and scans it again.
+    fn poll_extend_incomplete_frame(
+        &mut self,
+        stream: Pin<&mut (impl AsyncRead + ?Sized)>,
+        cx: &mut Context<'_>,
+    ) -> Poll<io::Result<()>> {
+        let mut space = [0; 1024];
+        let mut chunk = ReadBuf::new(&mut space);
+        ready!(stream.poll_read(cx, &mut chunk))?;
+        if chunk.filled().is_empty() {
+            // The stream ended inside a frame. Pass the rest on, and let `h2` report it.
+            self.scan_state = FrameScanState::PassThrough;
+        }
+
+        self.buffer.extend_from_slice(chunk.filled());
+        self.ready_len = self
+            .scan_state
+            .rewrite_authority_in_frames(&mut self.buffer);
+        Poll::Ready(Ok(()))
     }
 }
 
 impl FrameScanState {
     /// Scans the next bytes, and overwrites any `:authority` that is a URL. Returns how many bytes
-    /// can be passed on; an incomplete frame header or HEADERS frame is held back.
+    /// can be passed on; an incomplete preface, frame header or HEADERS frame is held back.
     fn rewrite_authority_in_frames(&mut self, bytes: &mut [u8]) -> usize {
-        let mut offset = 0;
-        loop {
-            match self {
-                Self::Unknown if bytes.starts_with(HTTP2_PREFACE) => {
-                    *self = Self::Frames(HTTP2_PREFACE.len());
-                }
-                Self::Unknown if HTTP2_PREFACE.starts_with(bytes) => return 0,
-                Self::Unknown => *self = Self::NotHttp2,
-                Self::NotHttp2 => return bytes.len(),
-                Self::Frames(0) => {
-                    let Some(frame_len) = rewrite_frame(&mut bytes[offset..]) else {
-                        return offset;
-                    };
-                    *self = Self::Frames(frame_len);
-                }
-                Self::Frames(remaining) => {
-                    let count = (*remaining).min(bytes.len() - offset);
-                    *remaining -= count;
-                    offset += count;
-                    if *remaining > 0 {
-                        return offset;
-                    }
-                }
-            }
+        if matches!(self, Self::Unknown) {
+            *self = Self::detect_protocol(bytes);
+        }
+
+        match self {
+            Self::Unknown => 0,
+            Self::Frames(remaining) => rewrite_frames(bytes, remaining),
+            Self::PassThrough => bytes.len(),
         }
     }
+
+    /// Returns the state for a connection that starts with `bytes`.
+    fn detect_protocol(bytes: &[u8]) -> Self {
+        if bytes.starts_with(HTTP2_PREFACE) {
+            // The preface is skipped like the rest of a frame.
+            Self::Frames(HTTP2_PREFACE.len())
+        } else if HTTP2_PREFACE.starts_with(bytes) {
+            Self::Unknown
+        } else {
+            Self::PassThrough
+        }
+    }
+}
+
+/// Skips the `remaining` bytes of the previous frame, and rewrites the frames that follow. Updates
+/// `remaining` for the next call, and returns how many bytes can be passed on.
+fn rewrite_frames(bytes: &mut [u8], remaining: &mut usize) -> usize {
+    let mut frame_start = *remaining;
+    while frame_start <= bytes.len() {
+        let Some(frame_len) = rewrite_frame(&mut bytes[frame_start..]) else {
+            *remaining = 0;
+            return frame_start;
+        };
+        frame_start += frame_len;
+    }
+
+    *remaining = frame_start - bytes.len();
+    bytes.len()
 }
 
 /// Overwrites any `:authority` that is a URL in the frame at the start of `bytes`. Returns the
@@ -164,69 +203,119 @@ fn rewrite_frame(bytes: &mut [u8]) -> Option<usize> {
         } else {
             0
         };
-        let _ = overwrite_authority_if_url(payload, pad_length_bytes + priority_bytes);
+        if let Some(fields) = payload.get_mut(pad_length_bytes + priority_bytes..) {
+            overwrite_authority_if_url(fields);
+        }
     }
     Some(frame_len)
 }
 
-/// Scans a header block for `:authority`, from `offset` on, and overwrites its value if that is a
-/// Huffman-coded URL or path. Returns `None` if the block ends before an authority is found.
-fn overwrite_authority_if_url(fields: &mut [u8], mut offset: usize) -> Option<()> {
-    loop {
-        // The first bits select the HPACK representation (RFC 7541, section 6).
-        let (prefix_bits, has_value) = match *fields.get(offset)? {
-            0x80.. => (7, false), // indexed field
-            0x40.. => (6, true),  // literal, added to the table
-            0x20.. => (5, false), // table size update
-            _ => (4, true),       // literal, not added to the table
-        };
-        let name_index = read_hpack_integer(fields, &mut offset, prefix_bits)?;
-        if !has_value {
-            continue;
-        }
-
-        if name_index == 0 {
-            // Skip the literal name.
-            offset += read_hpack_integer(fields, &mut offset, HPACK_LENGTH_PREFIX_BITS)?;
-        }
-        let is_huffman = fields.get(offset)? & HPACK_HUFFMAN_FLAG != 0;
-        let length = read_hpack_integer(fields, &mut offset, HPACK_LENGTH_PREFIX_BITS)?;
-        let value = fields.get_mut(offset..offset + length)?;
-
-        if name_index == HPACK_AUTHORITY_INDEX {
-            let is_path = value.first()? >> 2 == HUFFMAN_SLASH;
-            let is_url = HUFFMAN_URL_SCHEMES
-                .iter()
-                .any(|scheme| value.starts_with(scheme));
-            if is_huffman && (is_path || is_url) {
-                value.fill(HUFFMAN_FILLER_BYTE);
-            }
-            return Some(());
-        }
-        offset += length;
+/// Overwrites the `:authority` in a header block if it is a Huffman-coded URL or path.
+fn overwrite_authority_if_url(fields: &mut [u8]) {
+    let mut reader = HpackReader { fields, offset: 0 };
+    if let Some(authority) = reader.find_authority()
+        && authority.is_huffman
+        && let Some(value) = fields.get_mut(authority.range)
+        && is_huffman_url_or_path(value)
+    {
+        value.fill(HUFFMAN_FILLER_BYTE);
     }
 }
 
-/// Reads an HPACK integer whose prefix is the low `prefix_bits` of the first byte (RFC 7541,
-/// section 5.1).
-fn read_hpack_integer(fields: &[u8], offset: &mut usize, prefix_bits: u32) -> Option<usize> {
-    let prefix_max = (1 << prefix_bits) - 1;
-    let mut value = usize::from(*fields.get(*offset)?) & prefix_max;
-    *offset += 1;
-    if value < prefix_max {
-        return Some(value);
-    }
+fn is_huffman_url_or_path(value: &[u8]) -> bool {
+    let is_path = value
+        .first()
+        .is_some_and(|byte| byte >> (u8::BITS - HUFFMAN_SLASH_BITS) == HUFFMAN_SLASH);
+    is_path
+        || HUFFMAN_URL_SCHEMES
+            .iter()
+            .any(|scheme| value.starts_with(scheme))
+}
 
-    // Read at most three continuation bytes: a larger value would exceed any frame's length.
-    for shift in [0, 7, 14] {
-        let byte = *fields.get(*offset)?;
-        *offset += 1;
-        value += usize::from(byte & 0x7f) << shift;
-        if byte & 0x80 == 0 {
-            return Some(value);
+/// A cursor in a header block. Its methods return `None` if the block ends too early.
+struct HpackReader<'f> {
+    fields: &'f [u8],
+    offset: usize,
+}
+
+/// Where a string is in a header block. The range may extend beyond a truncated block.
+struct HpackString {
+    is_huffman: bool,
+    range: Range<usize>,
+}
+
+impl HpackReader<'_> {
+    /// Returns the first literal value of `:authority`.
+    fn find_authority(&mut self) -> Option<HpackString> {
+        loop {
+            let name_index = self.read_name_index_of_next_literal()?;
+            let has_literal_name = name_index == 0;
+            if has_literal_name {
+                self.read_string()?;
+            }
+
+            let value = self.read_string()?;
+            if name_index == HPACK_AUTHORITY_INDEX {
+                return Some(value);
+            }
         }
     }
-    None
+
+    /// Skips to the next field that has a literal value, and returns the index of its name.
+    fn read_name_index_of_next_literal(&mut self) -> Option<usize> {
+        loop {
+            // The first bits select the representation, and the other bits of that byte start an
+            // integer (RFC 7541, section 6).
+            match self.peek()? {
+                // An indexed field.
+                0x80.. => self.read_integer(7)?,
+                // A literal that is added to the table.
+                0x40.. => return self.read_integer(6),
+                // An update of the table's size.
+                0x20.. => self.read_integer(5)?,
+                // A literal that is not added to the table.
+                _ => return self.read_integer(4),
+            };
+        }
+    }
+
+    fn read_string(&mut self) -> Option<HpackString> {
+        let is_huffman = self.peek()? & HPACK_HUFFMAN_FLAG != 0;
+        let length = self.read_integer(HPACK_LENGTH_PREFIX_BITS)?;
+        let range = self.offset..self.offset + length;
+        self.offset = range.end;
+        Some(HpackString { is_huffman, range })
+    }
+
+    /// Reads an integer that starts in the low `prefix_bits` of the next byte (RFC 7541, section
+    /// 5.1).
+    fn read_integer(&mut self, prefix_bits: u32) -> Option<usize> {
+        let prefix_max = (1 << prefix_bits) - 1;
+        let mut value = usize::from(self.read_byte()?) & prefix_max;
+        if value < prefix_max {
+            return Some(value);
+        }
+
+        // Read at most three continuation bytes: a larger value would exceed any frame's length.
+        for shift in [0, 7, 14] {
+            let byte = self.read_byte()?;
+            value += usize::from(byte & 0x7f) << shift;
+            if byte & 0x80 == 0 {
+                return Some(value);
+            }
+        }
+        None
+    }
+
+    fn read_byte(&mut self) -> Option<u8> {
+        let byte = self.peek()?;
+        self.offset += 1;
+        Some(byte)
+    }
+
+    fn peek(&self) -> Option<u8> {
+        self.fields.get(self.offset).copied()
+    }
 }
 
 #[cfg(test)]
@@ -240,19 +329,25 @@ mod tests {
     fn build_client_frames(authority: &[u8]) -> Vec<u8> {
         let length = u8::try_from(authority.len()).unwrap();
         let fields = [
+            // `:method: POST`, `:scheme: http`, `:path: /a`, and the name `:authority`.
             b"\x83\x86\x45\x02/a\x41",
             &[0x80 | length][..],
             authority,
+            // An empty `te` header.
             b"\x40\x02te\0",
         ]
         .concat();
         [
             HTTP2_PREFACE,
+            // An empty SETTINGS frame.
             b"\0\0\0\x04\0\0\0\0\0",
+            // A HEADERS frame on stream 1: its length, the rest of its header, and its fields.
             &[0, 0, u8::try_from(fields.len()).unwrap()],
             b"\x01\x04\0\0\0\x01",
             &fields,
+            // A DATA frame with an empty gRPC message, which ends stream 1.
             b"\0\0\x05\0\x01\0\0\0\x01\0\0\0\0\0",
+            // A HEADERS frame on stream 3, with only indexed fields.
             b"\0\0\x04\x01\x04\0\0\0\x03\x83\x86\xbf\xbe",
         ]
         .concat()

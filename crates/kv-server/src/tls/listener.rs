@@ -1,5 +1,11 @@
 //! Accepts client and peer connections, performs the TLS handshake, and distributes the connections
-//! among runtimes.
+//! among runtimes. A connection passes through these stages:
+//!
+//! 1. `ConnectionListener::run_accept_loop` accepts an `AcceptedSocket`, which belongs to no
+//!    runtime yet, and picks the runtime's `RuntimeAcceptQueue`.
+//! 2. On that runtime, the handshake turns the socket into a `TransportStream`.
+//! 3. The server receives an `IncomingConnection`, which counts bytes and keeps checking the
+//!    client's certificate.
 
 use std::io;
 use std::net::SocketAddr;
@@ -23,106 +29,30 @@ use tonic::transport::server::Connected;
 
 use super::h2_authority::AuthorityRewriter;
 use super::revalidation::{
-    CertNameAndRevokingAuthRole, ClientAllowedPredicate, ClientCertRevalidator,
+    CertNameAndRevokingAuthRole, ClientAllowedPredicate, ClientCertRevalidator, FilteredClient,
 };
 use super::{AsyncByteStream, ReloadingTls, cert_names, tcp_keepalive};
 use crate::stats;
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The number of connections that the Raft thread's runtime takes before the other runtimes get
-/// any; it then stays this far ahead of them. With few clients, passing a request between threads
-/// costs more than serving it.
+/// How many more connections the main runtime (the Raft thread's) serves than each other runtime.
+/// With few clients, passing a request between threads costs more than serving it.
 const MAIN_RUNTIME_EXTRA_CONNECTIONS: usize = 8;
 
 /// The delay before accepting again after a failure, such as running out of file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
+/// The maximum number of established connections that wait for one runtime's server.
+const MAX_QUEUED_CONNECTIONS: usize = 64;
+
+/// A listening socket, with the rules for the connections that it accepts.
 #[derive(Debug)]
 pub struct ConnectionListener {
     socket: ListenSocket,
     tls: Option<Arc<ReloadingTls>>,
     connection_permits: Option<Arc<Semaphore>>,
     client_filter: Option<ClientAllowedPredicate>,
-}
-
-#[derive(Debug)]
-enum ListenSocket {
-    Tcp(TcpListener),
-    /// A Unix socket, whose file permissions decide who may connect.
-    Local(UnixListener),
-}
-
-pub type IncomingConnections = ReceiverStream<io::Result<IncomingConnection>>;
-
-/// An accepted connection whose TLS handshake, if any, has succeeded.
-pub struct IncomingConnection {
-    stream: Box<dyn AsyncByteStream>,
-    peer: RemoteAddrAndTlsInfo,
-    authority_rewriter: AuthorityRewriter,
-    permit: ConnectionPermit,
-    /// Rechecks the client's certificate on each read and write; `None` if the client has no
-    /// certificate.
-    revalidator: Option<ClientCertRevalidator>,
-}
-
-impl IncomingConnection {
-    fn revalidate_client_cert(&mut self) -> io::Result<()> {
-        self.revalidator
-            .as_mut()
-            .map_or(Ok(()), ClientCertRevalidator::revalidate)
-    }
-}
-
-/// The guards that an open connection holds.
-#[derive(Debug)]
-struct ConnectionPermit {
-    /// The connection's share of the listener's connection limit; `None` without a limit.
-    _limit_permit: Option<OwnedSemaphorePermit>,
-    /// Counts the connection towards the load of its runtime.
-    _runtime_load: Arc<()>,
-    /// Whether the connection's bytes count towards the member's client metrics.
-    is_client: bool,
-}
-
-impl ConnectionPermit {
-    fn record_bytes_sent(&self, written: &Poll<io::Result<usize>>) {
-        if self.is_client
-            && let Poll::Ready(Ok(bytes)) = written
-        {
-            stats::CLIENT_BYTES_SENT.add(*bytes as u64);
-        }
-    }
-}
-
-enum AcceptedSocket {
-    Tcp(std::net::TcpStream),
-    Local(std::os::unix::net::UnixStream),
-}
-
-/// A runtime that serves connections, and the channel that delivers them to it.
-struct RuntimeAcceptQueue {
-    runtime: Handle,
-    sender: mpsc::Sender<io::Result<IncomingConnection>>,
-    /// Cloned by each open connection, so that the reference count measures the runtime's load.
-    open_connections: Arc<()>,
-    is_for_clients: bool,
-}
-
-#[derive(Debug)]
-enum TransportStream {
-    Local(UnixStream),
-    Plain(TcpStream),
-    Tls(Box<TlsStream<TcpStream>>),
-}
-
-/// The remote end of a connection; available in the extensions of each request.
-#[derive(Debug, Clone, Default)]
-pub struct RemoteAddrAndTlsInfo {
-    pub address: Option<SocketAddr>,
-    pub encrypted: bool,
-    /// The common name of the client's verified certificate, if it has one.
-    pub common_name: Option<Arc<str>>,
 }
 
 impl ConnectionListener {
@@ -181,8 +111,8 @@ impl ConnectionListener {
     pub fn start_accepting(
         self,
     ) -> impl Stream<Item = io::Result<IncomingConnection>> + Send + Unpin + 'static {
-        // `false`: the bytes are not counted in the member's client metrics.
-        let (queue, connections) = RuntimeAcceptQueue::new(Handle::current(), false);
+        let is_for_clients = false;
+        let (queue, connections) = RuntimeAcceptQueue::new(Handle::current(), is_for_clients);
         tokio::spawn(self.run_accept_loop(vec![queue]));
         connections
     }
@@ -190,10 +120,10 @@ impl ConnectionListener {
     /// Starts accepting client connections, and returns one stream per runtime. The first runtime
     /// must be the caller's, and gets several connections before the others get any.
     pub fn start_accepting_on_runtimes(self, runtimes: &[Handle]) -> Vec<IncomingConnections> {
+        let is_for_clients = true;
         let (queues, streams) = runtimes
             .iter()
-            .cloned()
-            .map(|runtime| RuntimeAcceptQueue::new(runtime, true))
+            .map(|runtime| RuntimeAcceptQueue::new(runtime.clone(), is_for_clients))
             .unzip();
         tokio::spawn(self.run_accept_loop(queues));
         streams
@@ -220,14 +150,13 @@ impl ConnectionListener {
                 is_client: queue.is_for_clients,
             };
             let sender = queue.sender.clone();
-            let handshake = handshake_and_enqueue(
-                socket,
-                self.tls.clone(),
-                self.client_filter.clone(),
-                permit,
-                sender,
-            );
-            queue.runtime.spawn(handshake);
+            let handshake =
+                establish_connection(socket, self.tls.clone(), self.client_filter.clone(), permit);
+            queue.runtime.spawn(async move {
+                if let Some(connection) = handshake.await {
+                    drop(sender.send(Ok(connection)).await);
+                }
+            });
         }
     }
 
@@ -238,17 +167,13 @@ impl ConnectionListener {
     ) -> Option<impl Future<Output = Option<IncomingConnection>> + Send + 'static> {
         let socket = self.socket.accept().await.ok()?;
         let tls = self.tls.clone();
-        let (sender, mut connections) = mpsc::channel(1);
-        let permit = ConnectionPermit {
+        let client_filter = None;
+        let uncounted = ConnectionPermit {
             _limit_permit: None,
             _runtime_load: Arc::default(),
             is_client: false,
         };
-
-        Some(async move {
-            handshake_and_enqueue(socket, tls, None, permit, sender).await;
-            connections.recv().await?.ok()
-        })
+        Some(establish_connection(socket, tls, client_filter, uncounted))
     }
 
     /// Waits for a connection permit. Returns `None` if connections are not limited.
@@ -259,6 +184,13 @@ impl ConnectionListener {
         }
         Arc::clone(permits).acquire_owned().await.ok()
     }
+}
+
+#[derive(Debug)]
+enum ListenSocket {
+    Tcp(TcpListener),
+    /// A Unix socket, whose file permissions decide who may connect.
+    Local(UnixListener),
 }
 
 impl ListenSocket {
@@ -281,85 +213,68 @@ impl ListenSocket {
     }
 }
 
-impl RuntimeAcceptQueue {
-    fn new(runtime: Handle, is_for_clients: bool) -> (Self, IncomingConnections) {
-        let (sender, connections) = mpsc::channel(64);
-        let queue = Self {
-            runtime,
-            sender,
-            open_connections: Arc::default(),
-            is_for_clients,
-        };
-        (queue, ReceiverStream::new(connections))
-    }
+pub type IncomingConnections = ReceiverStream<io::Result<IncomingConnection>>;
 
-    /// Returns the queue with the fewest connections. All queues but the first are counted as
-    /// having `MAIN_RUNTIME_EXTRA_CONNECTIONS` more than they do.
-    fn least_loaded(queues: &[Self]) -> Option<&Self> {
-        let load = |(index, queue): &(usize, &Self)| {
-            let handicap = if *index == 0 {
-                0
-            } else {
-                MAIN_RUNTIME_EXTRA_CONNECTIONS
-            };
-            Arc::strong_count(&queue.open_connections) + handicap
-        };
-        queues
-            .iter()
-            .enumerate()
-            .min_by_key(load)
-            .map(|(_, queue)| queue)
-    }
-}
-
-/// Registers the socket with the current runtime, performs the TLS handshake if `tls` is set, and
-/// sends the connection to `sender`.
-async fn handshake_and_enqueue(
+/// Registers the socket with the current runtime, and performs the TLS handshake if `tls` is set.
+/// A failure is logged, and gives `None`.
+async fn establish_connection(
     socket: AcceptedSocket,
     tls: Option<Arc<ReloadingTls>>,
     client_filter: Option<ClientAllowedPredicate>,
     permit: ConnectionPermit,
-    sender: mpsc::Sender<io::Result<IncomingConnection>>,
-) {
+) -> Option<IncomingConnection> {
     // Read the TLS reload counter before the handshake, so that a reload during the handshake makes
     // the client's certificate be checked again.
     let generation = tls.as_ref().map(|tls| tls.refresh_and_get_generation());
     let transport = match open_transport(socket, tls.as_deref()).await {
-        Ok(Some(transport)) => transport,
-        Ok(None) => return,
+        Ok(transport) => transport?,
         Err(error) => {
             tracing::warn!("cannot serve a connection: {error}");
-            return;
+            return None;
         }
     };
 
-    // If the client has a certificate, keep it, so that it can be checked again later.
     let peer = transport.remote_addr_and_tls_info();
-    let revalidator = match (tls, generation, transport.peer_cert_chain()) {
-        (Some(tls), Some(generation), Some(chain)) => {
-            let client = client_filter.map(|filter| {
-                let name = peer.common_name.clone().unwrap_or_default();
-                (CertNameAndRevokingAuthRole::new(name, &chain), filter)
-            });
-            Some(ClientCertRevalidator {
-                tls,
-                chain,
-                handshake_time: UnixTime::now(),
-                generation,
-                client,
-            })
+    let revalidator = match tls.zip(generation) {
+        Some((tls, generation)) => {
+            build_revalidator(&transport, &peer, tls, generation, client_filter)
         }
-        _ => None,
+        None => None,
     };
 
-    let connection = IncomingConnection {
+    Some(IncomingConnection {
         peer,
         revalidator,
         stream: transport.into_boxed_stream(),
         authority_rewriter: AuthorityRewriter::default(),
         permit,
-    };
-    drop(sender.send(Ok(connection)).await);
+    })
+}
+
+/// Keeps the client's certificate, so that it can be checked again later. Returns `None` if the
+/// client has none.
+fn build_revalidator(
+    transport: &TransportStream,
+    peer: &RemoteAddrAndTlsInfo,
+    tls: Arc<ReloadingTls>,
+    generation: u64,
+    client_filter: Option<ClientAllowedPredicate>,
+) -> Option<ClientCertRevalidator> {
+    let chain = transport.peer_cert_chain()?;
+    let client = client_filter.map(|filter| {
+        let name = peer.common_name.clone().unwrap_or_default();
+        FilteredClient {
+            identity: CertNameAndRevokingAuthRole::new(name, &chain),
+            filter,
+        }
+    });
+    Some(ClientCertRevalidator {
+        tls,
+        chain,
+        handshake_time: UnixTime::now(),
+        generation,
+        client,
+    })
 }
 
 /// Registers the socket with the current runtime, and performs the TLS handshake if `tls` is set
@@ -411,49 +326,30 @@ async fn accept_tls_handshake(
     Ok(TransportStream::Tls(Box::new(stream)))
 }
 
+/// An accepted connection whose TLS handshake, if any, has succeeded.
+pub struct IncomingConnection {
+    stream: Box<dyn AsyncByteStream>,
+    peer: RemoteAddrAndTlsInfo,
+    authority_rewriter: AuthorityRewriter,
+    permit: ConnectionPermit,
+    /// Rechecks the client's certificate on each read and write; `None` if the client has no
+    /// certificate.
+    revalidator: Option<ClientCertRevalidator>,
+}
+
+impl IncomingConnection {
+    fn revalidate_client_cert(&mut self) -> io::Result<()> {
+        self.revalidator
+            .as_mut()
+            .map_or(Ok(()), ClientCertRevalidator::revalidate)
+    }
+}
+
 impl Connected for IncomingConnection {
     type ConnectInfo = RemoteAddrAndTlsInfo;
 
     fn connect_info(&self) -> RemoteAddrAndTlsInfo {
         self.peer.clone()
-    }
-}
-
-impl TransportStream {
-    fn remote_addr_and_tls_info(&self) -> RemoteAddrAndTlsInfo {
-        match self {
-            TransportStream::Local(_) => RemoteAddrAndTlsInfo::default(),
-            TransportStream::Plain(stream) => RemoteAddrAndTlsInfo {
-                address: stream.peer_addr().ok(),
-                ..RemoteAddrAndTlsInfo::default()
-            },
-            TransportStream::Tls(stream) => {
-                let (stream, session) = stream.get_ref();
-                let certificate = session.peer_certificates().and_then(<[_]>::first);
-                RemoteAddrAndTlsInfo {
-                    address: stream.peer_addr().ok(),
-                    encrypted: true,
-                    common_name: certificate
-                        .and_then(cert_names::parse_common_name)
-                        .map(Arc::from),
-                }
-            }
-        }
-    }
-
-    fn peer_cert_chain(&self) -> Option<Vec<CertificateDer<'static>>> {
-        match self {
-            Self::Local(_) | Self::Plain(_) => None,
-            Self::Tls(stream) => stream.get_ref().1.peer_certificates().map(Into::into),
-        }
-    }
-
-    fn into_boxed_stream(self) -> Box<dyn AsyncByteStream> {
-        match self {
-            Self::Local(stream) => Box::new(stream),
-            Self::Plain(stream) => Box::new(stream),
-            Self::Tls(stream) => stream,
-        }
     }
 }
 
@@ -511,5 +407,129 @@ impl AsyncWrite for IncomingConnection {
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.get_mut().stream).poll_shutdown(cx)
+    }
+}
+
+/// What an open connection counts towards: the connection limit, its runtime's load, and the
+/// metrics.
+#[derive(Debug)]
+struct ConnectionPermit {
+    /// The connection's share of the listener's connection limit; `None` without a limit.
+    _limit_permit: Option<OwnedSemaphorePermit>,
+    /// Counts the connection towards the load of its runtime.
+    _runtime_load: Arc<()>,
+    /// Whether the connection's bytes count towards the member's client metrics.
+    is_client: bool,
+}
+
+impl ConnectionPermit {
+    fn record_bytes_sent(&self, written: &Poll<io::Result<usize>>) {
+        if self.is_client
+            && let Poll::Ready(Ok(bytes)) = written
+        {
+            stats::CLIENT_BYTES_SENT.add(*bytes as u64);
+        }
+    }
+}
+
+enum AcceptedSocket {
+    Tcp(std::net::TcpStream),
+    Local(std::os::unix::net::UnixStream),
+}
+
+/// A runtime that serves connections, and the channel that delivers them to it.
+struct RuntimeAcceptQueue {
+    runtime: Handle,
+    sender: mpsc::Sender<io::Result<IncomingConnection>>,
+    /// Cloned by each open connection, so that the reference count measures the runtime's load.
+    open_connections: Arc<()>,
+    is_for_clients: bool,
+}
+
+impl RuntimeAcceptQueue {
+    fn new(runtime: Handle, is_for_clients: bool) -> (Self, IncomingConnections) {
+        let (sender, connections) = mpsc::channel(MAX_QUEUED_CONNECTIONS);
+        let queue = Self {
+            runtime,
+            sender,
+            open_connections: Arc::default(),
+            is_for_clients,
+        };
+        (queue, ReceiverStream::new(connections))
+    }
+
+    /// Returns the queue with the fewest connections. All queues but the first are counted as
+    /// having `MAIN_RUNTIME_EXTRA_CONNECTIONS` more than they do.
+    fn least_loaded(queues: &[Self]) -> Option<&Self> {
+        let load = |(index, queue): &(usize, &Self)| {
+            let handicap = if *index == 0 {
+                0
+            } else {
+                MAIN_RUNTIME_EXTRA_CONNECTIONS
+            };
+            Arc::strong_count(&queue.open_connections) + handicap
+        };
+        queues
+            .iter()
+            .enumerate()
+            .min_by_key(load)
+            .map(|(_, queue)| queue)
+    }
+}
+
+#[derive(Debug)]
+enum TransportStream {
+    Local(UnixStream),
+    Plain(TcpStream),
+    Tls(Box<TlsStream<TcpStream>>),
+}
+
+/// The remote end of a connection; available in the extensions of each request.
+#[derive(Debug, Clone, Default)]
+pub struct RemoteAddrAndTlsInfo {
+    pub address: Option<SocketAddr>,
+    pub encrypted: bool,
+    /// The common name of the client's verified certificate, if it has one.
+    pub common_name: Option<Arc<str>>,
+}
+
+impl TransportStream {
+    fn remote_addr_and_tls_info(&self) -> RemoteAddrAndTlsInfo {
+        match self {
+            TransportStream::Local(_) => RemoteAddrAndTlsInfo::default(),
+            TransportStream::Plain(stream) => RemoteAddrAndTlsInfo {
+                address: stream.peer_addr().ok(),
+                ..RemoteAddrAndTlsInfo::default()
+            },
+            TransportStream::Tls(stream) => {
+                let (stream, session) = stream.get_ref();
+                let certificate = session.peer_certificates().and_then(<[_]>::first);
+                RemoteAddrAndTlsInfo {
+                    address: stream.peer_addr().ok(),
+                    encrypted: true,
+                    common_name: certificate
+                        .and_then(cert_names::parse_common_name)
+                        .map(Arc::from),
+                }
+            }
+        }
+    }
+
+    fn peer_cert_chain(&self) -> Option<Vec<CertificateDer<'static>>> {
+        match self {
+            Self::Local(_) | Self::Plain(_) => None,
+            Self::Tls(stream) => {
+                let (_, session) = stream.get_ref();
+                session.peer_certificates().map(Into::into)
+            }
+        }
+    }
+
+    fn into_boxed_stream(self) -> Box<dyn AsyncByteStream> {
+        match self {
+            Self::Local(stream) => Box::new(stream),
+            Self::Plain(stream) => Box::new(stream),
+            Self::Tls(stream) => stream,
+        }
     }
 }

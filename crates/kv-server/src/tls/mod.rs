@@ -21,7 +21,7 @@ mod tests;
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Instant;
 
 use tokio_rustls::rustls;
@@ -77,7 +77,7 @@ pub struct ReloadingTls {
     files: TlsPathsAndPolicy,
     current: Mutex<LoadedTlsState>,
     failure_log: HandshakeFailureLog,
-    /// Incremented by each successful reload.
+    /// The number of successful reloads so far.
     generation: AtomicU64,
     created_at: Instant,
     /// When the files were last checked for changes, as the number of
@@ -111,17 +111,17 @@ impl ReloadingTls {
     /// Returns the current configuration for incoming connections, reloading the files if they
     /// changed.
     pub fn reload_and_get_server_config(&self) -> Arc<rustls::ServerConfig> {
-        self.with_reloaded_configs(|configs| Arc::clone(&configs.server))
+        Arc::clone(&self.reload_and_lock().configs.server)
     }
 
     /// Returns the current configuration for outgoing connections to members, reloading the files
     /// if they changed.
     pub fn reload_and_get_client_config(&self) -> Result<Arc<rustls::ClientConfig>> {
-        self.with_reloaded_configs(|configs| configs.client.clone())
-            .ok_or_else(|| {
-                Error::usage("there is no CA to check the other members against")
-                    .with_hint("pass --peer-trusted-ca-file")
-            })
+        let config = self.reload_and_lock().configs.client.clone();
+        config.ok_or_else(|| {
+            Error::usage("there is no CA to check the other members against")
+                .with_hint("pass --peer-trusted-ca-file")
+        })
     }
 
     /// Checks the remote side's verified certificate against the allowed common names and host
@@ -130,13 +130,13 @@ impl ReloadingTls {
         cert_names::require_allowed_cn_and_hostname(&self.files, chain)
     }
 
-    /// Reloads the TLS files if they have changed, and returns the number of reloads so far. The
-    /// files are checked at most once per `RELOAD_CHECK_INTERVAL_MILLIS`, so this is cheap enough
-    /// to call on every read and write.
+    /// Reloads the TLS files if they have changed, and returns `generation`. The files are checked
+    /// at most once per `RELOAD_CHECK_INTERVAL_MILLIS`, so this is cheap enough to call on every
+    /// read and write.
     fn refresh_and_get_generation(&self) -> u64 {
         let period = self.created_at.elapsed().as_millis() as u64 / RELOAD_CHECK_INTERVAL_MILLIS;
         if self.claim_check_period(period) {
-            self.with_reloaded_configs(|_| ());
+            self.reload_if_changed(&mut lock_ignoring_poison(&self.current));
         }
         self.generation.load(Ordering::Acquire)
     }
@@ -157,7 +157,7 @@ impl ReloadingTls {
     /// Returns whether the currently loaded CAs and revocation lists accept a client with the
     /// certificate chain `chain`, as of `time`.
     fn is_client_chain_trusted(&self, chain: &[CertificateDer<'_>], time: UnixTime) -> bool {
-        let verifier = self.with_reloaded_configs(|configs| Arc::clone(&configs.client_verifier));
+        let verifier = Arc::clone(&self.reload_and_lock().configs.client_verifier);
         let Some((end_entity, intermediates)) = chain.split_first() else {
             return false;
         };
@@ -172,28 +172,34 @@ impl ReloadingTls {
         error
     }
 
-    /// Reloads the files if they have changed, and runs `read` on the configurations. If the new
-    /// files are invalid, for example half written, the old configurations stay in use.
-    fn with_reloaded_configs<T>(&self, read: impl FnOnce(&RustlsConfigs) -> T) -> T {
+    /// Reloads the files if they have changed, and returns the current state.
+    fn reload_and_lock(&self) -> MutexGuard<'_, LoadedTlsState> {
         let mut current = lock_ignoring_poison(&self.current);
+        self.reload_if_changed(&mut current);
+        current
+    }
+
+    /// Updates `current` if the files have changed. If the new files are invalid, for example half
+    /// written, the old configurations stay in use.
+    fn reload_if_changed(&self, current: &mut LoadedTlsState) {
         let stamp = TlsFileChangeStamps::stat_files(&self.files);
-        if stamp != current.stamp {
-            current.stamp = stamp;
-            let cert = self.files.cert.display();
-            match RustlsConfigs::read(&self.files) {
-                Ok(configs) => {
-                    current.configs = configs;
-                    self.generation.fetch_add(1, Ordering::Release);
-                    tracing::info!("reloaded the certificate {cert}");
-                }
-                Err(error) => {
-                    tracing::warn!(
-                        "cannot reload the certificate {cert}, the old one stays in use: {error}"
-                    );
-                }
+        if stamp == current.stamp {
+            return;
+        }
+        current.stamp = stamp;
+
+        let cert = self.files.cert.display();
+        match RustlsConfigs::read(&self.files) {
+            Ok(configs) => {
+                current.configs = configs;
+                self.generation.fetch_add(1, Ordering::Release);
+                tracing::info!("reloaded the certificate {cert}");
+            }
+            Err(error) => {
+                tracing::warn!(
+                    "cannot reload the certificate {cert}, the old one stays in use: {error}"
+                );
             }
         }
-
-        read(&current.configs)
     }
 }

@@ -1,10 +1,11 @@
 //! The allowed TLS versions and cipher suites.
 
+use std::fmt;
 use std::sync::Arc;
 
 use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
 use tokio_rustls::rustls::version::{TLS12, TLS13};
-use tokio_rustls::rustls::{ProtocolVersion, SupportedCipherSuite, SupportedProtocolVersion};
+use tokio_rustls::rustls::{SupportedCipherSuite, SupportedProtocolVersion};
 
 use netpipe_base::{Error, Result, escape_and_truncate};
 
@@ -24,37 +25,68 @@ impl Default for TlsVersionsAndCiphers {
     }
 }
 
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum TlsVersion {
+    Tls12,
+    Tls13,
+}
+
+impl TlsVersion {
+    /// Parses a version flag. An empty flag means `default`.
+    fn parse(text: &str, default: Self) -> Result<Self> {
+        match text {
+            "" => Ok(default),
+            "TLS1.2" => Ok(Self::Tls12),
+            "TLS1.3" => Ok(Self::Tls13),
+            _ => Err(Error::usage(format!(
+                "unexpected TLS version \"{}\" (must be one of: TLS1.2, TLS1.3)",
+                escape_and_truncate(text)
+            ))),
+        }
+    }
+
+    fn to_rustls(self) -> &'static SupportedProtocolVersion {
+        match self {
+            Self::Tls12 => &TLS12,
+            Self::Tls13 => &TLS13,
+        }
+    }
+}
+
+impl fmt::Display for TlsVersion {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Tls12 => "TLS1.2",
+            Self::Tls13 => "TLS1.3",
+        })
+    }
+}
+
 impl TlsVersionsAndCiphers {
     /// Parses `--tls-min-version`, `--tls-max-version` and `--cipher-suites`. As in etcd, the
     /// cipher list applies only to TLS 1.2, and empty means all. Only ciphers with forward secrecy
     /// and authenticated encryption are supported.
     pub fn new(min_version: &str, max_version: &str, ciphers: &[String]) -> Result<Self> {
-        let defaults = Self::default();
-        let min_version = parse_tls_version(min_version, "TLS1.2")?;
-        let max_version = parse_tls_version(max_version, "TLS1.3")?;
+        let min_version = TlsVersion::parse(min_version, TlsVersion::Tls12)?;
+        let max_version = TlsVersion::parse(max_version, TlsVersion::Tls13)?;
         if min_version > max_version {
             return Err(Error::usage(format!(
                 "min version ({min_version}) is greater than max version ({max_version})"
             ))
             .with_hint("leave out --tls-max-version"));
         }
-
-        let is_in_range = |version: &&SupportedProtocolVersion| {
-            let name = if version.version == ProtocolVersion::TLSv1_3 {
-                "TLS1.3"
-            } else {
-                "TLS1.2"
-            };
-            (min_version..=max_version).contains(&name)
-        };
-        let versions: Vec<_> = defaults.versions.into_iter().filter(is_in_range).collect();
-        if min_version == "TLS1.3" && !ciphers.is_empty() {
+        if min_version == TlsVersion::Tls13 && !ciphers.is_empty() {
             return Err(Error::usage(
                 "cipher suites cannot be configured when only TLS1.3 is enabled",
             )
             .with_hint("omit the cipher suites"));
         }
 
+        let versions = [TlsVersion::Tls13, TlsVersion::Tls12]
+            .into_iter()
+            .filter(|version| (min_version..=max_version).contains(version))
+            .map(TlsVersion::to_rustls)
+            .collect();
         let provider = match ciphers {
             [] => ring::default_provider(),
             names => build_provider_with_ciphers(names)?,
@@ -86,18 +118,6 @@ fn build_provider_with_ciphers(ciphers: &[String]) -> Result<CryptoProvider> {
     Ok(provider)
 }
 
-fn parse_tls_version(text: &str, default: &'static str) -> Result<&'static str> {
-    match text {
-        "" => Ok(default),
-        "TLS1.2" => Ok("TLS1.2"),
-        "TLS1.3" => Ok("TLS1.3"),
-        _ => Err(Error::usage(format!(
-            "unexpected TLS version \"{}\" (must be one of: TLS1.2, TLS1.3)",
-            escape_and_truncate(text)
-        ))),
-    }
-}
-
 /// The cipher names that Go's `crypto/tls` knows and that netpipe accepts but ignores. The TLS 1.3
 /// suites are always enabled, and the rest are too weak to support.
 const OTHER_GO_CIPHER_NAMES: &str = "\
@@ -123,8 +143,13 @@ fn is_go_cipher_suite_name(name: &str) -> bool {
 
 /// Returns whether `name` names `suite`. Go allows some names without the `_SHA256` suffix.
 fn matches_cipher_name(suite: &SupportedCipherSuite, name: &str) -> bool {
-    let suite_name = format!("{:?}", suite.suite());
+    let suite_name = cipher_suite_name(suite);
     suite_name == name || suite_name.strip_suffix("_SHA256") == Some(name)
+}
+
+/// Returns the suite's name as rustls's `Debug` prints it. For TLS 1.2, that is the IANA name.
+fn cipher_suite_name(suite: &SupportedCipherSuite) -> String {
+    format!("{:?}", suite.suite())
 }
 
 fn no_supported_cipher_error(ciphers: &[String]) -> Error {
@@ -132,7 +157,7 @@ fn no_supported_cipher_error(ciphers: &[String]) -> Error {
         .cipher_suites
         .into_iter()
         .filter(|suite| suite.tls13().is_none())
-        .map(|suite| format!("{:?}", suite.suite()))
+        .map(|suite| cipher_suite_name(&suite))
         .collect();
     Error::usage(format!(
         "none of the cipher suites `{}` is supported",
@@ -150,8 +175,9 @@ mod tests {
     }
 
     #[test]
-    fn what_is_named_is_left() {
+    fn flags_restrict_the_versions_and_ciphers() {
         let defaults = TlsVersionsAndCiphers::new("TLS1.2", "", &[]).unwrap();
+        // Both versions, and all nine suites of the provider.
         assert_eq!(
             (defaults.versions.len(), count_cipher_suites(&defaults)),
             (2, 9)
@@ -169,18 +195,22 @@ mod tests {
             "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256",
         ];
         let restricted = TlsVersionsAndCiphers::new("", "", &names.map(str::to_owned)).unwrap();
+        // The three TLS 1.3 suites, and the two of `names` that are supported.
         assert_eq!(count_cipher_suites(&restricted), 3 + 2);
     }
 
     #[test]
-    fn what_leaves_nothing_is_refused() {
+    fn invalid_or_contradictory_flags_are_rejected() {
         let unsupported = ["TLS_RSA_WITH_AES_128_CBC_SHA".to_owned()];
         let supported = ["TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256".to_owned()];
         let misspelt = [supported[0].clone(), supported[0].replace("GCM", "GMC")];
         for (min_version, max_version, ciphers) in [
+            // Unknown versions.
             ("TLS1.1", "", &[][..]),
             ("", "1.3", &[]),
+            // The minimum is above the maximum.
             ("TLS1.3", "TLS1.2", &[]),
+            // No usable cipher, ciphers without TLS 1.2, and an unknown cipher.
             ("", "", &unsupported),
             ("TLS1.3", "", &supported),
             ("", "", &misspelt),

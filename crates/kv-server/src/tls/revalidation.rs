@@ -1,4 +1,8 @@
-//! Closes an open connection once its client certificate would no longer be accepted.
+//! Closes an open connection once its client certificate would no longer be accepted; see
+//! `ClientCertRevalidator::revalidate`.
+//!
+//! Besides revocation lists, netpipe revokes a single key by creating an auth role whose name
+//! contains the key's fingerprint. That role is only a marker.
 
 use std::fmt;
 use std::io;
@@ -14,48 +18,6 @@ use netpipe_store::local_member::revoked_key_marker_role_name;
 /// `SubjectPublicKeyInfo`.
 const P256_POINT_BYTES: usize = 65;
 
-/// A client's identity, taken from its certificate.
-pub struct CertNameAndRevokingAuthRole {
-    /// The certificate's common name.
-    pub name: Arc<str>,
-    /// The name of the auth role whose existence marks this certificate's key as revoked.
-    pub revocation_role: String,
-}
-
-impl CertNameAndRevokingAuthRole {
-    pub(super) fn new(name: Arc<str>, chain: &[CertificateDer<'_>]) -> Self {
-        let certificate = chain
-            .first()
-            .and_then(|der| EndEntityCert::try_from(der).ok());
-        let info = certificate.map(|certificate| certificate.subject_public_key_info());
-
-        // Hash the P-256 public point of the certificate's key. netpipe identifies a host by this
-        // SHA-256, and uses it in the name of the role that revokes the key.
-        let point = info
-            .as_ref()
-            .and_then(|info| info.last_chunk::<P256_POINT_BYTES>());
-        let digest = ring::digest::digest(&ring::digest::SHA256, point.map_or(&[], |point| point));
-        let hex = Vec::from_iter(digest.as_ref().iter().map(|byte| format!("{byte:02x}")));
-
-        Self {
-            name,
-            revocation_role: revoked_key_marker_role_name(&hex.concat()),
-        }
-    }
-}
-
-/// Decides whether a client may stay connected.
-#[derive(Clone)]
-pub struct ClientAllowedPredicate(
-    pub Arc<dyn Fn(&CertNameAndRevokingAuthRole) -> bool + Send + Sync>,
-);
-
-impl fmt::Debug for ClientAllowedPredicate {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("ClientAllowedPredicate")
-    }
-}
-
 /// The certificate chain with which a client connected, kept so that it can be checked again.
 pub(super) struct ClientCertRevalidator {
     pub tls: Arc<ReloadingTls>,
@@ -65,9 +27,21 @@ pub(super) struct ClientCertRevalidator {
     pub handshake_time: UnixTime,
     /// The reload count of the TLS files when the chain was last verified.
     pub generation: u64,
-    /// The client's identity and the filter that it must pass; `None` if the listener has no
-    /// filter.
-    pub client: Option<(CertNameAndRevokingAuthRole, ClientAllowedPredicate)>,
+    /// `None` if the listener has no filter.
+    pub client: Option<FilteredClient>,
+}
+
+/// A client, and the filter that it must keep passing.
+pub(super) struct FilteredClient {
+    pub identity: CertNameAndRevokingAuthRole,
+    pub filter: ClientAllowedPredicate,
+}
+
+impl FilteredClient {
+    fn is_allowed(&self) -> bool {
+        let ClientAllowedPredicate(predicate) = &self.filter;
+        predicate(&self.identity)
+    }
 }
 
 impl ClientCertRevalidator {
@@ -86,11 +60,60 @@ impl ClientCertRevalidator {
             self.generation = generation;
         }
 
-        if let Some((client, ClientAllowedPredicate(is_allowed))) = &self.client
-            && !is_allowed(client)
+        if let Some(client) = &self.client
+            && !client.is_allowed()
         {
             return reject("its certificate names no user, or is revoked");
         }
         Ok(())
+    }
+}
+
+/// A client's identity, taken from its certificate.
+pub struct CertNameAndRevokingAuthRole {
+    /// The certificate's common name.
+    pub name: Arc<str>,
+    /// The name of the auth role whose existence marks this certificate's key as revoked.
+    pub revocation_role: String,
+}
+
+impl CertNameAndRevokingAuthRole {
+    pub(super) fn new(name: Arc<str>, chain: &[CertificateDer<'_>]) -> Self {
+        Self {
+            name,
+            revocation_role: revoked_key_marker_role_name(&key_fingerprint(chain)),
+        }
+    }
+}
+
+/// Returns the SHA-256, in hex, by which netpipe identifies a host's key. For a chain without a
+/// usable key, this is the hash of no bytes.
+fn key_fingerprint(chain: &[CertificateDer<'_>]) -> String {
+    let point = read_public_point(chain).unwrap_or_default();
+    let digest = ring::digest::digest(&ring::digest::SHA256, &point);
+    let hex_pairs: Vec<_> = digest
+        .as_ref()
+        .iter()
+        .map(|byte| format!("{byte:02x}"))
+        .collect();
+    hex_pairs.concat()
+}
+
+/// Returns the P-256 public point of the key in the chain's first certificate.
+fn read_public_point(chain: &[CertificateDer<'_>]) -> Option<Vec<u8>> {
+    let certificate = EndEntityCert::try_from(chain.first()?).ok()?;
+    let info = certificate.subject_public_key_info();
+    Some(info.last_chunk::<P256_POINT_BYTES>()?.to_vec())
+}
+
+/// Decides whether a client may stay connected.
+#[derive(Clone)]
+pub struct ClientAllowedPredicate(
+    pub Arc<dyn Fn(&CertNameAndRevokingAuthRole) -> bool + Send + Sync>,
+);
+
+impl fmt::Debug for ClientAllowedPredicate {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("ClientAllowedPredicate")
     }
 }

@@ -39,8 +39,8 @@ impl JsonGateway {
         Ok(Self { descriptors })
     }
 
-    /// Handles an HTTP request by making the gRPC call that its path maps to. Each JSON message may
-    /// have about twice `max_message_bytes`.
+    /// Handles an HTTP request by making the gRPC call that its path maps to. `max_message_bytes`
+    /// is the limit for a message in protobuf's encoding; its JSON may be twice as large.
     pub async fn handle_request<S: InProcessGrpcService>(
         &self,
         service: &S,
@@ -72,7 +72,8 @@ impl JsonGateway {
     }
 }
 
-/// A service that handles gRPC calls in this process.
+/// A service that handles gRPC calls in this process. This trait is only an alias for its bounds,
+/// which the blanket implementation below must repeat.
 pub trait InProcessGrpcService:
     Service<http::Request<Body>, Response = RouterHttpResponse, Error = Infallible, Future: Send>
     + Clone
@@ -117,10 +118,11 @@ async fn call_grpc_with_json_request<S: InProcessGrpcService>(
     if method.is_client_streaming() {
         // For streams, etcd's gateway returns a plain Go error, which maps to `Unknown`.
         let first_message = first_message.map_err(Status::unknown)?;
+        // `first_message` is `None` for an empty body, and then adds nothing to the stream.
         let messages = futures_util::stream::iter(first_message).chain(reader);
-        let responses =
-            client.streaming(grpc_request_with_auth_headers(messages, &head), path, codec);
-        return Ok(build_streaming_response(responses.await?.into_inner()).await);
+        let request = grpc_request_with_auth_headers(messages, &head);
+        let responses = client.streaming(request, path, codec).await?;
+        return Ok(build_streaming_response(responses.into_inner()).await);
     }
 
     // The method takes a single request message. An empty body stands for a message with default
@@ -128,15 +130,13 @@ async fn call_grpc_with_json_request<S: InProcessGrpcService>(
     let message = first_message
         .map_err(Status::invalid_argument)?
         .unwrap_or_else(|| DynamicMessage::new(method.input()));
+    let request = grpc_request_with_auth_headers(message, &head);
     if method.is_server_streaming() {
-        let responses =
-            client.server_streaming(grpc_request_with_auth_headers(message, &head), path, codec);
-        return Ok(build_streaming_response(responses.await?.into_inner()).await);
+        let responses = client.server_streaming(request, path, codec).await?;
+        return Ok(build_streaming_response(responses.into_inner()).await);
     }
 
-    let response = client
-        .unary(grpc_request_with_auth_headers(message, &head), path, codec)
-        .await?;
+    let response = client.unary(request, path, codec).await?;
     Ok(json_response(
         StatusCode::OK,
         message_to_json(response.get_ref())?,

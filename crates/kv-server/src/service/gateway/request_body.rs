@@ -20,8 +20,8 @@ pub struct JsonMessageReader {
     max_message_bytes: usize,
 }
 
-/// Finds the end of the first JSON value incrementally, so that a value that arrives in many frames
-/// is scanned only once.
+/// A cheap incremental check of whether the first JSON value may be complete. Only then does serde
+/// parse the buffer, so a value that arrives in many frames is not parsed again for each frame.
 #[derive(Default)]
 struct JsonValueScanner {
     /// The position of the next byte to scan.
@@ -75,14 +75,12 @@ impl JsonMessageReader {
         cx: &mut Context<'_>,
     ) -> Poll<Result<Option<DynamicMessage>, String>> {
         loop {
-            let may_be_complete = self.scanner.scan_to_value_end(&self.buffer);
-            if (may_be_complete || self.body_ended)
-                && let Some(length) = self.first_value_len()?
-            {
-                return Poll::Ready(self.take_message(length).map(Some));
+            if let Some(message) = self.try_take_message()? {
+                return Poll::Ready(Ok(Some(message)));
             }
             if self.body_ended {
-                return Poll::Ready(self.check_no_trailing_data());
+                self.check_no_trailing_data()?;
+                return Poll::Ready(Ok(None));
             }
             if self.buffer.len() > self.max_message_bytes {
                 return Poll::Ready(Err("the request is too large".into()));
@@ -98,6 +96,18 @@ impl JsonMessageReader {
                     }
                 }
             }
+        }
+    }
+
+    /// Removes the first message from the buffer, if it is complete.
+    fn try_take_message(&mut self) -> Result<Option<DynamicMessage>, String> {
+        let may_be_complete = self.scanner.scan_to_value_end(&self.buffer);
+        if !may_be_complete && !self.body_ended {
+            return Ok(None);
+        }
+        match self.first_value_len()? {
+            Some(length) => self.take_message(length).map(Some),
+            None => Ok(None),
         }
     }
 
@@ -126,9 +136,9 @@ impl JsonMessageReader {
     }
 
     /// Fails if anything but whitespace remains in the buffer at the end of the body.
-    fn check_no_trailing_data(&self) -> Result<Option<DynamicMessage>, String> {
+    fn check_no_trailing_data(&self) -> Result<(), String> {
         if self.buffer.iter().all(u8::is_ascii_whitespace) {
-            Ok(None)
+            Ok(())
         } else {
             Err("unexpected EOF".into())
         }
@@ -156,6 +166,7 @@ mod tests {
         ] {
             let mut scanner = JsonValueScanner::default();
             let bytes = value.as_bytes();
+            // Feed the scanner one more byte each time.
             let complete_lengths =
                 (1..=bytes.len()).filter(|length| scanner.scan_to_value_end(&bytes[..*length]));
             assert_eq!(
@@ -164,6 +175,7 @@ mod tests {
                 "{value}"
             );
         }
+        // A number has no closing bracket, so it may be complete after any digit.
         assert!(
             JsonValueScanner::default().scan_to_value_end(b" 12"),
             "no bracket tells its end"

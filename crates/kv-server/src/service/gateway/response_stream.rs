@@ -29,9 +29,24 @@ impl JsonLinesBody {
         first: Result<Option<DynamicMessage>, Status>,
         responses: Streaming<DynamicMessage>,
     ) -> Self {
+        let has_more = matches!(first, Ok(Some(_)));
         Self {
-            responses: matches!(first, Ok(Some(_))).then_some(responses),
+            responses: has_more.then_some(responses),
             first: first.transpose(),
+        }
+    }
+
+    /// Polls for the next message or error. Gives `None` at the end.
+    fn poll_message(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<DynamicMessage, Status>>> {
+        if let Some(first) = self.first.take() {
+            return Poll::Ready(Some(first));
+        }
+        match &mut self.responses {
+            Some(responses) => Pin::new(responses).poll_next(cx),
+            None => Poll::Ready(None),
         }
     }
 }
@@ -44,12 +59,7 @@ impl Body for JsonLinesBody {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        let next = match (self.first.take(), &mut self.responses) {
-            (Some(first), _) => Some(first),
-            (None, Some(responses)) => ready!(Pin::new(responses).poll_next(cx)),
-            (None, None) => None,
-        };
-        let Some(next) = next else {
+        let Some(next) = ready!(self.poll_message(cx)) else {
             self.responses = None;
             return Poll::Ready(None);
         };

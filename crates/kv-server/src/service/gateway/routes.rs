@@ -1,6 +1,8 @@
 //! Maps the gateway's HTTP paths to gRPC methods (etcd: the `google.api.http` options of
 //! `api/etcdserverpb/rpc.proto`, `v3lock.proto` and `v3election.proto`).
 
+/// Builds a list of pairs. For example, `v3lockpb { "lock/lock" = "Lock/Lock", }` becomes
+/// `&[("lock/lock", "/v3lockpb.Lock/Lock")]`.
 macro_rules! build_route_table {
     ($($package:ident { $($path:literal = $call:literal,)* })*) => {
         &[$($(($path, concat!("/", stringify!($package), ".", $call)),)*)*]
@@ -87,13 +89,14 @@ mod tests {
     use netpipe_store::proto::FILE_DESCRIPTOR_SET;
 
     #[test]
-    fn every_call_of_the_interface_has_a_path_and_no_other() {
+    fn the_routes_cover_exactly_the_grpc_methods() {
         let pool = DescriptorPool::decode(FILE_DESCRIPTOR_SET).unwrap();
         let mut described = Vec::new();
         for service in pool.services() {
             for method in service.methods() {
-                let (name, method) = (service.full_name(), method.name());
-                described.push(format!("/{name}/{method}"));
+                let service_name = service.full_name();
+                let method_name = method.name();
+                described.push(format!("/{service_name}/{method_name}"));
             }
         }
         let mut routed: Vec<String> = ROUTES.iter().map(|(_, call)| (*call).to_owned()).collect();

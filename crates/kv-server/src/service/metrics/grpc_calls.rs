@@ -38,46 +38,6 @@ const GRPC_CODE_NAMES: [&str; 17] = [
 /// The counters of each gRPC method, by the method's path.
 pub struct GrpcCallCounters(HashMap<String, Arc<GrpcMethodCounters>>);
 
-pub struct GrpcMethodCounters {
-    service: String,
-    name: String,
-    kind: &'static str,
-    /// Whether the response is a stream, which can fail after it has started.
-    pub is_server_streaming: bool,
-    started: AtomicU64,
-    /// The number of finished calls, indexed by gRPC code.
-    handled: [AtomicU64; GRPC_CODE_NAMES.len()],
-}
-
-impl GrpcMethodCounters {
-    fn new(method: &MethodDescriptor) -> Self {
-        let kind = match (method.is_client_streaming(), method.is_server_streaming()) {
-            (true, true) => "bidi_stream",
-            (true, false) => "client_stream",
-            (false, true) => "server_stream",
-            (false, false) => "unary",
-        };
-        Self {
-            service: method.parent_service().full_name().to_owned(),
-            name: method.name().to_owned(),
-            kind,
-            is_server_streaming: method.is_server_streaming(),
-            started: AtomicU64::new(0),
-            handled: Default::default(),
-        }
-    }
-
-    pub fn record_started(&self) {
-        self.started.fetch_add(1, Ordering::Relaxed);
-    }
-
-    pub fn record_handled(&self, code: Code) {
-        if let Some(count) = self.handled.get(code as usize) {
-            count.fetch_add(1, Ordering::Relaxed);
-        }
-    }
-}
-
 impl GrpcCallCounters {
     pub fn new() -> Self {
         // Ignore a decoding error here: `JsonGateway::new` reports it.
@@ -111,35 +71,85 @@ impl GrpcCallCounters {
     pub fn write_metrics(&self, text: &mut MetricsTextBuilder) {
         let mut methods: Vec<_> = self.0.values().collect();
         methods.sort_by(|a, b| (&a.service, &a.name).cmp(&(&b.service, &b.name)));
-        let labels = |code: &str, method: &GrpcMethodCounters| {
-            MetricLabels::from_pairs(&[
-                ("grpc_code", code),
-                ("grpc_method", &method.name),
-                ("grpc_service", &method.service),
-                ("grpc_type", method.kind),
-            ])
-        };
+        write_handled_counts(text, &methods);
+        write_started_counts(text, &methods);
+    }
+}
 
-        text.write_header(
-            MetricKind::Counter,
-            "grpc_server_handled_total",
-            "Total number of RPCs completed on the server, regardless of success or failure.",
-        );
-        for method in &methods {
-            for (code, count) in GRPC_CODE_NAMES.iter().zip(&method.handled) {
-                let count = count.load(Ordering::Relaxed);
-                text.write_sample("grpc_server_handled_total", &labels(code, method), count);
-            }
+fn write_handled_counts(text: &mut MetricsTextBuilder, methods: &[&Arc<GrpcMethodCounters>]) {
+    text.write_header(
+        MetricKind::Counter,
+        "grpc_server_handled_total",
+        "Total number of RPCs completed on the server, regardless of success or failure.",
+    );
+    for method in methods {
+        for (code, count) in GRPC_CODE_NAMES.iter().zip(&method.handled) {
+            let count = count.load(Ordering::Relaxed);
+            text.write_sample("grpc_server_handled_total", &method.labels(code), count);
         }
+    }
+}
 
-        text.write_header(
-            MetricKind::Counter,
-            "grpc_server_started_total",
-            "Total number of RPCs started on the server.",
-        );
-        for method in methods {
-            let count = method.started.load(Ordering::Relaxed);
-            text.write_sample("grpc_server_started_total", &labels("", method), count);
+fn write_started_counts(text: &mut MetricsTextBuilder, methods: &[&Arc<GrpcMethodCounters>]) {
+    text.write_header(
+        MetricKind::Counter,
+        "grpc_server_started_total",
+        "Total number of RPCs started on the server.",
+    );
+    let no_code = "";
+    for method in methods {
+        let count = method.started.load(Ordering::Relaxed);
+        text.write_sample("grpc_server_started_total", &method.labels(no_code), count);
+    }
+}
+
+/// The counters of one gRPC method.
+pub struct GrpcMethodCounters {
+    service: String,
+    name: String,
+    kind: &'static str,
+    /// Whether the response is a stream, which can fail after it has started.
+    pub is_server_streaming: bool,
+    started: AtomicU64,
+    /// The number of finished calls, indexed by gRPC code.
+    handled: [AtomicU64; GRPC_CODE_NAMES.len()],
+}
+
+impl GrpcMethodCounters {
+    fn new(method: &MethodDescriptor) -> Self {
+        let kind = match (method.is_client_streaming(), method.is_server_streaming()) {
+            (true, true) => "bidi_stream",
+            (true, false) => "client_stream",
+            (false, true) => "server_stream",
+            (false, false) => "unary",
+        };
+        Self {
+            service: method.parent_service().full_name().to_owned(),
+            name: method.name().to_owned(),
+            kind,
+            is_server_streaming: method.is_server_streaming(),
+            started: AtomicU64::new(0),
+            handled: Default::default(),
+        }
+    }
+
+    /// Returns the method's labels. An empty `code` omits the label `grpc_code`.
+    fn labels(&self, code: &str) -> MetricLabels {
+        MetricLabels::from_pairs(&[
+            ("grpc_code", code),
+            ("grpc_method", &self.name),
+            ("grpc_service", &self.service),
+            ("grpc_type", self.kind),
+        ])
+    }
+
+    pub fn record_started(&self) {
+        self.started.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub fn record_handled(&self, code: Code) {
+        if let Some(count) = self.handled.get(code as usize) {
+            count.fetch_add(1, Ordering::Relaxed);
         }
     }
 }

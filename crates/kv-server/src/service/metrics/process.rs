@@ -18,6 +18,10 @@ const STAT_STARTTIME_INDEX: usize = 19;
 const STAT_VSIZE_INDEX: usize = 20;
 const STAT_RSS_INDEX: usize = 21;
 
+/// The usual values on Linux, for when `sysconf` fails.
+const DEFAULT_TICKS_PER_SECOND: u64 = 100;
+const DEFAULT_PAGE_BYTES: u64 = 4096;
+
 /// Writes the process's CPU, memory and file descriptor metrics.
 pub fn write_metrics(text: &mut MetricsTextBuilder) {
     write_cpu_and_memory_metrics(text);
@@ -27,29 +31,34 @@ pub fn write_metrics(text: &mut MetricsTextBuilder) {
 /// Returns the fields of `/proc/self/stat` after the command name, which may itself contain spaces.
 fn read_proc_self_stat() -> Vec<u64> {
     let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
-    let fields = stat.rsplit(") ").next().unwrap_or_default().split(' ');
-    fields.map(|field| field.parse().unwrap_or(0)).collect()
+    let after_command = stat.rsplit(") ").next().unwrap_or_default();
+    after_command
+        .split(' ')
+        .map(|field| field.parse().unwrap_or(0))
+        .collect()
+}
+
+fn read_sysconf(variable: SysconfVar) -> Option<u64> {
+    let value = sysconf(variable).ok().flatten()?;
+    u64::try_from(value).ok()
 }
 
 fn write_cpu_and_memory_metrics(text: &mut MetricsTextBuilder) {
     let fields = read_proc_self_stat();
     let field = |index: usize| fields.get(index).copied().unwrap_or(0);
-    let ticks_per_second = sysconf(SysconfVar::CLK_TCK)
-        .ok()
-        .flatten()
-        .unwrap_or(100)
+    let ticks_per_second = read_sysconf(SysconfVar::CLK_TCK)
+        .unwrap_or(DEFAULT_TICKS_PER_SECOND)
         .max(1);
-    let page_size = sysconf(SysconfVar::PAGE_SIZE)
-        .ok()
-        .flatten()
-        .unwrap_or(4096);
+    let page_bytes = read_sysconf(SysconfVar::PAGE_SIZE).unwrap_or(DEFAULT_PAGE_BYTES);
     #[allow(clippy::cast_precision_loss)]
     let seconds = |count: u64| count as f64 / ticks_per_second as f64;
 
+    let cpu_ticks = field(STAT_UTIME_INDEX) + field(STAT_STIME_INDEX);
+    let resident_bytes = field(STAT_RSS_INDEX) * page_bytes;
     write_scalar_metrics! { text:
-        Counter "process_cpu_seconds_total" = seconds(field(STAT_UTIME_INDEX) + field(STAT_STIME_INDEX)),
+        Counter "process_cpu_seconds_total" = seconds(cpu_ticks),
             "Total user and system CPU time spent in seconds.";
-        Gauge "process_resident_memory_bytes" = field(STAT_RSS_INDEX) * u64::try_from(page_size).unwrap_or(4096),
+        Gauge "process_resident_memory_bytes" = resident_bytes,
             "Resident memory size in bytes.";
         Gauge "process_virtual_memory_bytes" = field(STAT_VSIZE_INDEX),
             "Virtual memory size in bytes.";

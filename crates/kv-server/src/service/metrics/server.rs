@@ -33,7 +33,8 @@ impl EtcdServices {
         self.write_raft_and_health_metrics(&mut text);
         self.write_store_metrics(&mut text);
         write_raft_and_client_counters(&mut text);
-        write_disk_and_peer_rtt_histograms(&mut text);
+        write_disk_histograms(&mut text);
+        write_peer_rtt_histograms(&mut text);
         self.call_counters.write_metrics(&mut text);
         super::process::write_metrics(&mut text);
         text.into_string()
@@ -42,13 +43,11 @@ impl EtcdServices {
     /// Writes the versions and the member id. Prometheus values are numbers, so these strings go
     /// into labels.
     fn write_version_and_id_metrics(&self, text: &mut MetricsTextBuilder) {
+        let major_minor = CLUSTER_VERSION.trim_end_matches(".0");
         text.write_labelled_gauge(
             "etcd_cluster_version",
             "Which version is running. 1 for 'cluster_version' label with current cluster version",
-            &MetricLabels::from_pairs(&[(
-                "cluster_version",
-                CLUSTER_VERSION.trim_end_matches(".0"),
-            )]),
+            &MetricLabels::from_pairs(&[("cluster_version", major_minor)]),
             1,
         );
         text.write_labelled_gauge(
@@ -147,23 +146,24 @@ fn write_raft_and_client_counters(text: &mut MetricsTextBuilder) {
     }
 }
 
-fn write_disk_and_peer_rtt_histograms(text: &mut MetricsTextBuilder) {
-    for (name, help, histogram) in [
-        (
-            "etcd_disk_wal_fsync_duration_seconds",
-            "The latency distributions of fsync called by WAL.",
-            &stats::LOG_SYNC_LATENCY,
-        ),
-        (
-            "etcd_disk_backend_commit_duration_seconds",
-            "The latency distributions of commit called by backend.",
-            &stats::DB_COMMIT_LATENCY,
-        ),
-    ] {
+fn write_disk_histograms(text: &mut MetricsTextBuilder) {
+    let mut write = |name: &str, help: &str, histogram: &stats::LatencyHistogram| {
         text.write_header(MetricKind::Histogram, name, help);
         write_histogram(text, name, &MetricLabels::default(), histogram);
-    }
+    };
+    write(
+        "etcd_disk_wal_fsync_duration_seconds",
+        "The latency distributions of fsync called by WAL.",
+        &stats::LOG_SYNC_LATENCY,
+    );
+    write(
+        "etcd_disk_backend_commit_duration_seconds",
+        "The latency distributions of commit called by backend.",
+        &stats::DB_COMMIT_LATENCY,
+    );
+}
 
+fn write_peer_rtt_histograms(text: &mut MetricsTextBuilder) {
     let name = "etcd_network_peer_round_trip_time_seconds";
     let mut has_header = false;
     stats::for_each_peer_rtt_histogram(|peer, histogram| {

@@ -2,7 +2,7 @@
 
 use netpipe_store::prometheus::{MetricLabels, MetricsTextBuilder};
 
-use crate::stats::LatencyHistogram;
+use crate::stats::{HistogramSnapshot, LatencyHistogram};
 
 /// Writes metrics that have one value each. Each entry is `Gauge NAME = VALUE, HELP;` or
 /// `Counter NAME = VALUE, HELP;`.
@@ -21,7 +21,11 @@ pub fn write_histogram(
     labels: &MetricLabels,
     histogram: &LatencyHistogram,
 ) {
-    let (buckets, sum, total_count) = histogram.snapshot();
+    let HistogramSnapshot {
+        buckets,
+        sum_seconds,
+        total_count,
+    } = histogram.snapshot();
     let bucket_name = format!("{name}_bucket");
     for (bound, count) in buckets {
         text.write_sample(
@@ -31,6 +35,6 @@ pub fn write_histogram(
         );
     }
     text.write_sample(&bucket_name, &labels.with_label("le", "+Inf"), total_count);
-    text.write_sample(&format!("{name}_sum"), labels, sum);
+    text.write_sample(&format!("{name}_sum"), labels, sum_seconds);
     text.write_sample(&format!("{name}_count"), labels, total_count);
 }

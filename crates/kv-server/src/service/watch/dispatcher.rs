@@ -2,7 +2,7 @@
 //!
 //! A stream is one client's `Watch` call, with any number of watchers. As in etcd
 //! (`server/storage/mvcc/watchable_store.go`), a *synced* watcher has new events put straight into
-//! its stream's queue. An *unsynced* watcher reads history from the tables, because it started at
+//! its stream's queue. An *unsynced* watcher reads the store's history, because it started at
 //! an old revision, its stream's queue was full, or a snapshot was installed. No watcher blocks the
 //! others, and each stream's memory is bounded.
 //!
@@ -35,12 +35,18 @@ pub enum SelectedEventIndexes {
     Some(Vec<usize>),
 }
 
-/// A stream's id, and the watcher's id within that stream.
-type WatcherId = (u64, i64);
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+struct WatcherId {
+    stream: u64,
+    /// The watcher's id within its stream.
+    watch: i64,
+}
 
 #[derive(Default)]
 pub struct WatchDispatcher {
     inner: Mutex<WatchDispatcherState>,
+    /// The number of watchers in `inner`. It is separate, so that each write can check it without
+    /// taking the lock.
     watcher_count: AtomicUsize,
 }
 
@@ -57,6 +63,37 @@ impl Default for WatchDispatcherState {
             watchers: WatcherIndex::new(),
             streams: HashMap::new(),
             next_stream: 0,
+        }
+    }
+}
+
+impl WatchDispatcherState {
+    /// Queues a `batch` whose only event is `event`. This is the usual case, and needs no grouping.
+    fn dispatch_single_event(&self, batch: &RevisionEvents, event: &KvEvent) {
+        self.watchers
+            .for_each_watcher_of_key(&event.kv.key, |id, stream| {
+                stream.queue_events_or_mark_unsynced(id.watch, batch, &SelectedEventIndexes::All);
+            });
+    }
+
+    /// Queues each watcher's events together, so that it gets one response per revision.
+    fn dispatch_grouped_events(&self, batch: &RevisionEvents) {
+        let mut matches: HashMap<WatcherId, (&Arc<SharedWatchStream>, Vec<usize>)> = HashMap::new();
+        for (index, event) in batch.events.iter().enumerate() {
+            self.watchers
+                .for_each_watcher_of_key(&event.kv.key, |id, stream| {
+                    let (_, indexes) = matches.entry(*id).or_insert((stream, Vec::new()));
+                    indexes.push(index);
+                });
+        }
+
+        for (id, (stream, indexes)) in matches {
+            let selection = if indexes.len() == batch.events.len() {
+                SelectedEventIndexes::All
+            } else {
+                SelectedEventIndexes::Some(indexes)
+            };
+            stream.queue_events_or_mark_unsynced(id.watch, batch, &selection);
         }
     }
 }
@@ -95,7 +132,13 @@ impl WatchDispatcher {
         self.watcher_count
             .fetch_sub(watchers.len(), Ordering::Release);
         for (id, key_range) in watchers {
-            inner.watchers.remove(&key_range, &(stream_id, id));
+            inner.watchers.remove(
+                &key_range,
+                &WatcherId {
+                    stream: stream_id,
+                    watch: id,
+                },
+            );
         }
     }
 
@@ -108,7 +151,10 @@ impl WatchDispatcher {
         key_range: &WatchedKeyRange,
     ) {
         self.watcher_count.fetch_add(1, Ordering::Release);
-        let watcher_id = (stream.stream_id(), id);
+        let watcher_id = WatcherId {
+            stream: stream.stream_id(),
+            watch: id,
+        };
         let mut inner = lock_ignoring_poison(&self.inner);
         inner
             .watchers
@@ -117,9 +163,13 @@ impl WatchDispatcher {
 
     pub fn remove_watcher(&self, stream_id: u64, id: i64, key_range: &WatchedKeyRange) {
         self.watcher_count.fetch_sub(1, Ordering::Release);
-        lock_ignoring_poison(&self.inner)
-            .watchers
-            .remove(key_range, &(stream_id, id));
+        lock_ignoring_poison(&self.inner).watchers.remove(
+            key_range,
+            &WatcherId {
+                stream: stream_id,
+                watch: id,
+            },
+        );
     }
 }
 
@@ -139,33 +189,9 @@ impl ApplyObserver for WatchDispatcher {
         let events = Arc::clone(events);
         let batch = RevisionEvents { revision, events };
 
-        // Fast path: a single event needs no grouping by watcher.
-        if let [event] = &*batch.events {
-            return inner
-                .watchers
-                .for_each_watcher_of_key(&event.kv.key, |(_, id), stream| {
-                    stream.queue_events_or_mark_unsynced(*id, &batch, &SelectedEventIndexes::All);
-                });
-        }
-
-        // Collect the indexes of each watcher's events, so that it gets one response per revision.
-        let mut matches: HashMap<WatcherId, (&Arc<SharedWatchStream>, Vec<usize>)> = HashMap::new();
-        for (index, event) in batch.events.iter().enumerate() {
-            inner
-                .watchers
-                .for_each_watcher_of_key(&event.kv.key, |watcher, stream| {
-                    let (_, indexes) = matches.entry(*watcher).or_insert((stream, Vec::new()));
-                    indexes.push(index);
-                });
-        }
-
-        for ((_, id), (stream, indexes)) in matches {
-            let selection = if indexes.len() == batch.events.len() {
-                SelectedEventIndexes::All
-            } else {
-                SelectedEventIndexes::Some(indexes)
-            };
-            stream.queue_events_or_mark_unsynced(id, &batch, &selection);
+        match &*batch.events {
+            [event] => inner.dispatch_single_event(&batch, event),
+            _ => inner.dispatch_grouped_events(&batch),
         }
     }
 

@@ -49,13 +49,16 @@ impl WatchedKeyRange {
 /// The start of a range, and its exclusive end, or `None` if unbounded.
 type KeyRangeBounds = (Vec<u8>, Option<Vec<u8>>);
 
+/// For each key or prefix, its watchers by id.
+type WatchersByKey<Id, Watcher> = HashMap<Vec<u8>, HashMap<Id, Watcher>>;
+
 /// Watchers, indexed by key range. A lookup costs one hash lookup for the key and one for each
 /// prefix length in use. Only ranges that are neither a key nor a prefix are scanned.
 pub struct WatcherIndex<Id, Watcher> {
-    keys: HashMap<Vec<u8>, HashMap<Id, Watcher>>,
+    keys: WatchersByKey<Id, Watcher>,
     /// Prefix watchers by prefix length, so that a lookup checks one prefix of the key for each
     /// length in use.
-    prefixes: BTreeMap<usize, HashMap<Vec<u8>, HashMap<Id, Watcher>>>,
+    prefixes: BTreeMap<usize, WatchersByKey<Id, Watcher>>,
     ranges: BTreeMap<KeyRangeBounds, HashMap<Id, Watcher>>,
 }
 
@@ -83,23 +86,30 @@ impl<Id: std::hash::Hash + Eq, Watcher> WatcherIndex<Id, Watcher> {
     pub fn remove(&mut self, key_range: &WatchedKeyRange, id: &Id) {
         match key_range {
             WatchedKeyRange::Key(key) => remove_watcher_from_map(&mut self.keys, key, id),
-            WatchedKeyRange::Prefix(prefix) => {
-                if let Some(same_length) = self.prefixes.get_mut(&prefix.len()) {
-                    remove_watcher_from_map(same_length, prefix, id);
-                    if same_length.is_empty() {
-                        self.prefixes.remove(&prefix.len());
-                    }
-                }
-            }
+            WatchedKeyRange::Prefix(prefix) => self.remove_prefix_watcher(prefix, id),
             WatchedKeyRange::Range(start, end) => {
-                let bounds = (start.clone(), end.clone());
-                if let Some(watchers) = self.ranges.get_mut(&bounds) {
-                    watchers.remove(id);
-                    if watchers.is_empty() {
-                        self.ranges.remove(&bounds);
-                    }
-                }
+                self.remove_range_watcher(&(start.clone(), end.clone()), id);
             }
+        }
+    }
+
+    fn remove_prefix_watcher(&mut self, prefix: &[u8], id: &Id) {
+        let Some(same_length) = self.prefixes.get_mut(&prefix.len()) else {
+            return;
+        };
+        remove_watcher_from_map(same_length, prefix, id);
+        if same_length.is_empty() {
+            self.prefixes.remove(&prefix.len());
+        }
+    }
+
+    fn remove_range_watcher(&mut self, bounds: &KeyRangeBounds, id: &Id) {
+        let Some(watchers) = self.ranges.get_mut(bounds) else {
+            return;
+        };
+        watchers.remove(id);
+        if watchers.is_empty() {
+            self.ranges.remove(bounds);
         }
     }
 
@@ -136,7 +146,7 @@ impl<Id: std::hash::Hash + Eq, Watcher> WatcherIndex<Id, Watcher> {
 }
 
 fn remove_watcher_from_map<Id: std::hash::Hash + Eq, Watcher>(
-    watchers_by_key: &mut HashMap<Vec<u8>, HashMap<Id, Watcher>>,
+    watchers_by_key: &mut WatchersByKey<Id, Watcher>,
     key: &[u8],
     id: &Id,
 ) {
@@ -157,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn spans_are_those_of_etcd() {
+    fn key_and_range_end_are_read_as_in_etcd() {
         assert_eq!(
             build_key_range("a", ""),
             Some(WatchedKeyRange::Key("a".into()))
@@ -184,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_concerns_those_whose_span_has_it_and_no_other() {
+    fn a_lookup_finds_exactly_the_ranges_that_contain_the_key() {
         let ranges = [
             ("a", ""),
             ("a", "b"),
@@ -205,7 +215,8 @@ mod tests {
             matched.sort_unstable();
             let expected: Vec<_> = (0..ranges.len())
                 .filter(|id| {
-                    build_key_range(ranges[*id].0, ranges[*id].1)
+                    let (start, end) = ranges[*id];
+                    build_key_range(start, end)
                         .unwrap()
                         .contains(key.as_bytes())
                 })

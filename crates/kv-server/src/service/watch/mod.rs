@@ -43,10 +43,13 @@ impl Watch for EtcdServices {
             stream: self.watch_dispatcher.create_stream(),
             services: self.clone(),
         };
-        let shared = Arc::clone(&handler.stream);
+        let shared_stream = Arc::clone(&handler.stream);
         let request_task = tokio::spawn(handler.serve_requests(request.into_inner()));
-        let responses =
-            WatchResponseStream::new(self.clone(), shared, Some(request_task.abort_handle()));
+        let responses = WatchResponseStream::new(
+            self.clone(),
+            shared_stream,
+            Some(request_task.abort_handle()),
+        );
         Ok(Response::new(responses))
     }
 }
@@ -136,7 +139,7 @@ impl WatchRequestHandler {
             created: true,
             ..WatchResponse::default()
         };
-        let result = self.stream.create_watcher(
+        let id_or_rejection = self.stream.create_watcher(
             dispatcher,
             machine,
             id,
@@ -144,7 +147,7 @@ impl WatchRequestHandler {
             progress_notify,
             created_response,
         )?;
-        if let Err(reason) = result {
+        if let Err(reason) = id_or_rejection {
             self.send_create_rejection(reason.to_owned());
         }
         Ok(())
@@ -183,15 +186,18 @@ impl WatchRequestHandler {
 
 /// Converts a create request to a `WatchSpec`. Returns `None` if its key range is empty.
 fn request_to_watch_spec(create: WatchCreateRequest) -> Option<WatchSpec> {
+    let history_range = (normalize_empty_key(&create.key), create.range_end.clone());
+    let key_range = WatchedKeyRange::new(create.key, create.range_end)?;
     let has_filter = |kind: FilterType| create.filters.contains(&i32::from(kind));
+
     Some(WatchSpec {
+        key_range: Arc::new(key_range),
+        range: history_range,
         no_put: has_filter(FilterType::Noput),
         no_delete: has_filter(FilterType::Nodelete),
         prev_kv: create.prev_kv,
         fragment: create.fragment,
         start_revision: create.start_revision,
-        range: (normalize_empty_key(&create.key), create.range_end.clone()),
-        key_range: Arc::new(WatchedKeyRange::new(create.key, create.range_end)?),
     })
 }
 
@@ -204,7 +210,8 @@ fn normalize_empty_key(key: &[u8]) -> Vec<u8> {
     }
 }
 
-/// Returns the name that Go's gRPC library uses for an auth error's code.
+/// Returns the name that Go's gRPC library uses for the code of an error from
+/// `check_read_permission`, which has one of only three codes.
 fn go_grpc_code_name(error: &EtcdError) -> &'static str {
     match error.code() {
         tonic::Code::Unauthenticated => "Unauthenticated",

@@ -1,13 +1,13 @@
 //! The response side of a watch stream, which produces responses only as fast as the client reads
-//! them.
+//! them. Start at `poll_next`.
 //!
 //! A synced watcher gets new events through the stream's queue. An unsynced watcher is behind, and
-//! catches up by reading history from the tables.
+//! catches up by reading the store's history.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures_util::Stream;
@@ -33,12 +33,12 @@ const MAX_REVISIONS_PER_RESPONSE: usize = 1000;
 /// added to it.
 const MAX_HISTORY_RESPONSE_BYTES: usize = 1024 * 1024;
 
-/// The number of events read from the tables at once; small, because each value may have the
+/// The number of events read from the history at once; small, because each value may have the
 /// maximum size.
 const HISTORY_EVENTS_PER_READ: usize = 64;
 
-/// The approximate number of historical events scanned before yielding to other tasks.
-const MAX_EVENTS_SCANNED_PER_POLL: usize = 2048;
+/// The number of reads of the history before yielding to other tasks: about 2048 events.
+const MAX_HISTORY_READS_PER_POLL: usize = 32;
 
 /// An upper bound on the bytes that protobuf adds to each event: the tag (1) and the length (5).
 const EVENT_FIELD_OVERHEAD_BYTES: usize = 6;
@@ -64,6 +64,41 @@ pub struct WatchResponseStream {
     /// The timer for periodic progress notifications; `None` until a watcher wants them.
     progress_timer: Option<Pin<Box<Sleep>>>,
     ended: bool,
+}
+
+impl Stream for WatchResponseStream {
+    type Item = Result<WatchResponse, Status>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let this = &mut *self;
+        if this.ended {
+            return Poll::Ready(None);
+        }
+
+        loop {
+            // Send queued responses first, then history, then a requested progress notification.
+            if let Some(response) = this.pop_queued_response() {
+                return Poll::Ready(Some(Ok(response)));
+            }
+            match this.catch_up_next_watcher() {
+                CatchUpStep::Response(response) => return Poll::Ready(Some(Ok(response))),
+                CatchUpStep::NoResponse => {
+                    // Yield to other tasks between batches, because the history may be long.
+                    cx.waker().wake_by_ref();
+                    return Poll::Pending;
+                }
+                CatchUpStep::AllSynced => {}
+            }
+            if let Some(response) = this.take_requested_progress() {
+                return Poll::Ready(Some(Ok(response)));
+            }
+
+            if let Err(status) = ready!(this.poll_for_work(cx)) {
+                this.ended = true;
+                return Poll::Ready(Some(Err(status)));
+            }
+        }
+    }
 }
 
 impl WatchResponseStream {
@@ -125,13 +160,42 @@ impl WatchResponseStream {
         );
         let dispatcher = &services.watch_dispatcher;
         let machine = services.node.state_machine();
+        let any_free_id = 0;
+        let progress_notify = false;
         let created_response = |_, _| WatchResponse::default();
-        // The id 0 picks a free watch id, and `false` turns progress notifications off.
-        responses
-            .stream
-            .create_watcher(dispatcher, machine, 0, spec, false, created_response)?
-            .map_err(Status::unknown)?;
-        Ok(responses)
+        let id_or_rejection = responses.stream.create_watcher(
+            dispatcher,
+            machine,
+            any_free_id,
+            spec,
+            progress_notify,
+            created_response,
+        )?;
+        match id_or_rejection {
+            Ok(_) => Ok(responses),
+            Err(reason) => Err(Status::unknown(reason)),
+        }
+    }
+
+    /// Waits until there may be something to send. Returns the error that ends the stream, if any.
+    fn poll_for_work(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Status>> {
+        let mut state = self.stream.lock_state();
+        if let Some(status) = state.error.take() {
+            return Poll::Ready(Err(status));
+        }
+        if !state.is_idle() {
+            return Poll::Ready(Ok(()));
+        }
+
+        let wants_progress = state.has_progress_notify_watcher();
+        state.register_waker(cx.waker());
+        drop(state);
+
+        if wants_progress {
+            self.poll_periodic_progress(cx).map(Ok)
+        } else {
+            Poll::Pending
+        }
     }
 
     /// Returns the next response that needs no reading of history: a pending response, or one built
@@ -159,12 +223,7 @@ impl WatchResponseStream {
                         .selected_events(&selection)
                         .map(|event| event_to_proto(event, &spec))
                         .collect();
-                    return Some(self.build_response_queue_fragments(
-                        id,
-                        batch.revision,
-                        events,
-                        &spec,
-                    ));
+                    return Some(self.start_event_response(id, batch.revision, events, &spec));
                 }
             }
         }
@@ -172,7 +231,7 @@ impl WatchResponseStream {
 
     /// Builds a response with `events`. If it must be fragmented, returns the first fragment and
     /// keeps the rest in `pending_responses`.
-    fn build_response_queue_fragments(
+    fn start_event_response(
         &mut self,
         watch_id: i64,
         revision: Revision,
@@ -217,12 +276,8 @@ impl WatchResponseStream {
         match result {
             Ok(history) if history.events.is_empty() => CatchUpStep::NoResponse,
             Ok(history) => {
-                let response = self.build_response_queue_fragments(
-                    id,
-                    history.revision,
-                    history.events,
-                    &spec,
-                );
+                let response =
+                    self.start_event_response(id, history.revision, history.events, &spec);
                 CatchUpStep::Response(response)
             }
             Err(KvError::Compacted) => match self.cancel_compacted_watcher(id) {
@@ -320,16 +375,14 @@ impl WatchResponseStream {
         }
     }
 
-    /// Queues progress notifications for the watchers that want them and had no events in the last
-    /// interval. Returns whether the timer has fired.
-    fn queue_periodic_progress(&mut self, cx: &mut Context<'_>) -> bool {
+    /// Waits for the progress timer. Then queues notifications for the watchers that want them and
+    /// had no events in the last interval.
+    fn poll_periodic_progress(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let interval = self.services.node.config().watch_progress;
         let timer = self
             .progress_timer
             .get_or_insert_with(|| Box::pin(sleep(interval)));
-        if timer.as_mut().poll(cx).is_pending() {
-            return false;
-        }
+        ready!(timer.as_mut().poll(cx));
 
         let next_interval = interval_with_jitter(interval, self.stream.stream_id());
         self.progress_timer = Some(Box::pin(sleep(next_interval)));
@@ -341,7 +394,7 @@ impl WatchResponseStream {
             let mut due_ids = Vec::new();
             for (id, watcher) in &mut state.watchers {
                 let has_started = watcher.spec.start_revision <= revision;
-                if idle && has_started && watcher.progress_due == Some(true) {
+                if idle && has_started && watcher.is_progress_due() {
                     due_ids.push(*id);
                 }
                 watcher.set_progress_due(true);
@@ -355,13 +408,14 @@ impl WatchResponseStream {
                 .map(|id| self.progress_response(id, revision))
                 .collect();
         }
-        true
+        Poll::Ready(())
     }
 }
 
 /// Lengthens `interval` by up to a tenth, so that the streams' timers do not all fire at once.
 fn interval_with_jitter(interval: Duration, stream_id: u64) -> Duration {
-    interval + interval / 1000 * u32::try_from(stream_id % 100).unwrap_or(0)
+    let thousandths = u32::try_from(stream_id % 100).unwrap_or(0);
+    interval + interval / 1000 * thousandths
 }
 
 /// The past events that one catch-up step has read for a watcher.
@@ -372,11 +426,31 @@ struct HistoryBatch {
     next_revision: Revision,
     /// The store's current revision.
     revision: Revision,
+    /// The number of revisions that have an event in `events`.
+    revision_count: usize,
+    /// The revision of the last event in `events`.
+    last_event_revision: Revision,
+    /// The approximate size of `events`.
+    bytes: usize,
 }
 
 impl HistoryBatch {
+    fn push_event(&mut self, event: &KvEvent, spec: &WatchSpec) {
+        if event.kv.mod_revision != self.last_event_revision {
+            self.last_event_revision = event.kv.mod_revision;
+            self.revision_count += 1;
+        }
+        self.bytes += estimate_event_bytes(event);
+        self.events.push(event_to_proto(event, spec));
+    }
+
     fn is_caught_up(&self) -> bool {
         self.next_revision > self.revision
+    }
+
+    fn is_full(&self) -> bool {
+        self.revision_count >= MAX_REVISIONS_PER_RESPONSE
+            || self.bytes >= MAX_HISTORY_RESPONSE_BYTES
     }
 }
 
@@ -390,41 +464,30 @@ fn read_past_events_batch(
         next_revision: start_revision,
         ..HistoryBatch::default()
     };
-    let mut revision_count = 0;
-    let mut bytes = 0;
-    let mut scanned = 0;
-    let mut last_revision = 0;
-
     let (key, range_end) = &spec.range;
-    loop {
-        let batch = reader.read_events(&EventHistoryRequest {
+
+    for _ in 0..MAX_HISTORY_READS_PER_POLL {
+        let revisions_left = MAX_REVISIONS_PER_RESPONSE - history.revision_count;
+        let read = reader.read_events(&EventHistoryRequest {
             key: key.clone(),
             range_end: range_end.clone(),
             start_revision: history.next_revision,
             prev_kv: spec.prev_kv,
-            limit: HISTORY_EVENTS_PER_READ.min(MAX_REVISIONS_PER_RESPONSE - revision_count),
+            limit: HISTORY_EVENTS_PER_READ.min(revisions_left),
         })?;
-        for event in &batch.events {
-            if !spec.matches_event_filter(event) {
-                continue;
+        for event in &read.events {
+            if spec.matches_event_filter(event) {
+                history.push_event(event, spec);
             }
-            if event.kv.mod_revision != last_revision {
-                last_revision = event.kv.mod_revision;
-                revision_count += 1;
-            }
-            bytes += estimate_event_bytes(event);
-            history.events.push(event_to_proto(event, spec));
         }
 
-        history.next_revision = batch.next_revision;
-        history.revision = batch.revision;
-        scanned += HISTORY_EVENTS_PER_READ;
-        let is_full =
-            revision_count >= MAX_REVISIONS_PER_RESPONSE || bytes >= MAX_HISTORY_RESPONSE_BYTES;
-        if history.is_caught_up() || is_full || scanned >= MAX_EVENTS_SCANNED_PER_POLL {
-            return Ok(history);
+        history.next_revision = read.next_revision;
+        history.revision = read.revision;
+        if history.is_caught_up() || history.is_full() {
+            break;
         }
     }
+    Ok(history)
 }
 
 fn event_to_proto(event: &KvEvent, spec: &WatchSpec) -> mvccpb::Event {
@@ -453,82 +516,29 @@ pub fn split_into_fragments(
     let events = std::mem::take(&mut response.events);
     let empty_len = response.encoded_len();
     let mut fragments: VecDeque<WatchResponse> = VecDeque::new();
-    let mut bytes = empty_len;
+    let mut last_fragment_len = empty_len;
 
     for event in events {
-        let length = event.encoded_len() + EVENT_FIELD_OVERHEAD_BYTES;
-        match fragments.back_mut() {
-            Some(current) if bytes + length < max_bytes => current.events.push(event),
-            _ => {
-                fragments.push_back(WatchResponse {
-                    events: vec![event],
-                    fragment: true,
-                    ..response.clone()
-                });
-                bytes = empty_len;
-            }
+        let event_len = event.encoded_len() + EVENT_FIELD_OVERHEAD_BYTES;
+        if let Some(last_fragment) = fragments.back_mut()
+            && last_fragment_len + event_len < max_bytes
+        {
+            last_fragment.events.push(event);
+            last_fragment_len += event_len;
+        } else {
+            fragments.push_back(WatchResponse {
+                events: vec![event],
+                fragment: true,
+                ..response.clone()
+            });
+            last_fragment_len = empty_len + event_len;
         }
-        bytes += length;
     }
 
     if let Some(last_fragment) = fragments.back_mut() {
         last_fragment.fragment = false;
     }
     fragments
-}
-
-impl Stream for WatchResponseStream {
-    type Item = Result<WatchResponse, Status>;
-
-    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let this = &mut *self;
-        if this.ended {
-            return Poll::Ready(None);
-        }
-
-        loop {
-            // Send queued responses first, then history, then a requested progress notification.
-            if let Some(response) = this.pop_queued_response() {
-                return Poll::Ready(Some(Ok(response)));
-            }
-            match this.catch_up_next_watcher() {
-                CatchUpStep::Response(response) => return Poll::Ready(Some(Ok(response))),
-                CatchUpStep::NoResponse => {
-                    // Yield to other tasks between batches, because the history may be long.
-                    cx.waker().wake_by_ref();
-                    return Poll::Pending;
-                }
-                CatchUpStep::AllSynced => {}
-            }
-            if let Some(response) = this.take_requested_progress() {
-                return Poll::Ready(Some(Ok(response)));
-            }
-
-            // There is nothing to send. End the stream if it has failed, or else wait for more.
-            let mut state = this.stream.lock_state();
-            if let Some(status) = state.error.take() {
-                this.ended = true;
-                return Poll::Ready(Some(Err(status)));
-            }
-            let idle = state.is_idle();
-            let wants_progress = state.has_progress_notify_watcher();
-            if idle {
-                state.register_waker(cx.waker());
-            }
-            drop(state);
-            if !idle {
-                continue;
-            }
-
-            if !wants_progress {
-                return Poll::Pending;
-            }
-            let timer_fired = this.queue_periodic_progress(cx);
-            if !timer_fired {
-                return Poll::Pending;
-            }
-        }
-    }
 }
 
 impl Drop for WatchResponseStream {

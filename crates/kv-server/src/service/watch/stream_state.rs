@@ -1,8 +1,8 @@
 //! The state of one client's watch stream: its watchers, and the queue of responses to send.
 //!
-//! A synced watcher gets new events through the queue. An unsynced watcher is behind, and reads
-//! history from the tables. Control responses report that a watch was created, rejected or
-//! cancelled.
+//! A synced watcher gets new events through the queue. An unsynced watcher is behind, and reads the
+//! store's history instead. Control responses report that a watch was created, rejected or
+//! cancelled. The dispatcher passes each new event to the streams that watch its key.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -21,7 +21,7 @@ use netpipe_store::state::{KvEvent, KvEventKind};
 use netpipe_store::{KeyValue, Revision};
 
 /// The bytes of queued events at which a stream's queue is full. A watcher that gets further events
-/// then becomes unsynced, and reads them from the tables later.
+/// then becomes unsynced, and reads them from the history later.
 const MAX_QUEUE_BYTES: usize = 1024 * 1024;
 
 /// The number of queued control responses (created, cancelled) at which the stream stops reading
@@ -37,6 +37,7 @@ const WATCHER_OVERHEAD_BYTES: usize = 256;
 /// The keys that a watcher watches, and its options.
 #[derive(Debug, Clone)]
 pub struct WatchSpec {
+    /// The watched keys, in the form by which the dispatcher finds watchers.
     pub key_range: Arc<WatchedKeyRange>,
     /// The request's `key` and `range_end`, for reading history.
     pub range: (Vec<u8>, Vec<u8>),
@@ -49,6 +50,20 @@ pub struct WatchSpec {
     pub fragment: bool,
     /// The first revision to report; 0 means the next change.
     pub start_revision: Revision,
+}
+
+impl WatchSpec {
+    /// Returns what a watcher with this spec counts against `MAX_KEY_BYTES_PER_STREAM`.
+    fn memory_bytes(&self) -> usize {
+        self.key_range.size_bytes() + WATCHER_OVERHEAD_BYTES
+    }
+
+    pub fn matches_event_filter(&self, event: &KvEvent) -> bool {
+        match event.kind {
+            KvEventKind::Put => !self.no_put,
+            KvEventKind::Delete => !self.no_delete,
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -67,6 +82,12 @@ pub struct Watcher {
 }
 
 impl Watcher {
+    /// Returns whether the watcher wants progress notifications, and has had no events since it was
+    /// created or the timer last fired.
+    pub fn is_progress_due(&self) -> bool {
+        self.progress_due == Some(true)
+    }
+
     /// Sets whether a progress notification is due, if the client asked for notifications.
     pub fn set_progress_due(&mut self, is_due: bool) {
         if let Some(progress_due) = &mut self.progress_due {
@@ -94,7 +115,7 @@ impl Watcher {
 #[derive(Debug)]
 pub enum WatchQueueItem {
     Control(WatchResponse),
-    /// The events of one revision for the watcher with this id.
+    /// The watcher's id, the events of one revision, and which of them to send.
     Events(i64, RevisionEvents, SelectedEventIndexes),
 }
 
@@ -115,7 +136,6 @@ pub struct WatchStreamState {
     /// The error that ends the stream once the queue has been sent.
     pub error: Option<Status>,
     waker: Option<Waker>,
-    closed: bool,
 }
 
 impl WatchStreamState {
@@ -175,7 +195,7 @@ impl WatchStreamState {
 
     pub fn remove_watcher(&mut self, id: i64) -> Option<Watcher> {
         let watcher = self.watchers.remove(&id)?;
-        self.key_bytes -= watcher.spec.key_range.size_bytes() + WATCHER_OVERHEAD_BYTES;
+        self.key_bytes -= watcher.spec.memory_bytes();
         self.unsynced.retain(|other| *other != id);
 
         // Discard the watcher's queued events.
@@ -252,7 +272,7 @@ impl SharedWatchStream {
         created_response: impl FnOnce(i64, Revision) -> WatchResponse,
     ) -> Result<Result<i64, &'static str>, Status> {
         let mut state = self.lock_state();
-        let bytes = spec.key_range.size_bytes() + WATCHER_OVERHEAD_BYTES;
+        let bytes = spec.memory_bytes();
         if state.key_bytes + bytes > MAX_KEY_BYTES_PER_STREAM {
             return Err(Status::resource_exhausted("etcdserver: too many watchers"));
         }
@@ -306,15 +326,18 @@ impl SharedWatchStream {
         let Some(watcher) = watchers.get_mut(&id) else {
             return;
         };
+        // An unsynced watcher finds these events in the history, and others may start later.
         if !watcher.synced || batch.revision < watcher.next_revision {
             return;
         }
 
         let Some(selection) = batch.filter_selection(selection, &watcher.spec) else {
+            // The filters leave nothing to send, so this revision is done.
             watcher.next_revision = batch.revision + 1;
             return;
         };
         if queue_full {
+            // The watcher reads this revision from the history later.
             watcher.synced = false;
             watcher.next_revision = batch.revision;
             unsynced.push_back(id);
@@ -354,7 +377,6 @@ impl SharedWatchStream {
     /// Discards the queue, and removes the stream and its watchers from the dispatcher.
     pub fn close(&self, dispatcher: &WatchDispatcher) {
         let mut state = self.lock_state();
-        state.closed = true;
         let watchers = std::mem::take(&mut state.watchers);
         state.queue.clear();
         drop(state);
@@ -374,14 +396,16 @@ impl RevisionEvents {
         &'a self,
         selection: &'a SelectedEventIndexes,
     ) -> impl Iterator<Item = &'a KvEvent> {
-        // Fill only one of the two slices, and chain both, so that `All` and `Some` yield the same
-        // iterator type.
-        let (all_events, selected) = match selection {
-            SelectedEventIndexes::All => (&*self.events, &[][..]),
-            SelectedEventIndexes::Some(selected_indexes) => (&[][..], selected_indexes.as_slice()),
-        };
-        let selected = selected.iter().filter_map(|index| self.events.get(*index));
-        all_events.iter().chain(selected)
+        // One of the two slices is empty. Chaining them gives both cases the same iterator type.
+        let mut whole_batch: &[KvEvent] = &[];
+        let mut indexes: &[usize] = &[];
+        match selection {
+            SelectedEventIndexes::All => whole_batch = &self.events,
+            SelectedEventIndexes::Some(selected) => indexes = selected,
+        }
+
+        let indexed_events = indexes.iter().filter_map(|index| self.events.get(*index));
+        whole_batch.iter().chain(indexed_events)
     }
 
     /// Returns the approximate size of the selected events, in bytes.
@@ -423,13 +447,4 @@ pub fn estimate_event_bytes(event: &KvEvent) -> usize {
     const KV_METADATA_BYTES: usize = 32;
     let kv_bytes = |kv: &KeyValue| KV_METADATA_BYTES + kv.key.len() + kv.value.len();
     kv_bytes(&event.kv) + event.prev_kv.as_ref().map_or(0, kv_bytes)
-}
-
-impl WatchSpec {
-    pub fn matches_event_filter(&self, event: &KvEvent) -> bool {
-        match event.kind {
-            KvEventKind::Put => !self.no_put,
-            KvEventKind::Delete => !self.no_delete,
-        }
-    }
 }
