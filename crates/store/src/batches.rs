@@ -15,20 +15,34 @@ pub fn split_into_txn_batches<T>(
     value_size: impl Fn(&T) -> usize,
 ) -> impl Iterator<Item = &[T]> {
     std::iter::from_fn(move || {
-        let mut total_bytes = 0;
-        let mut count = 0;
-        for item in items.iter().take(max_items) {
-            total_bytes += value_size(item);
-            if total_bytes > MAX_BATCH_VALUE_BYTES {
-                break;
-            }
-            count += 1;
+        if items.is_empty() {
+            return None;
         }
 
-        let (batch, rest) = items.split_at_checked(count.max(1))?;
+        // An oversized item fits into no batch, so it goes alone.
+        let batch_len = count_fitting_items(items, max_items, &value_size).max(1);
+        let (batch, rest) = items.split_at(batch_len);
         items = rest;
         Some(batch)
     })
+}
+
+/// Returns how many of the first `items` fit into one batch.
+fn count_fitting_items<T>(
+    items: &[T],
+    max_items: usize,
+    value_size: impl Fn(&T) -> usize,
+) -> usize {
+    let mut total_bytes = 0;
+    let mut count = 0;
+    for item in items.iter().take(max_items) {
+        total_bytes += value_size(item);
+        if total_bytes > MAX_BATCH_VALUE_BYTES {
+            break;
+        }
+        count += 1;
+    }
+    count
 }
 
 impl Op {
@@ -46,9 +60,11 @@ mod tests {
     use super::{MAX_BATCH_VALUE_BYTES, split_into_txn_batches};
 
     #[test]
-    fn a_part_ends_at_its_count_or_its_size() {
-        let lengths = |sizes: &[usize]| {
-            Vec::from_iter(split_into_txn_batches(sizes, 3, |size| *size).map(<[_]>::len))
+    fn a_batch_ends_at_the_item_or_byte_limit() {
+        let max_items = 3;
+        let lengths = |sizes: &[usize]| -> Vec<usize> {
+            let batches = split_into_txn_batches(sizes, max_items, |size| *size);
+            batches.map(<[usize]>::len).collect()
         };
         assert_eq!(lengths(&[1; 7]), [3, 3, 1]);
         assert_eq!(

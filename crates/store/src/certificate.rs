@@ -6,6 +6,7 @@ const DER_TAG_UTC_TIME: u8 = 0x17;
 const DER_TAG_GENERALIZED_TIME: u8 = 0x18;
 pub const DER_TAG_SEQUENCE: u8 = 0x30;
 const DER_TAG_VERSION: u8 = 0xa0;
+const DER_TIME_TAGS: [u8; 2] = [DER_TAG_UTC_TIME, DER_TAG_GENERALIZED_TIME];
 
 /// The result of `days_since_year_0` for 1970-01-01.
 const UNIX_EPOCH_DAYS: u64 = 719_469;
@@ -22,23 +23,43 @@ pub struct CertNamesAndExpiry {
 
 impl CertNamesAndExpiry {
     pub fn from_der(der: &[u8]) -> Option<Self> {
-        let (certificate, _) = split_der_element(der, &[DER_TAG_SEQUENCE])?;
-        let (fields, _) = split_der_element(certificate, &[DER_TAG_SEQUENCE])?;
-        let fields = split_der_element(fields, &[DER_TAG_VERSION]).map_or(fields, |(_, rest)| rest);
-        let (_serial, fields) = split_der_element(fields, &[DER_TAG_INTEGER])?;
-        let (_algorithm, fields) = split_der_element(fields, &[DER_TAG_SEQUENCE])?;
-        let (issuer, fields) = split_der_element(fields, &[DER_TAG_SEQUENCE])?;
-        let (validity, fields) = split_der_element(fields, &[DER_TAG_SEQUENCE])?;
-        let (subject, _) = split_der_element(fields, &[DER_TAG_SEQUENCE])?;
+        let mut certificate = DerReader { rest: der }.enter_sequence()?;
+        let mut fields = certificate.enter_sequence()?;
 
-        let (_start, validity) =
-            split_der_element(validity, &[DER_TAG_UTC_TIME, DER_TAG_GENERALIZED_TIME])?;
-        let (end, _) = split_der_element(validity, &[DER_TAG_UTC_TIME, DER_TAG_GENERALIZED_TIME])?;
+        let _optional_version = fields.read(&[DER_TAG_VERSION]);
+        let _serial = fields.read(&[DER_TAG_INTEGER])?;
+        let _algorithm = fields.read(&[DER_TAG_SEQUENCE])?;
+        let issuer = fields.read(&[DER_TAG_SEQUENCE])?;
+        let mut validity = fields.enter_sequence()?;
+        let subject = fields.read(&[DER_TAG_SEQUENCE])?;
+
+        let _not_before = validity.read(&DER_TIME_TAGS)?;
+        let not_after = validity.read(&DER_TIME_TAGS)?;
         Some(Self {
             issuer: issuer.into(),
             subject: subject.into(),
-            expires_at: parse_asn1_time(end)?,
+            expires_at: parse_asn1_time(not_after)?,
         })
+    }
+}
+
+/// A cursor over consecutive DER elements.
+struct DerReader<'d> {
+    rest: &'d [u8],
+}
+
+impl<'d> DerReader<'d> {
+    /// Returns the contents of the next element if it has one of `tags`. Otherwise reads nothing.
+    fn read(&mut self, tags: &[u8]) -> Option<&'d [u8]> {
+        let (contents, rest) = split_der_element(self.rest, tags)?;
+        self.rest = rest;
+        Some(contents)
+    }
+
+    /// Reads a sequence, and returns a cursor over its elements.
+    fn enter_sequence(&mut self) -> Option<Self> {
+        let rest = self.read(&[DER_TAG_SEQUENCE])?;
+        Some(Self { rest })
     }
 }
 
@@ -73,20 +94,22 @@ pub fn split_der_element<'d>(der: &'d [u8], tags: &[u8]) -> Option<(&'d [u8], &'
         return None;
     }
 
-    let (length_byte, mut rest) = rest.split_first()?;
-    // A length is one byte below 0x80, or 0x80 plus a count, followed by that many bytes.
-    let length = match length_byte {
-        short @ ..=0x7f => usize::from(*short),
-        long @ (0x81 | 0x82) => {
-            let (length, after_length) = rest.split_at_checked(usize::from(long - 0x80))?;
-            rest = after_length;
-            length
-                .iter()
-                .fold(0, |total, byte| total << 8 | usize::from(*byte))
-        }
-        _ => return None,
-    };
+    let (length, rest) = split_der_length(rest)?;
     rest.split_at_checked(length)
+}
+
+/// Returns the length at the start of `der`, and the remaining bytes.
+fn split_der_length(der: &[u8]) -> Option<(usize, &[u8])> {
+    // A length is one byte below 0x80, or 0x80 plus a count, followed by that many bytes.
+    match der {
+        [length @ ..=0x7f, rest @ ..] | [0x81, length, rest @ ..] => {
+            Some((usize::from(*length), rest))
+        }
+        [0x82, high, low, rest @ ..] => {
+            Some((usize::from(u16::from_be_bytes([*high, *low])), rest))
+        }
+        _ => None,
+    }
 }
 
 /// Converts `[YY]YYMMDDHHMMSSZ` to seconds since the Unix epoch. A date before 1970 counts as
@@ -98,10 +121,11 @@ fn parse_asn1_time(text: &[u8]) -> Option<u64> {
         .chunks(2)
         .map(parse_pair)
         .collect::<Option<Vec<_>>>()?;
-    let (year, &[month, day, hour, minute, second]) = pairs.split_last_chunk()?;
+    let (year_pairs, time_pairs) = pairs.split_last_chunk::<5>()?;
+    let [month, day, hour, minute, second] = *time_pairs;
     // A year of two digits is between 1950 and 2049 (RFC 5280, section 4.1.2.5.1).
-    let year = match *year {
-        [year @ ..50] => 2000 + year,
+    let year = match *year_pairs {
+        [year] if year < 50 => 2000 + year,
         [year] => 1900 + year,
         [century, year] => century * 100 + year,
         _ => return None,
@@ -118,7 +142,8 @@ fn days_since_year_0(year: u64, month: u64, day: u64) -> Option<u64> {
     let year = year.checked_sub(u64::from(month < 3))?;
     let months_since_march = (month + 9) % 12;
 
-    // From March on, every five months have 153 days.
+    // From March on, the months' lengths repeat as 31, 30, 31, 30, 31, which is 153 days in five
+    // months. Adding 2 rounds the quotient to that pattern.
     let days_before_month = (153 * months_since_march + 2) / 5;
     let leap_days = year / 4 - year / 100 + year / 400;
     Some(year * 365 + leap_days + days_before_month + day)

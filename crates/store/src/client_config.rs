@@ -16,6 +16,85 @@ pub const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for a request to one member (etcdctl's `--command-timeout`).
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Everything needed to connect to a shared store.
+#[derive(Debug, Clone)]
+pub struct KvClientConfig {
+    /// The members' URLs; any member can serve a request.
+    pub endpoints: Vec<MemberEndpointUrl>,
+    /// A source of further member URLs, queried at each connection attempt, so that an open store
+    /// follows its members when they move.
+    pub member_provider: Option<Arc<dyn CurrentMemberUrlProvider>>,
+    pub tls: ClientTlsFiles,
+    /// The user and password; `None` without authentication, or if the client certificate names the
+    /// user.
+    pub user: Option<UserCredentials>,
+    pub dial_timeout: Duration,
+    pub request_timeout: Duration,
+    /// If set, opening the store sends a probe, and fails unless the store responds within this
+    /// time. This suits callers that can work without the store. With `None`, nothing is sent
+    /// before the first call.
+    pub probe_timeout: Option<Duration>,
+}
+
+impl KvClientConfig {
+    pub fn new(endpoints: impl IntoIterator<Item = MemberEndpointUrl>) -> Self {
+        Self {
+            endpoints: endpoints.into_iter().collect(),
+            member_provider: None,
+            tls: ClientTlsFiles::default(),
+            user: None,
+            dial_timeout: DIAL_TIMEOUT,
+            request_timeout: REQUEST_TIMEOUT,
+            probe_timeout: None,
+        }
+    }
+
+    /// Creates a configuration from a list of the form `URL[,URL]…`.
+    pub fn parse_endpoints(text: &str) -> Result<Self> {
+        let urls = text.split(',').map(|url| url.trim().parse());
+        Ok(Self::new(urls.collect::<Result<Vec<_>>>()?))
+    }
+
+    /// Opens the store with `prefix` added to all keys.
+    ///
+    /// `marker_key` is a key that the client writes along with each writing transaction. If a
+    /// response is lost, that key's history shows whether the transaction ran.
+    pub fn open_store(&self, prefix: &str, marker_key: Vec<u8>) -> Result<Box<dyn Kv>> {
+        Ok(self.open_watchable(prefix, marker_key)?)
+    }
+
+    /// Like `open_store`, but the store can also be watched.
+    #[cfg(feature = "etcd")]
+    pub(crate) fn open_watchable(
+        &self,
+        prefix: &str,
+        marker_key: Vec<u8>,
+    ) -> Result<Box<dyn WatchableKv>> {
+        let store = crate::etcd::EtcdKv::open(self)?;
+        Ok(Box::new(
+            store.with_key_prefix(prefix).with_marker_key(marker_key),
+        ))
+    }
+
+    /// Returns nothing, because this build has no client for shared stores. The real method is in
+    /// `etcd::certs_and_quota`.
+    #[cfg(not(feature = "etcd"))]
+    pub fn fetch_certs_and_quotas(&self) -> Vec<MemberCertsAndQuota> {
+        Vec::new()
+    }
+
+    /// Always fails, because this build has no client for shared stores.
+    #[cfg(not(feature = "etcd"))]
+    pub(crate) fn open_watchable(
+        &self,
+        _prefix: &str,
+        _marker_key: Vec<u8>,
+    ) -> Result<Box<dyn WatchableKv>> {
+        let message = "this netpipe was built without the client of a shared store";
+        Err(netpipe_base::Error::failed(message).with_hint("build it with --features etcd"))
+    }
+}
+
 /// A client's TLS files, all in PEM format.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ClientTlsFiles {
@@ -68,78 +147,4 @@ pub struct MemberCertsAndQuota {
     pub chain: Vec<CertNamesAndExpiry>,
     /// The member's quota usage; `None` if it has no quota, or serves no metrics at this URL.
     pub usage: Option<QuotaUsage>,
-}
-
-/// Everything needed to connect to a shared store.
-#[derive(Debug, Clone)]
-pub struct KvClientConfig {
-    /// The members' URLs; any member can serve a request.
-    pub endpoints: Vec<MemberEndpointUrl>,
-    /// A source of further member URLs, queried at each connection attempt, so that an open store
-    /// follows its members when they move.
-    pub member_provider: Option<Arc<dyn CurrentMemberUrlProvider>>,
-    pub tls: ClientTlsFiles,
-    /// The user and password; `None` without authentication, or if the client certificate names the
-    /// user.
-    pub user: Option<UserCredentials>,
-    pub dial_timeout: Duration,
-    pub request_timeout: Duration,
-    /// If set, opening the store sends a probe, and fails unless the store responds within this
-    /// time. This suits callers that can work without the store. With `None`, nothing is sent
-    /// before the first call.
-    pub probe_timeout: Option<Duration>,
-}
-
-impl KvClientConfig {
-    pub fn new(endpoints: impl IntoIterator<Item = MemberEndpointUrl>) -> Self {
-        Self {
-            endpoints: endpoints.into_iter().collect(),
-            member_provider: None,
-            tls: ClientTlsFiles::default(),
-            user: None,
-            dial_timeout: DIAL_TIMEOUT,
-            request_timeout: REQUEST_TIMEOUT,
-            probe_timeout: None,
-        }
-    }
-
-    /// Creates a configuration from a list of the form `URL[,URL]…`.
-    pub fn parse_endpoints(text: &str) -> Result<Self> {
-        let urls = text.split(',').map(|url| url.trim().parse());
-        Ok(Self::new(urls.collect::<Result<Vec<_>>>()?))
-    }
-
-    /// Opens the store with `prefix` added to all keys. Write transactions also put `marker_key`.
-    /// If a response is lost, the client reads that key to find out whether the transaction ran.
-    pub fn open_store(&self, prefix: &str, marker_key: Vec<u8>) -> Result<Box<dyn Kv>> {
-        Ok(self.open_watchable(prefix, marker_key)?)
-    }
-
-    #[cfg(feature = "etcd")]
-    pub(crate) fn open_watchable(
-        &self,
-        prefix: &str,
-        marker_key: Vec<u8>,
-    ) -> Result<Box<dyn WatchableKv>> {
-        let store = crate::etcd::EtcdKv::open(self)?;
-        Ok(Box::new(
-            store.with_key_prefix(prefix).with_marker_key(marker_key),
-        ))
-    }
-
-    #[cfg(not(feature = "etcd"))]
-    pub fn fetch_certs_and_quotas(&self) -> Vec<MemberCertsAndQuota> {
-        Vec::new()
-    }
-
-    /// Always fails, because this build has no client for shared stores.
-    #[cfg(not(feature = "etcd"))]
-    pub(crate) fn open_watchable(
-        &self,
-        _prefix: &str,
-        _marker_key: Vec<u8>,
-    ) -> Result<Box<dyn WatchableKv>> {
-        let message = "this netpipe was built without the client of a shared store";
-        Err(netpipe_base::Error::failed(message).with_hint("build it with --features etcd"))
-    }
 }

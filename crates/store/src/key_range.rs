@@ -4,7 +4,11 @@ use crate::RangeRequest;
 use crate::state::KeySpan;
 use crate::types::prefix_to_range;
 
-/// A range of keys by etcd's rules: see [`RangeRequest::range_end`].
+/// The `end` of a range that has all keys from `key` on.
+const UNBOUNDED_END: &[u8] = &[0];
+
+/// The keys from `key` up to, but not including, `end`. As in etcd, an empty `end` means only `key`,
+/// and a zero byte means all keys from `key` on.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyRange {
     pub key: Vec<u8>,
@@ -34,27 +38,35 @@ impl KeyRange {
             return false;
         }
 
-        // An empty end means a single key, and the end `[0]` means all following keys.
-        match (&self.end[..], end) {
-            (_, []) | ([0], _) => true,
-            ([], _) | (_, [0]) => false,
-            (own_end, end) => end <= own_end,
+        let is_single_key = end.is_empty();
+        if is_single_key || self.end == UNBOUNDED_END {
+            return true;
         }
+        if self.end.is_empty() || end == UNBOUNDED_END {
+            return false;
+        }
+        end <= self.end.as_slice()
     }
 
     /// Returns the smallest range that covers all of `ranges`.
     pub(crate) fn smallest_covering(ranges: &[Self]) -> Self {
         let key = ranges.iter().map(|range| range.key.clone()).min();
-        let ends = ranges.iter().map(|range| {
-            if range.end.is_empty() {
-                [&range.key[..], &[0]].concat()
-            } else {
-                range.end.clone()
-            }
-        });
-        // The end `[0]` is unbounded, so it ranks above every other end.
-        let end = ends.max_by_key(|end| (end == &[0], end.clone()));
-        Self::new(key.unwrap_or_default(), end.unwrap_or_default())
+        let ends: Vec<_> = ranges.iter().map(Self::explicit_end).collect();
+        let end = if ends.iter().any(|end| end == UNBOUNDED_END) {
+            UNBOUNDED_END.to_vec()
+        } else {
+            ends.into_iter().max().unwrap_or_default()
+        };
+        Self::new(key.unwrap_or_default(), end)
+    }
+
+    /// Returns `end`, or for a single key the next possible key.
+    fn explicit_end(&self) -> Vec<u8> {
+        if self.end.is_empty() {
+            [&self.key[..], &[0]].concat()
+        } else {
+            self.end.clone()
+        }
     }
 
     /// Builds a request that counts the keys in this range.
@@ -75,6 +87,7 @@ mod tests {
         let covers = |range: &KeyRange, key: &str, end: &str| {
             range.contains_range(key.as_ref(), end.as_ref())
         };
+        // This range ends at `a0`, because `0` is the character after `/`.
         let prefix = KeyRange::from_prefix("a/");
         for (key, end) in [("a/", "a0"), ("a/x", ""), ("a/x/", "a/x0")] {
             assert!(covers(&prefix, key, end), "{key}..{end}");
@@ -88,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn one_range_is_put_around_several() {
+    fn the_smallest_covering_range_spans_all_ranges() {
         let a = KeyRange::from_prefix("a/");
         let c = KeyRange::new("c", "");
         assert_eq!(

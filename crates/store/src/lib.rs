@@ -1,5 +1,5 @@
-//! The key-value store: etcd v3's data model behind one trait. It must not know networks or
-//! netpipe's records.
+//! The key-value store: etcd v3's data model behind one trait. This crate stores only bytes; it
+//! must not depend on what netpipe keeps in them, such as networks.
 //!
 //! Start reading at [`Kv`], the trait that the rest of netpipe calls. [`LocalKv`] is the embedded
 //! store (one file, no server), and [`KvClientConfig`] opens a store that many hosts share. `state`
@@ -55,6 +55,10 @@ pub type KvResult<T, E = KvError> = std::result::Result<T, E>;
 ///
 /// The semantics follow the [etcd v3 API](https://etcd.io/docs/v3.5/learning/api/), and the
 /// conformance suite in `tests/store` checks them. A change is durable once its call returns `Ok`.
+///
+/// There are two ways to implement this trait. A real store implements `range`, `txn`, `compact`
+/// and all lease methods. A wrapper around another store implements `range`, `txn` and
+/// `wrapped_store`; the default methods then pass compaction and leases on to that store.
 pub trait Kv: Send + Sync {
     /// Returns the keys and values of a range, as of one revision (etcd: `KV.Range`).
     ///
@@ -78,9 +82,7 @@ pub trait Kv: Send + Sync {
         self.txn(txn)
     }
 
-    /// Returns the inner store if this store is a wrapper. The default methods for compaction and
-    /// leases delegate to the inner store, so a store that wraps nothing must implement all of
-    /// them.
+    /// Returns the inner store if this store is a wrapper, and otherwise fails.
     fn wrapped_store(&self) -> KvResult<&dyn Kv> {
         let error = netpipe_base::Error::failed("this store has neither leases nor compaction");
         Err(KvError::from_storage_error(error))
@@ -126,10 +128,10 @@ pub trait Kv: Send + Sync {
         self.wrapped_store()?.lease_keepalive(id)
     }
 
-    /// Returns a lease's remaining time, and its attached keys if `keys` is set. An unknown lease
+    /// Returns a lease's remaining time, and its attached keys if `with_keys` is set. An unknown lease
     /// has a TTL of −1 (etcd: `Lease.LeaseTimeToLive`).
-    fn lease_time_to_live(&self, id: LeaseId, keys: bool) -> KvResult<LeaseTtl> {
-        self.wrapped_store()?.lease_time_to_live(id, keys)
+    fn lease_time_to_live(&self, id: LeaseId, with_keys: bool) -> KvResult<LeaseTtl> {
+        self.wrapped_store()?.lease_time_to_live(id, with_keys)
     }
 
     fn list_leases(&self) -> KvResult<Vec<LeaseId>> {

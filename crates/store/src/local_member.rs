@@ -1,5 +1,12 @@
 //! Finds the cluster member on this host: its Unix socket, and the members file next to it, which
-//! lists the other members.
+//! lists the other members:
+//!
+//! ```text
+//! member https://b:2379
+//! cacert /PATH
+//! cert /PATH
+//! key /PATH
+//! ```
 
 use std::fmt::Write as _;
 use std::fs::{self, File};
@@ -10,7 +17,8 @@ use crate::client_config::ClientTlsFiles;
 use crate::{KvClientConfig, MemberEndpointUrl};
 use netpipe_base::file::{AtomicFile, Durability, FileMode};
 
-/// Returns the socket path of a member that has imported the embedded store of `state_dir`.
+/// Returns the socket path of a member that has imported the embedded store of `state_dir`, the
+/// file in which netpipe on this host otherwise keeps its data.
 pub fn host_store_socket_path(state_dir: &Path) -> PathBuf {
     state_dir.join("kv.sock")
 }
@@ -57,7 +65,7 @@ pub fn client_config_for_member_socket(socket: &Path) -> Option<KvClientConfig> 
     let socket_url = MemberEndpointUrl::from_socket_path(&absolute(socket).ok()?)?;
     let socket_only = KvClientConfig::new([socket_url]);
     let members_text = fs::read_to_string(members_file_path(socket)).unwrap_or_default();
-    let with_fallbacks = parse_members_file(socket_only.clone(), &members_text);
+    let with_fallbacks = add_members_file_to_config(socket_only.clone(), &members_text);
 
     // If a TLS file is unreadable, leave out the other members: the local socket needs no TLS, and
     // must still work.
@@ -78,7 +86,10 @@ pub fn client_config_for_member_socket(socket: &Path) -> Option<KvClientConfig> 
 }
 
 /// Adds the endpoints and TLS paths from a members file to `client_config`. Ignores invalid lines.
-fn parse_members_file(mut client_config: KvClientConfig, members_text: &str) -> KvClientConfig {
+fn add_members_file_to_config(
+    mut client_config: KvClientConfig,
+    members_text: &str,
+) -> KvClientConfig {
     for line in members_text.lines() {
         match line.split_once(' ') {
             Some(("member", url)) => {
@@ -95,12 +106,12 @@ fn parse_members_file(mut client_config: KvClientConfig, members_text: &str) -> 
     client_config
 }
 
-/// Returns the name of the auth role that marks a private key as revoked; `digest` is the
-/// hexadecimal SHA-256 of its public key. While that role exists, a member with
-/// `--known-users-only` rejects certificates for that key.
+/// Returns the name of the auth role that marks a private key as revoked. `digest` is the
+/// hexadecimal SHA-256 of its public key, of which the name has the first 32 digits. While that
+/// role exists, a member with `--known-users-only` rejects certificates for that key.
 ///
-/// A role is needed because all of a fabric's managers authenticate as the user `root`, so deleting
-/// a user cannot lock out a single manager.
+/// A role is needed because all managers (the hosts that run a fabric's store) authenticate as the
+/// user `root`, so deleting a user cannot lock out a single manager.
 pub fn revoked_key_marker_role_name(digest: &str) -> String {
     format!("revoked-{digest:.32}")
 }
@@ -112,7 +123,7 @@ mod tests {
     };
 
     #[test]
-    fn the_others_count_only_while_their_files_are_there() {
+    fn other_members_are_used_only_if_the_tls_files_are_readable() {
         let dir = tempfile::tempdir().unwrap();
         let socket = host_store_socket_path(dir.path());
         let ca = dir.path().join("the ca");

@@ -1,7 +1,8 @@
 //! A store's location, and a handle that reopens the store when it moves.
 //!
-//! A cluster member can import (take over) a host's embedded store, which is then reached through
-//! that member, and can export it again.
+//! The embedded store is a file in a host's state directory. A member of a cluster on that host can
+//! take it over: the member then has the data, and clients must talk to it. The member can also
+//! give the data back.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -17,7 +18,7 @@ use netpipe_base::{Error, lock_ignoring_poison};
 /// outcome can be found after a lost response. See [`KvClientConfig::open_store`].
 #[derive(Debug, Clone)]
 pub enum StoreLocation {
-    /// The embedded store in a state directory, or the local member that has imported it.
+    /// The embedded store in a state directory, or the local member that has taken it over.
     Host {
         state_dir: PathBuf,
         marker_key: Vec<u8>,
@@ -30,17 +31,18 @@ pub enum StoreLocation {
     },
 }
 
-/// A store that is opened on first use. A host's store is reopened when a member imports or exports
-/// the embedded store, or that member's list of other members changes.
+/// A store that is opened on first use. A host's store is reopened when a member takes it over or
+/// gives it back, or that member's list of other members changes.
 pub(crate) struct LazyStoreHandle {
     location: StoreLocation,
-    /// The open store, and the member endpoints at the time it was opened.
-    cached: Mutex<Option<(Arc<dyn WatchableKv>, TakeoverMemberUrls)>>,
+    cached: Mutex<Option<CachedStore>>,
 }
 
-/// The member endpoints that replace the embedded store; `None` unless a cluster member has
-/// imported that store.
-type TakeoverMemberUrls = Option<Vec<MemberEndpointUrl>>;
+struct CachedStore {
+    store: Arc<dyn WatchableKv>,
+    /// The endpoints through which the store was opened after a takeover; `None` without one.
+    takeover_endpoints: Option<Vec<MemberEndpointUrl>>,
+}
 
 impl LazyStoreHandle {
     pub(crate) fn new(location: StoreLocation) -> Self {
@@ -51,26 +53,29 @@ impl LazyStoreHandle {
     /// Returns the store, and opens it if needed. A missing embedded store reads as empty, and is
     /// not created.
     pub(crate) fn get_or_open(&self) -> KvResult<Arc<dyn WatchableKv>> {
-        let member_config = self.takeover_member_config();
-        let members = member_config
+        let takeover_config = self.takeover_member_config();
+        let takeover_endpoints = takeover_config
             .as_ref()
-            .map(|client_config| client_config.endpoints.clone());
-        if let Some((store, cached_members)) = &*lock_ignoring_poison(&self.cached)
-            && *cached_members == members
+            .map(|config| config.endpoints.clone());
+        if let Some(cached) = &*lock_ignoring_poison(&self.cached)
+            && cached.takeover_endpoints == takeover_endpoints
         {
-            return Ok(Arc::clone(store));
+            return Ok(Arc::clone(&cached.store));
         }
 
         // Open the store without holding the lock. Otherwise callers would wait for an unresponsive
         // store one after the other.
         let store = self
-            .open_store(member_config)
+            .open_uncached(takeover_config)
             .map_err(KvError::from_storage_error)?;
-        *lock_ignoring_poison(&self.cached) = Some((Arc::clone(&store), members));
+        *lock_ignoring_poison(&self.cached) = Some(CachedStore {
+            store: Arc::clone(&store),
+            takeover_endpoints,
+        });
         Ok(store)
     }
 
-    /// Returns the client configuration for the member that has imported the embedded store, or
+    /// Returns the client configuration for the member that has taken over the embedded store, or
     /// `None` if there is no such member.
     fn takeover_member_config(&self) -> Option<KvClientConfig> {
         let StoreLocation::Host { state_dir, .. } = &self.location else {
@@ -82,6 +87,8 @@ impl LazyStoreHandle {
 
         let socket = local_member::host_store_socket_path(state_dir);
         let client_config = local_member::client_config_for_member_socket(&socket);
+        // If the socket's path cannot be a URL, return a configuration without endpoints. `None`
+        // would select the embedded store, which no longer has the data.
         Some(client_config.unwrap_or_else(|| KvClientConfig::new([])))
     }
 
@@ -89,6 +96,7 @@ impl LazyStoreHandle {
     pub(crate) fn open_for_writing(&self) -> KvResult<Arc<dyn WatchableKv>> {
         match &self.location {
             StoreLocation::Host { state_dir, .. } if !state_dir.join(STORE_FILE_NAME).exists() => {
+                // `get_or_open` would not create the file.
                 Ok(Arc::new(
                     LocalKv::open(state_dir).map_err(KvError::from_storage_error)?,
                 ))
@@ -97,9 +105,9 @@ impl LazyStoreHandle {
         }
     }
 
-    fn open_store(
+    fn open_uncached(
         &self,
-        member_config: Option<KvClientConfig>,
+        takeover_config: Option<KvClientConfig>,
     ) -> KvResult<Arc<dyn WatchableKv>, Error> {
         Ok(match &self.location {
             StoreLocation::Shared {
@@ -112,7 +120,7 @@ impl LazyStoreHandle {
             StoreLocation::Host {
                 state_dir,
                 marker_key,
-            } => match member_config {
+            } => match takeover_config {
                 Some(client_config) => client_config.open_watchable("", marker_key.clone())?.into(),
                 None => Arc::new(LocalKv::open_read_only(state_dir)),
             },

@@ -5,7 +5,7 @@
 pub enum FlagValueKind {
     /// The flag takes a value. The string is the value's placeholder in the help.
     Value(&'static str),
-    /// A boolean flag, which may have `=true` or `=false`.
+    /// A boolean flag (a switch), which may have `=true` or `=false`.
     Switch,
 }
 
@@ -26,8 +26,8 @@ pub struct ServerFlagDefinition {
     /// netpipe's shorter name for the flag, which the help shows; `None` if it has no alias.
     pub alias: Option<&'static str>,
     pub kind: FlagValueKind,
-    /// The default value, normally etcd's. The parser overrides some, such as those of `name` and
-    /// `log-level`.
+    /// The default value, normally etcd's. Where the help names another default, as for `name` and
+    /// `log-level`, the server's flag parser replaces this value.
     pub default: &'static str,
     pub support: EtcdFlagSupport,
     /// The help text; empty for flags that the help does not list.
@@ -64,6 +64,7 @@ pub fn find_flag_definition(name: &str) -> Option<&'static ServerFlagDefinition>
     find(name).or_else(|| find(unprefixed))
 }
 
+/// Defines a flag that takes a value, which the help shows as `--name PLACEHOLDER`.
 const fn define_value_flag(
     name: &'static str,
     placeholder: &'static str,
@@ -95,10 +96,19 @@ const fn define_bool_flag(
     }
 }
 
+/// Defines a flag that works, but that the help does not list.
 const fn define_hidden_flag(name: &'static str, default: &'static str) -> ServerFlagDefinition {
     define_value_flag(name, "VALUE", default, "")
 }
 
+const fn define_hidden_bool_flag(
+    name: &'static str,
+    default: &'static str,
+) -> ServerFlagDefinition {
+    define_bool_flag(name, default, "")
+}
+
+/// Defines a flag that is accepted only for compatibility with etcd.
 const fn define_ignored_flag(name: &'static str, default: &'static str) -> ServerFlagDefinition {
     ServerFlagDefinition {
         support: EtcdFlagSupport::Ignored,
@@ -112,26 +122,34 @@ const fn define_ignored_bool_flag(
 ) -> ServerFlagDefinition {
     ServerFlagDefinition {
         support: EtcdFlagSupport::Ignored,
-        ..define_bool_flag(name, default, "")
+        ..define_hidden_bool_flag(name, default)
     }
 }
 
-/// All flags, in the order of the help.
+/// All flags, in the order of the help. The arguments are the name, the placeholder (only for
+/// `define_value_flag`), the default, and the help. An empty default means "not set".
 #[rustfmt::skip]
 pub const FLAGS: &[ServerFlagDefinition] = &[
+    // The member and its URLs.
     define_value_flag("name", "NAME", "default", "The name of this member [default: the host's name]"),
     define_value_flag("data-dir", "DIR", "", "The data directory, with log and state [default: STATE_DIR/cluster]"),
     define_value_flag("wal-dir", "DIR", "",
         "The directory of the write-ahead log, such as one on a separate disk [default: in \
          --data-dir]"),
     define_value_flag("listen-client-urls", "URLS", "http://localhost:2379",
-        "The URLs on which clients connect, separated by commas [default: http://localhost:2379]").with_alias("listen-client"),
+        "The URLs on which clients connect, separated by commas [default: http://localhost:2379]")
+        .with_alias("listen-client"),
     define_value_flag("advertise-client-urls", "URLS", "http://localhost:2379",
-        "The URLs that clients learn from the member list [default: as --listen-client]").with_alias("advertise-client"),
+        "The URLs that clients learn from the member list [default: as --listen-client]")
+        .with_alias("advertise-client"),
     define_value_flag("listen-peer-urls", "URLS", "http://localhost:2380",
-        "The URLs on which other members connect [default: http://localhost:2380]").with_alias("listen-peer"),
+        "The URLs on which other members connect [default: http://localhost:2380]")
+        .with_alias("listen-peer"),
     define_value_flag("initial-advertise-peer-urls", "URLS", "http://localhost:2380",
-        "The URLs at which other members reach this member [default: as --listen-peer]").with_alias("advertise-peer"),
+        "The URLs at which other members reach this member [default: as --listen-peer]")
+        .with_alias("advertise-peer"),
+
+    // Starting or joining a cluster.
     define_value_flag("initial-cluster", "NAME=URL,…", "default=http://localhost:2380",
         "The first members of the cluster, each with its peer URL [default: only this one]"),
     define_value_flag("discovery", "URL", "",
@@ -155,6 +173,8 @@ pub const FLAGS: &[ServerFlagDefinition] = &[
     define_value_flag("config-file", "FILE", "",
         "Read all options from an etcd YAML file, and ignore the other options and the \
          environment"),
+
+    // TLS.
     define_value_flag("cert-file", "FILE", "", "The server certificate for clients"),
     define_value_flag("key-file", "FILE", "", "The private key of --cert-file"),
     define_value_flag("trusted-ca-file", "FILE", "", "The CA certificates that sign client certificates"),
@@ -164,6 +184,8 @@ pub const FLAGS: &[ServerFlagDefinition] = &[
     define_value_flag("peer-key-file", "FILE", "", "The private key of --peer-cert-file"),
     define_value_flag("peer-trusted-ca-file", "FILE", "", "The CA certificates that sign the members' certificates"),
     define_bool_flag("peer-client-cert-auth", "false", "Refuse members without a certificate"),
+
+    // Raft, limits and maintenance.
     define_value_flag("heartbeat-interval", "MS", "100", "The time between the leader's heartbeats [default: 100]"),
     define_value_flag("election-timeout", "MS", "1000",
         "The time without a heartbeat after which a member starts an election [default: 1000]"),
@@ -182,11 +204,15 @@ pub const FLAGS: &[ServerFlagDefinition] = &[
          checks [default: 0s]"),
     define_bool_flag("initial-corrupt-check", "false",
         "Refuse to start if the data differ from the other members' [default: false]"),
+
+    // Authentication.
     define_value_flag("auth-token", "TYPE", "simple",
         "The type of authentication tokens: simple, or jwt,sign-method=RS256,priv-key=FILE,… as \
          for etcd [default: simple]"),
     define_value_flag("auth-token-ttl", "SECONDS", "300", "The time after which an unused token expires [default: 300]"),
     define_value_flag("bcrypt-cost", "COST", "10", "The bcrypt cost of password hashes, 4 to 31 [default: 10]"),
+
+    // Other listed flags.
     define_bool_flag("strict-reconfig-check", "true",
         "Refuse membership changes that would lose the majority [default: true]"),
     define_bool_flag("pre-vote", "true",
@@ -200,31 +226,38 @@ pub const FLAGS: &[ServerFlagDefinition] = &[
          certificate names no user [default: false]"),
     define_value_flag("max-learners", "COUNT", "1", "The maximum number of learners [default: 1]"),
     define_value_flag("listen-metrics-urls", "URLS", "",
-        "Additional URLs for /metrics and /health").with_alias("listen-metrics"),
+        "Additional URLs for /metrics and /health")
+        .with_alias("listen-metrics"),
     define_value_flag("log-level", "LEVEL", "info",
         "The level of messages on stderr: debug, info, warn or error [default: warn]"),
+
+    // The remaining flags are not in the help. Connection tuning; 4294967295 is `u32::MAX`.
     define_hidden_flag("max-concurrent-streams", "4294967295"),
     define_hidden_flag("grpc-keepalive-interval", "2h"),
     define_hidden_flag("grpc-keepalive-timeout", "20s"),
     define_hidden_flag("watch-progress-notify-interval", "10m"),
     define_hidden_flag("snapshot-catchup-entries", "5000"),
+
+    // TLS details and HTTP access.
     define_hidden_flag("client-cert-file", ""),
     define_hidden_flag("client-key-file", ""),
     define_hidden_flag("client-crl-file", ""),
     define_hidden_flag("client-cert-allowed-hostname", ""),
-    define_bool_flag("auto-tls", "false", ""),
+    define_hidden_bool_flag("auto-tls", "false"),
     define_hidden_flag("peer-client-cert-file", ""),
     define_hidden_flag("peer-client-key-file", ""),
     define_hidden_flag("peer-crl-file", ""),
     define_hidden_flag("peer-cert-allowed-cn", ""),
     define_hidden_flag("peer-cert-allowed-hostname", ""),
-    define_bool_flag("peer-auto-tls", "false", ""),
+    define_hidden_bool_flag("peer-auto-tls", "false"),
     define_hidden_flag("self-signed-cert-validity", "1"),
     define_hidden_flag("tls-min-version", "TLS1.2"),
     define_hidden_flag("tls-max-version", ""),
     define_hidden_flag("cipher-suites", ""),
     define_hidden_flag("cors", "*"),
     define_hidden_flag("host-whitelist", "*"),
+
+    // Discovery.
     define_hidden_flag("discovery-srv-name", ""),
     define_hidden_flag("discovery-token", ""),
     define_hidden_flag("discovery-endpoints", ""),
@@ -241,6 +274,8 @@ pub const FLAGS: &[ServerFlagDefinition] = &[
     define_hidden_flag("discovery-cacert", ""),
     define_hidden_flag("discovery-user", ""),
     define_hidden_flag("discovery-password", ""),
+
+    // From here on, all flags are ignored. etcd's storage and transport.
     define_ignored_flag("max-snapshots", "5"),
     define_ignored_flag("max-wals", "5"),
     define_ignored_bool_flag("memory-mlock", "false"),
@@ -255,6 +290,8 @@ pub const FLAGS: &[ServerFlagDefinition] = &[
     define_ignored_flag("raft-write-timeout", "5s"),
     define_ignored_flag("feature-gates", ""),
     define_ignored_bool_flag("peer-skip-client-san-verification", "false"),
+
+    // etcd's profiling, logging and tracing.
     define_ignored_bool_flag("enable-pprof", "false"),
     define_ignored_flag("metrics", "basic"),
     define_ignored_flag("logger", "zap"),
@@ -269,6 +306,8 @@ pub const FLAGS: &[ServerFlagDefinition] = &[
     define_ignored_flag("distributed-tracing-service-name", "etcd"),
     define_ignored_flag("distributed-tracing-instance-id", ""),
     define_ignored_flag("distributed-tracing-sampling-rate", "0"),
+
+    // etcd's other tuning.
     define_ignored_flag("grpc-keepalive-min-time", "5s"),
     define_ignored_flag("warning-apply-duration", "100ms"),
     define_ignored_flag("warning-unary-request-duration", "300ms"),
@@ -283,6 +322,8 @@ pub const FLAGS: &[ServerFlagDefinition] = &[
     define_ignored_bool_flag("txn-mode-write-with-shared-buffer", "true"),
     define_ignored_flag("bootstrap-defrag-threshold-megabytes", "0"),
     define_ignored_bool_flag("stop-grpc-service-on-defrag", "false"),
+
+    // etcd's v2 API and proxy, and its test switches.
     define_ignored_bool_flag("enable-v2", "false"),
     define_ignored_flag("enable-v2v3", ""),
     define_ignored_flag("v2-deprecation", "not-yet"),

@@ -19,11 +19,13 @@ const MAX_SOCKET_PATH_BYTES: usize = 107;
 /// `srv:DOMAIN` and `srv:DOMAIN/NAME` mean all members in the domain's SRV records.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct MemberEndpointUrl {
-    /// Whether the scheme is `https`; `None` if the endpoint has no scheme that says so.
+    /// Whether the scheme is `https`; `None` for `HOST:PORT` and `srv:` endpoints, which have no
+    /// such scheme.
     tls: Option<bool>,
     /// The host, with an IPv6 address in brackets; or a Unix socket's path; or the whole `srv:…`
-    /// text.
+    /// text. `kind` tells them apart.
     host: String,
+    /// The TCP port; 0 for the other kinds.
     port: u16,
 }
 
@@ -35,6 +37,13 @@ const SRV_SCHEME_PREFIX: &str = "srv:";
 
 const URL_SYNTAX_HINT: &str =
     "write http://HOST:PORT or https://HOST:PORT, such as http://127.0.0.1:2379";
+
+/// What a `MemberEndpointUrl` names.
+enum EndpointKind {
+    Tcp,
+    UnixSocket,
+    Srv,
+}
 
 impl MemberEndpointUrl {
     /// Returns the URL of a Unix socket, or `None` if the path cannot be expressed as a URL.
@@ -54,19 +63,25 @@ impl MemberEndpointUrl {
     /// Returns the URL to connect to. An endpoint without a scheme gets `https` if `default_to_tls`
     /// is set.
     pub fn format_url(&self, default_to_tls: bool) -> String {
-        if self.host.starts_with('/') {
-            return format!("{UNIX_SCHEME_PREFIX}{}", self.host);
+        match self.kind() {
+            EndpointKind::UnixSocket => format!("{UNIX_SCHEME_PREFIX}{}", self.host),
+            EndpointKind::Srv => self.host.clone(),
+            EndpointKind::Tcp => {
+                let use_tls = self.tls.unwrap_or(default_to_tls);
+                let scheme = if use_tls { "https" } else { "http" };
+                format!("{scheme}://{}:{}", self.host, self.port)
+            }
         }
-        if self.srv_domain_and_name().is_some() {
-            return self.host.clone();
-        }
+    }
 
-        let scheme = if self.tls.unwrap_or(default_to_tls) {
-            "https"
+    fn kind(&self) -> EndpointKind {
+        if self.host.starts_with('/') {
+            EndpointKind::UnixSocket
+        } else if self.host.starts_with(SRV_SCHEME_PREFIX) {
+            EndpointKind::Srv
         } else {
-            "http"
-        };
-        format!("{scheme}://{}:{}", self.host, self.port)
+            EndpointKind::Tcp
+        }
     }
 }
 
@@ -112,10 +127,12 @@ fn strip_srv_scheme(text: &str) -> Option<&str> {
 /// Parses an `srv:DOMAIN` or `srv:DOMAIN/NAME` endpoint. `text` is the whole endpoint, and
 /// `service` is the part after `srv:`.
 fn parse_srv_endpoint(text: &str, service: &str) -> ParseResult {
-    // `NAME` is optional. If it is absent, use the dummy name `x`, which passes the validation
-    // below.
-    let (domain, name) = service.split_once('/').unwrap_or((service, "x"));
-    if !is_valid_host(domain) || domain.starts_with('[') || !is_valid_host(name) {
+    let is_domain = |text: &str| is_valid_host(text) && !text.starts_with('[');
+    let is_valid = match service.split_once('/') {
+        Some((domain, name)) => is_domain(domain) && is_valid_host(name),
+        None => is_domain(service),
+    };
+    if !is_valid {
         return Err("write srv:DOMAIN, such as srv:example.com");
     }
     Ok(MemberEndpointUrl {
@@ -137,9 +154,9 @@ fn parse_tcp_endpoint(text: &str) -> ParseResult {
         return Err("specify the user with --kv-user");
     }
 
-    // A colon inside the brackets of an IPv6 address does not start a port.
     let rest = rest.strip_suffix('/').unwrap_or(rest);
     let (host, port) = match rest.rsplit_once(':') {
+        // A colon inside the brackets of an IPv6 address does not start a port.
         Some((host, port)) if !port.ends_with(']') => {
             let port = port.parse::<u16>().ok().filter(|port| *port != 0);
             (host, port.ok_or("bad port")?)
@@ -156,7 +173,7 @@ fn parse_tcp_endpoint(text: &str) -> ParseResult {
 
 fn invalid_url_error(text: &str, reason: &str) -> Error {
     // Hide a URL that contains `@`, because it may include a password.
-    let redacted = text.split_once('@').map_or(text, |_| "…@…");
+    let redacted = if text.contains('@') { "…@…" } else { text };
     let text = escape_and_truncate(redacted);
     Error::usage(format!("`{text}` is not a store's URL: {reason}")).with_hint(URL_SYNTAX_HINT)
 }
@@ -215,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_none_is_refused() {
+    fn invalid_urls_are_usage_errors_that_hide_passwords() {
         for text in [
             "",
             "http://",
@@ -234,6 +251,7 @@ mod tests {
             "http://root:secret@a:1",
         ] {
             let error = text.parse::<MemberEndpointUrl>().unwrap_err();
+            // 2 is the exit code of a usage error.
             assert_eq!(error.exit_code(), 2, "{text}");
             assert!(!error.to_string().contains("secret"));
         }

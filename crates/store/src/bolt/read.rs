@@ -1,6 +1,17 @@
-//! Reads a bbolt database. The file is untrusted, so every offset is checked, and a walk reads no
-//! more pages than the file has.
+//! Reads a bbolt database, the format of etcd's snapshots. The file is untrusted, so every offset
+//! is checked, and a walk reads no more pages than the file has.
+//!
+//! ```text
+//! page            id (8), flags (2), element count (2), overflow pages (4), elements, data
+//! branch element  key position (4), key length (4), child page (8)
+//! leaf element    flags (4), key position (4), key length (4), value length (4)
+//! bucket          root page (8), sequence (8), and its only leaf page if the root page is 0
+//! ```
+//!
+//! The elements in the leaves of the root tree are the buckets. Those in the leaves of a bucket's
+//! tree are its pairs of key and value.
 
+use std::cell::Cell;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -17,6 +28,13 @@ const MAX_TREE_DEPTH: usize = 48;
 const MIN_PAGE_SIZE: u32 = 512;
 const MAX_PAGE_SIZE: u32 = 65_536;
 
+/// Pages 0 and 1 are the meta pages, which belong to no tree.
+const FIRST_DATA_PAGE_ID: u64 = 2;
+
+const BUCKET_ROOT_OFFSET: usize = 0;
+/// The root page id of a bucket whose only leaf follows inline.
+const INLINE_BUCKET_ROOT: u64 = 0;
+
 // The offsets in a page's header (bbolt: `Page`).
 const PAGE_ID_OFFSET: usize = 0;
 const PAGE_FLAGS_OFFSET: usize = 8;
@@ -25,6 +43,7 @@ const PAGE_OVERFLOW_OFFSET: usize = 12;
 
 // The offsets in an element (bbolt: `branchPageElement`, `leafPageElement`).
 const BRANCH_CHILD_OFFSET: usize = 8;
+const LEAF_FLAGS_OFFSET: usize = 0;
 const LEAF_KEY_POSITION_OFFSET: usize = 4;
 const LEAF_KEY_LEN_OFFSET: usize = 8;
 const LEAF_VALUE_LEN_OFFSET: usize = 12;
@@ -52,6 +71,8 @@ pub enum BucketNameOrKeyValue<'a> {
     /// A key and its value in the most recently visited bucket.
     Pair(&'a [u8], &'a [u8]),
 }
+
+pub type KeyValueVisitor<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> Result<()>;
 
 impl BoltReader {
     /// Opens a database, using the newer of its valid meta pages.
@@ -90,9 +111,10 @@ impl BoltReader {
         &self,
         visit: &mut dyn FnMut(BucketNameOrKeyValue<'_>) -> Result<()>,
     ) -> Result<()> {
-        self.for_each_bucket(&mut |_, name, value, page_budget| {
+        let walk = TreeWalk::new(self);
+        walk.for_each_bucket(&mut |name, bucket| {
             visit(BucketNameOrKeyValue::Bucket(name))?;
-            self.for_each_pair(value, page_budget, &mut |key, value| {
+            walk.for_each_pair(bucket, &mut |key, value| {
                 visit(BucketNameOrKeyValue::Pair(key, value))
             })
         })
@@ -101,72 +123,95 @@ impl BoltReader {
     /// Visits every key and value in the bucket `bucket_name`. Does nothing if there is no such
     /// bucket.
     pub fn for_each_in_bucket(&self, bucket_name: &[u8], visit: KeyValueVisitor<'_>) -> Result<()> {
-        self.for_each_bucket(&mut |_, name, value, page_budget| {
+        let walk = TreeWalk::new(self);
+        walk.for_each_bucket(&mut |name, bucket| {
             if name == bucket_name {
-                self.for_each_pair(value, page_budget, visit)
+                walk.for_each_pair(bucket, visit)
             } else {
                 Ok(())
             }
         })
     }
 
-    fn for_each_bucket(&self, visit: LeafElementVisitor<'_>) -> Result<()> {
-        let mut page_budget = self.page_count;
-        let mut visit_bucket = |flags: u32, name: &[u8], value: &[u8], page_budget: &mut u64| {
-            if flags & BUCKET_LEAF_FLAG == 0 {
+    /// Fills `buffer` from the start of the page `id`.
+    fn read_at_page(&self, id: u64, buffer: &mut [u8]) -> Result<()> {
+        self.file
+            .read_exact_at(buffer, id * self.page_size as u64)
+            .or_fail_with(|| "cannot read the snapshot".to_owned())
+    }
+}
+
+/// One pass over the database's trees.
+struct TreeWalk<'r> {
+    reader: &'r BoltReader,
+    /// How many more pages may be read. This stops cycles.
+    page_budget: Cell<u64>,
+}
+
+struct LeafElement<'p> {
+    /// Whether the value is a bucket, and the key its name.
+    is_bucket: bool,
+    key: &'p [u8],
+    value: &'p [u8],
+}
+
+type LeafElementVisitor<'a> = &'a mut dyn FnMut(LeafElement<'_>) -> Result<()>;
+
+impl<'r> TreeWalk<'r> {
+    fn new(reader: &'r BoltReader) -> Self {
+        Self {
+            reader,
+            page_budget: Cell::new(reader.page_count),
+        }
+    }
+
+    /// Visits each bucket's name and its encoded value.
+    fn for_each_bucket(&self, visit: KeyValueVisitor<'_>) -> Result<()> {
+        self.walk_tree(self.reader.root_page, &mut |element| {
+            if !element.is_bucket {
                 return Err(damaged_snapshot_error("a key is outside all buckets"));
             }
-            visit(flags, name, value, page_budget)
-        };
-        // The walk starts at depth 0.
-        self.walk_tree(self.root_page, 0, &mut page_budget, &mut visit_bucket)
+            visit(element.key, element.value)
+        })
     }
 
     /// Visits the keys and values of a bucket. `bucket` is the value stored under the bucket's
     /// name.
-    fn for_each_pair(
-        &self,
-        bucket: &[u8],
-        page_budget: &mut u64,
-        visit: KeyValueVisitor<'_>,
-    ) -> Result<()> {
-        let mut visit_pair = |flags: u32, key: &[u8], value: &[u8], _: &mut u64| {
-            if flags & BUCKET_LEAF_FLAG != 0 {
+    fn for_each_pair(&self, bucket: &[u8], visit: KeyValueVisitor<'_>) -> Result<()> {
+        let mut visit_pair = |element: LeafElement<'_>| {
+            if element.is_bucket {
                 return Err(damaged_snapshot_error("there is a bucket in a bucket"));
             }
-            visit(key, value)
+            visit(element.key, element.value)
         };
 
-        // A bucket starts with its root page's id, or with 0 if its only leaf follows inline.
-        match u64_at(bucket, 0)? {
-            0 => {
+        match u64_at(bucket, BUCKET_ROOT_OFFSET)? {
+            INLINE_BUCKET_ROOT => {
                 let page = bucket.get(BUCKET_HEADER_BYTES..).unwrap_or_default();
-                visit_entries_of_leaf_page(page, page_budget, &mut visit_pair)
+                visit_leaf_page(page, &mut visit_pair)
             }
-            root => self.walk_tree(root, 0, page_budget, &mut visit_pair),
+            root => self.walk_tree(root, &mut visit_pair),
         }
     }
 
-    /// Visits the leaf elements in the tree under the page `id`. `page_budget` limits the pages
-    /// read, which stops cycles.
-    fn walk_tree(
-        &self,
-        id: u64,
-        depth: usize,
-        page_budget: &mut u64,
-        visit: LeafElementVisitor<'_>,
-    ) -> Result<()> {
+    /// Visits the leaf elements of the tree whose root is the page `root`.
+    fn walk_tree(&self, root: u64, visit: LeafElementVisitor<'_>) -> Result<()> {
+        let depth = 0;
+        self.walk_subtree(root, depth, visit)
+    }
+
+    fn walk_subtree(&self, id: u64, depth: usize, visit: LeafElementVisitor<'_>) -> Result<()> {
         if depth > MAX_TREE_DEPTH {
             return Err(damaged_snapshot_error("its tree is too deep"));
         }
-        let page = self.read_page(id, page_budget)?;
+
+        let page = self.read_page(id)?;
         match u16_at(&page, PAGE_FLAGS_OFFSET)? {
-            LEAF_PAGE_FLAG => visit_entries_of_leaf_page(&page, page_budget, visit),
+            LEAF_PAGE_FLAG => visit_leaf_page(&page, visit),
             BRANCH_PAGE_FLAG => {
-                for index in 0..usize::from(u16_at(&page, PAGE_ELEMENT_COUNT_OFFSET)?) {
-                    let element = PAGE_HEADER_BYTES + index * PAGE_ELEMENT_BYTES;
-                    let child = u64_at(&page, element + BRANCH_CHILD_OFFSET)?;
-                    self.walk_tree(child, depth + 1, page_budget, visit)?;
+                for offset in element_offsets(&page)? {
+                    let child = u64_at(&page, offset + BRANCH_CHILD_OFFSET)?;
+                    self.walk_subtree(child, depth + 1, visit)?;
                 }
                 Ok(())
             }
@@ -174,67 +219,66 @@ impl BoltReader {
         }
     }
 
-    /// Reads the page `id` with its overflow pages, and subtracts their number from `page_budget`.
-    fn read_page(&self, id: u64, page_budget: &mut u64) -> Result<Vec<u8>> {
-        // Pages 0 and 1 are the meta pages, which belong to no tree.
-        if !(2..self.page_count).contains(&id) {
+    /// Reads the page `id` with its overflow pages, and subtracts their number from the budget.
+    fn read_page(&self, id: u64) -> Result<Vec<u8>> {
+        let reader = self.reader;
+        if !(FIRST_DATA_PAGE_ID..reader.page_count).contains(&id) {
             return Err(damaged_snapshot_error("it refers to a missing page"));
         }
-        let start = id * self.page_size as u64;
-
-        let read_error = || "cannot read the snapshot".to_owned();
         let mut header = [0; PAGE_HEADER_BYTES];
-        self.file
-            .read_exact_at(&mut header, start)
-            .or_fail_with(read_error)?;
+        reader.read_at_page(id, &mut header)?;
 
         let count = u64::from(u32_at(&header, PAGE_OVERFLOW_OFFSET)?) + 1;
-        let stored_id = u64_at(&header, PAGE_ID_OFFSET)?;
-        if stored_id != id || id + count > self.page_count || count > *page_budget {
+        let has_wrong_id = u64_at(&header, PAGE_ID_OFFSET)? != id;
+        let ends_beyond_file = id + count > reader.page_count;
+        let exceeds_budget = count > self.page_budget.get();
+        if has_wrong_id || ends_beyond_file || exceeds_budget {
             return Err(damaged_snapshot_error("a page has the wrong number"));
         }
-        *page_budget -= count;
+        self.page_budget.set(self.page_budget.get() - count);
 
-        let size = usize::try_from(count * self.page_size as u64)
+        let size = usize::try_from(count * reader.page_size as u64)
             .map_err(|_| damaged_snapshot_error("a page is too large"))?;
         let mut page = vec![0; size];
-        self.file
-            .read_exact_at(&mut page, start)
-            .or_fail_with(read_error)?;
+        reader.read_at_page(id, &mut page)?;
         Ok(page)
     }
 }
 
-pub type KeyValueVisitor<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> Result<()>;
-
-/// A callback for each leaf element, which gets its flags, key and value, and the remaining page
-/// budget.
-type LeafElementVisitor<'a> = &'a mut dyn FnMut(u32, &[u8], &[u8], &mut u64) -> Result<()>;
-
-fn visit_entries_of_leaf_page(
-    page: &[u8],
-    page_budget: &mut u64,
-    visit: LeafElementVisitor<'_>,
-) -> Result<()> {
+fn visit_leaf_page(page: &[u8], visit: LeafElementVisitor<'_>) -> Result<()> {
     if u16_at(page, PAGE_FLAGS_OFFSET)? != LEAF_PAGE_FLAG {
         return Err(damaged_snapshot_error("a bucket is not a leaf"));
     }
-    for index in 0..usize::from(u16_at(page, PAGE_ELEMENT_COUNT_OFFSET)?) {
-        let element = PAGE_HEADER_BYTES + index * PAGE_ELEMENT_BYTES;
-        let field = |offset| u32_at(page, element + offset).map(|number| number as usize);
-        let start = element + field(LEAF_KEY_POSITION_OFFSET)?;
-        let key_len = field(LEAF_KEY_LEN_OFFSET)?;
-        let value_len = field(LEAF_VALUE_LEN_OFFSET)?;
-
-        let pair = page.get(start..).and_then(|rest| {
-            let (key, rest) = rest.split_at_checked(key_len)?;
-            Some((key, rest.get(..value_len)?))
-        });
-        let (key, value) =
-            pair.ok_or_else(|| damaged_snapshot_error("a key is outside its page"))?;
-        visit(u32_at(page, element)?, key, value, page_budget)?;
+    for offset in element_offsets(page)? {
+        visit(parse_leaf_element(page, offset)?)?;
     }
     Ok(())
+}
+
+/// Returns the offset of each element in a branch or leaf page.
+fn element_offsets(page: &[u8]) -> Result<impl Iterator<Item = usize>> {
+    let count = usize::from(u16_at(page, PAGE_ELEMENT_COUNT_OFFSET)?);
+    Ok((0..count).map(|index| PAGE_HEADER_BYTES + index * PAGE_ELEMENT_BYTES))
+}
+
+fn parse_leaf_element(page: &[u8], offset: usize) -> Result<LeafElement<'_>> {
+    let flags = u32_at(page, offset + LEAF_FLAGS_OFFSET)?;
+    let key_position = u32_at(page, offset + LEAF_KEY_POSITION_OFFSET)? as usize;
+    let key_len = u32_at(page, offset + LEAF_KEY_LEN_OFFSET)? as usize;
+    let value_len = u32_at(page, offset + LEAF_VALUE_LEN_OFFSET)? as usize;
+
+    // The key's position is relative to its element, and the value follows the key.
+    let outside_error = || damaged_snapshot_error("a key is outside its page");
+    let data = page
+        .get(offset + key_position..)
+        .ok_or_else(outside_error)?;
+    let (key, rest) = data.split_at_checked(key_len).ok_or_else(outside_error)?;
+    let value = rest.get(..value_len).ok_or_else(outside_error)?;
+    Ok(LeafElement {
+        is_bucket: flags & BUCKET_LEAF_FLAG != 0,
+        key,
+        value,
+    })
 }
 
 struct MetaPage {
@@ -265,7 +309,7 @@ fn read_valid_meta_pages(file: &File) -> Vec<MetaPage> {
 
 /// Reads the meta page at the offset `start`. Returns `None` if it is unreadable or invalid.
 fn read_meta_page(file: &File, start: u64) -> Option<MetaPage> {
-    let mut page = [0; PAGE_HEADER_BYTES + META_CHECKSUM_OFFSET + 8];
+    let mut page = [0; PAGE_HEADER_BYTES + META_CHECKSUM_OFFSET + size_of::<u64>()];
     file.read_exact_at(&mut page, start).ok()?;
     let meta = page.get(PAGE_HEADER_BYTES..)?;
     let read_u32 = |offset| u32_at(meta, offset).ok();

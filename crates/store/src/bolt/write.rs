@@ -1,5 +1,6 @@
-//! Writes a bbolt database from sorted pairs. Each page is written once, when it is full, so only
-//! one page per tree level is in memory.
+//! Writes a bbolt database, the format of etcd's snapshots, from sorted pairs. Each page is written
+//! once, when it is full, so only one page per tree level is in memory. The module `read` describes
+//! the layout.
 
 use std::fs::File;
 use std::io;
@@ -19,6 +20,12 @@ const FIRST_DATA_PAGE_ID: u64 = 2;
 /// The maximum size of a bucket that is stored inline; a larger bucket gets separate pages (bbolt:
 /// `Bucket.inlineable`).
 const MAX_INLINE_BUCKET_BYTES: usize = PAGE_BYTES / 4;
+
+/// bbolt rejects a non-root branch page with fewer children.
+const MIN_BRANCH_CHILDREN: usize = 2;
+
+/// The flags of a leaf element that is not a bucket.
+const PAIR_LEAF_FLAGS: u32 = 0;
 
 #[derive(Debug)]
 pub struct BoltWriter<'f> {
@@ -50,33 +57,30 @@ impl<'f> BoltWriter<'f> {
 
     /// Adds a pair to the current bucket. Keys must be non-empty and in ascending order.
     pub fn append_pair(&mut self, key: &[u8], value: &[u8]) -> io::Result<()> {
-        let (_, pairs) = self
+        let (_, bucket_tree) = self
             .current_bucket
             .as_mut()
             .ok_or(io::ErrorKind::InvalidInput)?;
         let pair = PageElement {
             key: key.to_vec(),
-            body: ElementPayload::Value(0, value.to_vec()),
+            body: ElementPayload::Value(PAIR_LEAF_FLAGS, value.to_vec()),
         };
-        pairs.append_element(pair, &mut self.pages)
+        bucket_tree.append_element(pair, &mut self.pages)
     }
 
     /// Finishes the current bucket, if any, and adds it to the root tree.
     fn end_bucket(&mut self) -> io::Result<()> {
-        let Some((name, pairs)) = self.current_bucket.take() else {
+        let Some((name, bucket_tree)) = self.current_bucket.take() else {
             return Ok(());
         };
 
-        let mut value = vec![0; BUCKET_HEADER_BYTES];
-        let fits_inline =
-            pairs.parent.is_none() && PAGE_HEADER_BYTES + pairs.size <= MAX_INLINE_BUCKET_BYTES;
-        if fits_inline {
-            // An inline leaf has the page id 0, and no overflow pages.
-            value.extend(encode_branch_or_leaf_page(0, 0, &pairs.elements)?);
+        let fits_inline = bucket_tree.parent.is_none()
+            && PAGE_HEADER_BYTES + bucket_tree.size <= MAX_INLINE_BUCKET_BYTES;
+        let value = if fits_inline {
+            encode_inline_bucket(&bucket_tree.elements)?
         } else {
-            let root = pairs.write_remaining_pages(&mut self.pages)?;
-            value[..8].copy_from_slice(&root.to_le_bytes());
-        }
+            encode_bucket_header(bucket_tree.write_remaining_pages(&mut self.pages)?)
+        };
 
         let bucket = PageElement {
             key: name,
@@ -92,8 +96,10 @@ impl<'f> BoltWriter<'f> {
 
         // Write an empty freelist, because no page is free.
         let freelist_page = self.pages.next_id;
-        self.pages
-            .write(encode_page_header(freelist_page, FREELIST_PAGE_FLAG, 0, 0))?;
+        self.pages.write(encode_header_without_elements(
+            freelist_page,
+            FREELIST_PAGE_FLAG,
+        ))?;
 
         let page_count = self.pages.next_id;
         for id in 0..FIRST_DATA_PAGE_ID {
@@ -125,8 +131,8 @@ impl PageWriter<'_> {
     /// Writes a branch or leaf page, and returns the branch element that points to it.
     fn write_elements(&mut self, elements: &[PageElement]) -> io::Result<PageElement> {
         let size = PAGE_HEADER_BYTES + elements.iter().map(PageElement::encoded_len).sum::<usize>();
-        let page =
-            encode_branch_or_leaf_page(self.next_id, size.div_ceil(PAGE_BYTES) - 1, elements)?;
+        let overflow_pages = size.div_ceil(PAGE_BYTES) - 1;
+        let page = encode_branch_or_leaf_page(self.next_id, overflow_pages, elements)?;
         let first = elements.first().ok_or(io::ErrorKind::InvalidInput)?;
         Ok(PageElement {
             key: first.key.clone(),
@@ -179,23 +185,36 @@ impl TreeLevel {
         element: PageElement,
         pages: &mut PageWriter<'_>,
     ) -> io::Result<()> {
-        // When a branch page is full, move its last element to the next page, so that the next page
-        // has at least two children. bbolt rejects a non-root branch page with a single child.
-        let carried_over = usize::from(matches!(element.body, ElementPayload::Child(_)));
         let is_full = PAGE_HEADER_BYTES + self.size + element.encoded_len() > PAGE_BYTES;
-        if is_full && self.elements.len() > 2 * carried_over {
-            let carried_elements = self.elements.split_off(self.elements.len() - carried_over);
-            let full_page_elements = std::mem::replace(&mut self.elements, carried_elements);
-            self.size = self.elements.iter().map(PageElement::encoded_len).sum();
-            let page = pages.write_elements(&full_page_elements)?;
-            self.parent
-                .get_or_insert_default()
-                .append_element(page, pages)?;
+        if is_full && let Some(page_len) = self.count_elements_to_write(&element) {
+            self.write_page(page_len, pages)?;
         }
 
         self.size += element.encoded_len();
         self.elements.push(element);
         Ok(())
+    }
+
+    /// Returns how many elements go on the current page, which has no room for `next`. Returns
+    /// `None` if they are too few for a page; the page then grows with overflow pages.
+    fn count_elements_to_write(&self, next: &PageElement) -> Option<usize> {
+        let count = self.elements.len();
+        match next.body {
+            ElementPayload::Value(..) => (count > 0).then_some(count),
+            // Keep the last child back, so that the next page also has two children.
+            ElementPayload::Child(_) => (count > MIN_BRANCH_CHILDREN).then(|| count - 1),
+        }
+    }
+
+    /// Writes the first `page_len` elements as a page, and links that page into the parent level.
+    fn write_page(&mut self, page_len: usize, pages: &mut PageWriter<'_>) -> io::Result<()> {
+        let page_elements: Vec<_> = self.elements.drain(..page_len).collect();
+        self.size = self.elements.iter().map(PageElement::encoded_len).sum();
+
+        let branch_element = pages.write_elements(&page_elements)?;
+        self.parent
+            .get_or_insert_default()
+            .append_element(branch_element, pages)
     }
 
     /// Writes the unfinished pages of this level and all above it, and returns the root page's id.
@@ -210,6 +229,26 @@ impl TreeLevel {
     }
 }
 
+/// Encodes the value of a bucket whose tree starts at `root_page`. Its sequence number is 0.
+fn encode_bucket_header(root_page: u64) -> Vec<u8> {
+    let mut header = root_page.to_le_bytes().to_vec();
+    header.resize(BUCKET_HEADER_BYTES, 0);
+    header
+}
+
+/// Encodes the value of a bucket that contains its only leaf.
+fn encode_inline_bucket(elements: &[PageElement]) -> io::Result<Vec<u8>> {
+    let no_page = 0;
+    let overflow_pages = 0;
+    let mut value = encode_bucket_header(no_page);
+    value.extend(encode_branch_or_leaf_page(
+        no_page,
+        overflow_pages,
+        elements,
+    )?);
+    Ok(value)
+}
+
 /// Encodes the meta page `id`, with `id` also as its transaction id.
 fn encode_meta_page(id: u64, root: u64, freelist_page: u64, page_count: u64) -> Vec<u8> {
     let flags = 0;
@@ -221,10 +260,16 @@ fn encode_meta_page(id: u64, root: u64, freelist_page: u64, page_count: u64) -> 
     meta.extend(fields.concat());
     meta.extend(fnv1a(&meta).to_le_bytes());
 
-    let mut page = encode_page_header(id, META_PAGE_FLAG, 0, 0);
+    let mut page = encode_header_without_elements(id, META_PAGE_FLAG);
     page.extend(meta);
     page.resize(PAGE_BYTES, 0);
     page
+}
+
+fn encode_header_without_elements(id: u64, kind: u16) -> Vec<u8> {
+    let element_count = 0;
+    let overflow_pages = 0;
+    encode_page_header(id, kind, element_count, overflow_pages)
 }
 
 fn encode_page_header(id: u64, kind: u16, count: u16, overflow: u32) -> Vec<u8> {
@@ -242,34 +287,31 @@ fn encode_branch_or_leaf_page(
     elements: &[PageElement],
 ) -> io::Result<Vec<u8>> {
     let too_large = |_| io::Error::from(io::ErrorKind::FileTooLarge);
-    let number = |value| u32::try_from(value).map_err(too_large);
+    let to_u32 = |value| u32::try_from(value).map_err(too_large);
     let kind = match elements.first().map(|element| &element.body) {
         Some(ElementPayload::Child(_)) => BRANCH_PAGE_FLAG,
         _ => LEAF_PAGE_FLAG,
     };
     let count = u16::try_from(elements.len()).map_err(too_large)?;
-    let mut out = encode_page_header(id, kind, count, number(overflow)?);
+    let mut out = encode_page_header(id, kind, count, to_u32(overflow)?);
 
-    // Each element stores the distance from itself to its key.
-    let mut key_offset = elements.len() * PAGE_ELEMENT_BYTES;
+    let mut key_start = PAGE_HEADER_BYTES + elements.len() * PAGE_ELEMENT_BYTES;
     for element in elements {
-        let position = number(key_offset)?;
-        let key_len = number(element.key.len())?;
+        // Each element stores the distance from itself to its key.
+        let element_start = out.len();
+        let position = to_u32(key_start - element_start)?;
+        let key_len = to_u32(element.key.len())?;
         match &element.body {
             ElementPayload::Child(id) => {
                 out.extend([position, key_len].map(u32::to_le_bytes).concat());
                 out.extend(id.to_le_bytes());
             }
             ElementPayload::Value(flags, value) => {
-                let fields = [*flags, position, key_len, number(value.len())?];
+                let fields = [*flags, position, key_len, to_u32(value.len())?];
                 out.extend(fields.map(u32::to_le_bytes).concat());
             }
         }
-
-        // Key offsets are relative to their element. The next key starts after this key and value,
-        // but the next element is also one element further on.
-        key_offset += element.key.len() + element.value().len();
-        key_offset -= PAGE_ELEMENT_BYTES;
+        key_start += element.key.len() + element.value().len();
     }
 
     for element in elements {

@@ -1,4 +1,7 @@
 //! Waits until a cache has caught up with a revision of its store.
+//!
+//! A cache holds some key ranges in memory. Its own thread follows the store with a watch, and
+//! passes the changes to the cache's subscribers.
 
 use std::sync::PoisonError;
 use std::thread;
@@ -18,37 +21,48 @@ const INITIAL_PROGRESS_WAIT: Duration = Duration::from_millis(25);
 /// How long a cache may take to catch up with a reachable store; enough to list many keys.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 
-impl CacheInner {
-    pub(super) fn wait_until_current(&self, store: &dyn Kv) -> KvResult<()> {
-        let cached_revision = lock_ignoring_poison(&self.progress).revision;
+/// What a cache holds, in enough detail to ask the store whether anything has changed.
+struct CacheSummary {
+    revision: Revision,
+    /// The number of keys in each cached range.
+    key_counts: Vec<i64>,
+}
 
-        // Get the store's current revision by reading one key. Choose a key in the cached ranges,
-        // because the authenticated user may not be allowed to read other keys.
+impl CacheInner {
+    /// Waits until the cache has every change that `store` has now.
+    pub(super) fn wait_until_current(&self, store: &dyn Kv) -> KvResult<()> {
+        let cache_revision_before = lock_ignoring_poison(&self.progress).revision;
+        let store_revision = self.read_store_revision(store)?;
+
+        // A store that is behind the cache was restored from a backup. If the cache has gone back
+        // meanwhile too, it has already loaded the restored keys.
+        let was_restored = store_revision < cache_revision_before;
+        let mut progress = lock_ignoring_poison(&self.progress);
+        let has_reloaded = progress.revision < cache_revision_before;
+        if was_restored && !has_reloaded {
+            progress.must_list = true;
+        }
+        drop(progress);
+
+        self.wait_for_revision(store_revision)
+    }
+
+    fn read_store_revision(&self, store: &dyn Kv) -> KvResult<Revision> {
+        // Read a key in the cached ranges, because the user may not be allowed to read other keys.
         let key = self.ranges.first().map(|range| range.key.clone());
         let request = RangeRequest {
             count_only: true,
             ..RangeRequest::for_key(key.unwrap_or_default())
         };
-        let revision = store.range(&request)?.revision;
-
-        let mut progress = lock_ignoring_poison(&self.progress);
-        // If the store's revision is lower than the cache's, the store was restored from a backup.
-        let was_restored = revision < cached_revision && progress.revision >= cached_revision;
-        if was_restored {
-            progress.must_list = true;
-        }
-        drop(progress);
-        self.wait_for_revision(revision)
+        Ok(store.range(&request)?.revision)
     }
 
     /// Waits until the contents and the subscribers have all changes up to `revision`. Returns at
     /// once on the cache's own thread, and fails after `CATCH_UP_TIMEOUT`.
     pub(super) fn wait_for_revision(&self, revision: Revision) -> KvResult<()> {
-        let has_reached =
-            |progress: &SyncProgress| progress.is_watching() && progress.revision >= revision;
         // Never wait on the cache's own thread: a subscriber would deadlock.
         let is_cache_thread = || self.thread.get() == Some(&thread::current().id());
-        if has_reached(&lock_ignoring_poison(&self.progress)) || is_cache_thread() {
+        if lock_ignoring_poison(&self.progress).has_reached(revision) || is_cache_thread() {
             return Ok(());
         }
 
@@ -56,30 +70,31 @@ impl CacheInner {
         let mut wait = INITIAL_PROGRESS_WAIT;
         while let Some(remaining) = deadline.checked_duration_since(Instant::now()) {
             self.waker.wake();
-            let wait_result = self.progress_changed.wait_timeout_while(
-                lock_ignoring_poison(&self.progress),
-                wait.min(remaining),
-                |progress| !has_reached(progress),
-            );
-            let (guard, _) = wait_result.unwrap_or_else(PoisonError::into_inner);
-            let progress = *guard;
-            drop(guard);
-            if has_reached(&progress) {
+            let progress = self.wait_for_progress(revision, wait.min(remaining));
+            if progress.has_reached(revision) {
                 return Ok(());
             }
 
             // The watch has not reported the revision in time, so ask the store directly.
-            if progress.is_watching() {
-                let has_advanced = self.advance_if_unchanged()?;
-                if has_advanced {
-                    return Ok(());
-                }
+            if progress.is_watching() && self.advance_if_unchanged()? {
+                return Ok(());
             }
             wait *= 2;
         }
         Err(KvError::from_storage_error(Error::unreachable(format!(
             "the store responds, but has not sent its changes within {CATCH_UP_TIMEOUT:?}"
         ))))
+    }
+
+    /// Waits until the cache has reached `revision` or `timeout` has passed, and returns its progress.
+    fn wait_for_progress(&self, revision: Revision, timeout: Duration) -> SyncProgress {
+        let result = self.progress_changed.wait_timeout_while(
+            lock_ignoring_poison(&self.progress),
+            timeout,
+            |progress| !progress.has_reached(revision),
+        );
+        let (progress, _) = result.unwrap_or_else(PoisonError::into_inner);
+        *progress
     }
 
     /// Asks the store whether the cached ranges are unchanged. If so, advances the cache to the
@@ -89,50 +104,64 @@ impl CacheInner {
     /// are equal, which proves that none was deleted. The messages are small, but the store visits
     /// every key.
     fn advance_if_unchanged(&self) -> KvResult<bool> {
-        let (cached_revision, counts): (_, Vec<_>) = {
-            // Take the subscribers' lock, so that the revision and counts read below cover only
-            // changes that the subscribers have been sent.
-            let _subscribers = lock_ignoring_poison(&self.subscribers);
-            let contents = self.contents();
-            let counts = self.ranges.iter().map(|range| contents.count_keys(range));
-            (contents.revision, counts.collect())
-        };
+        let cached = self.summarize();
+        let txn = self.build_comparison(cached.revision);
+        let response = self.store.get_or_open()?.txn(&txn)?;
+        if !response.succeeded || !has_key_counts(&response.responses, &cached.key_counts) {
+            return Ok(false);
+        }
 
-        // In one transaction, check that no key is newer than the cache, and count the keys.
+        self.update_progress(|progress| {
+            // The result holds only for the contents that were compared.
+            if progress.revision == cached.revision {
+                progress.revision = response.revision.max(cached.revision);
+            }
+        });
+        Ok(true)
+    }
+
+    fn summarize(&self) -> CacheSummary {
+        // Take the subscribers' lock, so that the summary covers only changes that the subscribers
+        // have been sent.
+        let _subscribers = lock_ignoring_poison(&self.subscribers);
+        let contents = self.contents();
+        let key_counts = self.ranges.iter().map(|range| contents.count_keys(range));
+        CacheSummary {
+            revision: contents.revision,
+            key_counts: key_counts.collect(),
+        }
+    }
+
+    /// Builds a transaction that succeeds if no cached range has a key newer than `revision`, and
+    /// then counts the keys of each range.
+    fn build_comparison(&self, revision: Revision) -> Txn {
         let not_modified = self.ranges.iter().map(|range| {
-            let older = CompareTarget::Mod(cached_revision + 1);
-            Compare::new(range.key.clone(), CompareOp::Less, older)
+            let next_revision = CompareTarget::Mod(revision + 1);
+            Compare::new(range.key.clone(), CompareOp::Less, next_revision)
                 .with_range_end(range.end.clone())
         });
         let count_ops = self
             .ranges
             .iter()
             .map(|range| Op::Range(range.count_request()));
-        let response = self
-            .store
-            .get_or_open()?
-            .txn(&Txn::when(not_modified).then(count_ops))?;
-
-        let store_counts = response
-            .responses
-            .iter()
-            .map(|op_response| match op_response {
-                OpResponse::Range(range) => range.count,
-                _ => -1,
-            });
-        let is_unchanged = response.succeeded && store_counts.eq(counts);
-        if is_unchanged {
-            self.update_progress(|progress| {
-                if progress.revision == cached_revision {
-                    progress.revision = response.revision.max(cached_revision);
-                }
-            });
-        }
-        Ok(is_unchanged)
+        Txn::when(not_modified).then(count_ops)
     }
 }
 
+/// Returns whether `responses` are range responses with exactly the counts `expected`.
+fn has_key_counts(responses: &[OpResponse], expected: &[i64]) -> bool {
+    let counts = responses.iter().map(|response| match response {
+        OpResponse::Range(range) => Some(range.count),
+        _ => None,
+    });
+    counts.eq(expected.iter().copied().map(Some))
+}
+
 impl SyncProgress {
+    fn has_reached(&self, revision: Revision) -> bool {
+        self.is_watching() && self.revision >= revision
+    }
+
     /// Returns whether the cache is connected, and need not load all keys again.
     pub(super) fn is_watching(&self) -> bool {
         self.state == ConnectionState::Current && !self.must_list

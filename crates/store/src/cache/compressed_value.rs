@@ -12,6 +12,7 @@ const MIN_BYTES_TO_COMPRESS: usize = 128;
 
 #[derive(Debug)]
 pub(super) struct DeltaCompressedValue {
+    /// The dictionary: an uncompressed value, shared by all values that are stored relative to it.
     base: Arc<[u8]>,
     /// The value as an LZ4 block with `base` as the dictionary; empty if the value is `base`.
     difference: Box<[u8]>,
@@ -25,8 +26,8 @@ impl DeltaCompressedValue {
         if let Some(neighbour) = neighbour
             && value.len() >= MIN_BYTES_TO_COMPRESS
         {
-            // Copy into an allocation of the exact size, because shrinking the vector would leave a
-            // gap in the heap.
+            // The compressor's vector has spare capacity. Copy the bytes out, because shrinking it
+            // in place would fragment the heap.
             let difference: Box<[u8]> =
                 compress_prepend_size_with_dict(value, &neighbour.base)[..].into();
             if difference.len() * 2 <= value.len() {
@@ -57,17 +58,15 @@ impl DeltaCompressedValue {
 mod tests {
     use super::DeltaCompressedValue;
 
-    #[test]
-    fn similar_values_take_little_room_and_all_read_back() {
-        let noise = |seed: u32, len| {
-            let next =
-                |state: &u32| Some(state.wrapping_mul(1_664_525).wrapping_add(1_013_904_223));
-            let numbers = std::iter::successors(Some(seed), next).take(len);
-            numbers
-                .map(|state| state.to_be_bytes()[0])
-                .collect::<Vec<_>>()
-        };
+    /// Returns `len` pseudo-random bytes, which do not compress on their own.
+    fn noise(seed: u32, len: usize) -> Vec<u8> {
+        let next = |state: &u32| Some(state.wrapping_mul(1_664_525).wrapping_add(1_013_904_223));
+        let numbers = std::iter::successors(Some(seed), next).take(len);
+        numbers.map(|state| state.to_be_bytes()[0]).collect()
+    }
 
+    #[test]
+    fn all_values_read_back() {
         // Include a length beyond LZ4's 64 KiB window.
         for len in [0, 3, 900, 100_000] {
             let base = DeltaCompressedValue::new(&noise(1, len), None);
@@ -78,12 +77,16 @@ mod tests {
                     "{len}"
                 );
             }
-            if len == 900 {
-                let compressed_len = DeltaCompressedValue::new(&similar, Some(&base))
-                    .difference
-                    .len();
-                assert!((1..50).contains(&compressed_len), "{compressed_len}");
-            }
         }
+    }
+
+    #[test]
+    fn a_similar_value_takes_little_room() {
+        let base = DeltaCompressedValue::new(&noise(1, 900), None);
+        let similar = [noise(1, 900), b"more".to_vec()].concat();
+        let compressed_len = DeltaCompressedValue::new(&similar, Some(&base))
+            .difference
+            .len();
+        assert!((1..50).contains(&compressed_len), "{compressed_len}");
     }
 }

@@ -14,7 +14,7 @@ use crate::{
 #[derive(Debug, Default)]
 pub struct CacheContents {
     entries: BTreeMap<Box<[u8]>, KvCacheEntry>,
-    /// The store's revision that the entries reflect; 0 before the first list.
+    /// The store's revision that the entries reflect; 0 before the keys are first loaded.
     pub(super) revision: Revision,
 }
 
@@ -99,15 +99,13 @@ impl CacheContents {
     /// Returns whether [`CacheContents::range`] can serve a request: the current revision, in key
     /// order, without revision filters.
     pub(super) fn supports_request(request: &RangeRequest) -> bool {
-        let filters = [
-            request.min_mod_revision,
-            request.max_mod_revision,
-            request.min_create_revision,
-            request.max_create_revision,
-        ];
+        let has_revision_filter = request.min_mod_revision != 0
+            || request.max_mod_revision != 0
+            || request.min_create_revision != 0
+            || request.max_create_revision != 0;
         !request.key.is_empty()
             && request.revision <= 0
-            && filters == [0; 4]
+            && !has_revision_filter
             && request.sort_target == SortTarget::Key
             && request.sort_order != SortOrder::Descend
     }
@@ -115,10 +113,12 @@ impl CacheContents {
     pub(super) fn range(&self, request: &RangeRequest) -> RangeResponse {
         let range = KeyRange::new(request.key.clone(), request.range_end.clone());
         let count = self.count_keys(&range);
-        let max_keys = match (request.count_only, request.limit) {
-            (true, _) => 0,
-            (false, ..=0) => count,
-            (false, limit) => limit,
+        let max_keys = if request.count_only {
+            0
+        } else if request.limit > 0 {
+            request.limit
+        } else {
+            count
         };
         let pairs = self
             .iter_range(&range)
@@ -134,6 +134,8 @@ impl CacheContents {
 
     /// Stores a key; returns the entry that it replaces.
     pub(super) fn insert(&mut self, pair: &KeyValue) -> Option<KvCacheEntry> {
+        // Compress against the key's old value or else the previous key's, which is probably
+        // similar.
         let up_to = (Bound::Unbounded, Bound::Included(&pair.key[..]));
         let neighbour = self.entries.range::<[u8], _>(up_to).next_back();
         let value =
@@ -153,8 +155,11 @@ impl CacheContents {
 
     /// Returns the most recently modified key and its value.
     pub(super) fn last_modified_key(&self) -> Option<KeyValue> {
-        self.iter_from(&[])
-            .max_by_key(|(_, entry)| entry.mod_revision)
-            .map(|(key, entry)| entry.to_key_value(key, true))
+        let (key, entry) = self
+            .entries
+            .iter()
+            .max_by_key(|(_, entry)| entry.mod_revision)?;
+        let with_value = true;
+        Some(entry.to_key_value(key, with_value))
     }
 }

@@ -76,13 +76,19 @@ struct CacheInner {
 struct SyncProgress {
     state: ConnectionState,
     /// The revision up to which all changes have been applied to the contents and sent to the
-    /// subscribers.
+    /// subscribers; 0 before the keys are first listed.
     revision: Revision,
     /// The revision of the last write through this cache, which reads must see.
     min_read_revision: Revision,
-    /// Whether the cache's thread must load all keys, instead of continuing its watch.
+    /// Whether the cache's thread must list all keys, instead of continuing its watch.
     must_list: bool,
     stopped: bool,
+}
+
+impl SyncProgress {
+    fn has_listed(&self) -> bool {
+        self.revision > 0
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -156,9 +162,11 @@ impl KvCache {
         subscribers.push(Box::new(subscriber));
     }
 
-    /// Adds `listener` to an existing subscriber that forwards cache events to several listeners.
-    /// Calls `notify` to replay the cache's current state to the listener, and then hands the
-    /// listener to `register`. The cache cannot change in between.
+    /// Helps a subscriber that fans the cache's events out to its own list of listeners to add one
+    /// more, without a gap or a duplicate.
+    ///
+    /// First `notify` gives `listener` the events that [`KvCache::subscribe`] would start with.
+    /// Then `register` must add it to that list. The cache cannot change in between.
     pub fn add_late_subscriber<S>(
         &self,
         mut listener: S,
@@ -183,10 +191,11 @@ impl KvCache {
 
     /// Returns whether the keys have been loaded for the first time, and the subscribers notified.
     pub fn has_initial_list(&self) -> bool {
-        lock_ignoring_poison(&self.inner.progress).revision > 0
+        lock_ignoring_poison(&self.inner.progress).has_listed()
     }
 
-    /// Returns whether the keys have been listed and the store is currently connected.
+    /// Returns whether the keys have been listed and the store is currently connected. The cache
+    /// may still lag behind the store; see [`KvCache::wait_until_current`].
     pub fn is_current(&self) -> bool {
         lock_ignoring_poison(&self.inner.progress).state == ConnectionState::Current
     }

@@ -1,14 +1,13 @@
-//! A cache's background thread, which lists (loads) the keys, applies their changes, and
-//! reconnects.
+//! A cache's background thread, which lists the keys, applies their changes, and reconnects. To
+//! *list* is to load all cached keys from the store.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::{CacheContents, CacheInner, ConnectionState, KvCacheEvent};
 use crate::state::KvEventKind;
-use crate::watch::WatchBatch;
-use crate::{KeyRange, Kv, KvError, KvResult, RangeRequest};
+use crate::watch::{KvWatch, WatchBatch, WatchableKv};
+use crate::{KeyRange, Kv, KvError, KvResult, RangeRequest, RangeResponse, Revision};
 use netpipe_base::lock_ignoring_poison;
 
 /// The number of keys listed per request, so that responses stay small and the embedded store is
@@ -19,13 +18,31 @@ const LIST_PAGE_KEYS: i64 = 500;
 const MIN_RECONNECT_DELAY: Duration = Duration::from_millis(10);
 const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(1);
 
+/// The start revision of a watch that reports only future changes.
+const FROM_NOW: Revision = 0;
+
+/// The error with which a watch ends when the keys must be listed again. A store returns it if the
+/// next changes are gone, and this module also uses it whenever the cached keys are useless.
+const MUST_LIST_AGAIN: KvError = KvError::Compacted;
+
+/// An open watch, from which the cache continues.
+struct Connection {
+    watch: Box<dyn KvWatch>,
+    /// Keeps the store open while the watch runs.
+    _store: Arc<dyn WatchableKv>,
+}
+
 /// Keeps the cache synced with its store until the last [`super::KvCache`] is dropped.
 pub(super) fn keep_cache_synced_until_stopped(cache: &CacheInner) {
     let mut delay = MIN_RECONNECT_DELAY;
     loop {
         let start = Instant::now();
-        let mut was_connected = false;
-        let Err(error) = cache.list_and_watch(&mut was_connected);
+        let connection = cache.connect_and_sync();
+        let was_connected = connection.is_ok();
+        let error = match connection {
+            Ok(connection) => cache.follow_changes(connection),
+            Err(error) => error,
+        };
         if lock_ignoring_poison(&cache.progress).stopped {
             return;
         }
@@ -45,6 +62,18 @@ pub(super) fn keep_cache_synced_until_stopped(cache: &CacheInner) {
             (delay * 2).min(MAX_RECONNECT_DELAY)
         };
         cache.waker.sleep_unless_woken(delay);
+    }
+}
+
+/// Reads at the cache's `revision`. A store that has not reached it has another history.
+fn read_at_revision(
+    store: &dyn Kv,
+    request: RangeRequest,
+    revision: Revision,
+) -> KvResult<RangeResponse> {
+    match store.range(&request.at_revision(revision)) {
+        Err(KvError::FutureRevision) => Err(MUST_LIST_AGAIN),
+        result => result,
     }
 }
 
@@ -72,43 +101,53 @@ fn list_range_into(store: &dyn Kv, range: &KeyRange, contents: &mut CacheContent
 }
 
 impl CacheInner {
-    /// Opens a watch, lists the keys if necessary, and applies changes until the watch fails.
-    /// Returns `Compacted` if the keys must be listed again, or the cache has been dropped. Sets
-    /// `was_connected` once the cache is in sync.
-    fn list_and_watch(&self, was_connected: &mut bool) -> KvResult<Infallible> {
+    /// Opens a watch, and lists the keys if necessary, so that the watch continues the contents.
+    fn connect_and_sync(&self) -> KvResult<Connection> {
         let store = self.store.get_or_open()?;
         let must_list = lock_ignoring_poison(&self.progress).must_list;
 
         // Use one watch for all ranges, so that a transaction's changes arrive together. Open it
         // before listing, so that no compaction can come in between.
         let start_revision = if must_list {
-            0
+            FROM_NOW
         } else {
             self.contents().revision + 1
         };
         let covering_range = KeyRange::smallest_covering(&self.ranges);
-        let mut watch = Arc::clone(&store).watch(&covering_range, start_revision, &self.waker)?;
+        let watch = Arc::clone(&store).watch(&covering_range, start_revision, &self.waker)?;
 
         if must_list {
-            self.reload_all_keys(&*store)?;
+            self.list_all_keys(&*store)?;
+        } else if self.history_matches(&*store)? {
+            self.mark_resumed();
         } else {
-            self.resume_if_history_matches(&*store)?;
+            return Err(MUST_LIST_AGAIN);
         }
-        *was_connected = true;
+        Ok(Connection {
+            watch,
+            _store: store,
+        })
+    }
 
+    /// Applies changes until the watch fails, the keys must be listed again, or the cache is
+    /// dropped. Returns the watch's error, or else `MUST_LIST_AGAIN`.
+    fn follow_changes(&self, mut connection: Connection) -> KvError {
         loop {
             let progress = *lock_ignoring_poison(&self.progress);
             if progress.stopped || progress.must_list {
-                return Err(KvError::Compacted);
+                return MUST_LIST_AGAIN;
             }
-            self.apply_batch(watch.next_batch()?);
+            match connection.watch.next_batch() {
+                Ok(batch) => self.apply_batch(batch),
+                Err(error) => return error,
+            }
         }
     }
 
-    /// Reloads all cached key ranges from the store, replaces the cache's contents with them, and
-    /// sends `KvCacheEvent::Listed` to the subscribers.
-    fn reload_all_keys(&self, store: &dyn Kv) -> KvResult<()> {
-        let min_read_revision = lock_ignoring_poison(&self.progress).min_read_revision;
+    /// Replaces the cache's contents with the store's keys, and sends `KvCacheEvent::Listed` to the
+    /// subscribers.
+    fn list_all_keys(&self, store: &dyn Kv) -> KvResult<()> {
+        let min_read_revision_before = lock_ignoring_poison(&self.progress).min_read_revision;
         let mut new_contents = CacheContents::default();
 
         for range in &self.ranges {
@@ -120,9 +159,10 @@ impl CacheInner {
         *self.contents_mut() = new_contents;
         self.notify_subscribers(&mut subscribers, KvCacheEvent::Listed);
         self.update_progress(|progress| {
-            // Stop making reads wait for writes from before this reload. Those writes are either in
-            // the new contents, or were lost because the store was replaced.
-            if progress.min_read_revision == min_read_revision {
+            // Reads need not wait for writes from before the listing: those are either in the new
+            // contents, or were lost because the store was replaced. A write during the listing has
+            // changed `min_read_revision`, and must still be waited for.
+            if progress.min_read_revision == min_read_revision_before {
                 progress.min_read_revision = 0;
             }
             progress.revision = revision;
@@ -132,44 +172,34 @@ impl CacheInner {
         Ok(())
     }
 
-    /// Resumes the cache after a reconnection. Fails with `Compacted` unless the store still has
-    /// the history that the cached contents came from: a store restored from a backup may have
-    /// reached the cached revision again with different changes.
-    fn resume_if_history_matches(&self, store: &dyn Kv) -> KvResult<()> {
-        let (revision, newest) = {
-            let contents = self.contents();
-            (contents.revision, contents.last_modified_key())
-        };
-
-        let read_at_cached_revision =
-            |request: RangeRequest| match store.range(&request.at_revision(revision)) {
-                Err(KvError::FutureRevision) => Err(KvError::Compacted),
-                result => result,
-            };
+    /// Returns whether the store still has the history that the cached contents came from. A store
+    /// restored from a backup may have reached the cached revision again with different changes.
+    fn history_matches(&self, store: &dyn Kv) -> KvResult<bool> {
+        let contents = self.contents();
+        let revision = contents.revision;
+        let newest = contents.last_modified_key();
+        drop(contents);
 
         // Compare the most recently modified key, and the number of keys in each range.
-        let mut history_matches = match newest {
-            Some(newest) => {
-                read_at_cached_revision(RangeRequest::for_key(newest.key.clone()))?.kvs == [newest]
-            }
-            None => true,
-        };
+        let mut is_equal = true;
+        if let Some(newest) = newest {
+            let request = RangeRequest::for_key(newest.key.clone());
+            is_equal = read_at_revision(store, request, revision)?.kvs == [newest];
+        }
         for range in &self.ranges {
-            let count = read_at_cached_revision(range.count_request())?.count;
-            if count != self.contents().count_keys(range) {
-                history_matches = false;
-            }
+            let count = read_at_revision(store, range.count_request(), revision)?.count;
+            is_equal &= count == self.contents().count_keys(range);
         }
-        if !history_matches {
-            return Err(KvError::Compacted);
-        }
+        Ok(is_equal)
+    }
 
+    /// Sends `Resumed` to the subscribers if they were told that the store was lost.
+    fn mark_resumed(&self) {
         let mut subscribers = lock_ignoring_poison(&self.subscribers);
         if lock_ignoring_poison(&self.progress).state == ConnectionState::Lost {
             self.update_progress(|progress| progress.state = ConnectionState::Current);
             self.notify_subscribers(&mut subscribers, KvCacheEvent::Resumed);
         }
-        Ok(())
     }
 
     /// Applies a batch's new events for cached keys to the contents, and then notifies the

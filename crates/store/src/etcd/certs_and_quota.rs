@@ -41,62 +41,81 @@ impl KvClientConfig {
         drop(sender);
 
         let deadline = Instant::now() + METRICS_FETCH_TIMEOUT;
-        let receive = || {
-            receiver
-                .recv_timeout(deadline.saturating_duration_since(Instant::now()))
-                .ok()
-        };
-        let mut members: Vec<_> = std::iter::from_fn(receive).flatten().collect();
+        let mut members = Vec::new();
+        while let Ok(result) =
+            receiver.recv_timeout(deadline.saturating_duration_since(Instant::now()))
+        {
+            // A member that could not be reached sends `None`.
+            members.extend(result);
+        }
         members.sort_by(|a, b| a.url.cmp(&b.url));
         members
     }
 
     /// Requests `/metrics` from the member at `url`. Returns `None` if no connection can be set up.
     fn fetch_member_certs_and_quota(&self, url: String) -> Option<MemberCertsAndQuota> {
-        let mut chain = Vec::new();
         let usage = match url.split_once("://")? {
-            ("unix", path) => {
-                let socket = UnixStream::connect(path).ok()?;
-                socket.set_read_timeout(Some(METRICS_FETCH_TIMEOUT)).ok()?;
-                fetch_quota_usage(socket, "localhost")
-            }
+            ("unix", path) => fetch_quota_usage(connect_unix(path)?, "localhost"),
             ("http", address) => fetch_quota_usage(connect_tcp(address)?, address),
-            (_, address) => {
-                let mut tls = self.build_tls_client(address)?;
-                let usage =
-                    fetch_quota_usage(Stream::new(&mut tls, &mut connect_tcp(address)?), address);
-                let presented = tls.peer_certificates().unwrap_or_default();
-                chain.extend(
-                    presented
-                        .iter()
-                        .filter_map(|der| CertNamesAndExpiry::from_der(der)),
-                );
-                usage
-            }
+            (_https, address) => return self.fetch_over_tls(&url, address),
         };
-        Some(MemberCertsAndQuota { url, chain, usage })
+        Some(MemberCertsAndQuota {
+            url,
+            chain: Vec::new(),
+            usage,
+        })
+    }
+
+    /// Requests `/metrics` from `address`, and also returns the certificates that it presents.
+    fn fetch_over_tls(&self, url: &str, address: &str) -> Option<MemberCertsAndQuota> {
+        let mut tls = self.build_tls_client(address)?;
+        let mut socket = connect_tcp(address)?;
+        let usage = fetch_quota_usage(Stream::new(&mut tls, &mut socket), address);
+        drop(socket);
+
+        let presented = tls.peer_certificates().unwrap_or_default();
+        let chain = presented
+            .iter()
+            .filter_map(|der| CertNamesAndExpiry::from_der(der));
+        Some(MemberCertsAndQuota {
+            url: url.to_owned(),
+            chain: chain.collect(),
+            usage,
+        })
     }
 
     fn build_tls_client(&self, address: &str) -> Option<ClientConnection> {
+        let config = self.build_rustls_config()?;
+        let (host, _port) = address.rsplit_once(':')?;
+        let unbracketed_host = host.trim_matches(['[', ']']);
+        let name = self.tls.server_name.as_deref().unwrap_or(unbracketed_host);
+        let server_name = ServerName::try_from(name.to_owned()).ok()?;
+        ClientConnection::new(Arc::new(config), server_name).ok()
+    }
+
+    /// Returns `None` if a TLS file is unusable.
+    fn build_rustls_config(&self) -> Option<ClientConfig> {
         let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
             .with_safe_default_protocol_versions()
             .ok()?
             .dangerous()
             .with_custom_certificate_verifier(self.load_verifier().ok()?);
-        let config = match self.tls.cert.as_ref().zip(self.tls.key.as_ref()) {
-            Some((certificate, key)) => {
-                let pem = read_pem_file(certificate).ok()?;
-                let chain = CertificateDer::pem_slice_iter(&pem).map_while(Result::ok);
-                let key = PrivateKeyDer::from_pem_slice(&read_pem_file(key).ok()?).ok()?;
-                builder.with_client_auth_cert(chain.collect(), key).ok()?
-            }
-            None => builder.with_no_client_auth(),
+        let (Some(cert_path), Some(key_path)) = (&self.tls.cert, &self.tls.key) else {
+            return Some(builder.with_no_client_auth());
         };
 
-        let host = address.rsplit_once(':')?.0.trim_matches(['[', ']']);
-        let name = self.tls.server_name.as_deref().unwrap_or(host).to_owned();
-        ClientConnection::new(Arc::new(config), ServerName::try_from(name).ok()?).ok()
+        let cert_pem = read_pem_file(cert_path).ok()?;
+        let chain = CertificateDer::pem_slice_iter(&cert_pem).map_while(Result::ok);
+        let key_pem = read_pem_file(key_path).ok()?;
+        let key = PrivateKeyDer::from_pem_slice(&key_pem).ok()?;
+        builder.with_client_auth_cert(chain.collect(), key).ok()
     }
+}
+
+fn connect_unix(path: &str) -> Option<UnixStream> {
+    let socket = UnixStream::connect(path).ok()?;
+    socket.set_read_timeout(Some(METRICS_FETCH_TIMEOUT)).ok()?;
+    Some(socket)
 }
 
 fn connect_tcp(address: &str) -> Option<TcpStream> {
@@ -124,7 +143,8 @@ fn fetch_quota_usage(mut stream: impl Read + Write, host: &str) -> Option<QuotaU
 fn parse_quota_usage(metrics: &str) -> Option<QuotaUsage> {
     let read_gauge = |name: &str| {
         let (_, rest) = metrics.split_once(&format!("\n{name} "))?;
-        rest.split_once('\n')?.0.parse::<f64>().ok()
+        let (value, _) = rest.split_once('\n')?;
+        value.parse::<f64>().ok()
     };
     Some(QuotaUsage {
         // Prefer netpipe's metric, because its quota counts only live data. etcd lacks that metric,
@@ -148,6 +168,7 @@ mod tests {
             usage.map(|usage| (usage.used, usage.quota))
         };
         assert_eq!(parse("2.147483648e+09\n"), Some((16384.0, 2_147_483_648.0)));
+        // Without its newline, the value may have been cut off.
         assert_eq!(parse("2.14"), None);
         assert_eq!(parse("-1\n"), None);
     }

@@ -71,7 +71,10 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for WriteCoalescingStream<S> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if std::mem::take(&mut self.written_since_flush) && !self.stream.buffer().is_empty() {
+        // After a write, yield once, so that other tasks can add their frames. The flush goes
+        // ahead when a poll finds that nothing was written since the previous poll.
+        let has_new_bytes = std::mem::take(&mut self.written_since_flush);
+        if has_new_bytes && !self.stream.buffer().is_empty() {
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
@@ -101,7 +104,7 @@ mod tests {
     use super::WriteCoalescingStream;
 
     #[test]
-    fn bytes_leave_once_nobody_adds_any() {
+    fn a_flush_waits_until_the_writes_pause() {
         let mut cx = Context::from_waker(Waker::noop());
         let mut stream = WriteCoalescingStream::new(Vec::new());
         for frame in ["head", "message"] {
@@ -116,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn last_words_leave_without_a_flush() {
+    fn dropping_the_stream_flushes_it() {
         let mut cx = Context::from_waker(Waker::noop());
         let mut sent = Vec::new();
         let mut stream = WriteCoalescingStream::new(&mut sent);

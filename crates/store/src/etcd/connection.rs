@@ -1,4 +1,5 @@
-//! A connection to a shared store: its gRPC clients, and the handling of auth tokens.
+//! A connection to a shared store: its gRPC clients, and the handling of auth tokens. Most calls go
+//! through `EtcdConnection::call_with_reauth`.
 
 use std::time::Duration;
 
@@ -33,15 +34,8 @@ const MAX_STALE_AUTH_RETRIES: u32 = 64;
 /// The delay between attempts while waiting for a quorum.
 const QUORUM_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Creates a gRPC request stream that starts with `first`, and stays open until the sender is
-/// dropped. Keep the sender for the whole call, because etcd's proxy ends the responses when the
-/// requests end.
-pub fn new_channel_with_first_request<T>(first: T) -> (mpsc::Sender<T>, ReceiverStream<T>) {
-    let (sender, requests) = mpsc::channel(4);
-    // This cannot fail: the new channel is empty.
-    let _ = sender.try_send(first);
-    (sender, ReceiverStream::new(requests))
-}
+/// The maximum number of unsent messages on a request stream.
+const MAX_QUEUED_REQUESTS: usize = 4;
 
 /// A connection to any reachable member of the store. Clones share the connection.
 ///
@@ -60,6 +54,16 @@ macro_rules! grpc_client_getters {
             $client::new(self.transport.clone()).max_decoding_message_size(MAX_RESPONSE_BYTES)
         }
     )*};
+}
+
+/// Creates a gRPC request stream that starts with `first`, and stays open until the sender is
+/// dropped. Keep the sender for the whole call, because etcd's proxy ends the responses when the
+/// requests end.
+pub fn new_channel_with_first_request<T>(first: T) -> (mpsc::Sender<T>, ReceiverStream<T>) {
+    let (sender, requests) = mpsc::channel(MAX_QUEUED_REQUESTS);
+    // This cannot fail: the new channel is empty.
+    let _ = sender.try_send(first);
+    (sender, ReceiverStream::new(requests))
 }
 
 impl EtcdConnection {
@@ -93,18 +97,7 @@ impl EtcdConnection {
             password: user.password.clone(),
         };
 
-        // Try each member at most once.
-        let mut attempts_left = self.transport.member_count();
-        let result = loop {
-            let result = self.auth().authenticate(request.clone()).await;
-            attempts_left -= 1;
-            match result {
-                Err(status) if attempts_left > 0 && grpc_error::is_member_unavailable(&status) => {}
-                result => break result,
-            }
-        };
-
-        match result {
+        match self.authenticate_at_any_member(&request).await {
             Ok(response) => {
                 let token = HeaderValue::from_str(&response.into_inner().token)
                     .map_err(|_| Error::failed("the store's token is invalid"))?;
@@ -117,6 +110,24 @@ impl EtcdConnection {
             }
             Err(status) => Err(grpc_error::status_to_user_error(&self.transport, &status)
                 .with_prefix(&format!("cannot log in to the store as `{}`", user.name))),
+        }
+    }
+
+    /// Sends `request` to one member after another, until one is available or all have been tried.
+    async fn authenticate_at_any_member(
+        &self,
+        request: &pb::AuthenticateRequest,
+    ) -> std::result::Result<Response<pb::AuthenticateResponse>, Status> {
+        let mut attempts_left = self.transport.member_count();
+        loop {
+            let result = self.auth().authenticate(request.clone()).await;
+            attempts_left -= 1;
+            let is_unavailable = result
+                .as_ref()
+                .is_err_and(grpc_error::is_member_unavailable);
+            if !is_unavailable || attempts_left == 0 {
+                return result;
+            }
         }
     }
 
@@ -158,6 +169,7 @@ impl EtcdConnection {
     /// a denied permission counts as a response.
     pub(super) async fn wait_for_quorum(&self) {
         let request = pb::RangeRequest {
+            // Any key will do; this is the smallest.
             key: vec![0],
             ..pb::RangeRequest::default()
         };
@@ -175,8 +187,10 @@ impl EtcdConnection {
         }
     }
 
-    /// Makes a call, and repeats it once with a new token if the token was rejected. Without a
-    /// configured user, instead repeats it while it fails because users or roles have changed.
+    /// Makes a call, and repeats it if it fails only because of authentication:
+    ///
+    /// - With a configured user, a rejected token is renewed, and the call is repeated once.
+    /// - Without one, the call is repeated for as long as users or roles change during it.
     pub async fn call_with_reauth<T, F, R>(&self, call: F) -> std::result::Result<T, Status>
     where
         F: Fn(Self) -> R,

@@ -1,4 +1,8 @@
-//! Connects to a store's members: resolves their addresses, and sets up timeouts and TLS.
+//! Connects to a store's members: resolves their addresses, and sets up timeouts and TLS. Start at
+//! `KvClientConfig::connect`.
+//!
+//! A `FailoverTransport` has one gRPC `Endpoint` for each member, and talks to one of them at a
+//! time.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -67,6 +71,7 @@ impl KvClientConfig {
         let config = self.resolve_srv_endpoints()?;
         let transport = config.build_transport()?;
         let member_count = u32::try_from(config.endpoints.len()).unwrap_or(u32::MAX);
+        // Divide the time so that even the last attempt starts with a share of it left.
         let stagger = NEXT_MEMBER_DIAL_DELAY.min(limit / member_count.saturating_add(1));
 
         let race = config.race_members(transport.clone(), stagger);
@@ -84,25 +89,29 @@ impl KvClientConfig {
         first_transport: FailoverTransport,
         stagger: Duration,
     ) -> Result<EtcdConnection> {
-        let mut first_transport = Some(first_transport);
         let mut attempts = JoinSet::new();
-        loop {
-            if attempts.len() < self.endpoints.len() {
-                let transport = match first_transport.take() {
-                    Some(transport) => transport,
-                    None => self.build_transport()?,
-                };
-                let connection = EtcdConnection::new(transport, self.user.clone());
-                attempts.spawn(connect_and_wait_for_quorum(connection));
-                // Make the next attempt start at the next member.
-                self.endpoints.rotate_left(1);
-            }
+        attempts.spawn(self.start_attempt(first_transport));
 
+        loop {
             tokio::select! {
                 Some(Ok(result)) = attempts.join_next() => return result,
                 () = sleep(stagger) => {}
             }
+
+            let has_untried_member = attempts.len() < self.endpoints.len();
+            if has_untried_member {
+                // A transport tries the first endpoint first, so move the next member there.
+                self.endpoints.rotate_left(1);
+                attempts.spawn(self.start_attempt(self.build_transport()?));
+            }
         }
+    }
+
+    fn start_attempt(
+        &self,
+        transport: FailoverTransport,
+    ) -> impl Future<Output = Result<EtcdConnection>> + use<> {
+        connect_and_wait_for_quorum(EtcdConnection::new(transport, self.user.clone()))
     }
 
     /// Resolves SRV endpoints and builds the transport, without connecting to any member.
@@ -144,15 +153,16 @@ impl KvClientConfig {
     fn build_transport(&self) -> Result<FailoverTransport> {
         let config = self.clone();
         Ok(FailoverTransport::new(
-            self.build_grpc_endpoints()?,
-            Box::new(move || config.build_grpc_endpoints()),
+            self.list_member_endpoints()?,
+            Box::new(move || config.list_member_endpoints()),
             self.dial_timeout,
             self.request_timeout,
         ))
     }
 
-    /// Returns each member's URL with its gRPC endpoint settings.
-    fn build_grpc_endpoints(&self) -> Result<Vec<(String, Endpoint)>> {
+    /// Returns each member's URL with its gRPC endpoint settings. The transport calls this again
+    /// later, when `member_provider` may know further members.
+    fn list_member_endpoints(&self) -> Result<Vec<(String, Endpoint)>> {
         if self.endpoints.is_empty() {
             return Err(Error::usage("no member of the store is given"));
         }
@@ -166,15 +176,14 @@ impl KvClientConfig {
             None
         };
 
-        self.list_member_urls()
-            .into_iter()
-            .map(|url| {
-                let text = url.format_url(default_to_tls);
-                let tls = if uses_tls(&url) { tls.clone() } else { None };
-                let endpoint = self.build_grpc_endpoint(&text, tls)?;
-                Ok((text, endpoint))
-            })
-            .collect()
+        let mut endpoints = Vec::new();
+        for member in self.list_member_urls() {
+            let url = member.format_url(default_to_tls);
+            let member_tls = if uses_tls(&member) { tls.clone() } else { None };
+            let endpoint = self.build_grpc_endpoint(&url, member_tls)?;
+            endpoints.push((url, endpoint));
+        }
+        Ok(endpoints)
     }
 
     fn build_grpc_endpoint(

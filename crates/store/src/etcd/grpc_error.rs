@@ -1,4 +1,8 @@
 //! Classifies a store's gRPC errors, and converts them to netpipe's errors.
+//!
+//! Three predicates decide about retries, and each includes the one before: `was_not_sent` (no
+//! member got the call), `was_not_executed` (a member may also have refused it), and
+//! `is_member_unavailable` (the call may also have run).
 
 use tonic::{Code, Status};
 
@@ -24,16 +28,15 @@ pub(super) fn needs_new_token(status: &Status) -> bool {
 }
 
 pub fn is_auth_token_error_text(text: &str) -> bool {
-    // A rejected watch has the message without the `etcdserver: ` prefix.
-    let matches_text =
-        |message: &str| message.strip_prefix("etcdserver: ") == Some(text) || message == text;
-    [
+    const TOKEN_ERRORS: [&str; 3] = [
         INVALID_TOKEN_MESSAGE,
         OLD_AUTH_REVISION_MESSAGE,
         EMPTY_USER_MESSAGE,
-    ]
-    .into_iter()
-    .any(matches_text)
+    ];
+
+    // A rejected watch has the message without the `etcdserver: ` prefix.
+    let with_prefix = ["etcdserver: ", text].concat();
+    TOKEN_ERRORS.contains(&text) || TOKEN_ERRORS.contains(&with_prefix.as_str())
 }
 
 /// Returns whether the call failed because users or roles changed between its authentication and
@@ -74,8 +77,9 @@ pub(super) fn status_to_kv_error(transport: &FailoverTransport, status: &Status)
 
     // If a request exceeds etcd's size limit by more than 512 KiB, etcd's gRPC layer rejects it
     // with its own "larger than max" error.
-    let too_large = status.code() == Code::ResourceExhausted;
-    if too_large && status.message().contains("larger than max") {
+    let is_too_large =
+        status.code() == Code::ResourceExhausted && status.message().contains("larger than max");
+    if is_too_large {
         return KvError::RequestTooLarge;
     }
 
@@ -85,12 +89,10 @@ pub(super) fn status_to_kv_error(transport: &FailoverTransport, status: &Status)
 /// Converts a failed call to a user-facing error, with etcd's message and a hint.
 pub fn status_to_user_error(transport: &FailoverTransport, status: &Status) -> Error {
     let text = status.message();
-    let reason = || {
-        if text.is_empty() {
-            status.code().description().to_owned()
-        } else {
-            text.to_owned()
-        }
+    let reason = if text.is_empty() {
+        status.code().description().to_owned()
+    } else {
+        text.to_owned()
     };
 
     match text {
@@ -98,14 +100,14 @@ pub fn status_to_user_error(transport: &FailoverTransport, status: &Status) -> E
             Error::failed("the store requires a user").with_hint("pass --kv-user")
         }
         WRONG_PASSWORD_MESSAGE => {
-            Error::failed(reason()).with_hint("see --kv-user and --kv-password-file")
+            Error::failed(reason).with_hint("see --kv-user and --kv-password-file")
         }
-        PERMISSION_DENIED_MESSAGE => Error::failed(reason()).with_hint(
+        PERMISSION_DENIED_MESSAGE => Error::failed(reason).with_hint(
             "pass another --kv-user, or grant the user a role that may read and write netpipe's \
              keys",
         ),
-        NO_SPACE_MESSAGE => Error::failed(reason()).with_hint(STORE_FULL_HINT),
-        _ if is_member_unavailable(status) => transport.unreachable_error(&reason()),
-        _ => Error::failed(format!("the store refused: {}", reason())),
+        NO_SPACE_MESSAGE => Error::failed(reason).with_hint(STORE_FULL_HINT),
+        _ if is_member_unavailable(status) => transport.unreachable_error(&reason),
+        _ => Error::failed(format!("the store refused: {reason}")),
     }
 }

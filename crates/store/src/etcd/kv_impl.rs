@@ -1,8 +1,11 @@
-//! Implements [`Kv`] for `EtcdKv`.
+//! Implements [`Kv`] for `EtcdKv`, the client for a store that serves etcd's API.
+//!
+//! A write whose response is lost is sent again. The retry can then fail only because the first
+//! attempt succeeded, so such errors count as success here.
 
 use std::hash::{BuildHasher, RandomState};
 
-use super::store::EtcdKv;
+use super::store::{EtcdKv, WriteFailure};
 use crate::proto::etcdserverpb as pb;
 use crate::proto_convert::header_to_revision;
 use crate::{
@@ -33,25 +36,19 @@ impl Kv for EtcdKv {
             revision,
             physical: false,
         };
-        let compacted = self.block_on(async {
+        let result = self.block_on(async {
             let call = self.send_write_with_retries(|connection| async move {
                 connection.kv().compact(request).await
             });
-            let (result, maybe_executed) = call.await;
-            match result {
-                Ok(response) => Ok(Some(header_to_revision(response.header.as_ref()))),
-                Err(status) => match self.status_to_kv_error(&status) {
-                    // Count this as success: an earlier attempt, whose response was lost, may have
-                    // done the compaction.
-                    KvError::Compacted if maybe_executed => Ok(None),
-                    error => Err(error),
-                },
-            }
+            Ok(call.await)
         })?;
 
-        match compacted {
-            Some(revision) => Ok(revision),
-            None => self.current_revision(),
+        match result {
+            Ok(response) => Ok(header_to_revision(response.header.as_ref())),
+            Err(failure) => match self.status_to_kv_error(&failure.status) {
+                KvError::Compacted if failure.maybe_executed => self.current_revision(),
+                error => Err(error),
+            },
         }
     }
 
@@ -59,31 +56,25 @@ impl Kv for EtcdKv {
         // If the caller gave no id, pick a random id instead of letting the server choose. If a
         // response is lost, `LeaseExists` on the retry then proves that the first attempt
         // succeeded.
-        let random = RandomState::new().hash_one(()) >> 1;
-        let lease_id = match id {
-            0 => i64::try_from(random).unwrap_or(i64::MAX).max(1),
-            requested => requested,
-        };
+        let is_random_id = id == 0;
+        let id = if is_random_id { random_lease_id() } else { id };
 
         self.block_on(async {
-            let request = pb::LeaseGrantRequest { ttl, id: lease_id };
+            let request = pb::LeaseGrantRequest { ttl, id };
             let call = self.send_write_with_retries(|connection| async move {
                 connection.lease().lease_grant(request).await
             });
-            let (result, maybe_executed) = call.await;
-            let status = match result {
+            let WriteFailure {
+                status,
+                maybe_executed,
+            } = match call.await {
                 Ok(response) => return Ok(response.into()),
-                Err(status) => status,
+                Err(failure) => failure,
             };
 
             match self.status_to_kv_error(&status) {
-                KvError::LeaseExists if maybe_executed && id == 0 => {
-                    let lease = self.query_lease_ttl(lease_id, false).await?;
-                    Ok(LeaseGrant {
-                        id: lease.id,
-                        ttl: lease.granted_ttl,
-                        revision: lease.revision,
-                    })
+                KvError::LeaseExists if maybe_executed && is_random_id => {
+                    self.recover_grant(id).await
                 }
                 _ if maybe_executed => Err(self.unknown_outcome_error(&status)),
                 error => Err(error),
@@ -92,26 +83,20 @@ impl Kv for EtcdKv {
     }
 
     fn lease_revoke(&self, id: LeaseId) -> KvResult<Revision> {
-        let revoked = self.block_on(async {
-            let request = pb::LeaseRevokeRequest { id };
+        let request = pb::LeaseRevokeRequest { id };
+        let result = self.block_on(async {
             let call = self.send_write_with_retries(|connection| async move {
                 connection.lease().lease_revoke(request).await
             });
-            let (result, maybe_executed) = call.await;
-            match result {
-                Ok(response) => Ok(Some(header_to_revision(response.header.as_ref()))),
-                Err(status) => match self.status_to_kv_error(&status) {
-                    // Count this as success: an earlier attempt, whose response was lost, may have
-                    // revoked the lease.
-                    KvError::LeaseNotFound if maybe_executed => Ok(None),
-                    error => Err(error),
-                },
-            }
+            Ok(call.await)
         })?;
 
-        match revoked {
-            Some(revision) => Ok(revision),
-            None => self.current_revision(),
+        match result {
+            Ok(response) => Ok(header_to_revision(response.header.as_ref())),
+            Err(failure) => match self.status_to_kv_error(&failure.status) {
+                KvError::LeaseNotFound if failure.maybe_executed => self.current_revision(),
+                error => Err(error),
+            },
         }
     }
 
@@ -139,7 +124,20 @@ impl Kv for EtcdKv {
 
 impl EtcdKv {
     fn current_revision(&self) -> KvResult<Revision> {
-        Ok(self.range(&RangeRequest::for_key("\0"))?.revision)
+        // Any read reports the revision. This is the smallest valid key.
+        let request = RangeRequest::for_key("\0");
+        Ok(self.range(&request)?.revision)
+    }
+
+    /// Rebuilds the lost response to the grant of the lease `id`.
+    async fn recover_grant(&self, id: LeaseId) -> KvResult<LeaseGrant> {
+        let with_keys = false;
+        let lease = self.query_lease_ttl(id, with_keys).await?;
+        Ok(LeaseGrant {
+            id: lease.id,
+            ttl: lease.granted_ttl,
+            revision: lease.revision,
+        })
     }
 
     async fn query_lease_ttl(&self, id: LeaseId, keys: bool) -> KvResult<LeaseTtl> {
@@ -151,4 +149,11 @@ impl EtcdKv {
         response.keys.sort_unstable();
         Ok(response)
     }
+}
+
+/// Returns a random positive lease id.
+fn random_lease_id() -> LeaseId {
+    // `RandomState` is seeded by the kernel, and differs for each call.
+    let bits = RandomState::new().hash_one(());
+    i64::try_from(bits >> 1).unwrap_or(i64::MAX).max(1)
 }

@@ -1,13 +1,15 @@
-//! Determines the outcome of a write whose response was lost.
+//! Determines the outcome of a write whose response was lost. Start at `TxnWithCommitMarker::new`
+//! and `fence_and_recover_response`.
 //!
 //! Each writing branch of a transaction also puts a marker: a key that all its writer's
 //! transactions share, with a value unique to the transaction. The key's history shows whether the
 //! transaction wrote, at which revision, and with which branch. Reading the changed keys could not
 //! show that, because another writer may have written equal values or overwritten them.
 //!
-//! A transaction that has not run may still be in flight, and could run later. So where possible, a
-//! transaction gets one extra compare: that its fence key, which only its writer knows, is missing.
-//! The writer creates that key before it looks up the outcome.
+//! A transaction that has not run may still be in flight, and could run later. The fence prevents
+//! that. Where possible, the transaction requires that a key unique to it, the fence key, is
+//! missing. Before looking up the outcome, the writer creates that key, so a late transaction
+//! fails.
 
 use std::hash::{BuildHasher, RandomState};
 
@@ -24,10 +26,9 @@ use netpipe_base::Error;
 /// transaction ran. Each write transaction also puts that key.
 const MAX_MARKER_VERSIONS_SEARCHED: usize = 256;
 
-/// The suffix that each branch of a transaction appends to the marker value that it writes, so that
-/// the key's history shows which branch ran. Each suffix is paired with that branch's `succeeded`
-/// flag.
-const MARKER_BRANCH_SUFFIXES: [(&str, bool); 2] = [(" then", true), (" else", false)];
+/// The suffixes of the marker's value, by which the key's history shows which branch ran.
+const SUCCESS_SUFFIX: &str = " then";
+const FAILURE_SUFFIX: &str = " else";
 
 /// The TTL in seconds of a fence key, which stops an unanswered transaction from running late. It
 /// is longer than any request can stay in flight.
@@ -37,12 +38,11 @@ const FENCE_KEY_TTL_SECS: i64 = 3600;
 /// branches also put a marker key. An extra compare on a fence key lets the sender stop it from
 /// running late.
 pub(super) struct TxnWithCommitMarker<'a> {
+    /// The extended transaction, which is sent to the store.
     pub(super) txn: Txn,
     /// The caller's original transaction, from which a lost response is rebuilt.
     original: &'a Txn,
-    /// The marker key, and the nonce that starts its value; `None` if the transaction has no
-    /// marker.
-    marker: Option<(&'a [u8], String)>,
+    marker: Option<Marker<'a>>,
     /// The fence key: once it exists, the transaction can no longer run its writes. `None` if the
     /// transaction has no marker or no room for another compare, or if its failure branch writes.
     fence_key: Option<Vec<u8>>,
@@ -50,15 +50,62 @@ pub(super) struct TxnWithCommitMarker<'a> {
     revision_before: Revision,
 }
 
+/// What a transaction writes to show that it ran.
+struct Marker<'a> {
+    key: &'a [u8],
+    /// The start of the value, unique to one transaction.
+    nonce: String,
+}
+
+impl<'a> Marker<'a> {
+    fn with_random_nonce(key: &'a [u8]) -> Self {
+        let random = || RandomState::new().hash_one(());
+        Self {
+            key,
+            nonce: format!("{:016x}{:016x}", random(), random()),
+        }
+    }
+
+    /// Adds the marker's put to `branch` if it writes and has room.
+    fn add_to_branch(&self, branch: &mut Vec<Op>, suffix: &str) {
+        let nonce = &self.nonce;
+        if has_write(branch) && has_room(branch) {
+            branch.push(Op::put(self.key, format!("{nonce}{suffix}")));
+        }
+    }
+
+    fn fence_key(&self) -> Vec<u8> {
+        [self.key, b"/".as_slice(), self.nonce.as_bytes()].concat()
+    }
+
+    /// Returns whether `value` was written by the success branch, or `None` if another transaction
+    /// wrote it.
+    fn parse_succeeded(&self, value: &[u8]) -> Option<bool> {
+        let suffix = value.strip_prefix(self.nonce.as_bytes())?;
+        if suffix == SUCCESS_SUFFIX.as_bytes() {
+            Some(true)
+        } else if suffix == FAILURE_SUFFIX.as_bytes() {
+            Some(false)
+        } else {
+            None
+        }
+    }
+}
+
+fn has_write(branch: &[Op]) -> bool {
+    branch.iter().any(is_write_op)
+}
+
+/// Returns whether a transaction may have one more of these compares or operations.
+fn has_room<T>(items: &[T]) -> bool {
+    items.len() < MAX_TXN_OPS
+}
+
 pub(super) fn is_write_op(op: &Op) -> bool {
     match op {
         Op::Put(_) | Op::DeleteRange(_) => true,
         Op::Range(_) => false,
-        Op::Txn(nested) => nested
-            .success
-            .iter()
-            .chain(&nested.failure)
-            .any(is_write_op),
+        Op::Txn(nested) => has_write(&nested.success) || has_write(&nested.failure),
     }
 }
 
@@ -69,22 +116,18 @@ impl<'a> TxnWithCommitMarker<'a> {
     /// failure branch does not write.
     pub(super) fn new(original: &'a Txn, key: Option<&'a [u8]>, revision_before: Revision) -> Self {
         let mut txn = original.clone();
-        let nonce = || RandomState::new().hash_one(());
-        let marker = key.map(|key| (key, format!("{:016x}{:016x}", nonce(), nonce())));
+        let marker = key.map(Marker::with_random_nonce);
         let mut fence_key = None;
 
-        if let Some((key, nonce)) = &marker {
-            let branches = [&mut txn.success, &mut txn.failure];
-            for (ops, (suffix, _)) in branches.into_iter().zip(MARKER_BRANCH_SUFFIXES) {
-                if ops.len() < MAX_TXN_OPS && ops.iter().any(is_write_op) {
-                    ops.push(Op::put(*key, format!("{nonce}{suffix}")));
-                }
-            }
+        if let Some(marker) = &marker {
+            marker.add_to_branch(&mut txn.success, SUCCESS_SUFFIX);
+            marker.add_to_branch(&mut txn.failure, FAILURE_SUFFIX);
 
-            if txn.compares.len() < MAX_TXN_OPS && !original.failure.iter().any(is_write_op) {
-                let key = [key, b"/".as_slice(), nonce.as_bytes()].concat();
-                txn.compares.push(Compare::key_missing(key.clone()));
-                fence_key = Some(key);
+            // A fenced transaction runs its failure branch, so that branch must not write.
+            let can_fence = has_room(&txn.compares) && !has_write(&original.failure);
+            if can_fence {
+                txn.compares.push(Compare::key_missing(marker.fence_key()));
+                fence_key = Some(marker.fence_key());
             }
         }
 
@@ -97,14 +140,10 @@ impl<'a> TxnWithCommitMarker<'a> {
         }
     }
 
-    /// Returns whether every branch that writes has a marker.
-    fn all_writes_have_marker(&self) -> bool {
-        let is_marked = |sent: &[Op], original: &[Op]| {
-            sent.len() > original.len() || !original.iter().any(is_write_op)
-        };
-        self.marker.is_some()
-            && is_marked(&self.txn.success, &self.original.success)
-            && is_marked(&self.txn.failure, &self.original.failure)
+    /// Returns whether every branch that writes had room for the marker.
+    fn can_mark_all_writes(&self) -> bool {
+        let can_mark = |branch: &[Op]| has_room(branch) || !has_write(branch);
+        can_mark(&self.original.success) && can_mark(&self.original.failure)
     }
 
     /// Removes the response to the marker's put, which the caller did not ask for.
@@ -178,13 +217,13 @@ impl EtcdKv {
         &self,
         sent: &TxnWithCommitMarker<'_>,
     ) -> KvResult<Option<TxnResponse>> {
-        let (key, nonce) = match &sent.marker {
-            Some(marker) if sent.all_writes_have_marker() => marker,
+        let marker = match &sent.marker {
+            Some(marker) if sent.can_mark_all_writes() => marker,
             _ => return Err(unknown_outcome_error("the change has no mark")),
         };
 
         // Walk back through the marker's versions, to the time before the transaction was sent.
-        let mut request = RangeRequest::for_key(*key);
+        let mut request = RangeRequest::for_key(marker.key);
         for _ in 0..MAX_MARKER_VERSIONS_SEARCHED {
             let marker_version = self.read_range(&request).await?.kvs.into_iter().next();
             let Some(pair) = marker_version.filter(|pair| pair.mod_revision > sent.revision_before)
@@ -192,18 +231,15 @@ impl EtcdKv {
                 return Ok(None);
             };
 
-            let suffix = pair.value.strip_prefix(nonce.as_bytes());
-            let branch = MARKER_BRANCH_SUFFIXES
-                .iter()
-                .find(|(text, _)| suffix == Some(text.as_bytes()));
-            if let Some((_, succeeded)) = branch {
+            if let Some(succeeded) = marker.parse_succeeded(&pair.value) {
                 let response = self
-                    .rebuild_txn_response(sent, pair.mod_revision, *succeeded)
+                    .rebuild_txn_response(sent, pair.mod_revision, succeeded)
                     .await?;
                 return Ok(Some(response));
             }
 
-            if pair.version <= 1 {
+            let is_first_version = pair.version <= 1;
+            if is_first_version {
                 return Ok(None);
             }
             request = request.at_revision(pair.mod_revision - 1);

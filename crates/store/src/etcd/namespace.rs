@@ -21,17 +21,17 @@ impl KeyNamespace {
         if key.is_empty() {
             return Err(KvError::EmptyKey);
         }
-        if self.0.is_empty() {
+        if self.prefix().is_empty() {
             return Ok(());
         }
 
         // An unbounded range must stop at the end of the namespace.
         if end.as_slice() == b"\0" {
-            *end = prefix_range_end(&self.0);
+            *end = prefix_range_end(self.prefix());
         } else if !end.is_empty() {
-            end.splice(..0, self.0.iter().copied());
+            *end = self.prefixed_key(end);
         }
-        key.splice(..0, self.0.iter().copied());
+        *key = self.prefixed_key(key);
         Ok(())
     }
 
@@ -40,7 +40,7 @@ impl KeyNamespace {
     }
 
     pub fn prefixed_key(&self, key: &[u8]) -> Vec<u8> {
-        [&self.0, key].concat()
+        [self.prefix(), key].concat()
     }
 
     pub(super) fn add_prefix_to_request(
@@ -57,7 +57,10 @@ impl KeyNamespace {
         }
         for op in txn.success.iter_mut().chain(&mut txn.failure) {
             match op {
-                Op::Put(put) => self.add_prefix_to_range(&mut put.key, &mut Vec::new())?,
+                Op::Put(put) => {
+                    let mut no_range_end = Vec::new();
+                    self.add_prefix_to_range(&mut put.key, &mut no_range_end)?;
+                }
                 Op::DeleteRange(delete) => {
                     self.add_prefix_to_range(&mut delete.key, &mut delete.range_end)?;
                 }
@@ -71,8 +74,8 @@ impl KeyNamespace {
     }
 
     pub(super) fn strip_key_prefix(&self, pair: &mut KeyValue) {
-        if pair.key.starts_with(&self.0) {
-            pair.key.drain(..self.0.len());
+        if pair.key.starts_with(self.prefix()) {
+            pair.key.drain(..self.prefix().len());
         }
     }
 
@@ -84,7 +87,7 @@ impl KeyNamespace {
     }
 
     pub(super) fn unprefix_txn_response(&self, mut response: TxnResponse) -> TxnResponse {
-        if self.0.is_empty() {
+        if self.prefix().is_empty() {
             return response;
         }
 
@@ -113,9 +116,9 @@ impl KeyNamespace {
 
     /// Strips the prefix from a lease's keys, and omits keys outside the namespace.
     pub(super) fn unprefix_lease_keys(&self, mut lease: LeaseTtl) -> LeaseTtl {
-        lease.keys.retain(|key| key.starts_with(&self.0));
+        lease.keys.retain(|key| key.starts_with(self.prefix()));
         for key in &mut lease.keys {
-            key.drain(..self.0.len());
+            key.drain(..self.prefix().len());
         }
         lease
     }

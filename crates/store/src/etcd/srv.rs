@@ -1,11 +1,12 @@
 //! Finds members through DNS SRV records (RFC 2782), using etcd's service names.
 
+use std::cmp::Reverse;
 use std::hash::{BuildHasher as _, RandomState};
 use std::io::{self, Read as _, Write as _};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket};
 use std::time::{Duration, Instant};
 
-use simple_dns::rdata::RData;
+use simple_dns::rdata::{RData, SRV};
 use simple_dns::{CLASS, Name, Packet, PacketFlag, QCLASS, QTYPE, Question, RCODE, TYPE};
 
 use netpipe_base::{Error, Result};
@@ -29,16 +30,17 @@ const TRIES_PER_NAMESERVER: usize = 2;
 /// The maximum number of name servers used, as in the C library (resolv.conf(5)).
 const MAX_NAMESERVERS: usize = 3;
 
-/// Returns the URLs of `service` in `domain`, with the TLS URLs first. A non-empty `name` selects
-/// one of several clusters in the domain.
+/// Returns the URLs of `service` in `domain`, with the TLS URLs first. A non-empty `cluster`
+/// selects one of several clusters in the domain.
 ///
 /// # Errors
 ///
 /// Fails if there are no SRV records, or if DNS does not respond.
-pub fn lookup_service_urls(service: &str, name: &str, domain: &str) -> Result<Vec<String>> {
-    let name = match name {
-        "" => String::new(),
-        name => format!("-{name}"),
+pub fn lookup_service_urls(service: &str, cluster: &str, domain: &str) -> Result<Vec<String>> {
+    let name = if cluster.is_empty() {
+        String::new()
+    } else {
+        format!("-{cluster}")
     };
 
     let mut urls = Vec::new();
@@ -63,12 +65,12 @@ fn lookup_srv_targets(name: &str) -> Result<Vec<String>> {
     let mut last_error = None;
     let mut refused = false;
 
-    for server in servers
+    for nameserver in servers
         .iter()
         .cycle()
         .take(TRIES_PER_NAMESERVER * servers.len())
     {
-        match query_srv_records(SocketAddr::new(*server, DNS_PORT), name) {
+        match query_srv_records(SocketAddr::new(*nameserver, DNS_PORT), name) {
             Ok(targets) => return Ok(targets),
             // dnsmasq answers REFUSED for a name that it has no record for; another server may have
             // one.
@@ -87,6 +89,7 @@ fn lookup_srv_targets(name: &str) -> Result<Vec<String>> {
     })
 }
 
+/// Returns the name servers that the text of resolv.conf lists, or this host if it lists none.
 fn parse_nameservers(text: &str) -> Vec<IpAddr> {
     let servers = text.lines().filter_map(|line| {
         let address = line.trim().strip_prefix("nameserver")?.trim();
@@ -103,6 +106,8 @@ fn invalid_data_error(cause: impl std::fmt::Display) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, cause.to_string())
 }
 
+/// Asks one name server for the SRV targets of `name`: over UDP, and again over TCP if the response
+/// was truncated.
 fn query_srv_records(server: SocketAddr, name: &str) -> io::Result<Vec<String>> {
     let id = (RandomState::new().hash_one(name) & u64::from(u16::MAX)) as u16;
     let mut query = Packet::new_query(id);
@@ -110,9 +115,9 @@ fn query_srv_records(server: SocketAddr, name: &str) -> io::Result<Vec<String>> 
     let domain_name = Name::new(name).map_err(invalid_data_error)?;
     let kind = QTYPE::TYPE(TYPE::SRV);
     let class = QCLASS::CLASS(CLASS::IN);
-    query
-        .questions
-        .push(Question::new(domain_name, kind, class, false));
+    let wants_unicast_response = false;
+    let question = Question::new(domain_name, kind, class, wants_unicast_response);
+    query.questions.push(question);
     let query = query.build_bytes_vec().map_err(invalid_data_error)?;
 
     let response = query_over_udp(server, &query)?;
@@ -124,9 +129,10 @@ fn query_srv_records(server: SocketAddr, name: &str) -> io::Result<Vec<String>> 
 }
 
 fn query_over_udp(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
+    let any_port = 0;
     let local_address: SocketAddr = match server {
-        SocketAddr::V4(_) => ([0; 4], 0).into(),
-        SocketAddr::V6(_) => ([0_u16; 8], 0).into(),
+        SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, any_port).into(),
+        SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, any_port).into(),
     };
     let socket = UdpSocket::bind(local_address)?;
     // Connect the socket, so that only this server's datagrams are received.
@@ -195,23 +201,23 @@ fn parse_srv_response(response: &[u8]) -> io::Result<Vec<String>> {
         RCODE::Refused => return Err(io::ErrorKind::PermissionDenied.into()),
         code => return Err(invalid_data_error(format!("it answers {code:?}"))),
     }
-    let mut records: Vec<_> = packet
-        .answers
-        .iter()
-        .filter_map(|record| match &record.rdata {
-            RData::SRV(server) => Some(server),
-            _ => None,
-        })
-        .collect();
-    records.sort_by_key(|server| (server.priority, u16::MAX - server.weight));
 
-    let format_target = |record: &&simple_dns::rdata::SRV<'_>| {
-        let host = record.target.to_string().to_ascii_lowercase();
-        let host = host.trim_end_matches('.');
-        // The target `.` means that the domain does not offer the service.
-        (!host.is_empty()).then(|| format!("{host}:{}", record.port))
-    };
-    Ok(records.iter().filter_map(format_target).collect())
+    let mut records = Vec::new();
+    for answer in &packet.answers {
+        if let RData::SRV(record) = &answer.rdata {
+            records.push(record);
+        }
+    }
+    records.sort_by_key(|record| (record.priority, Reverse(record.weight)));
+    Ok(records.into_iter().filter_map(format_target).collect())
+}
+
+/// Returns a record's target as `HOST:PORT`. Returns `None` for the target `.`, which means that the
+/// domain does not offer the service.
+fn format_target(record: &SRV<'_>) -> Option<String> {
+    let host = record.target.to_string().to_ascii_lowercase();
+    let host = host.trim_end_matches('.');
+    (!host.is_empty()).then(|| format!("{host}:{}", record.port))
 }
 
 #[cfg(test)]
@@ -219,7 +225,7 @@ mod tests {
     use super::parse_nameservers;
 
     #[test]
-    fn three_servers_are_asked_or_this_host() {
+    fn uses_the_first_three_nameservers_or_else_localhost() {
         let text = "# nameserver 9.9.9.9\nsearch lab\nnameserver 10.0.0.1\nnameserver fd00::1\n\
                     nameserver x\nnameserver 10.0.0.3\nnameserver 10.0.0.4\n";
         let servers = parse_nameservers(text)

@@ -1,4 +1,7 @@
 //! `EtcdKv`, a blocking [`Kv`] on a store that serves etcd's API, with its retry logic.
+//!
+//! The *marker key* is an extra key that each writing transaction puts. Its history shows whether a
+//! transaction ran even if the response was lost; see `lost_response`.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -58,6 +61,13 @@ pub struct EtcdKv {
     last_used: Mutex<Instant>,
 }
 
+/// The failure of the last attempt at a write.
+pub(super) struct WriteFailure {
+    pub(super) status: Status,
+    /// Whether an attempt that got no response may have been executed.
+    pub(super) maybe_executed: bool,
+}
+
 impl EtcdKv {
     pub fn open(client_config: &KvClientConfig) -> netpipe_base::Result<Self> {
         let runtime = Builder::new_current_thread()
@@ -115,14 +125,16 @@ impl EtcdKv {
         let was_idle = last_used().elapsed() >= IDLE_CONNECTION_THRESHOLD;
         let future = async {
             if was_idle {
+                // While this task sleeps, the runtime polls the connection, and notices if it is
+                // closed.
                 sleep(IDLE_CONNECTION_POLL_TIME).await;
             }
             future.await
         };
 
-        let result = block_on_runtime(runtime, future).map_err(KvError::from_storage_error);
+        let outcome = block_on_runtime(runtime, future);
         *last_used() = Instant::now();
-        result?
+        outcome.unwrap_or_else(|error| Err(KvError::from_storage_error(error)))
     }
 
     /// Makes a repeatable call to any gRPC service, and blocks. Retries until a member responds or
@@ -196,57 +208,67 @@ impl EtcdKv {
     /// Runs a transaction, with retries. A write is sent again only once it is certain that the
     /// earlier attempt has not run and never will.
     pub(super) async fn run_txn_at_most_once(&self, txn: Txn) -> KvResult<TxnResponse> {
-        // Only a transaction that writes needs the marker key, from whose history its outcome is
-        // found after a lost response. That search also needs a revision from before the
-        // transaction.
-        let is_read_only = !txn.success.iter().chain(&txn.failure).any(is_write_op);
-        let marker_key = if is_read_only {
-            None
-        } else {
-            self.marker_key.as_deref()
-        };
-        let revision_before = match marker_key {
-            Some(_) => self.revision_lower_bound().await?,
-            None => 0,
-        };
-        let marker_key = marker_key.map(|marker_key| self.namespace.prefixed_key(marker_key));
+        // Only a transaction that writes needs the marker key. Searching its history needs a
+        // revision from before the transaction.
+        let is_write = txn.success.iter().chain(&txn.failure).any(is_write_op);
+        let mut marker_key = None;
+        let mut revision_before = 0;
+        if is_write && let Some(key) = &self.marker_key {
+            revision_before = self.revision_lower_bound().await?;
+            marker_key = Some(self.namespace.prefixed_key(key));
+        }
 
         let mut backoff = self.new_backoff();
         loop {
             let marked_txn = TxnWithCommitMarker::new(&txn, marker_key.as_deref(), revision_before);
-            let request = pb::TxnRequest::from(marked_txn.txn.clone());
-            let call = self.connection.call_with_reauth(|connection| {
-                let request = request.clone();
-                async move { connection.kv().txn(request).await }
-            });
-
-            let status = match call.await {
+            let status = match self.send_txn(&marked_txn.txn).await {
                 Ok(response) => {
-                    let response =
-                        marked_txn.strip_marker_response(response.into_inner().try_into()?);
+                    let response = marked_txn.strip_marker_response(response.try_into()?);
                     self.update_highest_revision(response.revision);
                     return Ok(response);
                 }
-                Err(status) if !grpc_error::is_member_unavailable(&status) => {
-                    return Err(self.status_to_kv_error(&status));
-                }
                 Err(status) => status,
             };
-
-            // The write may have run although its response was lost, so look up its outcome.
-            if !is_read_only && !grpc_error::was_not_executed(&status) {
-                tracing::debug!("looking up a change: {}", status.message());
-                match self.fence_and_recover_response(&marked_txn).await {
-                    Ok(Some(response)) => return Ok(response),
-                    Ok(None) => {}
-                    Err(_) => return Err(self.unknown_outcome_error(&status)),
-                }
+            if !grpc_error::is_member_unavailable(&status) {
+                return Err(self.status_to_kv_error(&status));
             }
 
+            if is_write
+                && let Some(response) = self.find_lost_response(&marked_txn, &status).await?
+            {
+                return Ok(response);
+            }
             if !backoff.sleep_before_retry().await {
                 return Err(self.status_to_kv_error(&status));
             }
         }
+    }
+
+    /// Makes one attempt at `txn`.
+    async fn send_txn(&self, txn: &Txn) -> std::result::Result<pb::TxnResponse, Status> {
+        let request = pb::TxnRequest::from(txn.clone());
+        let call = self.connection.call_with_reauth(|connection| {
+            let request = request.clone();
+            async move { connection.kv().txn(request).await }
+        });
+        Ok(call.await?.into_inner())
+    }
+
+    /// Returns the response of a write that ran although it failed with `status`. `None` means that
+    /// it has not run and never will, so it may be sent again.
+    async fn find_lost_response(
+        &self,
+        marked_txn: &TxnWithCommitMarker<'_>,
+        status: &Status,
+    ) -> KvResult<Option<TxnResponse>> {
+        if grpc_error::was_not_executed(status) {
+            return Ok(None);
+        }
+
+        tracing::debug!("looking up a change: {}", status.message());
+        self.fence_and_recover_response(marked_txn)
+            .await
+            .map_err(|_| self.unknown_outcome_error(status))
     }
 
     /// Returns whether the store is full, by sending a write whose compare never holds. A full
@@ -258,14 +280,14 @@ impl EtcdKv {
             return false;
         };
         let key = self.namespace.prefixed_key(marker_key);
-        let txn = Txn::when([Compare::mod_revision_equals(key.clone(), -1)])
-            .then([Op::put(key, Vec::new())]);
+        let impossible_revision = -1;
+        let txn = Txn::when([Compare::mod_revision_equals(
+            key.clone(),
+            impossible_revision,
+        )])
+        .then([Op::put(key, Vec::new())]);
 
-        let call = self.connection.call_with_reauth(|connection| {
-            let request = pb::TxnRequest::from(txn.clone());
-            async move { connection.kv().txn(request).await }
-        });
-        let result = tokio::time::timeout(SPACE_PROBE_TIMEOUT, call).await;
+        let result = tokio::time::timeout(SPACE_PROBE_TIMEOUT, self.send_txn(&txn)).await;
         matches!(result, Ok(Err(status)) if grpc_error::is_out_of_space(&status))
     }
 
@@ -282,12 +304,11 @@ impl EtcdKv {
         )
     }
 
-    /// Makes a writing call, and retries while members are unavailable. Also returns whether an
-    /// attempt without a response may have been executed.
+    /// Makes a writing call, and retries while members are unavailable.
     pub(super) async fn send_write_with_retries<T, F, R>(
         &self,
         call: F,
-    ) -> (std::result::Result<T, Status>, bool)
+    ) -> std::result::Result<T, WriteFailure>
     where
         F: Fn(EtcdConnection) -> R,
         R: Future<Output = std::result::Result<Response<T>, Status>>,
@@ -296,18 +317,24 @@ impl EtcdKv {
         let mut maybe_executed = false;
         loop {
             let status = match self.connection.call_with_reauth(&call).await {
-                Ok(response) => return (Ok(response.into_inner()), maybe_executed),
+                Ok(response) => return Ok(response.into_inner()),
                 Err(status) => status,
             };
             if !grpc_error::is_member_unavailable(&status) {
-                return (Err(status), maybe_executed);
+                return Err(WriteFailure {
+                    status,
+                    maybe_executed,
+                });
             }
 
             if !grpc_error::was_not_executed(&status) {
                 maybe_executed = true;
             }
             if !backoff.sleep_before_retry().await {
-                return (Err(status), maybe_executed);
+                return Err(WriteFailure {
+                    status,
+                    maybe_executed,
+                });
             }
         }
     }

@@ -53,13 +53,16 @@ pub struct FailoverTransport {
     inner: Arc<TransportInner>,
 }
 
+/// A member's URL, and the settings for connecting to it.
+type MemberEndpoint = (String, Endpoint);
+
 /// A function that builds the endpoints of the current members, and reads the TLS files again to do
 /// so.
-pub(super) type ReloadEndpointsFn = Box<dyn Fn() -> Result<Vec<(String, Endpoint)>> + Send + Sync>;
+pub(super) type ReloadEndpointsFn = Box<dyn Fn() -> Result<Vec<MemberEndpoint>> + Send + Sync>;
 
 struct TransportInner {
-    /// The URL and endpoint of each member when the transport was built.
-    members: Vec<(String, Endpoint)>,
+    /// The members when the transport was built.
+    members: Vec<MemberEndpoint>,
     reload_endpoints: ReloadEndpointsFn,
     dial_timeout: Duration,
     request_timeout: Duration,
@@ -76,6 +79,12 @@ struct ConnectionState {
     channel: Option<Channel>,
     /// Whether a connection has been attempted before, so that the next attempt is a reconnection.
     has_dialled: bool,
+}
+
+/// A connection to a member, with its `ConnectionState::generation`.
+struct OpenChannel {
+    channel: Channel,
+    generation: u64,
 }
 
 /// Marks a request that was not sent, because no member accepted a connection.
@@ -104,7 +113,7 @@ pub fn was_not_sent(status: &Status) -> bool {
 
 impl FailoverTransport {
     pub(super) fn new(
-        members: Vec<(String, Endpoint)>,
+        members: Vec<MemberEndpoint>,
         reload: ReloadEndpointsFn,
         dial_timeout: Duration,
         request_timeout: Duration,
@@ -147,7 +156,7 @@ impl FailoverTransport {
     /// a call that has no timeout.
     pub async fn switch_to_next_member(&self) {
         let generation = self.inner.connection.lock().await.generation;
-        self.inner.switch_to_next_member(generation).await;
+        self.inner.abandon_connection(generation).await;
     }
 
     pub async fn ensure_connected(&self) -> Result<()> {
@@ -181,6 +190,169 @@ impl FailoverTransport {
         } else {
             error
         }
+    }
+}
+
+impl TransportInner {
+    /// Returns the current channel, or connects to the first member that accepts.
+    async fn get_or_connect_channel(&self) -> std::result::Result<OpenChannel, Status> {
+        let mut connection = self.connection.lock().await;
+        let channel = match connection.channel.clone() {
+            Some(channel) => channel,
+            None => self.reconnect(&mut connection).await?,
+        };
+        Ok(OpenChannel {
+            channel,
+            generation: connection.generation,
+        })
+    }
+
+    /// Tries each member once, starting at the current index, and stores the new channel.
+    async fn reconnect(
+        &self,
+        connection: &mut ConnectionState,
+    ) -> std::result::Result<Channel, Status> {
+        // After the first attempt, the certificates or the members may have been replaced.
+        let reloaded = if connection.has_dialled {
+            (self.reload_endpoints)().ok()
+        } else {
+            None
+        };
+        connection.has_dialled = true;
+        let members = reloaded.as_ref().unwrap_or(&self.members);
+
+        let mut failures = Vec::new();
+        for _ in 0..members.len() {
+            connection.member_index %= members.len();
+            let (url, endpoint) = &members[connection.member_index];
+            match self.connect_with_timeout(url, endpoint).await {
+                Ok(channel) => {
+                    connection.generation += 1;
+                    connection.channel = Some(channel.clone());
+                    return Ok(channel);
+                }
+                Err(reason) if members.len() == 1 => failures.push(reason),
+                Err(reason) => failures.push(format!("{url}: {reason}")),
+            }
+            connection.member_index += 1;
+        }
+
+        let mut status = Status::unavailable(failures.join("; "));
+        status.set_source(Arc::new(NotSentError));
+        Err(status)
+    }
+
+    /// Connects to one member, and logs the result. The error is the reason, for the user.
+    async fn connect_with_timeout(
+        &self,
+        url: &str,
+        endpoint: &Endpoint,
+    ) -> std::result::Result<Channel, String> {
+        let reason = match timeout(self.dial_timeout, self.connect(url, endpoint)).await {
+            Ok(Ok(channel)) => {
+                tracing::debug!("connected to {url}");
+                return Ok(channel);
+            }
+            Ok(Err(error)) => root_cause_text(&error),
+            Err(_) => format!("no response within {:?}", self.dial_timeout),
+        };
+        tracing::debug!("cannot connect to {url}: {reason}");
+        Err(reason)
+    }
+
+    async fn connect(
+        &self,
+        url: &str,
+        endpoint: &Endpoint,
+    ) -> std::result::Result<Channel, tonic::transport::Error> {
+        if url.starts_with("unix:") {
+            return endpoint.connect().await;
+        }
+
+        let mut tcp = HttpConnector::new();
+        tcp.enforce_http(false);
+        tcp.set_nodelay(true);
+        tcp.set_connect_timeout(Some(self.dial_timeout));
+        let coalesce_writes =
+            |stream: TokioIo<_>| TokioIo::new(WriteCoalescingStream::new(stream.into_inner()));
+        let connector = tcp.map_response(coalesce_writes);
+        endpoint.connect_with_connector(connector).await
+    }
+
+    /// Drops the connection `generation` and advances to the next member, unless that connection
+    /// has already been replaced.
+    async fn abandon_connection(&self, generation: u64) {
+        let mut connection = self.connection.lock().await;
+        if connection.generation == generation && connection.channel.is_some() {
+            connection.channel = None;
+            connection.member_index += 1;
+        }
+    }
+
+    /// Sends a request with the auth token. After a failure or an `Unavailable` response, the next
+    /// request goes to another member.
+    async fn send_request(
+        &self,
+        mut request: Request<Body>,
+    ) -> std::result::Result<Response<Body>, Status> {
+        if request.uri().path() != AUTHENTICATE_METHOD
+            && let Some(token) = &*self.token.read().unwrap_or_else(PoisonError::into_inner)
+        {
+            request.headers_mut().insert(TOKEN_HEADER, token.clone());
+        }
+
+        let OpenChannel {
+            mut channel,
+            generation,
+        } = self.get_or_connect_channel().await?;
+        let result = self.call_with_timeout(&mut channel, request).await;
+        let has_member_failed = match &result {
+            Ok(response) => has_unavailable_status(response),
+            Err(_) => true,
+        };
+        if has_member_failed {
+            self.abandon_connection(generation).await;
+        }
+        result
+    }
+
+    /// Sends `request` on `channel`. The request timeout does not apply to long-running methods.
+    async fn call_with_timeout(
+        &self,
+        channel: &mut Channel,
+        request: Request<Body>,
+    ) -> std::result::Result<Response<Body>, Status> {
+        let is_long_running = is_streaming_or_blocking_rpc(request.uri().path());
+        let exchange = async {
+            std::future::poll_fn(|cx| channel.poll_ready(cx)).await?;
+            channel.call(request).await
+        };
+        if is_long_running {
+            return exchange.await.map_err(transport_error_to_status);
+        }
+
+        match timeout(self.request_timeout, exchange).await {
+            Ok(result) => result.map_err(transport_error_to_status),
+            Err(_) => Err(Status::deadline_exceeded(format!(
+                "no response within {:?}",
+                self.request_timeout
+            ))),
+        }
+    }
+}
+
+impl Service<Request<Body>> for FailoverTransport {
+    type Response = Response<Body>;
+    type Error = Status;
+    type Future = BoxFuture<Response<Body>, Status>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<std::result::Result<(), Status>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
+        let inner = Arc::clone(&self.inner);
+        Box::pin(async move { inner.send_request(request).await })
     }
 }
 
@@ -226,123 +398,6 @@ pub fn hint_for_tls_error_text(reason: &str) -> Option<&'static str> {
         .map(|(_, hint)| *hint)
 }
 
-impl TransportInner {
-    /// Returns the current channel and its generation, or connects to the first member that
-    /// accepts.
-    async fn get_or_connect_channel(&self) -> std::result::Result<(Channel, u64), Status> {
-        let mut connection = self.connection.lock().await;
-        if let Some(channel) = &connection.channel {
-            return Ok((channel.clone(), connection.generation));
-        }
-
-        // Reload the endpoints when reconnecting: the certificates or the members may have been
-        // replaced.
-        let is_reconnect = std::mem::replace(&mut connection.has_dialled, true);
-        let reloaded = if is_reconnect {
-            (self.reload_endpoints)().ok()
-        } else {
-            None
-        };
-        let members = reloaded.as_ref().unwrap_or(&self.members);
-
-        // Try each member once, starting at the current index.
-        let mut failures = Vec::new();
-        for _ in 0..members.len() {
-            connection.member_index %= members.len();
-            let (url, endpoint) = &members[connection.member_index];
-            let reason = match timeout(self.dial_timeout, self.connect(url, endpoint)).await {
-                Ok(Ok(channel)) => {
-                    connection.generation += 1;
-                    connection.channel = Some(channel.clone());
-                    tracing::debug!("connected to {url}");
-                    return Ok((channel, connection.generation));
-                }
-                Ok(Err(error)) => root_cause_text(&error),
-                Err(_) => format!("no response within {:?}", self.dial_timeout),
-            };
-            tracing::debug!("cannot connect to {url}: {reason}");
-            failures.push(match members.len() {
-                1 => reason,
-                _ => format!("{url}: {reason}"),
-            });
-            connection.member_index += 1;
-        }
-
-        let mut status = Status::unavailable(failures.join("; "));
-        status.set_source(Arc::new(NotSentError));
-        Err(status)
-    }
-
-    async fn connect(
-        &self,
-        url: &str,
-        endpoint: &Endpoint,
-    ) -> std::result::Result<Channel, tonic::transport::Error> {
-        if url.starts_with("unix:") {
-            return endpoint.connect().await;
-        }
-
-        let mut tcp = HttpConnector::new();
-        tcp.enforce_http(false);
-        tcp.set_nodelay(true);
-        tcp.set_connect_timeout(Some(self.dial_timeout));
-        let coalesce_writes =
-            |stream: TokioIo<_>| TokioIo::new(WriteCoalescingStream::new(stream.into_inner()));
-        let connector = tcp.map_response(coalesce_writes);
-        endpoint.connect_with_connector(connector).await
-    }
-
-    /// Drops the connection `generation` and advances to the next member, unless that connection
-    /// has already been replaced.
-    async fn switch_to_next_member(&self, generation: u64) {
-        let mut connection = self.connection.lock().await;
-        if connection.generation == generation && connection.channel.is_some() {
-            connection.channel = None;
-            connection.member_index += 1;
-        }
-    }
-
-    /// Sends a request with the auth token. After a failure or an `Unavailable` response, the next
-    /// request goes to another member.
-    async fn send_request(
-        &self,
-        mut request: Request<Body>,
-    ) -> std::result::Result<Response<Body>, Status> {
-        let is_long_running = is_streaming_or_blocking_rpc(request.uri().path());
-        if request.uri().path() != AUTHENTICATE_METHOD
-            && let Some(token) = &*self.token.read().unwrap_or_else(PoisonError::into_inner)
-        {
-            request.headers_mut().insert(TOKEN_HEADER, token.clone());
-        }
-
-        let (mut channel, generation) = self.get_or_connect_channel().await?;
-        let exchange = async {
-            std::future::poll_fn(|cx| channel.poll_ready(cx)).await?;
-            channel.call(request).await
-        };
-        let result = if is_long_running {
-            Ok(exchange.await)
-        } else {
-            timeout(self.request_timeout, exchange).await
-        };
-
-        let failure = match result {
-            Ok(Ok(response)) => {
-                if has_unavailable_status(&response) {
-                    self.switch_to_next_member(generation).await;
-                }
-                return Ok(response);
-            }
-            Ok(Err(error)) => transport_error_to_status(error),
-            Err(_) => {
-                Status::deadline_exceeded(format!("no response within {:?}", self.request_timeout))
-            }
-        };
-        self.switch_to_next_member(generation).await;
-        Err(failure)
-    }
-}
-
 /// Converts a transport error to a status whose message is the root cause.
 fn transport_error_to_status(error: tonic::transport::Error) -> Status {
     let reason = root_cause_text(&error);
@@ -371,19 +426,4 @@ fn has_unavailable_status(response: &Response<Body>) -> bool {
     let status = response.headers().get("grpc-status");
     let unavailable = (Code::Unavailable as i32).to_string();
     status.is_some_and(|status| status.as_bytes() == unavailable.as_bytes())
-}
-
-impl Service<Request<Body>> for FailoverTransport {
-    type Response = Response<Body>;
-    type Error = Status;
-    type Future = BoxFuture<Response<Body>, Status>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<std::result::Result<(), Status>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let inner = Arc::clone(&self.inner);
-        Box::pin(async move { inner.send_request(request).await })
-    }
 }

@@ -26,6 +26,7 @@ pub fn request_requiring_leader<T>(message: T) -> Request<T> {
     request
 }
 
+/// The two directions of a watch's gRPC stream: requests to the member, and its responses.
 type WatchStream = (mpsc::Sender<pb::WatchRequest>, Streaming<pb::WatchResponse>);
 
 struct EtcdWatch {
@@ -115,6 +116,7 @@ async fn create_watch(
             .watch(request_requiring_leader(requests))
             .await?
             .into_inner();
+        // The first response only confirms that the watch was created.
         receive_response_or_fail_over(&connection, &mut responses).await?;
         Ok((sender, responses))
     };
@@ -173,29 +175,46 @@ impl KvWatch for EtcdWatch {
                     // Handle a wake-up only between batches, never between the fragments of a
                     // response.
                     _ = waker_socket.recv(&mut byte), if batch.events.is_empty() => {
-                        while waker_socket.try_recv(&mut [0]).is_ok() {}
+                        drain_wake_ups(waker_socket);
                         if can_request_progress {
-                            let request = RequestUnion::ProgressRequest(pb::WatchProgressRequest {});
-                            let _ = requests.try_send(wrap_union_in_watch_request(request));
+                            request_progress(requests);
                         }
                         return Ok(batch);
                     }
                 };
                 let response = response.map_err(|status| kv.status_to_kv_error(&status))?;
-                let events = response.events.into_iter().map(|event| convert_event(kv, event));
+                let events = response
+                    .events
+                    .into_iter()
+                    .map(|event| convert_event(kv, event));
                 batch.events.extend(events);
 
                 if !response.fragment {
-                    // Use the last event's revision as the batch's, if there is an event. When past
-                    // events are replayed, the header has the store's current revision, which may
-                    // be later.
-                    let last_revision = batch.events.last().map(|event| event.kv.mod_revision);
-                    batch.revision =
-                        last_revision.unwrap_or_else(|| header_to_revision(response.header.as_ref()));
+                    batch.revision = batch_revision(&batch.events, response.header.as_ref());
                     return Ok(batch);
                 }
             }
         })
+    }
+}
+
+/// Discards the wake-ups that are waiting in the socket.
+fn drain_wake_ups(waker_socket: &UnixDatagram) {
+    while waker_socket.try_recv(&mut [0]).is_ok() {}
+}
+
+/// Asks the member to report the watch's revision. The request is dropped if it cannot be queued.
+fn request_progress(requests: &mpsc::Sender<pb::WatchRequest>) {
+    let request = RequestUnion::ProgressRequest(pb::WatchProgressRequest {});
+    let _ = requests.try_send(wrap_union_in_watch_request(request));
+}
+
+/// Returns the revision that a batch reaches: that of its last event, or else the header's. When
+/// past events are replayed, the header has the store's current revision, which may be later.
+fn batch_revision(events: &[KvEvent], header: Option<&pb::ResponseHeader>) -> Revision {
+    match events.last() {
+        Some(event) => event.kv.mod_revision,
+        None => header_to_revision(header),
     }
 }
 
@@ -204,10 +223,11 @@ fn convert_event(kv: &EtcdKv, event: crate::proto::mvccpb::Event) -> KvEvent {
     let is_put = event.r#type() == EventType::Put;
     let mut pair = KeyValue::from(event.kv.unwrap_or_default());
     kv.namespace.strip_key_prefix(&mut pair);
+    let previous_version = None;
     if is_put {
-        KvEvent::new_put(pair, None)
+        KvEvent::new_put(pair, previous_version)
     } else {
-        KvEvent::new_delete(pair.key, pair.mod_revision, None)
+        KvEvent::new_delete(pair.key, pair.mod_revision, previous_version)
     }
 }
 

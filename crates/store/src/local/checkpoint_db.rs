@@ -54,12 +54,13 @@ pub(super) fn begin_read_txn<D: StorageFile>(disk: &Arc<D>) -> KvResult<Option<R
     }
 }
 
+/// Repairs the database after a writer crashed. redb does the repair when it is opened for writing.
 pub(super) fn recover_after_crash<D: StorageFile>(disk: &Arc<D>) -> KvResult<()> {
-    let (result, was_disk_full) = with_writable_db(disk, |_| Ok(()));
-    if was_disk_full {
+    let outcome = with_writable_db(disk, |_| Ok(()));
+    if outcome.was_disk_full {
         return Err(disk_full_error());
     }
-    result
+    outcome.result
 }
 
 /// Durably writes all changes in `tables` to redb as checkpoint number `generation`, and deletes a
@@ -69,7 +70,7 @@ pub(super) fn checkpoint_tables_into_redb<D: StorageFile>(
     tables: &mut MvccTables,
     generation: u64,
 ) -> KvResult<()> {
-    let (result, was_disk_full) = with_writable_db(disk, |db| {
+    let outcome = with_writable_db(disk, |db| {
         let mut txn = db.begin_write()?;
         txn.set_quick_repair(true);
         let written = tables.write_checkpoint(&txn, generation);
@@ -83,26 +84,35 @@ pub(super) fn checkpoint_tables_into_redb<D: StorageFile>(
         }
     });
 
-    if was_disk_full && result.is_err() {
+    if outcome.was_disk_full && outcome.result.is_err() {
         return Err(disk_full_error());
     }
-    result
+    outcome.result
 }
 
-/// Opens the database for writing, runs `work`, and closes the database. Also returns whether any
-/// write failed on a full disk. redb's own errors are not enough for that: it reports a full disk
-/// only for the first failed write, and never while closing.
-fn with_writable_db<D: StorageFile, T>(
+/// How a use of the writable database ended.
+struct WriteOutcome {
+    result: KvResult<()>,
+    /// Whether any write failed on a full disk. `result` is not enough for that: redb reports a full
+    /// disk only for the first failed write, and never while closing.
+    was_disk_full: bool,
+}
+
+/// Opens the database for writing, runs `work`, and closes the database.
+fn with_writable_db<D: StorageFile>(
     disk: &Arc<D>,
-    work: impl FnOnce(&Database) -> KvResult<T>,
-) -> (KvResult<T>, bool) {
+    work: impl FnOnce(&Database) -> KvResult<()>,
+) -> WriteOutcome {
     let region = RedbFileRegion::new(disk);
     let disk_full = region.disk_full.clone();
     let db = redb_builder()
         .create_with_backend(region)
         .map_err(KvError::from);
     let result = db.and_then(|db| work(&db));
-    (result, disk_full.load(Ordering::Relaxed))
+    WriteOutcome {
+        result,
+        was_disk_full: disk_full.load(Ordering::Relaxed),
+    }
 }
 
 fn disk_full_error() -> KvError {

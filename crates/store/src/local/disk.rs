@@ -27,9 +27,12 @@ pub trait StorageFile: Debug + Send + Sync + 'static {
 }
 
 /// The maximum number of zero bytes written to allocate blocks when a file grows. Allocating in
-/// advance halves the time of later syncs (ext4: 107–166 against 236–490 µs), and detects a full
-/// disk before a commit starts.
+/// advance detects a full disk before a commit starts. It also halves the time of later syncs: on
+/// ext4 they take 107–166 µs with it, and 236–490 µs without.
 const MAX_ZERO_FILL_BYTES: u64 = 16 << 20;
+
+/// The zeroes for one write of that allocation.
+static ZERO_FILL_BUFFER: &[u8] = &[0; 64 << 10];
 
 impl StorageFile for Arc<File> {
     fn len(&self) -> io::Result<u64> {
@@ -48,17 +51,10 @@ impl StorageFile for Arc<File> {
         let old_len = StorageFile::len(self)?;
         File::set_len(self, len)?;
 
-        let fill_end = len.min(old_len.saturating_add(MAX_ZERO_FILL_BYTES));
-        for offset in (old_len..fill_end).step_by(ZERO_FILL_BUFFER.len()) {
-            let size = usize::try_from(len - offset)
-                .unwrap_or(usize::MAX)
-                .min(ZERO_FILL_BUFFER.len());
-            let zeroes = ZERO_FILL_BUFFER.get(..size).unwrap_or(ZERO_FILL_BUFFER);
-            if let Err(error) = self.write_all_at(zeroes, offset) {
-                // Restore the old length, or the partial allocation would keep the disk full.
-                let _ = File::set_len(self, old_len);
-                return Err(error);
-            }
+        if let Err(error) = allocate_with_zeroes(self, old_len, len) {
+            // Restore the old length, or the partial allocation would keep the disk full.
+            let _ = File::set_len(self, old_len);
+            return Err(error);
         }
         Ok(())
     }
@@ -68,4 +64,13 @@ impl StorageFile for Arc<File> {
     }
 }
 
-static ZERO_FILL_BUFFER: &[u8] = &[0; 64 << 10];
+/// Writes zeroes over the part by which `file` grew, up to `MAX_ZERO_FILL_BYTES` of them.
+fn allocate_with_zeroes(file: &File, old_len: u64, new_len: u64) -> io::Result<()> {
+    let fill_end = new_len.min(old_len.saturating_add(MAX_ZERO_FILL_BYTES));
+    for offset in (old_len..fill_end).step_by(ZERO_FILL_BUFFER.len()) {
+        let bytes_left = usize::try_from(new_len - offset).unwrap_or(usize::MAX);
+        let size = bytes_left.min(ZERO_FILL_BUFFER.len());
+        file.write_all_at(&ZERO_FILL_BUFFER[..size], offset)?;
+    }
+    Ok(())
+}

@@ -35,6 +35,16 @@ const CATCH_UP_READ_BYTES: usize = 256;
 /// needs no history, and without a limit old revisions would soon fill most of the file.
 const RETAINED_REVISIONS: Revision = 1000;
 
+/// The generation that the first checkpoint writes.
+const FIRST_GENERATION: u64 = 1;
+
+/// Whether a write waits for the disk.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum WriteMode {
+    Synced,
+    Unsynced,
+}
+
 /// An open embedded store. The caller must hold the file's lock during each call.
 #[derive(Debug)]
 pub struct StorageEngine<D: StorageFile> {
@@ -75,6 +85,21 @@ impl<D: StorageFile> StorageEngine<D> {
     /// requires opening it for writing. A shared lock is enough.
     pub fn open_read_only(disk: D) -> KvResult<Option<Self>> {
         Self::load(&Arc::new(disk))
+    }
+
+    /// Loads the store, and first runs redb's crash recovery if needed.
+    fn load_or_repair(disk: &Arc<D>) -> KvResult<Self> {
+        if let Some(engine) = Self::load(disk)? {
+            return Ok(engine);
+        }
+
+        // A recovery error counts only if the store still cannot be loaded.
+        let recovery_result = checkpoint_db::recover_after_crash(disk);
+        if let Some(engine) = Self::load(disk)? {
+            return Ok(engine);
+        }
+        recovery_result?;
+        Err(damaged_store_error("it cannot be recovered"))
     }
 
     /// Loads the checkpoint and replays the journal. Returns `None` if redb needs crash recovery.
@@ -132,8 +157,9 @@ impl<D: StorageFile> StorageEngine<D> {
             return Ok(checkpoint_db::read_redb_header_bytes(&*self.disk)? == redb_header);
         }
 
-        let without_database = StoreFileHeaderKind::Store(FORMAT_VERSION, false);
-        Ok(self.is_initialized && file_header::read(&*self.disk)? == without_database)
+        let has_database = false;
+        let expected_header = StoreFileHeaderKind::Store(FORMAT_VERSION, has_database);
+        Ok(self.is_initialized && file_header::read(&*self.disk)? == expected_header)
     }
 
     /// Runs `work` on the current state. A shared lock is enough.
@@ -155,31 +181,20 @@ impl<D: StorageFile> StorageEngine<D> {
         disk: D,
         rows: impl Iterator<Item = KvResult<SnapshotRow>>,
     ) -> KvResult<()> {
-        /// The bytes of rows that are collected in memory before each checkpoint.
-        const IMPORT_BATCH_BYTES: usize = 16 << 20;
-
         let disk = Arc::new(disk);
         init_empty_store(&*disk)?;
 
-        let mut rows = rows.peekable();
-        let mut generation = 1;
         // Write at least one checkpoint, so that the database exists even without rows.
-        while rows.peek().is_some() || generation == 1 {
-            let mut tables = MvccTables::new(None);
-            let mut bytes = 0;
-            while bytes < IMPORT_BATCH_BYTES
-                && let Some(row) = rows.next().transpose()?
-            {
-                bytes += row.key.len() + row.row.len();
-                tables.replay_change(row.table, &row.key, Some(&row.row));
-            }
+        let mut rows = rows.peekable();
+        let mut generation = FIRST_GENERATION;
+        loop {
+            let mut tables = collect_import_batch(&mut rows)?;
             checkpoint_db::checkpoint_tables_into_redb(&disk, &mut tables, generation)?;
+            if rows.peek().is_none() {
+                return mark_database_present(&*disk);
+            }
             generation += 1;
         }
-
-        // `true`: the file now has a redb database.
-        file_header::write(&*disk, true)?;
-        Ok(disk.sync()?)
     }
 
     /// Runs `work`, and makes its changes durable, together with the revocation of expired leases.
@@ -189,7 +204,7 @@ impl<D: StorageFile> StorageEngine<D> {
         now: UnixMillis,
         work: impl FnOnce(&mut MvccWriter<'_>) -> KvResult<T>,
     ) -> KvResult<T> {
-        self.run_write_txn(now, true, work)
+        self.run_write_txn(now, WriteMode::Synced, work)
     }
 
     /// Like [`StorageEngine::write`], but without the sync: a power cut may undo the change until
@@ -199,13 +214,13 @@ impl<D: StorageFile> StorageEngine<D> {
         now: UnixMillis,
         work: impl FnOnce(&mut MvccWriter<'_>) -> KvResult<T>,
     ) -> KvResult<T> {
-        self.run_write_txn(now, false, work)
+        self.run_write_txn(now, WriteMode::Unsynced, work)
     }
 
     fn run_write_txn<T>(
         &mut self,
         now: UnixMillis,
-        sync: bool,
+        mode: WriteMode,
         work: impl FnOnce(&mut MvccWriter<'_>) -> KvResult<T>,
     ) -> KvResult<T> {
         if self.stale {
@@ -227,23 +242,25 @@ impl<D: StorageFile> StorageEngine<D> {
         };
 
         if has_changes {
-            self.persist_changes(sync)?;
+            self.persist_changes(mode)?;
         } else {
+            // There is nothing to persist, so just end the uncommitted write.
             self.tables.roll_back();
         }
         Ok(output)
     }
 
     /// Writes the uncommitted changes to the journal, or checkpoints everything if they do not fit.
-    fn persist_changes(&mut self, sync: bool) -> KvResult<()> {
-        if self.generation == 1 && self.journal.is_empty() {
-            // Rewrite and sync the header's flag that says a redb database exists. The process that
-            // wrote the first checkpoint may have died before syncing that flag. Later checkpoints
-            // do not need this, because they end with redb's sync.
-            file_header::write(&*self.disk, true)?;
-            self.disk.sync()?;
+    fn persist_changes(&mut self, mode: WriteMode) -> KvResult<()> {
+        // The process that wrote the first checkpoint may have died before it synced the header.
+        // Later checkpoints do not change the header, and end with redb's sync.
+        let follows_first_checkpoint =
+            self.generation == FIRST_GENERATION && self.journal.is_empty();
+        if follows_first_checkpoint {
+            mark_database_present(&*self.disk)?;
         }
 
+        let sync = mode == WriteMode::Synced;
         let was_appended = self.journal.append(&*self.disk, &self.tables, sync)?;
         if !was_appended {
             return self.checkpoint_and_reload();
@@ -267,8 +284,7 @@ impl<D: StorageFile> StorageEngine<D> {
         )?;
 
         if is_first_checkpoint {
-            file_header::write(&*self.disk, true)?;
-            self.disk.sync()?;
+            mark_database_present(&*self.disk)?;
         }
 
         match Self::load_or_repair(&self.disk) {
@@ -279,21 +295,30 @@ impl<D: StorageFile> StorageEngine<D> {
         }
         Ok(())
     }
+}
 
-    /// Loads the store, and first runs redb's crash recovery if needed.
-    fn load_or_repair(disk: &Arc<D>) -> KvResult<Self> {
-        if let Some(engine) = Self::load(disk)? {
-            return Ok(engine);
-        }
+/// Collects the next rows in memory, as many as one checkpoint of an import writes.
+fn collect_import_batch(
+    rows: &mut impl Iterator<Item = KvResult<SnapshotRow>>,
+) -> KvResult<MvccTables> {
+    const IMPORT_BATCH_BYTES: usize = 16 << 20;
 
-        let recovery_result = checkpoint_db::recover_after_crash(disk);
-        let recovery_error = || {
-            recovery_result
-                .err()
-                .unwrap_or_else(|| damaged_store_error("it cannot be recovered"))
-        };
-        Self::load(disk)?.ok_or_else(recovery_error)
+    let mut tables = MvccTables::new(None);
+    let mut bytes = 0;
+    while bytes < IMPORT_BATCH_BYTES
+        && let Some(row) = rows.next().transpose()?
+    {
+        bytes += row.key.len() + row.row.len();
+        tables.replay_change(row.table, &row.key, Some(&row.row));
     }
+    Ok(tables)
+}
+
+/// Durably records in the file's header that the file has a redb database.
+fn mark_database_present(disk: &impl StorageFile) -> KvResult<()> {
+    let has_database = true;
+    file_header::write(disk, has_database)?;
+    Ok(disk.sync()?)
 }
 
 /// Initialises an empty store. The header is written last, so that it marks the file as complete.
@@ -301,7 +326,9 @@ fn init_empty_store(disk: &impl StorageFile) -> KvResult<()> {
     disk.set_len(0)?;
     disk.set_len(CHECKPOINT_DB_OFFSET)?;
     disk.sync()?;
-    file_header::write(disk, false)?;
+
+    let has_database = false;
+    file_header::write(disk, has_database)?;
     Ok(disk.sync()?)
 }
 
@@ -334,8 +361,8 @@ fn validate_file_header(disk: &impl StorageFile) -> KvResult<FileContents> {
         StoreFileHeaderKind::Store(..) if len < CHECKPOINT_DB_OFFSET => {
             Err(damaged_store_error("the file was cut off"))
         }
-        StoreFileHeaderKind::Store(_, false) => Ok(FileContents::JournalOnly),
         StoreFileHeaderKind::Store(_, true) => Ok(FileContents::JournalAndDatabase),
+        StoreFileHeaderKind::Store(_, false) => Ok(FileContents::JournalOnly),
     }
 }
 

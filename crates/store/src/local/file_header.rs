@@ -39,6 +39,7 @@ pub(super) enum StoreFileHeaderKind {
     Store(u32, bool),
 }
 
+/// Reads the header, and returns what kind of file it belongs to.
 pub(super) fn read(disk: &impl StorageFile) -> io::Result<StoreFileHeaderKind> {
     let mut bytes = [0; HEADER_BYTES];
     disk.read(0, &mut bytes)?;
@@ -46,16 +47,23 @@ pub(super) fn read(disk: &impl StorageFile) -> io::Result<StoreFileHeaderKind> {
         return Ok(StoreFileHeaderKind::Blank);
     }
 
-    let [magic @ .., v0, v1, v2, v3, flag0, flag1, flag2, flag3] = bytes;
-    if magic != *MAGIC {
+    let Some(mut fields) = bytes.strip_prefix(MAGIC.as_slice()) else {
         return Ok(StoreFileHeaderKind::Foreign);
-    }
-    let version = u32::from_be_bytes([v0, v1, v2, v3]);
-    let has_checkpoint_db = [flag0, flag1, flag2, flag3] != [0; 4];
+    };
+    let version = take_u32(&mut fields)?;
+    let has_checkpoint_db = take_u32(&mut fields)? != 0;
     Ok(StoreFileHeaderKind::Store(version, has_checkpoint_db))
 }
 
+/// Removes a number from the front of `fields`, and returns it.
+fn take_u32(fields: &mut &[u8]) -> io::Result<u32> {
+    let mut number = [0; size_of::<u32>()];
+    io::Read::read_exact(fields, &mut number)?;
+    Ok(u32::from_be_bytes(number))
+}
+
 pub(super) fn write(disk: &impl StorageFile, has_checkpoint_db: bool) -> io::Result<()> {
-    let [format, flag] = [FORMAT_VERSION, u32::from(has_checkpoint_db)].map(u32::to_be_bytes);
+    let format = FORMAT_VERSION.to_be_bytes();
+    let flag = u32::from(has_checkpoint_db).to_be_bytes();
     disk.write(0, &[&MAGIC[..], &format, &flag].concat())
 }

@@ -9,8 +9,10 @@
 //! An entry is valid if its checksum matches. The checksum covers the rest of the entry, and is
 //! seeded with the previous entry's checksum; the first is seeded with redb's generation, which
 //! every checkpoint changes. So entries from an older generation, or after an entry lost in a power
-//! cut, are never accepted. The salt keeps an identical rewrite of the lost entry from making its
-//! old successors valid again.
+//! cut, are never accepted.
+//!
+//! The salt is random. If entry A is lost and its successor B survives, writing the same changes as
+//! A again thus gives another checksum, and B stays invalid.
 
 use std::hash::{BuildHasher, RandomState};
 use std::io;
@@ -76,23 +78,32 @@ impl JournalCursor {
             let journal_left = usize::try_from(JOURNAL_BYTES - self.tail).unwrap_or(usize::MAX);
             let mut bytes = vec![0; next_read_size.min(journal_left)];
             disk.read(JOURNAL_OFFSET + self.tail, &mut bytes)?;
-
-            let mut rest = bytes.as_slice();
-            while let Some(entry) = self.peek_valid_entry(rest) {
-                self.replay_entry(entry, tables)
-                    .ok_or_else(|| damaged_store_error("an entry of its journal is empty"))?;
-                rest = rest.get(entry.len()..).unwrap_or_default();
-            }
+            let leftover = self.replay_valid_entries(&bytes, tables)?;
 
             // The leftover bytes may be the start of an entry that was only partly read. If so,
             // read again with enough room for it.
-            let next_entry_len = parse_entry_body_len(rest)
-                .map_or(ENTRY_HEADER_BYTES, |body_len| ENTRY_HEADER_BYTES + body_len);
-            if bytes.len() == journal_left || next_entry_len <= rest.len() {
+            let next_entry_len = ENTRY_HEADER_BYTES + parse_entry_body_len(leftover).unwrap_or(0);
+            let has_read_whole_journal = bytes.len() == journal_left;
+            let is_next_entry_invalid = next_entry_len <= leftover.len();
+            if has_read_whole_journal || is_next_entry_invalid {
                 return Ok(());
             }
             next_read_size = next_entry_len.max(read_size);
         }
+    }
+
+    /// Applies the valid entries at the start of `bytes`, and returns the bytes after them.
+    fn replay_valid_entries<'b>(
+        &mut self,
+        mut bytes: &'b [u8],
+        tables: &mut MvccTables,
+    ) -> KvResult<&'b [u8]> {
+        while let Some(entry) = self.peek_valid_entry(bytes) {
+            self.replay_entry(entry, tables)
+                .ok_or_else(|| damaged_store_error("an entry of its journal is empty"))?;
+            bytes = bytes.get(entry.len()..).unwrap_or_default();
+        }
+        Ok(bytes)
     }
 
     /// Returns the entry at the start of `bytes`, if it is complete and continues the checksum
@@ -158,30 +169,36 @@ impl JournalCursor {
     /// Encodes the uncommitted changes as the next entry. Returns `None` if it does not fit into
     /// the journal.
     fn encode_entry(&self, tables: &MvccTables) -> Option<Vec<u8>> {
-        let mut entry = vec![0; ENTRY_HEADER_BYTES];
-        for (table, key, row) in tables.uncommitted_changes() {
-            let len = |bytes: &[u8]| u32::try_from(bytes.len()).ok();
-            let row_len = row.map_or(Some(REMOVED_ROW_MARKER), len)?;
-            entry.push(table);
-            entry.extend_from_slice(&len(key)?.to_be_bytes());
-            entry.extend_from_slice(&row_len.to_be_bytes());
-            entry.extend_from_slice(key);
-            entry.extend_from_slice(row.unwrap_or_default());
-        }
-        if entry.len() as u64 > JOURNAL_BYTES - self.tail {
+        let body = encode_entry_body(tables)?;
+        if (ENTRY_HEADER_BYTES + body.len()) as u64 > JOURNAL_BYTES - self.tail {
             return None;
         }
 
-        let body_len = u32::try_from(entry.len() - ENTRY_HEADER_BYTES).ok()?;
+        let body_len = u32::try_from(body.len()).ok()?;
         let salt = RandomState::new().hash_one(self.tail) as u32;
-        entry.splice(
-            CHECKSUM_BYTES..ENTRY_HEADER_BYTES,
-            [body_len.to_be_bytes(), salt.to_be_bytes()].concat(),
-        );
-        let checksum = xxh3_64_with_seed(entry.get(CHECKSUM_BYTES..)?, self.last_checksum);
-        entry.splice(..CHECKSUM_BYTES, checksum.to_be_bytes());
-        Some(entry)
+        let checked_bytes = [&body_len.to_be_bytes()[..], &salt.to_be_bytes(), &body].concat();
+        let checksum = xxh3_64_with_seed(&checked_bytes, self.last_checksum);
+        Some([&checksum.to_be_bytes()[..], &checked_bytes].concat())
     }
+}
+
+/// Encodes the uncommitted changes. Returns `None` if a key or row is too long for its length field.
+fn encode_entry_body(tables: &MvccTables) -> Option<Vec<u8>> {
+    let mut body = Vec::new();
+    for (table, key, row) in tables.uncommitted_changes() {
+        let key_len = u32::try_from(key.len()).ok()?;
+        let row_len = match row {
+            Some(row) => u32::try_from(row.len()).ok()?,
+            None => REMOVED_ROW_MARKER,
+        };
+
+        body.push(table);
+        body.extend_from_slice(&key_len.to_be_bytes());
+        body.extend_from_slice(&row_len.to_be_bytes());
+        body.extend_from_slice(key);
+        body.extend_from_slice(row.unwrap_or_default());
+    }
+    Some(body)
 }
 
 /// Returns the body length from an entry's header, or `None` if it is missing or implausible.

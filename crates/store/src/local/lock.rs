@@ -105,6 +105,7 @@ impl Drop for StoreFileLock {
     }
 }
 
+/// Opens the file for reading and writing. Unless `create` is set, settles for reading only.
 fn open_store_file(path: &Path, create: bool) -> io::Result<File> {
     let mut options = private_open_options();
     options.create(create).truncate(false);
@@ -134,6 +135,7 @@ fn lock_with_timeout(
         .name("kv-lock".into())
         .spawn(move || {
             let result = flock_blocking(&file, mode).map(|()| locked_file_to_guard(file));
+            // After the timeout nobody receives, so the guard is dropped, which releases the lock.
             let _ = sender.send(result);
         })?;
 

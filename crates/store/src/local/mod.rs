@@ -64,6 +64,7 @@ pub struct LocalKv {
     /// Whether a missing file may be created.
     create: bool,
     lock_timeout: Duration,
+    /// Each call takes the engine out, and puts it back unless the call has made it unreliable.
     cached_engine: Mutex<Option<CachedEngine>>,
 }
 
@@ -75,18 +76,23 @@ struct CachedEngine {
     inode: DeviceAndInode,
 }
 
+/// An up-to-date engine, and the file lock that keeps it so.
+type LockedEngine = (StoreFileLock, CachedEngine);
+
 impl LocalKv {
     /// Opens the store in `state_dir`, and creates the directory (0700) if it is missing. The first
     /// call creates the file (0600).
     pub fn open(state_dir: &Path) -> netpipe_base::Result<Self> {
         ensure_state_dir(state_dir)?;
-        Ok(Self::new(state_dir, true))
+        let create_if_missing = true;
+        Ok(Self::new(state_dir, create_if_missing))
     }
 
     /// Opens the store in `state_dir` without creating anything. While the file is missing, the
     /// store reads as empty and writes fail; once the file exists, writes work.
     pub fn open_read_only(state_dir: &Path) -> Self {
-        Self::new(state_dir, false)
+        let create_if_missing = false;
+        Self::new(state_dir, create_if_missing)
     }
 
     fn new(state_dir: &Path, create: bool) -> Self {
@@ -146,9 +152,9 @@ impl LocalKv {
         &self,
         work: impl FnOnce(&mut StorageEngine<FileOrMemory>) -> KvResult<T>,
     ) -> KvResult<T> {
-        let mut cached = lock_ignoring_poison(&self.cached_engine);
-        let Some((_lock, mut current)) =
-            self.lock_and_load_engine(cached.take(), FlockMode::Exclusive)?
+        let mut cache_slot = lock_ignoring_poison(&self.cached_engine);
+        let Some((_lock, mut loaded)) =
+            self.lock_and_load_engine(cache_slot.take(), FlockMode::Exclusive)?
         else {
             return Err(KvError::from_storage_error(Error::not_found(format!(
                 "there is no key-value store at {}",
@@ -156,18 +162,19 @@ impl LocalKv {
             ))));
         };
 
-        let result = work(&mut current.engine);
+        let result = work(&mut loaded.engine);
         // After a disk error, drop the cached engine: its memory may differ from the file.
         if !matches!(result, Err(KvError::Storage(_))) {
-            *cached = Some(current);
+            *cache_slot = Some(loaded);
         }
         result.map_err(|error| self.add_path_to_error(error))
     }
 
     /// Runs `work` under the shared lock. A missing store reads as empty.
     fn with_reader<T>(&self, work: impl FnOnce(&MvccReader<'_>) -> KvResult<T>) -> KvResult<T> {
-        let mut cached = lock_ignoring_poison(&self.cached_engine);
-        let Some((_lock, current)) = self.lock_and_load_engine(cached.take(), FlockMode::Shared)?
+        let mut cache_slot = lock_ignoring_poison(&self.cached_engine);
+        let Some((_lock, loaded)) =
+            self.lock_and_load_engine(cache_slot.take(), FlockMode::Shared)?
         else {
             return work(&MvccReader::begin(
                 &MvccTables::new(None),
@@ -175,8 +182,8 @@ impl LocalKv {
             )?);
         };
 
-        let result = current.engine.with_reader(unix_millis_now(), work);
-        *cached = Some(current);
+        let result = loaded.engine.with_reader(unix_millis_now(), work);
+        *cache_slot = Some(loaded);
         result.map_err(|error| self.add_path_to_error(error))
     }
 
@@ -186,7 +193,7 @@ impl LocalKv {
         &self,
         cached: Option<CachedEngine>,
         mode: FlockMode,
-    ) -> KvResult<Option<(StoreFileLock, CachedEngine)>> {
+    ) -> KvResult<Option<LockedEngine>> {
         let Some(lock) = self.lock_file(cached.as_ref(), mode)? else {
             return Ok(None);
         };
@@ -201,18 +208,16 @@ impl LocalKv {
         }
 
         let engine = match mode {
-            FlockMode::Exclusive => Some(self.open_engine(&lock)?),
+            FlockMode::Exclusive => self.open_engine(&lock)?,
             FlockMode::Shared => {
                 let source = FileOrMemory::File(lock.file().clone());
-                StorageEngine::open_read_only(source).map_err(add_path)?
+                let Some(engine) = StorageEngine::open_read_only(source).map_err(add_path)? else {
+                    // The file needs crash recovery, for which the shared lock is in the way.
+                    drop(lock);
+                    return self.recover_for_reading();
+                };
+                engine
             }
-        };
-        let Some(engine) = engine else {
-            // The file needs crash recovery, which requires the exclusive lock. If recovery fails,
-            // try it on a copy in memory.
-            drop(lock);
-            let recovered = self.lock_and_load_engine(None, FlockMode::Exclusive);
-            return recovered.or_else(|error| self.recover_copy_in_memory().map_err(|_| error));
         };
 
         let loaded = CachedEngine {
@@ -221,6 +226,16 @@ impl LocalKv {
             inode: lock.inode(),
         };
         Ok(Some((lock, loaded)))
+    }
+
+    /// Runs crash recovery under the exclusive lock, or failing that, on a copy in memory. If both
+    /// fail, returns the first error.
+    fn recover_for_reading(&self) -> KvResult<Option<LockedEngine>> {
+        let cached = None;
+        match self.lock_and_load_engine(cached, FlockMode::Exclusive) {
+            Ok(recovered) => Ok(recovered),
+            Err(error) => self.recover_copy_in_memory().map_err(|_| error),
+        }
     }
 
     /// Locks the store's file. First tries the already open file in `cached` without waiting, and
@@ -241,9 +256,11 @@ impl LocalKv {
 
     /// Runs crash recovery on an in-memory copy of the file, so that reads work when the file
     /// cannot be written, as on a full disk.
-    fn recover_copy_in_memory(&self) -> KvResult<Option<(StoreFileLock, CachedEngine)>> {
+    fn recover_copy_in_memory(&self) -> KvResult<Option<LockedEngine>> {
+        let create_if_missing = false;
+        let timeout = Duration::ZERO;
         let Some(lock) =
-            StoreFileLock::acquire(&self.path, FlockMode::Shared, false, Duration::ZERO)?
+            StoreFileLock::acquire(&self.path, FlockMode::Shared, create_if_missing, timeout)?
         else {
             return Ok(None);
         };
@@ -261,6 +278,7 @@ impl LocalKv {
         let engine =
             StorageEngine::open_or_create(source).map_err(|error| self.add_path_to_error(error))?;
         if engine.is_empty_store() {
+            // The file may be new, so make its name durable before anything is written to it.
             sync_parent_dirs(&self.path)?;
         }
         Ok(engine)

@@ -81,26 +81,40 @@ impl LocalWatch {
     /// Updates the inotify watches for the file and its nearest existing directory. Fails if the
     /// file was replaced or deleted.
     fn refresh_inotify_watches(&mut self) -> KvResult<()> {
-        // Repeat until the nearest directory is stable, because a deeper directory may be created
-        // meanwhile.
+        self.refresh_directory_watch()?;
+        self.refresh_file_watch()
+    }
+
+    /// Moves the directory watch to the nearest existing ancestor of the file. Repeats until that
+    /// stays the same, because a deeper directory may be created meanwhile.
+    fn refresh_directory_watch(&mut self) -> KvResult<()> {
         loop {
             let nearest = self.watch_nearest_directory()?;
             let previous = std::mem::replace(&mut self.directory_watch, nearest);
             if previous == nearest {
-                break;
+                return Ok(());
             }
             if let Some(previous) = previous {
                 let _ = self.inotify.rm_watch(previous);
             }
         }
+    }
+
+    /// Watches the file if it exists. Fails if it is not the file that was watched before.
+    fn refresh_file_watch(&mut self) -> KvResult<()> {
+        let current = self.add_inotify_watch(&self.kv.path, AddWatchFlags::IN_MODIFY)?;
+        let previous = std::mem::replace(&mut self.file_watch, current);
 
         // inotify returns the same descriptor for the same inode.
-        let file = self.add_inotify_watch(&self.kv.path, AddWatchFlags::IN_MODIFY)?;
-        let previous = std::mem::replace(&mut self.file_watch, file);
-        if previous.is_some() && previous != file {
+        if previous.is_some() && previous != current {
             return Err(self.store_replaced_error());
         }
         Ok(())
+    }
+
+    /// Discards the queued inotify events. They only signal that the store must be read again.
+    fn drain_inotify_events(&self) {
+        while self.inotify.read_events().is_ok() {}
     }
 
     /// Watches the nearest existing ancestor directory of the store's file.
@@ -123,6 +137,8 @@ impl LocalWatch {
         path: &Path,
         events: AddWatchFlags,
     ) -> KvResult<Option<WatchDescriptor>> {
+        // The last ancestor of a relative path is empty, which inotify rejects. Joining turns it
+        // into the working directory, and leaves an absolute path as it is.
         match self.inotify.add_watch(&Path::new(".").join(path), events) {
             Ok(descriptor) => Ok(Some(descriptor)),
             Err(Errno::ENOENT) => Ok(None),
@@ -143,7 +159,7 @@ impl LocalWatch {
         wait_until_readable(&files, None)?;
         let first_write = Instant::now();
         loop {
-            while self.inotify.read_events().is_ok() {}
+            self.drain_inotify_events();
             let was_woken = drain_waker_socket(&self.waker_socket);
             if was_woken || first_write.elapsed() >= MAX_DEBOUNCE_DELAY {
                 return Ok(());

@@ -14,7 +14,8 @@ use super::{CompareOp, DeleteRequest, KeyValue, PutRequest, SortOrder, SortTarge
 /// because each level uses up one of its 128 allowed operations.
 pub const MAX_TXN_DEPTH: usize = 64;
 
-/// Implements `From` in both directions between structs whose fields have the same names.
+/// Implements `From` in both directions between structs whose fields have the same names. Each
+/// entry reads `StoreType, ProtoType { field, field }`, and must list every field.
 macro_rules! impl_struct_conversions {
     ($($native:ty, $proto:ty { $($field:ident),* })*) => {$(
             impl From<$proto> for $native {
@@ -32,6 +33,7 @@ macro_rules! impl_struct_conversions {
 }
 
 /// Implements `From` in both directions between fieldless enums whose variants have the same names.
+/// Each entry reads `StoreType, ProtoType { Variant, Variant }`, and must list every variant.
 macro_rules! impl_enum_conversions {
     ($($native:ident, $proto:ty { $($name:ident),* })*) => {$(
             impl From<$proto> for $native {
@@ -140,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_come_back_as_they_were() {
+    fn requests_survive_a_round_trip_through_protobuf() {
         let message = pb::RangeRequest::from(sample_range_request());
         assert_eq!(
             RangeRequest::try_from(message).unwrap(),
@@ -151,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_come_back_as_they_were() {
+    fn responses_survive_a_round_trip_through_protobuf() {
         let pair = KeyValue {
             key: b"a".to_vec(),
             value: b"v".to_vec(),
@@ -189,23 +191,31 @@ mod tests {
     }
 
     #[test]
-    fn what_has_no_meaning_is_refused() {
+    fn rejects_an_unknown_sort_order() {
         let unknown_sort_order = pb::RangeRequest {
             sort_order: 9,
             ..pb::RangeRequest::from(sample_range_request())
         };
         let error = RangeRequest::try_from(unknown_sort_order).unwrap_err();
         assert!(matches!(error, KvError::InvalidSortOption));
+    }
 
+    #[test]
+    fn rejects_an_empty_operation() {
         let empty = pb::TxnRequest {
             success: vec![pb::RequestOp { request: None }],
             ..pb::TxnRequest::default()
         };
         let error = Txn::try_from(empty).unwrap_err();
         assert!(matches!(error, KvError::KeyNotFound));
+    }
 
-        let nest = |inner: Txn| Txn::unconditional([Op::Txn(inner)]);
-        let deep = (0..=super::MAX_TXN_DEPTH).fold(Txn::default(), |inner, _| nest(inner));
+    #[test]
+    fn rejects_a_transaction_that_is_nested_too_deeply() {
+        let mut deep = Txn::default();
+        for _ in 0..=super::MAX_TXN_DEPTH {
+            deep = Txn::unconditional([Op::Txn(deep)]);
+        }
         let error = Txn::try_from(pb::TxnRequest::from(deep)).unwrap_err();
         assert!(matches!(error, KvError::TooManyOps));
     }

@@ -55,33 +55,34 @@ impl TryFrom<pb::Compare> for Compare {
     type Error = KvError;
 
     fn try_from(source: pb::Compare) -> Result<Self, KvError> {
-        let result = CompareResult::try_from(source.result);
-        let target = Target::try_from(source.target);
-        // Take the number to compare with from `target_union`. As in etcd, use 0 if its variant
-        // does not match `target`.
-        let number = match (&target, &source.target_union) {
-            (Ok(Target::Version), Some(TargetUnion::Version(number)))
-            | (Ok(Target::Create), Some(TargetUnion::CreateRevision(number)))
-            | (Ok(Target::Mod), Some(TargetUnion::ModRevision(number)))
-            | (Ok(Target::Lease), Some(TargetUnion::Lease(number))) => *number,
-            _ => 0,
-        };
-
+        let operator =
+            CompareResult::try_from(source.result).map_err(|_| KvError::InvalidCompare)?;
+        let target = Target::try_from(source.target).map_err(|_| KvError::InvalidCompare)?;
         Ok(Self {
             key: source.key,
             range_end: source.range_end,
-            op: result.map_err(|_| KvError::InvalidCompare)?.into(),
-            target: match target.map_err(|_| KvError::InvalidCompare)? {
-                Target::Version => CompareTarget::Version(number),
-                Target::Create => CompareTarget::Create(number),
-                Target::Mod => CompareTarget::Mod(number),
-                Target::Lease => CompareTarget::Lease(number),
-                Target::Value => CompareTarget::Value(match source.target_union {
-                    Some(TargetUnion::Value(value)) => value,
-                    _ => Vec::new(),
-                }),
-            },
+            op: operator.into(),
+            target: compare_target_from_proto(target, source.target_union),
         })
+    }
+}
+
+/// Combines the field to compare (`target`) with the value to compare it with (`operand`). As in
+/// etcd, an operand that is missing or meant for another field counts as 0, or as empty.
+fn compare_target_from_proto(target: Target, operand: Option<TargetUnion>) -> CompareTarget {
+    match (target, operand) {
+        (Target::Version, Some(TargetUnion::Version(number))) => CompareTarget::Version(number),
+        (Target::Version, _) => CompareTarget::Version(0),
+        (Target::Create, Some(TargetUnion::CreateRevision(number))) => {
+            CompareTarget::Create(number)
+        }
+        (Target::Create, _) => CompareTarget::Create(0),
+        (Target::Mod, Some(TargetUnion::ModRevision(number))) => CompareTarget::Mod(number),
+        (Target::Mod, _) => CompareTarget::Mod(0),
+        (Target::Lease, Some(TargetUnion::Lease(number))) => CompareTarget::Lease(number),
+        (Target::Lease, _) => CompareTarget::Lease(0),
+        (Target::Value, Some(TargetUnion::Value(value))) => CompareTarget::Value(value),
+        (Target::Value, _) => CompareTarget::Value(Vec::new()),
     }
 }
 
@@ -113,6 +114,7 @@ impl TryFrom<pb::TxnRequest> for Txn {
     }
 }
 
+/// Converts a transaction. Fails if it has more than `remaining_depth` levels, counting itself.
 fn txn_from_proto(source: pb::TxnRequest, remaining_depth: usize) -> Result<Txn, KvError> {
     let remaining_depth = remaining_depth.checked_sub(1).ok_or(KvError::TooManyOps)?;
     let convert_ops = |list: Vec<pb::RequestOp>| -> Result<Vec<Op>, KvError> {

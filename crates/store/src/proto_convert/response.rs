@@ -8,8 +8,10 @@ use crate::{
     TxnResponse,
 };
 
-/// Implements `From` in both directions between responses that differ only in the header. A field
-/// in brackets is a list whose items are converted too.
+/// Implements `From` in both directions between responses that differ only in the header.
+///
+/// Each entry reads `StoreType, ProtoType { field, field } [list]`. The fields in braces are moved
+/// as they are. The optional field in brackets is a list whose items are converted too.
 macro_rules! impl_response_conversions {
     ($($native:ty, $proto:ty { $($field:ident),* } [$($list:ident)?])*) => {$(
             impl From<$proto> for $native {

@@ -1,5 +1,7 @@
-//! Writes frozen changes (those set aside for a checkpoint) to redb, deletes compacted rows, and
-//! accesses the metadata table.
+//! Writes checkpoints to redb, deletes compacted rows, and accesses the metadata table.
+//!
+//! Changes to the tables collect in memory. A checkpoint sets them aside ("freezes" them) and
+//! writes them to redb. The `tables` module describes the tables and their rows.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -15,7 +17,7 @@ use super::tables::{
     CHANGES_TABLE, HISTORY_TABLE, META_TABLE, REVISIONS_ROW_KEY, StoreRevisions, TABLE_NAMES,
 };
 
-/// The frozen changes of all tables, ready to be written: see
+/// The frozen changes of all tables, each with its table's name, ready to be written: see
 /// [`super::MvccTables::freeze_changes`].
 pub struct ChangesToCheckpoint(pub(super) [(&'static str, Arc<ChangeLayer>); TABLE_NAMES.len()]);
 
@@ -23,14 +25,17 @@ impl ChangesToCheckpoint {
     /// Writes the changes to the database. Returns the change in the total size of its rows, in
     /// bytes.
     pub fn write_checkpoint(&self, txn: &WriteTransaction) -> KvResult<i64> {
-        self.0
-            .iter()
-            .map(|(name, layer)| layered_table::write_layer_to_redb(name, layer, txn))
-            .sum()
+        let Self(layers) = self;
+        let mut added_bytes = 0;
+        for (name, layer) in layers {
+            added_bytes += layered_table::write_layer_to_redb(name, layer, txn)?;
+        }
+        Ok(added_bytes)
     }
 
     pub fn is_empty(&self) -> bool {
-        self.0.iter().all(|(_, layer)| layer.is_empty())
+        let Self(layers) = self;
+        layers.iter().all(|(_, layer)| layer.is_empty())
     }
 }
 
@@ -38,12 +43,9 @@ impl ChangesToCheckpoint {
 /// and their related `history` rows. Returns the difference in stored bytes (zero or negative), and
 /// whether more such rows remain.
 pub fn purge_compacted_rows(txn: &WriteTransaction, limit: usize) -> KvResult<(i64, bool)> {
-    let compacted = match txn
-        .open_table(redb_table_definition(META_TABLE))?
-        .get(REVISIONS_ROW_KEY)?
-    {
-        Some(row) => StoreRevisions::decode(row.value())?.compacted,
-        None => return Ok((0, false)),
+    let Some(compacted) = read_compacted_revision(txn)? else {
+        let has_more = false;
+        return Ok((0, has_more));
     };
 
     let end = encode_change_log_key(compacted, 0);
@@ -52,11 +54,14 @@ pub fn purge_compacted_rows(txn: &WriteTransaction, limit: usize) -> KvResult<(i
     let mut history = txn.open_table(redb_table_definition(HISTORY_TABLE))?;
 
     let mut freed_bytes = 0;
+    // This iterator removes each row that it yields, and leaves the others in the table.
     let compacted_changes = changes.extract_from_if::<&[u8], _>(bounds, |_, _| true)?;
     for entry in compacted_changes.take(limit) {
         let (change_key, row) = entry?;
         freed_bytes += layered_table::stored_row_size(change_key.value(), row.value());
         let change = ChangeLogRow::decode(row.value())?;
+        // The `history` row of the version that this change replaced points to the change, so it
+        // goes too.
         let history_key = encode_history_key(change.key, change.previous_mod_revision()?);
         if let Some(row) = history.remove(history_key.as_slice())? {
             freed_bytes += layered_table::stored_row_size(&history_key, row.value());
@@ -65,6 +70,16 @@ pub fn purge_compacted_rows(txn: &WriteTransaction, limit: usize) -> KvResult<(i
 
     let has_more = changes.range::<&[u8]>(bounds)?.next().is_some();
     Ok((-freed_bytes, has_more))
+}
+
+/// Returns the compacted revision as stored in redb, or `None` if no revisions are stored yet.
+fn read_compacted_revision(txn: &WriteTransaction) -> KvResult<Option<Revision>> {
+    let meta = txn.open_table(redb_table_definition(META_TABLE))?;
+    let Some(row) = meta.get(REVISIONS_ROW_KEY)? else {
+        return Ok(None);
+    };
+    let revisions = StoreRevisions::decode(row.value())?;
+    Ok(Some(revisions.compacted))
 }
 
 /// Reads a row of the metadata table.

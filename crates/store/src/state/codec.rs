@@ -1,5 +1,6 @@
-//! The encodings of table keys and rows. Numbers are big-endian, so that byte order matches numeric
-//! order.
+//! The encodings of table keys and rows; the `tables` module lists the tables. Numbers are
+//! big-endian, so that byte order matches numeric order. An MVCC version is a key's value as
+//! written at one revision, with its metadata.
 
 use crate::{KeyValue, KvError, KvResult, LeaseId, Revision};
 
@@ -10,6 +11,7 @@ pub(super) fn damaged_store_error(reason: &str) -> KvError {
     KvError::from_storage_error(crate::damaged_store_error(reason))
 }
 
+/// Splits `bytes` into the number at their start and the rest. Fails if they are too short.
 pub(super) fn split_leading_i64(bytes: &[u8]) -> KvResult<(i64, &[u8])> {
     let (head, rest) = bytes
         .split_first_chunk()
@@ -60,18 +62,23 @@ pub(super) fn decode_mvcc_version(key: &[u8], row: &[u8], with_value: bool) -> K
     })
 }
 
+// In an escaped key, a zero byte is always followed by one of these two markers.
+const ESCAPED_ZERO_MARKER: u8 = 0xff;
+const END_OF_KEY_MARKER: u8 = 1;
+
 /// Escapes a key so that more bytes can be appended without changing its sort order: a zero byte
 /// becomes `00 ff`, and `00 01` ends the key.
 pub(super) fn escape_key_preserving_order(key: &[u8]) -> Vec<u8> {
-    // Leave room for the terminator (2) and for the revision (8) that callers append.
-    let mut out = Vec::with_capacity(key.len() + 10);
+    let terminator = [0, END_OF_KEY_MARKER];
+    // Leave room for the revision that callers append.
+    let mut out = Vec::with_capacity(key.len() + terminator.len() + size_of::<Revision>());
     for &byte in key {
         out.push(byte);
         if byte == 0 {
-            out.push(0xff);
+            out.push(ESCAPED_ZERO_MARKER);
         }
     }
-    out.extend_from_slice(&[0, 1]);
+    out.extend_from_slice(&terminator);
     out
 }
 
@@ -89,11 +96,11 @@ pub(super) fn decode_history_key(history_key: &[u8]) -> KvResult<(Vec<u8>, Revis
     let mut rest = history_key;
     loop {
         match rest {
-            [0, 0xff, tail @ ..] => {
+            [0, ESCAPED_ZERO_MARKER, tail @ ..] => {
                 key.push(0);
                 rest = tail;
             }
-            [0, 1, tail @ ..] => {
+            [0, END_OF_KEY_MARKER, tail @ ..] => {
                 let (revision, _) = split_leading_i64(tail)?;
                 return Ok((key, revision));
             }
@@ -108,29 +115,40 @@ pub(super) fn decode_history_key(history_key: &[u8]) -> KvResult<(Vec<u8>, Revis
 
 /// Encodes a key of the `changes` table, which sorts by revision and then by index within the
 /// revision.
-pub(super) fn encode_change_log_key(revision: Revision, sub: u32) -> [u8; 12] {
+pub(super) fn encode_change_log_key(revision: Revision, index: u32) -> [u8; 12] {
     let mut out = [0; 12];
-    let (head, tail) = out.split_at_mut(8);
+    let (head, tail) = out.split_at_mut(size_of::<Revision>());
     head.copy_from_slice(&revision.to_be_bytes());
-    tail.copy_from_slice(&sub.to_be_bytes());
+    tail.copy_from_slice(&index.to_be_bytes());
     out
 }
 
+// The first byte of a key in the `leases` table, which tells the kind of row.
+const LEASE_ROW_PREFIX: &[u8] = b"l";
+const ATTACHED_KEY_ROW_PREFIX: &[u8] = b"k";
+const DEADLINE_ROW_PREFIX: &[u8] = b"d";
+
 /// Encodes the key of a lease's own row in the `leases` table.
 pub(super) fn encode_lease_key(id: LeaseId) -> Vec<u8> {
-    [&b"l"[..], &id.to_be_bytes()].concat()
+    [LEASE_ROW_PREFIX, &id.to_be_bytes()].concat()
 }
 
 /// Encodes the key of the `leases` row that attaches `key` to a lease. An empty `key` gives the
 /// prefix of all those rows.
 pub(super) fn encode_lease_index_key(id: LeaseId, key: &[u8]) -> Vec<u8> {
-    [&b"k"[..], &id.to_be_bytes(), key].concat()
+    [ATTACHED_KEY_ROW_PREFIX, &id.to_be_bytes(), key].concat()
 }
 
 /// Encodes the key of the `leases` row that orders a lease by its deadline.
 pub(super) fn encode_lease_deadline_key(deadline: UnixMillis, id: LeaseId) -> Vec<u8> {
-    [&b"d"[..], &deadline.to_be_bytes(), &id.to_be_bytes()].concat()
+    [
+        DEADLINE_ROW_PREFIX,
+        &deadline.to_be_bytes(),
+        &id.to_be_bytes(),
+    ]
+    .concat()
 }
 
 /// The number of bytes that precede the key in the result of [`encode_lease_index_key`].
-pub(super) const LEASE_INDEX_PREFIX_BYTES: usize = 9;
+pub(super) const LEASE_INDEX_PREFIX_BYTES: usize =
+    ATTACHED_KEY_ROW_PREFIX.len() + size_of::<LeaseId>();

@@ -1,4 +1,8 @@
 //! Compactions, and the grants, renewals and revocations of leases.
+//!
+//! A compaction discards the history before a revision. That history is in two tables: `changes`
+//! has a row for each put or delete, with the version of the key that it replaced, and `history`
+//! points from that version to the row.
 
 use std::ops::Bound;
 
@@ -14,8 +18,9 @@ use super::{MAX_LEASE_TTL_SECS, MIN_LEASE_TTL_SECS};
 /// Marks all but the last `retained` revisions as compacted. [`super::purge_compacted_rows`]
 /// deletes their rows later.
 pub fn mark_old_revisions_compacted(tables: &mut MvccTables, retained: Revision) -> KvResult<()> {
-    // Use the time 0, so that no lease expires here.
-    let mut writer = MvccWriter::begin_and_expire_leases(tables, 0)?;
+    // No lease has expired at the time 0.
+    let time_before_any_expiry = 0;
+    let mut writer = MvccWriter::begin_and_expire_leases(tables, time_before_any_expiry)?;
     let oldest = writer.meta.revision - retained;
     if oldest > writer.meta.compacted {
         writer.mark_compacted(oldest)?;
@@ -32,6 +37,7 @@ impl MvccWriter<'_> {
         let end = encode_change_log_key(revision, 0);
         let bounds = (Bound::Unbounded, Bound::Excluded(end.as_slice()));
 
+        // Collect the keys first, because a table cannot change while it is being scanned.
         let mut obsolete_keys = Vec::new();
         for entry in self.tables.changes.range(bounds)? {
             let (change_key, row) = entry?;

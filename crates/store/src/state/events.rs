@@ -1,4 +1,10 @@
-//! Key events, and reading past events from the `changes` table.
+//! Key events, and reading past events; see `MvccReader::read_events`.
+//!
+//! A *version* is a key's value as written at one revision. Three tables are involved:
+//!
+//! - `current` has each key's latest version.
+//! - `changes` has each put and deletion in revision order, with the version that it replaced.
+//! - `history` points from each older version to the change that replaced it.
 
 use std::ops::Bound;
 
@@ -61,135 +67,6 @@ impl KvEvent {
     }
 }
 
-/// A request for the past events of a key range.
-#[derive(Debug, Clone)]
-pub struct EventHistoryRequest {
-    pub key: Vec<u8>,
-    pub range_end: Vec<u8>,
-    pub start_revision: Revision,
-    /// Whether to fill in [`KvEvent::prev_kv`].
-    pub prev_kv: bool,
-    /// The approximate maximum number of changes to scan, matching or not, which bounds the call's
-    /// duration. A change that replaced a long value counts as several. The events of one revision
-    /// are never split.
-    pub limit: usize,
-}
-
-/// The response to an [`EventHistoryRequest`].
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct EventHistoryResponse {
-    /// The events, in the order in which they happened.
-    pub events: Vec<KvEvent>,
-    /// The first revision that was not scanned, from which the next request should continue.
-    pub next_revision: Revision,
-    /// The store's current revision. `next_revision` is greater once all events have been read.
-    pub revision: Revision,
-}
-
-impl MvccReader<'_> {
-    /// Returns a batch of the events from the request's start revision on.
-    ///
-    /// # Errors
-    /// Fails with [`KvError::Compacted`] if the start revision is below
-    /// [`MvccReader::compacted_revision`], and on a storage failure.
-    pub fn read_events(&self, request: &EventHistoryRequest) -> KvResult<EventHistoryResponse> {
-        if request.start_revision < self.compacted_revision() {
-            return Err(KvError::Compacted);
-        }
-
-        let span = KeySpan::new(&request.key, &request.range_end);
-        let start = encode_change_log_key(request.start_revision.max(0), 0);
-        let bounds = (Bound::Included(start.as_slice()), Bound::Unbounded);
-        let mut response = EventHistoryResponse {
-            events: Vec::new(),
-            next_revision: request.start_revision.max(self.revision() + 1),
-            revision: self.revision(),
-        };
-
-        let mut last_revision = 0;
-        let mut scanned = 0;
-        for entry in self.tables().changes.range(bounds)? {
-            let (change_key, row) = entry?;
-            let (revision, _) = split_leading_i64(change_key.value())?;
-            if scanned >= request.limit && revision != last_revision {
-                response.next_revision = revision;
-                break;
-            }
-
-            last_revision = revision;
-            scanned += 1 + row.value().len() / ROW_LOOKUP_COST_BYTES;
-            let change = ChangeLogRow::decode(row.value())?;
-            if span.contains(change.key) {
-                response
-                    .events
-                    .push(self.change_to_event(&change, revision, request.prev_kv)?);
-            }
-        }
-        Ok(response)
-    }
-
-    /// Converts the change at `revision` to an event, with the previous version if `prev_kv` is
-    /// set.
-    pub(super) fn change_to_event(
-        &self,
-        change: &ChangeLogRow<'_>,
-        revision: Revision,
-        prev_kv: bool,
-    ) -> KvResult<KvEvent> {
-        // An event at exactly the compacted revision gets no `prev_kv`, because the version that it
-        // replaced counts as compacted.
-        let has_previous =
-            !change.previous_version.is_empty() && revision > self.compacted_revision();
-        let prev_kv = if prev_kv && has_previous {
-            Some(decode_mvcc_version(
-                change.key,
-                change.previous_version,
-                true,
-            )?)
-        } else {
-            None
-        };
-
-        match change.kind {
-            CHANGE_KIND_PUT => {
-                let kv = self.find_key_version(change.key, revision)?;
-                let kv = kv.ok_or_else(|| damaged_store_error("a version of a key is missing"))?;
-                Ok(KvEvent::new_put(kv, prev_kv))
-            }
-            CHANGE_KIND_DELETE => Ok(KvEvent::new_delete(change.key.to_vec(), revision, prev_kv)),
-            _ => Err(damaged_store_error(
-                "a change is neither a put nor a delete",
-            )),
-        }
-    }
-
-    /// Returns the version of `key` that was written at exactly `revision`, if it still exists.
-    pub(super) fn find_key_version(
-        &self,
-        key: &[u8],
-        revision: Revision,
-    ) -> KvResult<Option<KeyValue>> {
-        if let Some(row) = self.tables().current.get(key)? {
-            let kv = decode_mvcc_version(key, row.value(), false)?;
-            if kv.mod_revision == revision {
-                return decode_mvcc_version(key, row.value(), true).map(Some);
-            }
-        }
-
-        // The version is not the key's current one. Its `history` row points to the change that
-        // replaced it, and that change's row stores the version.
-        let history_key = encode_history_key(key, revision);
-        let Some(superseded_by) = self.tables().history.get(&history_key)? else {
-            return Ok(None);
-        };
-        let row = self
-            .tables()
-            .find_superseding_change(superseded_by.value())?;
-        let change = ChangeLogRow::decode(row.value())?;
-        decode_mvcc_version(key, change.previous_version, true).map(Some)
-    }
-}
-
 /// A row of the `changes` table: one put or deletion.
 pub(super) struct ChangeLogRow<'a> {
     /// `CHANGE_KIND_PUT` or `CHANGE_KIND_DELETE`.
@@ -220,7 +97,7 @@ impl<'a> ChangeLogRow<'a> {
         if self.previous_version.is_empty() {
             return Ok(0);
         }
-        Ok(decode_mvcc_version(&[], self.previous_version, false)?.mod_revision)
+        Ok(decode_version_metadata(self.previous_version)?.mod_revision)
     }
 
     pub(super) fn decode(row: &'a [u8]) -> KvResult<Self> {
@@ -237,6 +114,151 @@ impl<'a> ChangeLogRow<'a> {
     }
 }
 
+/// A request for the past events of a key range.
+#[derive(Debug, Clone)]
+pub struct EventHistoryRequest {
+    pub key: Vec<u8>,
+    pub range_end: Vec<u8>,
+    pub start_revision: Revision,
+    /// Whether to fill in [`KvEvent::prev_kv`].
+    pub prev_kv: bool,
+    /// The approximate maximum number of changes to scan, matching or not, which bounds the call's
+    /// duration. A change that replaced a long value counts as several. The events of one revision
+    /// are never split.
+    pub limit: usize,
+}
+
+/// The response to an [`EventHistoryRequest`].
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct EventHistoryResponse {
+    /// The events, in the order in which they happened.
+    pub events: Vec<KvEvent>,
+    /// The first revision that was not scanned, from which the next request should continue.
+    pub next_revision: Revision,
+    /// The store's current revision. `next_revision` is greater once all events have been read.
+    pub revision: Revision,
+}
+
+/// Decodes a version of `key`, including its value.
+pub(super) fn decode_full_version(key: &[u8], row: &[u8]) -> KvResult<KeyValue> {
+    let with_value = true;
+    decode_mvcc_version(key, row, with_value)
+}
+
+/// Decodes only a version's revisions, count and lease. Its key and value stay empty.
+pub(super) fn decode_version_metadata(row: &[u8]) -> KvResult<KeyValue> {
+    let no_key = [];
+    let with_value = false;
+    decode_mvcc_version(&no_key, row, with_value)
+}
+
+/// Returns what scanning a row of `changes` counts against `EventHistoryRequest::limit`.
+fn scan_cost(row: &[u8]) -> usize {
+    1 + row.len() / ROW_LOOKUP_COST_BYTES
+}
+
+impl MvccReader<'_> {
+    /// Returns a batch of the events from the request's start revision on.
+    ///
+    /// # Errors
+    /// Fails with [`KvError::Compacted`] if the start revision is below
+    /// [`MvccReader::compacted_revision`], and on a storage failure.
+    pub fn read_events(&self, request: &EventHistoryRequest) -> KvResult<EventHistoryResponse> {
+        if request.start_revision < self.compacted_revision() {
+            return Err(KvError::Compacted);
+        }
+
+        let span = KeySpan::new(&request.key, &request.range_end);
+        let start = encode_change_log_key(request.start_revision.max(0), 0);
+        let bounds = (Bound::Included(start.as_slice()), Bound::Unbounded);
+        let mut events = Vec::new();
+        let mut first_unscanned_revision = None;
+        let mut last_revision = 0;
+        let mut cost = 0;
+
+        for entry in self.tables().changes.range(bounds)? {
+            let (change_key, row) = entry?;
+            let (revision, _) = split_leading_i64(change_key.value())?;
+            let starts_revision = revision != last_revision;
+            if starts_revision && cost >= request.limit {
+                first_unscanned_revision = Some(revision);
+                break;
+            }
+            last_revision = revision;
+            cost += scan_cost(row.value());
+
+            let change = ChangeLogRow::decode(row.value())?;
+            if span.contains(change.key) {
+                events.push(self.change_to_event(&change, revision, request.prev_kv)?);
+            }
+        }
+
+        let first_future_revision = request.start_revision.max(self.revision() + 1);
+        Ok(EventHistoryResponse {
+            events,
+            next_revision: first_unscanned_revision.unwrap_or(first_future_revision),
+            revision: self.revision(),
+        })
+    }
+
+    /// Converts the change at `revision` to an event, with the previous version if `with_prev_kv`
+    /// is set.
+    pub(super) fn change_to_event(
+        &self,
+        change: &ChangeLogRow<'_>,
+        revision: Revision,
+        with_prev_kv: bool,
+    ) -> KvResult<KvEvent> {
+        // An event at exactly the compacted revision gets no `prev_kv`, because the version that it
+        // replaced counts as compacted.
+        let has_previous =
+            !change.previous_version.is_empty() && revision > self.compacted_revision();
+        let prev_kv = if with_prev_kv && has_previous {
+            Some(decode_full_version(change.key, change.previous_version)?)
+        } else {
+            None
+        };
+
+        match change.kind {
+            CHANGE_KIND_PUT => {
+                let kv = self.find_key_version(change.key, revision)?;
+                let kv = kv.ok_or_else(|| damaged_store_error("a version of a key is missing"))?;
+                Ok(KvEvent::new_put(kv, prev_kv))
+            }
+            CHANGE_KIND_DELETE => Ok(KvEvent::new_delete(change.key.to_vec(), revision, prev_kv)),
+            _ => Err(damaged_store_error(
+                "a change is neither a put nor a delete",
+            )),
+        }
+    }
+
+    /// Returns the version of `key` that was written at exactly `revision`, if it still exists.
+    pub(super) fn find_key_version(
+        &self,
+        key: &[u8],
+        revision: Revision,
+    ) -> KvResult<Option<KeyValue>> {
+        // Check the revision first, to avoid copying a value that is not needed.
+        if let Some(row) = self.tables().current.get(key)?
+            && decode_version_metadata(row.value())?.mod_revision == revision
+        {
+            return decode_full_version(key, row.value()).map(Some);
+        }
+
+        // The version is not the key's current one. Its `history` row points to the change that
+        // replaced it, and that change's row stores the version.
+        let history_key = encode_history_key(key, revision);
+        let Some(superseded_by) = self.tables().history.get(&history_key)? else {
+            return Ok(None);
+        };
+        let row = self
+            .tables()
+            .find_superseding_change(superseded_by.value())?;
+        let change = ChangeLogRow::decode(row.value())?;
+        decode_full_version(key, change.previous_version).map(Some)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::EventHistoryRequest;
@@ -244,7 +266,7 @@ mod tests {
     use crate::{Op, Txn};
 
     #[test]
-    fn of_changes_that_ended_long_values_few_are_looked_at_at_once() {
+    fn changes_that_replaced_long_values_use_up_the_limit_faster() {
         let mut tables = MvccTables::new(None);
         let mut writer = MvccWriter::begin_and_expire_leases(&mut tables, 0).unwrap();
         for _ in 0..20 {

@@ -1,6 +1,8 @@
-//! Exports the uncompacted history in revision order, as etcd stores it.
+//! Exports the uncompacted history in revision order, as etcd stores it. Start at
+//! `MvccReader::for_each_change`.
 //!
-//! A version is a key's value as written at one revision.
+//! A version is a key's value as written at one revision, and `sub` is a change's index within its
+//! revision. The module `events` describes the tables.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -8,10 +10,9 @@ use std::ops::Bound;
 use crate::{KvResult, Revision};
 
 use super::codec::{
-    damaged_store_error, decode_history_key, decode_mvcc_version, encode_change_log_key,
-    split_leading_i64,
+    damaged_store_error, decode_history_key, encode_change_log_key, split_leading_i64,
 };
-use super::events::{ChangeLogRow, KvEvent};
+use super::events::{ChangeLogRow, KvEvent, decode_version_metadata};
 use super::layered_table;
 use super::read::MvccReader;
 
@@ -23,43 +24,6 @@ const SORT_ENTRY_OVERHEAD_BYTES: usize = 64;
 
 /// Identifies a version of a key: its mod revision, and the key.
 type RevisionAndKey = (Revision, Vec<u8>);
-
-/// Collects key versions, sorted by revision and then key. Keeps only the earliest versions that
-/// fit into a memory limit.
-struct SortedBatch {
-    versions: BTreeSet<RevisionAndKey>,
-    bytes: usize,
-    max_bytes: usize,
-    /// The first key version that did not fit; it and all later versions are left for the next
-    /// batch. `None` if all have fitted.
-    end: Option<RevisionAndKey>,
-}
-
-impl SortedBatch {
-    fn new(max_bytes: usize) -> Self {
-        Self {
-            versions: BTreeSet::new(),
-            bytes: 0,
-            max_bytes,
-            end: None,
-        }
-    }
-
-    /// Adds a key version. While the batch exceeds `max_bytes`, drops the versions that sort last.
-    fn add(&mut self, version: RevisionAndKey) {
-        if self.end.as_ref().is_some_and(|end| version >= *end) {
-            return;
-        }
-
-        let entry_bytes = |(_, key): &RevisionAndKey| key.len() + SORT_ENTRY_OVERHEAD_BYTES;
-        self.bytes += entry_bytes(&version);
-        self.versions.insert(version);
-        while self.bytes > self.max_bytes && self.versions.len() > 1 {
-            self.end = self.versions.pop_last();
-            self.bytes -= self.end.as_ref().map_or(0, entry_bytes);
-        }
-    }
-}
 
 impl MvccReader<'_> {
     /// Visits, in order, every change needed to rebuild this store's history. `visit` also gets the
@@ -77,46 +41,49 @@ impl MvccReader<'_> {
             .range(layered_table::open_ended_bounds_from(&start))?
         {
             let (change_key, row) = entry?;
-            let (revision, sub) = split_leading_i64(change_key.value())?;
-            let sub = sub
+            let (revision, sub_bytes) = split_leading_i64(change_key.value())?;
+            let sub_bytes = sub_bytes
                 .first_chunk()
                 .ok_or_else(|| damaged_store_error("a row is too short"))?;
-            let event =
-                self.change_to_event(&ChangeLogRow::decode(row.value())?, revision, false)?;
-            visit(u32::from_be_bytes(*sub), event)?;
+
+            let change = ChangeLogRow::decode(row.value())?;
+            let with_prev_kv = false;
+            let event = self.change_to_event(&change, revision, with_prev_kv)?;
+            visit(u32::from_be_bytes(*sub_bytes), event)?;
         }
         Ok(())
     }
 
     /// Visits the key versions that were written before the compacted revision and survived the
-    /// compaction. The `changes` table may no longer list them, so they are sorted here, in batches
-    /// of `max_bytes`. Their original order within a revision is lost.
+    /// compaction. Their original order within a revision is lost.
+    ///
+    /// The `changes` table may no longer list them, so they must be sorted here. To limit memory,
+    /// each pass scans all versions, and keeps only the next `max_bytes` of them.
     fn visit_pre_compaction_versions(
         &self,
         max_bytes: usize,
         visit: &mut dyn FnMut(u32, KvEvent) -> KvResult<()>,
     ) -> KvResult<()> {
-        let mut previous = (0, Vec::new());
-        let mut sub = 0;
-        let mut has_more = self.compacted_revision() > 0;
-        while has_more {
-            let batch = self.next_pre_compaction_batch(&previous, max_bytes)?;
-            has_more = batch.end.is_some();
+        if self.compacted_revision() <= 0 {
+            return Ok(());
+        }
 
+        // This initial value sorts before every version.
+        let mut last_visited: RevisionAndKey = (0, Vec::new());
+        let mut sub_counter = SubCounter::default();
+        loop {
+            let batch = self.next_pre_compaction_batch(&last_visited, max_bytes)?;
             for (revision, key) in batch.versions {
-                let (previous_revision, _) = previous;
-                sub = if revision == previous_revision {
-                    sub + 1
-                } else {
-                    0
-                };
                 let kv = self.find_key_version(&key, revision)?;
                 let kv = kv.ok_or_else(|| damaged_store_error("a version of a key is missing"))?;
-                visit(sub, KvEvent::new_put(kv, None))?;
-                previous = (revision, key);
+                let prev_kv = None;
+                visit(sub_counter.assign(revision), KvEvent::new_put(kv, prev_kv))?;
+                last_visited = (revision, key);
+            }
+            if batch.first_excluded.is_none() {
+                return Ok(());
             }
         }
-        Ok(())
     }
 
     /// Returns the next versions from before the last compaction that sort after `after`, up to
@@ -138,7 +105,7 @@ impl MvccReader<'_> {
 
         for entry in self.tables().current.range(all_rows)? {
             let (key, row) = entry?;
-            let mod_revision = decode_mvcc_version(&[], row.value(), false)?.mod_revision;
+            let mod_revision = decode_version_metadata(row.value())?.mod_revision;
             consider(mod_revision, key.value().to_vec());
         }
 
@@ -155,6 +122,66 @@ impl MvccReader<'_> {
     }
 }
 
+/// Numbers the changes within each revision from 0.
+#[derive(Default)]
+struct SubCounter {
+    revision: Revision,
+    sub: u32,
+}
+
+impl SubCounter {
+    fn assign(&mut self, revision: Revision) -> u32 {
+        if revision == self.revision {
+            self.sub += 1;
+        } else {
+            *self = Self { revision, sub: 0 };
+        }
+        self.sub
+    }
+}
+
+/// Collects key versions, sorted by revision and then key. Keeps only the earliest versions that
+/// fit into a memory limit.
+struct SortedBatch {
+    versions: BTreeSet<RevisionAndKey>,
+    bytes: usize,
+    max_bytes: usize,
+    /// The first key version that did not fit; it and all later versions are left for the next
+    /// batch. `None` if all have fitted.
+    first_excluded: Option<RevisionAndKey>,
+}
+
+impl SortedBatch {
+    fn new(max_bytes: usize) -> Self {
+        Self {
+            versions: BTreeSet::new(),
+            bytes: 0,
+            max_bytes,
+            first_excluded: None,
+        }
+    }
+
+    /// Adds a key version. While the batch exceeds `max_bytes`, drops the versions that sort last.
+    fn add(&mut self, version: RevisionAndKey) {
+        if let Some(first_excluded) = &self.first_excluded
+            && version >= *first_excluded
+        {
+            return;
+        }
+
+        let entry_bytes = |(_, key): &RevisionAndKey| key.len() + SORT_ENTRY_OVERHEAD_BYTES;
+        self.bytes += entry_bytes(&version);
+        self.versions.insert(version);
+        while self.bytes > self.max_bytes
+            && self.versions.len() > 1
+            && let Some(last) = self.versions.pop_last()
+        {
+            self.bytes -= entry_bytes(&last);
+            self.first_excluded = Some(last);
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use crate::state::{MvccReader, MvccTables, MvccWriter};
@@ -165,10 +192,12 @@ mod tests {
         let mut tables = MvccTables::new(None);
         let mut writer = MvccWriter::begin_and_expire_leases(&mut tables, 0).unwrap();
         for number in 0..40 {
-            // Make the key order differ from the revision order.
+            // Two sets of 13 keys, visited in different strides, so that the key order differs from
+            // the revision order.
             let puts = [7, 11].map(|step| Op::put(format!("{step}/{}", number * step % 13), "v"));
             writer.txn(&Txn::unconditional(puts)).unwrap();
         }
+        // Compact all but the last few revisions.
         writer.compact(38).unwrap();
         writer.finish();
 

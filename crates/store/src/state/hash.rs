@@ -1,4 +1,8 @@
-//! The hash by which members compare their data (etcd: `mvcc/hash.go`).
+//! The hash by which members compare their data (etcd: `mvcc/hash.go`). Start at
+//! `MvccReader::hash_kv`.
+//!
+//! A version is a key's value as written at one revision. The `current` table has each key's latest
+//! version. The `changes` table has a row for each put or delete, with the version that it replaced.
 
 use std::ops::Bound;
 
@@ -6,13 +10,14 @@ use xxhash_rust::xxh3::Xxh3;
 
 use crate::{KvResult, RangeRequest, Revision};
 
-use super::codec::{decode_mvcc_version, split_leading_i64};
-use super::events::ChangeLogRow;
+use super::codec::split_leading_i64;
+use super::events::{ChangeLogRow, decode_version_metadata};
 use super::key_span::KeyBounds;
 use super::read::{self, MvccReader};
 use super::tables::{CHANGES_TABLE, CURRENT_TABLE, LEASES_TABLE, SYSTEM_TABLE, TABLE_NAMES};
 use super::write::CHANGE_KIND_DELETE;
 
+/// A hash of the store's data up to `revision`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StoreHash {
     pub hash: u32,
@@ -53,7 +58,7 @@ impl HashAccumulator {
     fn add_row(&mut self, table: &str, key: &[u8], row: &[u8]) -> KvResult<()> {
         match table {
             CURRENT_TABLE => {
-                let mod_revision = decode_mvcc_version(&[], row, false)?.mod_revision;
+                let mod_revision = decode_version_metadata(row)?.mod_revision;
                 if mod_revision <= self.revision {
                     self.add_tagged_hash(VERSION_TAG, key, row);
                 }
@@ -76,7 +81,9 @@ impl HashAccumulator {
             return Ok(());
         }
 
-        if (1..=self.revision).contains(&change.previous_mod_revision()?) {
+        // The revision is 0 if the change created the key, and so replaced nothing.
+        let replaced_revision = change.previous_mod_revision()?;
+        if replaced_revision > 0 && replaced_revision <= self.revision {
             self.add_tagged_hash(VERSION_TAG, change.key, change.previous_version);
         }
         if change.kind == CHANGE_KIND_DELETE && revision <= self.revision {
@@ -85,9 +92,9 @@ impl HashAccumulator {
         Ok(())
     }
 
-    fn add_tagged_hash(&mut self, kind: u8, key: &[u8], row: &[u8]) {
+    fn add_tagged_hash(&mut self, tag: u8, key: &[u8], row: &[u8]) {
         let mut hash = Xxh3::new();
-        hash.update(&[kind]);
+        hash.update(&[tag]);
         hash.update(&(key.len() as u64).to_be_bytes());
         hash.update(key);
         hash.update(row);
@@ -113,6 +120,7 @@ impl MvccReader<'_> {
     /// [`crate::KvError::Compacted`], [`crate::KvError::FutureRevision`], or a storage
     /// failure.
     pub fn hash_kv(&self, revision: Revision) -> KvResult<StoreHash> {
+        // A revision can be hashed exactly if it can be read, so validate it as a read of all keys.
         let request = RangeRequest::for_prefix("").at_revision(revision);
         read::validate_range_request(&request, self.revisions())?;
 

@@ -1,14 +1,15 @@
-//! Builds a database from another store's history.
+//! Builds a database from another store's history, by writing redb's tables directly. The `tables`
+//! module describes their rows.
 
 use redb::{ReadableTable as _, Table, WriteTransaction};
 
 use crate::{KeyValue, KvResult, LeaseId, Revision};
 
 use super::codec::{
-    damaged_store_error, decode_mvcc_version, encode_change_log_key, encode_history_key,
-    encode_lease_deadline_key, encode_lease_index_key, encode_lease_key, encode_mvcc_version,
+    damaged_store_error, encode_change_log_key, encode_history_key, encode_lease_deadline_key,
+    encode_lease_index_key, encode_lease_key, encode_mvcc_version,
 };
-use super::events::{ChangeLogRow, KvEvent, KvEventKind};
+use super::events::{ChangeLogRow, KvEvent, KvEventKind, decode_version_metadata};
 use super::layered_table::{self, RedbByteSlice, redb_table_definition};
 use super::lease::LeaseRow;
 use super::tables::{
@@ -70,7 +71,7 @@ impl<'t> HistoryImporter<'t> {
             layered_table::put_or_delete_row(&mut self.current, key, new_row.as_deref())?;
 
         let old_version = match &old_row {
-            Some(row) => decode_mvcc_version(&[], row, false)?,
+            Some(row) => decode_version_metadata(row)?,
             None => KeyValue::default(),
         };
         self.move_key_to_lease(key, old_version.lease, kv.lease)?;
@@ -95,13 +96,11 @@ impl<'t> HistoryImporter<'t> {
     fn move_key_to_lease(&mut self, key: &[u8], from: LeaseId, to: LeaseId) -> KvResult<()> {
         if from != 0 {
             let index_key = encode_lease_index_key(from, key);
-            self.live_bytes +=
-                layered_table::put_or_delete_row(&mut self.leases, &index_key, None)?;
+            self.live_bytes += delete_row(&mut self.leases, &index_key)?;
         }
         if to != 0 {
             let index_key = encode_lease_index_key(to, key);
-            self.live_bytes +=
-                layered_table::put_or_delete_row(&mut self.leases, &index_key, Some(&[]))?;
+            self.live_bytes += put_row(&mut self.leases, &index_key, EMPTY_ROW)?;
         }
         Ok(())
     }
@@ -116,16 +115,11 @@ impl<'t> HistoryImporter<'t> {
         replaced_revision: Revision,
     ) -> KvResult<()> {
         let row = change.encode();
-        self.live_bytes +=
-            layered_table::put_or_delete_row(&mut self.changes, change_key, Some(&row))?;
+        self.live_bytes += put_row(&mut self.changes, change_key, &row)?;
 
         if replaced_revision > 0 {
             let history_key = encode_history_key(change.key, replaced_revision);
-            self.live_bytes += layered_table::put_or_delete_row(
-                &mut self.history,
-                &history_key,
-                Some(change_key),
-            )?;
+            self.live_bytes += put_row(&mut self.history, &history_key, change_key)?;
         }
         Ok(())
     }
@@ -135,18 +129,13 @@ impl<'t> HistoryImporter<'t> {
     pub fn add_lease(&mut self, id: LeaseId, ttl: i64) -> KvResult<()> {
         let lease = LeaseRow::starting_at(ttl, 0);
         let deadline_key = encode_lease_deadline_key(lease.deadline, id);
-        self.live_bytes += layered_table::put_or_delete_row(
-            &mut self.leases,
-            &encode_lease_key(id),
-            Some(&lease.encode()),
-        )?;
-        self.live_bytes +=
-            layered_table::put_or_delete_row(&mut self.leases, &deadline_key, Some(&[]))?;
+        self.live_bytes += put_row(&mut self.leases, &encode_lease_key(id), &lease.encode())?;
+        self.live_bytes += put_row(&mut self.leases, &deadline_key, EMPTY_ROW)?;
         Ok(())
     }
 
     pub fn add_system_row(&mut self, key: &[u8], row: &[u8]) -> KvResult<()> {
-        self.live_bytes += layered_table::put_or_delete_row(&mut self.system, key, Some(row))?;
+        self.live_bytes += put_row(&mut self.system, key, row)?;
         Ok(())
     }
 
@@ -159,13 +148,26 @@ impl<'t> HistoryImporter<'t> {
             revision: revision.max(last_revision).max(self.compacted).max(1),
             compacted: self.compacted,
         };
-        self.live_bytes += layered_table::put_or_delete_row(
-            &mut self.meta,
-            REVISIONS_ROW_KEY,
-            Some(&meta.encode()),
-        )?;
+        self.live_bytes += put_row(&mut self.meta, REVISIONS_ROW_KEY, &meta.encode())?;
         Ok((meta.revision, u64::try_from(self.live_bytes).unwrap_or(0)))
     }
+}
+
+/// The row of an index entry, whose key holds all its information.
+const EMPTY_ROW: &[u8] = &[];
+
+/// Writes a row, and returns by how many bytes the table grew.
+fn put_row(
+    table: &mut Table<'_, RedbByteSlice, RedbByteSlice>,
+    key: &[u8],
+    row: &[u8],
+) -> KvResult<i64> {
+    layered_table::put_or_delete_row(table, key, Some(row))
+}
+
+/// Deletes a row, and returns by how many bytes the table grew: zero or a negative number.
+fn delete_row(table: &mut Table<'_, RedbByteSlice, RedbByteSlice>, key: &[u8]) -> KvResult<i64> {
+    layered_table::put_or_delete_row(table, key, None)
 }
 
 #[cfg(test)]
@@ -181,7 +183,7 @@ mod tests {
     /// Tests importing a revision that puts a key and deletes it again, and that is also the
     /// compacted revision.
     #[test]
-    fn what_the_compacted_revision_ended_can_be_told_after_an_import() {
+    fn an_import_keeps_the_events_of_the_compacted_revision() {
         let mut tables = MvccTables::new(None);
         let mut writer = MvccWriter::begin_and_expire_leases(&mut tables, 0).unwrap();
         writer

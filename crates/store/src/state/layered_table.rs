@@ -44,7 +44,8 @@ pub(super) struct LayeredTable {
     /// The approximate memory of `top_layer`, in bytes.
     top_layer_bytes: usize,
     /// For each row changed since [`LayeredTable::commit_in_memory`], its previous entry in
-    /// `top_layer`. `None` if the table is not revertible.
+    /// `top_layer`, or `None` if it had no entry there. There is no log if the table is not
+    /// revertible.
     undo_log: Option<BTreeMap<Vec<u8>, Option<ValueOrTombstone>>>,
 }
 
@@ -72,29 +73,32 @@ impl LayeredTable {
 
     /// Returns a copy of the table for another thread, which later changes do not affect.
     pub(super) fn snapshot(&self) -> Self {
+        let revertible = false;
         Self {
             frozen: self.frozen.clone(),
             top_layer: self.top_layer.clone(),
             top_layer_bytes: self.top_layer_bytes,
-            ..Self::new(self.name, self.read_txn.clone(), false)
+            ..Self::new(self.name, self.read_txn.clone(), revertible)
         }
     }
 
     /// Returns redb's table, or `None` if there is no database or the table has not been created.
     fn base_table(&self) -> KvResult<Option<&ReadOnlyBaseTable>> {
         if self.base.get().is_none() {
-            let opened = self
-                .read_txn
-                .as_ref()
-                .map(|txn| txn.open_table(redb_table_definition(self.name)));
-            let table = match opened {
-                Some(Ok(table)) => Some(table),
-                None | Some(Err(TableError::TableDoesNotExist(_))) => None,
-                Some(Err(error)) => return Err(error.into()),
-            };
-            let _ = self.base.set(table);
+            let _ = self.base.set(self.open_base_table()?);
         }
         Ok(self.base.get().and_then(Option::as_ref))
+    }
+
+    fn open_base_table(&self) -> KvResult<Option<ReadOnlyBaseTable>> {
+        let Some(txn) = &self.read_txn else {
+            return Ok(None);
+        };
+        match txn.open_table(redb_table_definition(self.name)) {
+            Ok(table) => Ok(Some(table)),
+            Err(TableError::TableDoesNotExist(_)) => Ok(None),
+            Err(error) => Err(error.into()),
+        }
     }
 
     pub(super) fn get(&self, key: &[u8]) -> KvResult<Option<RowBytes<'_>>> {
@@ -151,9 +155,18 @@ impl LayeredTable {
     ) -> Option<ValueOrTombstone> {
         let key_len = key.len();
         self.top_layer_bytes += estimate_change_memory_bytes(key_len, &change);
-        let previous = self.top_layer.insert(key, change)?;
-        self.top_layer_bytes -= estimate_change_memory_bytes(key_len, &previous);
-        Some(previous)
+        let previous = self.top_layer.insert(key, change);
+        if let Some(replaced) = &previous {
+            self.top_layer_bytes -= estimate_change_memory_bytes(key_len, replaced);
+        }
+        previous
+    }
+
+    /// Forgets the top layer's change to a row, so that the layers below show through.
+    fn remove_from_top_layer(&mut self, key: &[u8]) {
+        if let Some(change) = self.top_layer.remove(key) {
+            self.top_layer_bytes -= estimate_change_memory_bytes(key.len(), &change);
+        }
     }
 
     /// Applies an already committed change, such as one from the journal, without an undo entry.
@@ -184,11 +197,7 @@ impl LayeredTable {
         for (key, previous) in std::mem::take(undo_log) {
             match previous {
                 Some(change) => drop(self.set_in_top_layer(key, change)),
-                None => {
-                    if let Some(change) = self.top_layer.remove(&key) {
-                        self.top_layer_bytes -= estimate_change_memory_bytes(key.len(), &change);
-                    }
-                }
+                None => self.remove_from_top_layer(&key),
             }
         }
     }
@@ -319,17 +328,27 @@ pub(super) struct MergedRowIter<'a> {
     layers: Peekable<MergedLayerIter<'a>>,
 }
 
+/// Where the smallest remaining key of a `MergedRowIter` is.
+enum NextKeyIn {
+    Base,
+    Layers,
+    Both,
+}
+
 impl MergedRowIter<'_> {
-    /// Compares the next key in redb with the next key in the layers. Returns `None` when both are
-    /// exhausted.
-    fn compare_next_keys(&mut self) -> Option<Ordering> {
+    /// Returns where the next key is, or `None` at the end. An error from redb comes before any key.
+    fn locate_next_key(&mut self) -> Option<NextKeyIn> {
         let base = self.base.as_mut().and_then(Peekable::peek);
         Some(match (base, self.layers.peek()) {
             (None, None) => return None,
-            (Some(Err(_)), _) | (Some(_), None) => Ordering::Less,
-            (None, Some(_)) => Ordering::Greater,
+            (Some(Err(_)), _) | (Some(_), None) => NextKeyIn::Base,
+            (None, Some(_)) => NextKeyIn::Layers,
             (Some(Ok((base_key, _))), Some((layer_key, _))) => {
-                base_key.value().cmp(layer_key.as_slice())
+                match base_key.value().cmp(layer_key.as_slice()) {
+                    Ordering::Less => NextKeyIn::Base,
+                    Ordering::Equal => NextKeyIn::Both,
+                    Ordering::Greater => NextKeyIn::Layers,
+                }
             }
         })
     }
@@ -340,15 +359,15 @@ impl<'a> Iterator for MergedRowIter<'a> {
 
     fn next(&mut self) -> Option<Self::Item> {
         loop {
-            match self.compare_next_keys()? {
-                Ordering::Less => {
+            match self.locate_next_key()? {
+                NextKeyIn::Base => {
                     let entry = self.base.as_mut()?.next()?;
                     let row = entry.map(|(key, row)| (RowBytes::Base(key), RowBytes::Base(row)));
                     return Some(row.map_err(Into::into));
                 }
                 // The change overrides redb's row, so skip that row.
-                Ordering::Equal => drop(self.base.as_mut()?.next()?),
-                Ordering::Greater => {}
+                NextKeyIn::Both => drop(self.base.as_mut()?.next()?),
+                NextKeyIn::Layers => {}
             }
 
             // Return the row from the in-memory changes. If it was deleted there, continue with the

@@ -1,4 +1,10 @@
 //! The `leases` table: each lease's TTL and deadline, and the keys attached to it.
+//!
+//! The first byte of a table key tells the kind of row:
+//!
+//! - `l`, lease ID: the lease itself, as a `LeaseRow`.
+//! - `d`, deadline, lease ID: an empty row that orders the leases by deadline.
+//! - `k`, lease ID, key: an empty row that attaches a key to the lease.
 
 use std::ops::Bound;
 
@@ -32,6 +38,12 @@ impl LeaseRow {
     pub(super) fn encode(self) -> Vec<u8> {
         [self.ttl.to_be_bytes(), self.deadline.to_be_bytes()].concat()
     }
+
+    fn decode(row: &[u8]) -> KvResult<Self> {
+        let (ttl, rest) = split_leading_i64(row)?;
+        let (deadline, _) = split_leading_unix_millis(rest)?;
+        Ok(Self { ttl, deadline })
+    }
 }
 
 /// Finds a lease by its ID, even if it has expired.
@@ -39,9 +51,7 @@ pub(super) fn find(leases: &LayeredTable, id: LeaseId) -> KvResult<Option<LeaseR
     let Some(row) = leases.get(&encode_lease_key(id))? else {
         return Ok(None);
     };
-    let (ttl, rest) = split_leading_i64(row.value())?;
-    let (deadline, _) = split_leading_unix_millis(rest)?;
-    Ok(Some(LeaseRow { ttl, deadline }))
+    LeaseRow::decode(row.value()).map(Some)
 }
 
 /// Lists the expired leases with their deadlines, earliest first.
@@ -99,16 +109,15 @@ pub(super) fn seconds_left(lease: LeaseRow, now: UnixMillis) -> Option<i64> {
 
 /// Lists the IDs of the unexpired leases, in ascending order.
 pub(super) fn list_unexpired(leases: &LayeredTable, now: UnixMillis) -> KvResult<Vec<LeaseId>> {
-    // Scan only the rows that hold a lease's TTL and deadline. Their keys start with `l`.
+    // Scan only the keys that start with `l`. The letter `m` is the next byte, and so ends the
+    // range.
     let bounds = (Bound::Included(&b"l"[..]), Bound::Excluded(&b"m"[..]));
 
     let mut ids = Vec::new();
     for entry in leases.range(bounds)? {
         let (key, row) = entry?;
         let (id, _) = split_leading_i64(strip_row_kind(key.value()))?;
-        let (_ttl, rest) = split_leading_i64(row.value())?;
-        let (deadline, _) = split_leading_unix_millis(rest)?;
-        if deadline > now {
+        if LeaseRow::decode(row.value())?.deadline > now {
             ids.push(id);
         }
     }

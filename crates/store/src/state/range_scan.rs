@@ -1,5 +1,12 @@
 //! Reads a key range in chunks. All chunks show the same revision, whatever is written between
-//! them.
+//! them. Start at `RangeScan::read_next_chunk`.
+//!
+//! The table `current` has each key's latest version, and `history` points to its older versions.
+//! A read of a past revision merges both, and keeps a position in each. A write between two chunks
+//! moves a version from `current` to `history`, so the two positions must agree:
+//!
+//! - If `b` is not read yet, the `history` position must not be past `b`, or `b` would be missed.
+//! - If `a` has been read, the `history` position must be past `a`, or `a` would be read twice.
 
 use std::borrow::Cow;
 use std::collections::HashSet;
@@ -8,10 +15,8 @@ use std::ops::Bound;
 
 use crate::{KvError, KvResult, LeaseId, RangeRequest, RangeResponse, Revision};
 
-use super::codec::{
-    decode_history_key, decode_mvcc_version, escape_key_preserving_order, split_leading_i64,
-};
-use super::events::ChangeLogRow;
+use super::codec::{decode_history_key, escape_key_preserving_order, split_leading_i64};
+use super::events::{ChangeLogRow, decode_version_metadata};
 use super::key_span::KeySpan;
 use super::layered_table::MergedRowIter;
 use super::read::{MvccReader, RangeResponseBuilder, validate_range_request};
@@ -25,15 +30,13 @@ pub struct RangeScan<'a> {
     span: KeySpan<'a>,
     /// The revision at which the range is read.
     read_revision: Revision,
-    /// The store's revision when the read began.
-    revision: Revision,
+    /// The store's revision when the read began, which the response reports.
+    header_revision: Revision,
     /// The key at which to resume in the `current` table, or `None` once that table is finished.
     resume_key: Option<Cow<'a, [u8]>>,
-    /// The key at which to resume in the `history` table; empty means the start of the span. It
-    /// must never be ahead of `resume_key`, because a write between chunks may move a row that has
-    /// not been read yet from `current` to `history`.
+    /// The key at which to resume in the `history` table; empty means the start of the span.
     history_resume_key: Vec<u8>,
-    response: RangeResponseBuilder<'a>,
+    builder: RangeResponseBuilder<'a>,
     done: bool,
 }
 
@@ -56,10 +59,10 @@ impl<'a> RangeScan<'a> {
         Self {
             span: KeySpan::new(&request.key, &request.range_end),
             read_revision,
-            revision: meta.revision,
+            header_revision: meta.revision,
             resume_key: Some(Cow::Borrowed(&request.key)),
             history_resume_key: Vec::new(),
-            response: RangeResponseBuilder::new(request),
+            builder: RangeResponseBuilder::new(request),
             done: false,
         }
     }
@@ -104,7 +107,7 @@ impl<'a> RangeScan<'a> {
 
     /// Returns the response. Call this once the whole range is read.
     pub fn into_response(self) -> RangeResponse {
-        self.response.finish(self.revision)
+        self.builder.finish(self.header_revision)
     }
 
     /// Reads at the current revision. Returns whether the range is complete.
@@ -117,7 +120,7 @@ impl<'a> RangeScan<'a> {
         // Usually no lease has expired, and then the row need not be decoded.
         let is_hidden = |row: &[u8]| -> KvResult<bool> {
             Ok(!expired_leases.is_empty()
-                && expired_leases.contains(&decode_mvcc_version(&[], row, false)?.lease))
+                && expired_leases.contains(&decode_version_metadata(row)?.lease))
         };
 
         if let KeySpan::Point(key) = self.span {
@@ -129,7 +132,10 @@ impl<'a> RangeScan<'a> {
             return Ok(true);
         }
 
-        let (Some((_, end)), Some(from)) = (self.span.bounds(), self.resume_key.take()) else {
+        let Some((_, end)) = self.span.bounds() else {
+            return Ok(true);
+        };
+        let Some(from) = self.resume_key.take() else {
             return Ok(true);
         };
         for entry in tables.current.range((Bound::Included(&from), end))? {
@@ -146,53 +152,78 @@ impl<'a> RangeScan<'a> {
         Ok(true)
     }
 
-    /// Reads at a revision before the current one, and returns whether the range is complete. A
-    /// key's latest version is in the `current` table, and `history` points to its older versions.
+    /// Reads at a revision before the current one. Returns whether the range is complete.
     fn scan_past_revision(&mut self, tables: &MvccTables, budget: &mut usize) -> KvResult<bool> {
         let Some((_, end)) = self.span.bounds() else {
             return Ok(true);
         };
+        let mut versions = self.resume_history(tables)?.peekable();
 
-        let (history_start, history_end) = history_key_range(self.span);
-        self.history_resume_key = history_start.max(std::mem::take(&mut self.history_resume_key));
-        let history_bounds = (
-            Bound::Included(self.history_resume_key.as_slice()),
-            history_end
-                .as_deref()
-                .map_or(Bound::Unbounded, Bound::Excluded),
-        );
-        let mut versions = tables.history.range(history_bounds)?.peekable();
-
-        // Merge both tables in key order.
         if let Some(from) = self.resume_key.take() {
             for entry in tables.current.range((Bound::Included(&from), end))? {
                 let (key, row) = entry?;
-                let key = key.value();
-                let row = row.value();
-                if *budget == 0 {
-                    self.set_resume_key(key);
+                let is_merged = self.merge_current_row(
+                    tables,
+                    &mut versions,
+                    key.value(),
+                    row.value(),
+                    budget,
+                )?;
+                if !is_merged {
+                    self.set_resume_key(key.value());
                     return Ok(false);
                 }
-                if decode_mvcc_version(&[], row, false)?.mod_revision > self.read_revision {
-                    *budget = budget.saturating_sub(ROW_LOOKUP_COST_BYTES);
-                    continue;
-                }
-
-                let escaped_key = escape_key_preserving_order(key);
-                let has_caught_up =
-                    self.scan_history_until(tables, &mut versions, Some(&escaped_key), budget)?;
-                if !has_caught_up {
-                    self.set_resume_key(key);
-                    return Ok(false);
-                }
-                self.add_row_to_response(key, row, budget)?;
-                // Skip this key's `history` rows from now on. A write before the next chunk could
-                // move the version just added into `history`, and it would then be returned twice.
-                self.history_resume_key = key_after_all_versions(escaped_key);
             }
         }
 
-        self.scan_history_until(tables, &mut versions, None, budget)
+        // `current` is finished, so read the rest of `history`.
+        let until = None;
+        self.scan_history_until(tables, &mut versions, until, budget)
+    }
+
+    /// Returns the rows of `history` that are in the span and not read yet.
+    fn resume_history<'t>(&mut self, tables: &'t MvccTables) -> KvResult<MergedRowIter<'t>> {
+        let (span_start, span_end) = history_key_range(self.span);
+        if self.history_resume_key < span_start {
+            self.history_resume_key = span_start;
+        }
+
+        let start = Bound::Included(self.history_resume_key.as_slice());
+        let end = span_end
+            .as_deref()
+            .map_or(Bound::Unbounded, Bound::Excluded);
+        tables.history.range((start, end))
+    }
+
+    /// Adds a row of `current` to the response, after the old versions of smaller keys. Skips a row
+    /// that is newer than the revision being read. Returns false if the budget ran out first.
+    fn merge_current_row(
+        &mut self,
+        tables: &MvccTables,
+        versions: &mut Peekable<MergedRowIter<'_>>,
+        key: &[u8],
+        row: &[u8],
+        budget: &mut usize,
+    ) -> KvResult<bool> {
+        if *budget == 0 {
+            return Ok(false);
+        }
+        if decode_version_metadata(row)?.mod_revision > self.read_revision {
+            *budget = budget.saturating_sub(ROW_LOOKUP_COST_BYTES);
+            return Ok(true);
+        }
+
+        let escaped_key = escape_key_preserving_order(key);
+        let has_caught_up =
+            self.scan_history_until(tables, versions, Some(&escaped_key), budget)?;
+        if !has_caught_up {
+            return Ok(false);
+        }
+
+        self.add_row_to_response(key, row, budget)?;
+        // This key has been read, so skip its `history` rows from now on.
+        self.history_resume_key = key_after_all_versions(escaped_key);
+        Ok(true)
     }
 
     /// Adds the versions from `history` that were current at the revision being read, up to the
@@ -213,9 +244,8 @@ impl<'a> RangeScan<'a> {
         }) {
             let (history_key, row) = entry?;
             if *budget == 0 {
-                // The budget is used up, so save where to resume. Only move the resume key
-                // forwards: it may already be past this row, if the row is an older version of the
-                // key last added to the response.
+                // Save where to resume, but never move back: this row may be an older version of a
+                // key that has been read.
                 if history_key.value() > self.history_resume_key.as_slice() {
                     self.history_resume_key = history_key.value().to_vec();
                 }
@@ -249,7 +279,7 @@ impl<'a> RangeScan<'a> {
     }
 
     fn add_row_to_response(&mut self, key: &[u8], row: &[u8], budget: &mut usize) -> KvResult<()> {
-        let copied = self.response.add_row(key, row)?;
+        let copied = self.builder.add_row(key, row)?;
         *budget = budget.saturating_sub(ROW_LOOKUP_COST_BYTES + copied);
         Ok(())
     }
@@ -274,6 +304,7 @@ fn history_key_range(span: KeySpan<'_>) -> (Vec<u8>, Option<Vec<u8>>) {
 /// Returns the `history` table key that sorts just after all versions of a key. `escaped_key` is
 /// that key in escaped form, which sorts just before its versions.
 fn key_after_all_versions(mut escaped_key: Vec<u8>) -> Vec<u8> {
+    // An escaped key ends with a terminator, so incrementing its last byte cannot overflow.
     if let Some(last) = escaped_key.last_mut() {
         *last += 1;
     }

@@ -118,6 +118,7 @@ pub(super) fn read_range(
 ) -> KvResult<RangeResponse> {
     let mut scan = RangeScan::new(request, meta);
     loop {
+        // The caller waits for the whole range, so the size of a chunk is not limited.
         let mut budget = usize::MAX;
         if scan.read_chunk_from_tables(tables, meta.revision, expired_leases, &mut budget)? {
             return Ok(scan.into_response());
@@ -137,23 +138,8 @@ pub(super) struct RangeResponseBuilder<'a> {
 
 impl<'a> RangeResponseBuilder<'a> {
     pub(super) fn new(request: &'a RangeRequest) -> Self {
-        // Match etcd: if a sort target is given without a sort order, the limit applies before
-        // sorting, unless revision filters are set (`rangeLimit` in
-        // server/etcdserver/txn/range.go).
-        let has_filters = [
-            request.min_mod_revision,
-            request.max_mod_revision,
-            request.min_create_revision,
-            request.max_create_revision,
-        ] != [0; 4];
-        let needs_all_rows = match request.sort_order {
-            SortOrder::Descend => true,
-            SortOrder::Ascend => request.sort_target != SortTarget::Key,
-            SortOrder::None => request.sort_target != SortTarget::Key && has_filters,
-        };
-
-        let max_rows = match usize::try_from(request.limit) {
-            Ok(limit) if limit > 0 && !needs_all_rows => limit.saturating_add(1),
+        let max_rows = match row_limit(request) {
+            Some(limit) if !must_sort_before_limiting(request) => limit.saturating_add(1),
             _ => usize::MAX,
         };
         Self {
@@ -209,9 +195,7 @@ impl<'a> RangeResponseBuilder<'a> {
             });
         }
 
-        let limit = usize::try_from(self.request.limit)
-            .ok()
-            .filter(|limit| *limit > 0);
+        let limit = row_limit(self.request);
         let more = limit.is_some_and(|limit| self.kvs.len() > limit);
         self.kvs.truncate(limit.unwrap_or(usize::MAX));
         if self.request.keys_only {
@@ -226,6 +210,29 @@ impl<'a> RangeResponseBuilder<'a> {
             more,
             count: self.count,
         }
+    }
+}
+
+/// Returns the maximum number of rows that `request` wants, or `None` if it sets no limit.
+fn row_limit(request: &RangeRequest) -> Option<usize> {
+    usize::try_from(request.limit)
+        .ok()
+        .filter(|limit| *limit > 0)
+}
+
+/// Returns whether all rows must be collected and sorted before the limit applies.
+///
+/// As in etcd, if a sort target is given without a sort order, the limit applies before sorting,
+/// unless revision filters are set (`rangeLimit` in server/etcdserver/txn/range.go).
+fn must_sort_before_limiting(request: &RangeRequest) -> bool {
+    let has_revision_filters = request.min_mod_revision != 0
+        || request.max_mod_revision != 0
+        || request.min_create_revision != 0
+        || request.max_create_revision != 0;
+    match request.sort_order {
+        SortOrder::Descend => true,
+        SortOrder::Ascend => request.sort_target != SortTarget::Key,
+        SortOrder::None => request.sort_target != SortTarget::Key && has_revision_filters,
     }
 }
 

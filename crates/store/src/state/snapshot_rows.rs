@@ -71,8 +71,7 @@ pub fn encode_next_rows(
             let (key, value) = entry?;
             let key = key.value();
             let value = value.value();
-            if *name == META_TABLE && key != REVISIONS_ROW_KEY {
-                // Skip the other `meta` rows, which are specific to this database.
+            if is_local_meta_row(name, key) {
                 continue;
             }
 
@@ -138,17 +137,8 @@ pub fn import_rows_into_empty_db(
     let mut rows = rows.peekable();
     // Insert each run of consecutive rows that belong to one table, so that the table is opened
     // once for the run.
-    while let Some(first) = rows.peek() {
-        let Ok(SnapshotRow {
-            table: table_index, ..
-        }) = first
-        else {
-            // The next row is an error, so return it.
-            rows.next().transpose()?;
-            continue;
-        };
-
-        let table_index = *table_index;
+    while let Some(first_row) = rows.next().transpose()? {
+        let table_index = first_row.table;
         let name = TABLE_NAMES.get(usize::from(table_index)).copied();
         let name = name.ok_or_else(|| {
             KvError::from_storage_error(crate::damaged_store_error("a table is unknown"))
@@ -157,7 +147,8 @@ pub fn import_rows_into_empty_db(
         let mut open_table = txn.open_table(redb_table_definition(name))?;
         let is_same_table =
             |next: &KvResult<SnapshotRow>| next.as_ref().is_ok_and(|row| row.table == table_index);
-        let table_rows = std::iter::from_fn(|| rows.next_if(is_same_table));
+        let following_rows = std::iter::from_fn(|| rows.next_if(is_same_table));
+        let table_rows = std::iter::once(Ok(first_row)).chain(following_rows);
         total_bytes =
             total_bytes.saturating_add_signed(insert_table_rows(&mut open_table, table_rows)?);
     }
@@ -193,35 +184,63 @@ fn insert_table_rows(
 pub fn iter_rows_of_all_tables(
     txn: &ReadTransaction,
 ) -> impl Iterator<Item = KvResult<SnapshotRow>> {
-    const READ_CHUNK_BYTES: usize = 256 << 10;
-    let mut cursor = SnapshotCursor::default();
-    let mut bytes = Vec::new();
-    let mut offset = 0;
-    let mut has_more = true;
+    RowIter {
+        txn,
+        cursor: SnapshotCursor::default(),
+        encoded: Vec::new(),
+        offset: 0,
+        has_more: true,
+    }
+}
 
-    std::iter::from_fn(move || {
-        // Refill the buffer of encoded rows once it is used up.
-        while offset >= bytes.len() {
-            if !has_more {
+/// Reads the rows in chunks through `encode_next_rows`, so that they are exactly those of a snapshot.
+struct RowIter<'t> {
+    txn: &'t ReadTransaction,
+    cursor: SnapshotCursor,
+    /// The current chunk.
+    encoded: Vec<u8>,
+    /// Where the next row starts in `encoded`.
+    offset: usize,
+    /// Whether another chunk may follow.
+    has_more: bool,
+}
+
+impl RowIter<'_> {
+    fn read_next_chunk(&mut self) -> KvResult<()> {
+        const READ_CHUNK_BYTES: usize = 256 << 10;
+
+        self.encoded.clear();
+        self.offset = 0;
+        // No chunk follows an error.
+        self.has_more = false;
+        self.has_more = encode_next_rows(
+            self.txn,
+            &mut self.cursor,
+            READ_CHUNK_BYTES,
+            &mut self.encoded,
+        )?;
+        Ok(())
+    }
+}
+
+impl Iterator for RowIter<'_> {
+    type Item = KvResult<SnapshotRow>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        while self.offset >= self.encoded.len() {
+            if !self.has_more {
                 return None;
             }
-            bytes.clear();
-            offset = 0;
-            match encode_next_rows(txn, &mut cursor, READ_CHUNK_BYTES, &mut bytes) {
-                Ok(more_follow) => has_more = more_follow,
-                Err(error) => {
-                    has_more = false;
-                    return Some(Err(error));
-                }
+            if let Err(error) = self.read_next_chunk() {
+                return Some(Err(error));
             }
         }
 
-        // Decode the next row from the buffer.
-        let mut rest = bytes.get(offset..).unwrap_or_default();
+        let mut rest = self.encoded.get(self.offset..).unwrap_or_default();
         let row = SnapshotRow::decode_next(&mut rest);
-        offset = bytes.len() - rest.len();
+        self.offset = self.encoded.len() - rest.len();
         Some(row)
-    })
+    }
 }
 
 /// Like `iter_rows_of_all_tables`, but skips the compacted rows that
@@ -237,7 +256,11 @@ pub fn iter_uncompacted_rows(
         Some(&HISTORY_TABLE) => row.row.as_slice() < end.as_slice(),
         _ => false,
     };
-    Ok(iter_rows_of_all_tables(txn).filter(move |row| !row.as_ref().is_ok_and(&is_compacted)))
+    let should_yield = move |result: &KvResult<SnapshotRow>| match result {
+        Ok(row) => !is_compacted(row),
+        Err(_) => true,
+    };
+    Ok(iter_rows_of_all_tables(txn).filter(should_yield))
 }
 
 impl MvccTables {
@@ -257,27 +280,44 @@ impl MvccTables {
 
             for entry in layered_table.range((Bound::Unbounded, Bound::Unbounded))? {
                 let (key, row) = entry?;
-                let (key, row) = (key.value(), row.value());
-                match (name, key.split_first()) {
-                    // The other `meta` rows are specific to this database.
-                    (META_TABLE, _) if key != REVISIONS_ROW_KEY => {}
-                    // Keys that start with `d` order the leases by deadline. Drop these rows; the
-                    // next arm writes new ones.
-                    (LEASES_TABLE, Some((b'd', _))) => {}
-                    // A key that starts with `l` is a lease's own row, with its TTL and deadline.
-                    (LEASES_TABLE, Some((b'l', id))) => {
-                        let (ttl, _) = split_leading_i64(row)?;
-                        let (id, _) = split_leading_i64(id)?;
-                        let lease = LeaseRow::starting_at(ttl, now);
-                        export(key, &lease.encode());
-                        export(&encode_lease_deadline_key(lease.deadline, id), &[]);
-                    }
-                    _ => export(key, row),
+                let key = key.value();
+                if name == LEASES_TABLE {
+                    export_lease_row(key, row.value(), now, &mut export)?;
+                } else if !is_local_meta_row(name, key) {
+                    export(key, row.value());
                 }
             }
         }
         Ok(exported)
     }
+}
+
+/// Passes a row of the `leases` table to `export`, with the lease restarted at `now`.
+fn export_lease_row(
+    key: &[u8],
+    row: &[u8],
+    now: UnixMillis,
+    export: &mut impl FnMut(&[u8], &[u8]),
+) -> KvResult<()> {
+    match key {
+        // A lease's own row, with its TTL and deadline.
+        [b'l', id @ ..] => {
+            let (ttl, _) = split_leading_i64(row)?;
+            let (id, _) = split_leading_i64(id)?;
+            let lease = LeaseRow::starting_at(ttl, now);
+            export(key, &lease.encode());
+            export(&encode_lease_deadline_key(lease.deadline, id), &[]);
+        }
+        // An old entry in the index by deadline, which the arm above replaces.
+        [b'd', ..] => {}
+        _ => export(key, row),
+    }
+    Ok(())
+}
+
+/// Returns whether a row is specific to this database, and so belongs in no snapshot.
+fn is_local_meta_row(table_name: &str, key: &[u8]) -> bool {
+    table_name == META_TABLE && key != REVISIONS_ROW_KEY
 }
 
 #[cfg(test)]
@@ -299,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_swept_yet_is_left_out() {
+    fn compacted_rows_are_skipped_before_they_are_purged() {
         let builder = Database::builder();
         let db = builder.create_with_backend(InMemoryBackend::new()).unwrap();
         let mut tables = MvccTables::new(None);
@@ -318,9 +358,9 @@ mod tests {
         tables.write_checkpoint(&txn, 1).unwrap();
         txn.commit().unwrap();
 
-        let unswept = begin_read_txn(&db);
-        let uncompacted = collect_rows(iter_uncompacted_rows(&unswept).unwrap());
-        assert!(uncompacted.len() < collect_rows(iter_rows_of_all_tables(&unswept)).len());
+        let unpurged = begin_read_txn(&db);
+        let uncompacted = collect_rows(iter_uncompacted_rows(&unpurged).unwrap());
+        assert!(uncompacted.len() < collect_rows(iter_rows_of_all_tables(&unpurged)).len());
 
         let txn = db.begin_write().unwrap();
         let (_, has_more) = purge_compacted_rows(&txn, usize::MAX).unwrap();

@@ -67,13 +67,15 @@ pub struct MvccTables {
 impl MvccTables {
     /// Opens the tables on top of a database snapshot, or empty tables if `image` is `None`.
     pub fn new(image: Option<&Arc<ReadTransaction>>) -> Self {
-        Self::from_checkpoint(image, true)
+        let revertible = true;
+        Self::from_checkpoint(image, revertible)
     }
 
     /// Like [`MvccTables::new`], for a cluster member. Changes cannot be rolled back, so a request
     /// must be validated fully before anything is changed.
     pub fn new_without_rollback(image: &Arc<ReadTransaction>) -> Self {
-        Self::from_checkpoint(Some(image), false)
+        let revertible = false;
+        Self::from_checkpoint(Some(image), revertible)
     }
 
     fn from_checkpoint(image: Option<&Arc<ReadTransaction>>, revertible: bool) -> Self {
@@ -101,6 +103,7 @@ impl MvccTables {
         }
     }
 
+    /// Returns the tables in the order of `TABLE_NAMES`.
     pub(super) fn all_tables(&self) -> [&LayeredTable; 6] {
         [
             &self.current,
@@ -126,9 +129,11 @@ impl MvccTables {
     /// Returns the changes since the last [`MvccTables::commit_in_memory`], each as the table
     /// number, the key, and the new row or `None` for a deletion.
     pub fn uncommitted_changes(&self) -> impl Iterator<Item = (u8, &[u8], Option<&[u8]>)> {
-        (0..).zip(self.all_tables()).flat_map(|(table, rows)| {
-            rows.uncommitted_changes()
-                .map(move |(key, row)| (table, key, row))
+        let numbered_tables = (0..).zip(self.all_tables());
+        numbered_tables.flat_map(|(number, table)| {
+            table
+                .uncommitted_changes()
+                .map(move |(key, row)| (number, key, row))
         })
     }
 
@@ -232,10 +237,10 @@ impl MvccTables {
             return Ok(0);
         };
 
-        let bytes = row.value().first_chunk();
-        bytes
-            .map(|bytes| u64::from_be_bytes(*bytes))
-            .ok_or_else(|| damaged_store_error("a row is too short"))
+        let Some(bytes) = row.value().first_chunk() else {
+            return Err(damaged_store_error("a row is too short"));
+        };
+        Ok(u64::from_be_bytes(*bytes))
     }
 }
 

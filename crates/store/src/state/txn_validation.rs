@@ -18,7 +18,7 @@ pub fn check_txn_size_limits(txn: &Txn) -> KvResult<()> {
     if estimate_txn_bytes(txn) > MAX_REQUEST_BYTES {
         return Err(KvError::RequestTooLarge);
     }
-    check_op_count_and_empty_keys(txn, MAX_TXN_OPS)
+    check_requests(txn, MAX_TXN_OPS)
 }
 
 /// Checks that a transaction's requests are valid, and that no key is changed twice, by etcd's
@@ -28,7 +28,8 @@ pub fn check_txn_size_limits(txn: &Txn) -> KvResult<()> {
 /// [`KvError::EmptyKey`], [`KvError::ValueProvided`], [`KvError::LeaseProvided`] or
 /// [`KvError::DuplicateKey`].
 pub fn check_txn_is_well_formed(txn: &Txn) -> KvResult<()> {
-    check_op_count_and_empty_keys(txn, usize::MAX)?;
+    let no_op_limit = usize::MAX;
+    check_requests(txn, no_op_limit)?;
 
     // Fast path: a single plain operation cannot change a key twice.
     let is_single_plain_op = txn.failure.is_empty()
@@ -38,14 +39,16 @@ pub fn check_txn_is_well_formed(txn: &Txn) -> KvResult<()> {
         return Ok(());
     }
 
-    reject_keys_written_twice(&txn.success)?;
-    reject_keys_written_twice(&txn.failure)?;
+    collect_distinct_writes(&txn.success)?;
+    collect_distinct_writes(&txn.failure)?;
     Ok(())
 }
 
-/// Checks that no key is empty, and that no list of compares or operations is longer than `limit`.
-/// For a nested transaction, the limit is reduced by the length of its parent's longest list.
-fn check_op_count_and_empty_keys(txn: &Txn, limit: usize) -> KvResult<()> {
+/// Checks that no key is empty, that no put contradicts its flags, and that no list of compares or
+/// operations is longer than `limit`. For a nested transaction, the limit is reduced by the length
+/// of its parent's longest list. One walk does all of this, so that the first fault decides the
+/// error.
+fn check_requests(txn: &Txn, limit: usize) -> KvResult<()> {
     let longest = txn
         .compares
         .len()
@@ -64,7 +67,7 @@ fn check_op_count_and_empty_keys(txn: &Txn, limit: usize) -> KvResult<()> {
                     return Err(KvError::EmptyKey);
                 }
             }
-            Op::Txn(nested) => check_op_count_and_empty_keys(nested, remaining)?,
+            Op::Txn(nested) => check_requests(nested, remaining)?,
         }
     }
     Ok(())
@@ -84,58 +87,71 @@ fn check_put_key_and_ignore_flags(put: &PutRequest) -> KvResult<()> {
 }
 
 /// The keys that a list of operations puts, and the key spans that it deletes.
-type PutsAndDeletes<'a> = (HashSet<&'a [u8]>, Vec<KeySpan<'a>>);
-
-/// Rejects a list of operations that could change one key twice. Returns the keys that it puts and
-/// the ranges that it deletes.
-///
-/// The checks follow the order of etcd's `checkIntervals`, and allow the same exceptions. A key may
-/// be deleted twice, because the second delete finds nothing. Both branches of one nested
-/// transaction may change the same key. A key put in a nested transaction may be deleted in a later
-/// nested transaction.
-fn reject_keys_written_twice(ops: &[Op]) -> KvResult<PutsAndDeletes<'_>> {
-    let mut puts = HashSet::new();
-    let mut deletes: Vec<KeySpan<'_>> = ops
-        .iter()
-        .filter_map(|op| match op {
-            Op::DeleteRange(delete) => Some(KeySpan::new(&delete.key, &delete.range_end)),
-            _ => None,
-        })
-        .collect();
-
-    for op in ops {
-        let Op::Txn(nested) = op else { continue };
-        let (then_puts, then_deletes) = reject_keys_written_twice(&nested.success)?;
-        let (else_puts, else_deletes) = reject_keys_written_twice(&nested.failure)?;
-        let nested_puts: HashSet<_> = then_puts.union(&else_puts).copied().collect();
-        for key in nested_puts {
-            insert_unique_put_key(&mut puts, &deletes, key)?;
-        }
-        deletes.extend(then_deletes);
-        deletes.extend(else_deletes);
-    }
-
-    for op in ops {
-        if let Op::Put(put) = op {
-            insert_unique_put_key(&mut puts, &deletes, &put.key)?;
-        }
-    }
-    Ok((puts, deletes))
+#[derive(Default)]
+struct WriteSet<'a> {
+    puts: HashSet<&'a [u8]>,
+    deletes: Vec<KeySpan<'a>>,
 }
 
-fn insert_unique_put_key<'a>(
-    puts: &mut HashSet<&'a [u8]>,
-    deletes: &[KeySpan<'_>],
-    key: &'a [u8],
-) -> KvResult<()> {
-    if deletes.iter().any(|span| span.contains(key)) {
-        return Err(KvError::DuplicateKey);
+/// Returns what a list of operations writes. Fails if it could change one key twice.
+///
+/// The passes follow the order of etcd's `checkIntervals`, and so allow the same exceptions:
+///
+/// - A key may be deleted twice, because the second delete finds nothing.
+/// - Both branches of one nested transaction may change the same key.
+/// - A key put in a nested transaction may be deleted in a later nested transaction.
+fn collect_distinct_writes(ops: &[Op]) -> KvResult<WriteSet<'_>> {
+    let mut writes = WriteSet::default();
+
+    // First the deletes, so that every put is checked against them.
+    for op in ops {
+        if let Op::DeleteRange(delete) = op {
+            writes
+                .deletes
+                .push(KeySpan::new(&delete.key, &delete.range_end));
+        }
     }
-    let is_new = puts.insert(key);
-    if !is_new {
-        return Err(KvError::DuplicateKey);
+
+    // Then the nested transactions, each checked against those before it.
+    for op in ops {
+        if let Op::Txn(nested) = op {
+            writes.add_nested_txn(nested)?;
+        }
     }
-    Ok(())
+
+    // Last the puts, which are checked against everything else.
+    for op in ops {
+        if let Op::Put(put) = op {
+            writes.add_put(&put.key)?;
+        }
+    }
+    Ok(writes)
+}
+
+impl<'a> WriteSet<'a> {
+    /// Adds the writes of both branches, without checking one branch against the other.
+    fn add_nested_txn(&mut self, txn: &'a Txn) -> KvResult<()> {
+        let on_success = collect_distinct_writes(&txn.success)?;
+        let on_failure = collect_distinct_writes(&txn.failure)?;
+        for &key in on_success.puts.union(&on_failure.puts) {
+            self.add_put(key)?;
+        }
+        self.deletes.extend(on_success.deletes);
+        self.deletes.extend(on_failure.deletes);
+        Ok(())
+    }
+
+    /// Adds a put. Fails if the set already deletes or puts `key`.
+    fn add_put(&mut self, key: &'a [u8]) -> KvResult<()> {
+        if self.deletes.iter().any(|span| span.contains(key)) {
+            return Err(KvError::DuplicateKey);
+        }
+        let is_new = self.puts.insert(key);
+        if !is_new {
+            return Err(KvError::DuplicateKey);
+        }
+        Ok(())
+    }
 }
 
 /// Estimates a request's size in etcd's encoding: its byte strings, plus a fixed overhead for the

@@ -1,17 +1,19 @@
-//! Applies changes to the MVCC tables: transactions, and the start and end of a write.
+//! Applies changes to the MVCC tables: transactions, and the start and end of a write. Start at
+//! `MvccWriter::txn`.
+//!
+//! A version is a key's value as written at one revision. The module `events` describes the tables.
 
 use std::collections::HashSet;
 
 use crate::{
-    DeleteRequest, DeleteResponse, KeyValue, KvError, KvResult, Op, OpResponse, PutRequest,
-    PutResponse, RangeRequest, Revision, Txn, TxnResponse,
+    DeleteRequest, DeleteResponse, KeyValue, KvError, KvResult, LeaseId, Op, OpResponse,
+    PutRequest, PutResponse, RangeRequest, Revision, Txn, TxnResponse,
 };
 
 use super::codec::{
-    decode_mvcc_version, encode_change_log_key, encode_history_key, encode_mvcc_version,
-    value_of_encoded_mvcc_version,
+    encode_change_log_key, encode_history_key, encode_mvcc_version, value_of_encoded_mvcc_version,
 };
-use super::events::{ChangeLogRow, KvEvent};
+use super::events::{ChangeLogRow, KvEvent, decode_full_version, decode_version_metadata};
 use super::layered_table::RowBytes;
 use super::tables::{MvccTables, REVISIONS_ROW_KEY, StoreRevisions};
 use super::txn_compare::{ChosenBranches, choose_branches, success_or_failure_ops};
@@ -25,14 +27,14 @@ pub(super) const CHANGE_KIND_DELETE: u8 = 1;
 /// or a half-applied change would be kept.
 pub struct MvccWriter<'t> {
     pub(super) tables: &'t mut MvccTables,
+    /// The current and compacted revisions, including this write's changes.
     pub(super) meta: StoreRevisions,
-    /// The current and compacted revisions as stored in the `meta` table; `None` if that row was
-    /// never written.
-    stored_meta: Option<StoreRevisions>,
+    /// The same revisions when the write began.
+    initial_meta: StoreRevisions,
     pub(super) now: UnixMillis,
     /// The number of changes made so far in the revision being written, which is
     /// `meta.revision + 1`.
-    changes: u32,
+    change_count: u32,
     /// Whether a lease was granted, renewed or revoked. This is tracked separately, because such a
     /// change may leave the revisions in `meta` unchanged.
     pub(super) touched: bool,
@@ -45,13 +47,12 @@ impl<'t> MvccWriter<'t> {
     /// `now` in a separate revision, as etcd's leader does. With a `now` of 0, no lease expires.
     pub fn begin_and_expire_leases(tables: &'t mut MvccTables, now: UnixMillis) -> KvResult<Self> {
         let meta = StoreRevisions::load(&tables.meta)?;
-        let stored_meta = Some(meta).filter(|meta| *meta != StoreRevisions::EMPTY);
         let mut writer = Self {
             tables,
             meta,
-            stored_meta,
+            initial_meta: meta,
             now,
-            changes: 0,
+            change_count: 0,
             touched: false,
             events: None,
         };
@@ -65,7 +66,7 @@ impl<'t> MvccWriter<'t> {
     /// Writes the meta row if the revisions have changed, and returns whether there are any changes
     /// to commit.
     pub fn finish(self) -> bool {
-        if self.meta == self.stored_meta.unwrap_or(StoreRevisions::EMPTY) {
+        if self.meta == self.initial_meta {
             return self.touched;
         }
 
@@ -147,11 +148,13 @@ impl<'t> MvccWriter<'t> {
                 Op::Range(range) => OpResponse::Range(self.read_range(range)?),
                 Op::Txn(txn) => match nested.next() {
                     Some(branches) => OpResponse::Txn(self.execute_branch(txn, branches)?),
+                    // `choose_branches` has an entry for every nested transaction.
                     None => continue,
                 },
             });
         }
         Ok(TxnResponse {
+            // `txn` fills this in for the outermost response.
             revision: 0,
             succeeded: branches.succeeded,
             responses,
@@ -169,50 +172,56 @@ impl<'t> MvccWriter<'t> {
 
     fn put(&mut self, put: &PutRequest) -> KvResult<PutResponse> {
         let revision = self.meta.revision + 1;
-        // Look up the key's old version, and derive the new metadata from it.
-        let old_row_guard = self.tables.current.get(&put.key)?;
-        let old_row = old_row_guard.as_ref().map(RowBytes::value);
-        let old_metadata = match old_row {
-            Some(old_row) => Some(decode_mvcc_version(&[], old_row, false)?),
-            None => None,
-        };
-        let metadata = metadata_after_put(put, old_metadata.as_ref(), revision);
-        let old_metadata = old_metadata.unwrap_or_default();
+        let prepared = self.prepare_put(put, revision)?;
+        if let Some(events) = &mut self.events {
+            let kv = decode_full_version(&put.key, &prepared.new_row)?;
+            events.push(KvEvent::new_put(kv, prepared.prev_kv.clone()));
+        }
 
-        // Encode the new version.
+        self.tables.current.insert(&put.key, prepared.new_row);
+        self.tables
+            .move_key_to_lease(&put.key, prepared.old_lease, prepared.new_lease);
+        self.append_to_change_log(&put.key, prepared.old_mod_revision, prepared.change);
+        Ok(PutResponse {
+            revision,
+            prev_kv: if put.prev_kv { prepared.prev_kv } else { None },
+        })
+    }
+
+    /// Looks up the key's old version, and encodes the rows that `put` writes at `revision`.
+    fn prepare_put(&self, put: &PutRequest, revision: Revision) -> KvResult<PreparedPut> {
+        let stored = self.tables.current.get(&put.key)?;
+        let old_row = stored.as_ref().map(RowBytes::value);
+        let old_metadata = old_row.map(decode_version_metadata).transpose()?;
+        let new_metadata = metadata_after_put(put, old_metadata.as_ref(), revision);
+
         let value = match old_row {
             Some(old_row) if put.ignore_value => value_of_encoded_mvcc_version(old_row),
             _ => put.value.as_slice(),
         };
-        let new_row = encode_mvcc_version(&metadata, value);
-
-        // Decode the old version in full only if the response or an event needs it.
         let needs_prev_kv = put.prev_kv || self.events.is_some();
         let prev_kv = match old_row {
-            Some(old_row) if needs_prev_kv => Some(decode_mvcc_version(&put.key, old_row, true)?),
+            Some(old_row) if needs_prev_kv => Some(decode_full_version(&put.key, old_row)?),
             _ => None,
         };
-
         let change = ChangeLogRow {
             kind: CHANGE_KIND_PUT,
             key: &put.key,
             previous_version: old_row.unwrap_or_default(),
         };
-        let change = change.encode();
-        if let Some(events) = &mut self.events {
-            let kv = decode_mvcc_version(&put.key, &new_row, true)?;
-            events.push(KvEvent::new_put(kv, prev_kv.clone()));
-        }
 
-        // Write the rows. The old row borrows from the table, so release it first.
-        drop(old_row_guard);
-        self.tables.current.insert(&put.key, new_row);
-        self.tables
-            .move_key_to_lease(&put.key, old_metadata.lease, metadata.lease);
-        self.append_to_change_log(&put.key, old_metadata.mod_revision, change);
-        Ok(PutResponse {
-            revision,
-            prev_kv: if put.prev_kv { prev_kv } else { None },
+        let KeyValue {
+            lease: old_lease,
+            mod_revision: old_mod_revision,
+            ..
+        } = old_metadata.unwrap_or_default();
+        Ok(PreparedPut {
+            new_row: encode_mvcc_version(&new_metadata, value),
+            change: change.encode(),
+            prev_kv,
+            old_mod_revision,
+            old_lease,
+            new_lease: new_metadata.lease,
         })
     }
 
@@ -253,33 +262,51 @@ impl<'t> MvccWriter<'t> {
     /// Appends a change of the revision being written to the change log, and indexes the version
     /// that it replaces. `replaced_revision` is that version's mod revision, or 0 if there is none.
     fn append_to_change_log(&mut self, key: &[u8], replaced_revision: Revision, change: Vec<u8>) {
-        let log_key = encode_change_log_key(self.meta.revision + 1, self.changes);
+        let log_key = encode_change_log_key(self.meta.revision + 1, self.change_count);
         if replaced_revision > 0 {
             let history_key = encode_history_key(key, replaced_revision);
             self.tables.history.insert(&history_key, log_key.to_vec());
         }
         self.tables.changes.insert(&log_key, change);
-        self.changes += 1;
+        self.change_count += 1;
     }
 
     /// Returns the revision that a read inside the transaction sees.
     fn visible_revision(&self) -> Revision {
-        self.meta.revision + Revision::from(self.changes > 0)
+        if self.change_count > 0 {
+            self.meta.revision + 1
+        } else {
+            self.meta.revision
+        }
     }
 
     /// Ends the current revision. The revision is raised only if something changed.
     pub(super) fn end_revision(&mut self) {
         self.meta.revision = self.visible_revision();
-        self.changes = 0;
+        self.change_count = 0;
     }
 
     pub(super) fn find_key(&self, key: &[u8]) -> KvResult<Option<KeyValue>> {
         self.tables
             .current
             .get(key)?
-            .map(|row| decode_mvcc_version(key, row.value(), true))
+            .map(|row| decode_full_version(key, row.value()))
             .transpose()
     }
+}
+
+/// Everything that a put writes or returns, so that it no longer borrows from the tables.
+struct PreparedPut {
+    /// The row for the `current` table.
+    new_row: Vec<u8>,
+    /// The row for the `changes` table.
+    change: Vec<u8>,
+    /// The old version, if there is one and the response or an event needs it.
+    prev_kv: Option<KeyValue>,
+    /// 0 for a new key.
+    old_mod_revision: Revision,
+    old_lease: LeaseId,
+    new_lease: LeaseId,
 }
 
 /// Returns a key's metadata (everything but key and value) after a put. `old` is the key's previous
