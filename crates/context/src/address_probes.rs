@@ -1,4 +1,8 @@
 //! The results of this command's duplicate address probes, and the probes that have yet to be sent.
+//!
+//! A probe is slow, and planning holds locks. So planning only requests probes, and ends with
+//! `fail_and_schedule_if_pending`. That error releases the locks. The caller then sends the
+//! scheduled probes, stores their answers, and plans again.
 
 use std::cell::{OnceCell, RefCell};
 use std::collections::HashMap;
@@ -20,7 +24,7 @@ pub struct QueuedAddressProbe {
     pub mac: Mac,
 }
 
-/// This command's probe results and pending probes.
+/// This command's probe results and pending probes, with two caches for the same address checks.
 #[derive(Debug, Default)]
 pub struct ProbeResultsAndQueue {
     /// The result of each probe that was sent: the MAC that answered, or `None` if the address is
@@ -47,19 +51,19 @@ impl ProbeResultsAndQueue {
             .collect()
     }
 
-    /// Returns the MAC that answered for an address on a link, if any. If no probe has been sent
-    /// yet, queues one from `mac` and returns `None`.
+    /// Returns the MAC that answered for an address on a link. Returns `None` if the address is
+    /// free, and also if it has not been probed yet, in which case a probe from `mac` is requested.
     pub fn owner_mac_or_queue_probe(&self, ip: IpAddr, link: &Link, mac: Mac) -> Option<Mac> {
-        let result = self.answers.borrow().get(&(link.index, ip)).copied();
-        if result.is_none() {
-            let probe_link = link.clone();
-            self.requested.borrow_mut().push(QueuedAddressProbe {
-                ip,
-                link: probe_link,
-                mac,
-            });
+        if let Some(answer) = self.answers.borrow().get(&(link.index, ip)) {
+            return *answer;
         }
-        result.flatten()
+
+        self.requested.borrow_mut().push(QueuedAddressProbe {
+            ip,
+            link: link.clone(),
+            mac,
+        });
+        None
     }
 
     /// Fails if planning since the last call has requested probes, and schedules those probes for

@@ -1,5 +1,8 @@
-//! The interface through which other processes reach the running agent and DNS server: status,
-//! events and requests. The serialised field names are stable.
+//! The interface through which other processes reach the agent, netpipe's daemon on each host, and
+//! its DNS server. The serialised field names are stable.
+//!
+//! The file has five parts: the agent's status, its active warnings, its events, its socket and
+//! locks, and requests to the DNS server.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -133,10 +136,12 @@ pub fn list_active_warnings() -> Vec<UnrepairedProblemReport> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum AgentEventKind {
+    /// The agent has connected to a container engine.
     Connected,
     Attached,
     Detached,
     Repaired,
+    /// The addresses of an attachment have been freed.
     Released,
     HostJoined,
     HostLeft,
@@ -148,6 +153,7 @@ pub enum AgentEventKind {
     HostReachable,
     Warning,
     Failed,
+    /// Another program keeps undoing a repair.
     Contested,
 }
 
@@ -197,7 +203,62 @@ impl AgentEvent {
     }
 }
 
+pub fn socket_path(state_dir: &Path) -> PathBuf {
+    state_dir.join("agent.sock")
+}
+
+/// How long to wait for the agent's status. An agent that is not suspended answers within this
+/// time.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(20);
+
+pub fn query_status(state_dir: &Path) -> Result<AgentStatus> {
+    query_status_with_timeout(state_dir, STATUS_TIMEOUT)
+}
+
+pub fn query_status_with_timeout(state_dir: &Path, timeout: Duration) -> Result<AgentStatus> {
+    let error_message = || "the agent did not respond".to_owned();
+    let line = connect_and_read_lines(state_dir, Some(timeout))?.next();
+    let line = line.ok_or_else(|| Error::unreachable(error_message()))?;
+    serde_json::from_str(&line.or_fail_with(error_message)?).or_fail_with(error_message)
+}
+
+/// Calls `on_event` for each event of the agent. Always ends with an error: when the agent exits,
+/// or when the callback fails.
+pub fn follow_events(state_dir: &Path, on_event: &dyn Fn(&AgentEvent) -> Result<()>) -> Result<()> {
+    // The first line is the agent's status, not an event.
+    let timeout = None;
+    for line in connect_and_read_lines(state_dir, timeout)?.skip(1) {
+        let line = line.or_fail_with(|| "the connection to the agent was lost".into())?;
+        let event = serde_json::from_str(&line);
+        on_event(&event.or_fail_with(|| "the agent sent an invalid response".into())?)?;
+    }
+    Err(Error::unreachable("the agent has exited"))
+}
+
+fn connect_and_read_lines(
+    state_dir: &Path,
+    timeout: Option<Duration>,
+) -> Result<impl Iterator<Item = std::io::Result<String>>> {
+    let stream = UnixStream::connect(socket_path(state_dir)).map_err(|error| {
+        if error.kind() == std::io::ErrorKind::PermissionDenied {
+            let denied = Error::unreachable("cannot connect to the agent").with_cause(error);
+            return denied.with_hint("run it as root");
+        }
+        Error::unreachable("no agent is running on this host")
+            .with_cause(error)
+            .with_hint("start it: systemctl start netpipe-agent, or `netpipe agent`")
+    })?;
+
+    stream
+        .set_read_timeout(timeout)
+        .or_fail_with(|| "cannot connect to the agent".into())?;
+    Ok(BufReader::new(stream).lines())
+}
+
 /// The lock class of the agent's locks, and also the name of its main lock.
+///
+/// An agent holds up to three locks. Each of two releases has added one, so the locks that are held
+/// show how old the running agent is.
 const AGENT_LOCK: &str = "agent";
 
 /// The name of the agent's second lock. Agents of version 0.2.0 or earlier do not take it.
@@ -213,8 +274,8 @@ pub fn try_acquire_agent_locks(state_dir: &Path) -> Result<Option<[PidFileLock; 
         let Some(lock) = lock::try_acquire_pid_lock(state_dir, AGENT_LOCK, name)? else {
             return Ok(None);
         };
-        // Store the locks in reverse order, so that they are released in reverse. Otherwise this
-        // agent could briefly look like an older version, which holds fewer locks.
+        // The newest lock goes to the front, so that the locks are released in reverse order.
+        // Otherwise this agent could briefly look like an older version, which holds fewer locks.
         locks.insert(0, lock);
     }
     Ok(locks.try_into().ok())
@@ -249,10 +310,6 @@ pub fn running_pid(state_dir: &Path) -> Option<u32> {
         .ok()
 }
 
-pub fn socket_path(state_dir: &Path) -> PathBuf {
-    state_dir.join("agent.sock")
-}
-
 /// A request to the DNS server. The server reloads recently written records before it handles the
 /// request.
 #[derive(Debug, Serialize, Deserialize)]
@@ -274,13 +331,14 @@ pub enum DnsControlRequest {
     Follow(u64),
     /// Makes the server reload the container of a Docker endpoint whose state file has changed.
     Endpoint(String),
-    /// Tells the server that a Compose project has a service, whose container may not have started
-    /// yet.
+    /// Tells the server that a Compose project (the first name) has a service (the second), whose
+    /// container may not have started yet.
     Claim(ComposeName, ComposeName),
     /// Makes the server reload all containers, after their engine has restarted.
     FollowAll,
     /// Requests the program and settings that the server was started with.
     Identity,
+    /// Requests the server's active warnings.
     Warnings,
     /// Makes the server restart with the current program and settings.
     Restart,
@@ -303,13 +361,14 @@ pub fn dns_server_pid(state_dir: &Path) -> Option<u32> {
 /// Returns the path of a directory in /run for state that lasts until a reboot and needs no disk
 /// space.
 pub fn per_boot_state_dir_path(state_dir: &Path, kind: &str) -> PathBuf {
+    // Reuse the journal's file name, which is unique to the state directory and the host's namespace.
     let journal = journal::committed_writes_file_path(
         state_dir,
         "",
         netpipe_sys::netns::current_netns_cookie(),
     );
-    let host = journal.file_name().unwrap_or_default().display();
-    format!("/run/netpipe/{kind}-{host}").into()
+    let host_id = journal.file_name().unwrap_or_default().display();
+    format!("/run/netpipe/{kind}-{host_id}").into()
 }
 
 pub fn dns_socket_path(state_dir: &Path) -> PathBuf {
@@ -362,51 +421,4 @@ pub fn call_dns_server_with_retries<T: DeserializeOwned>(
 /// or timeout is ignored.
 pub fn make_dns_server_reload_container(state_dir: &Path, cookie: u64) {
     call_dns_server(state_dir, &DnsControlRequest::Follow(cookie));
-}
-
-/// How long to wait for the agent's status. An agent that is not suspended answers within this
-/// time.
-const STATUS_TIMEOUT: Duration = Duration::from_secs(20);
-
-fn connect_and_read_lines(
-    state_dir: &Path,
-    timeout: Option<Duration>,
-) -> Result<impl Iterator<Item = std::io::Result<String>>> {
-    let stream = UnixStream::connect(socket_path(state_dir)).map_err(|error| {
-        if error.kind() == std::io::ErrorKind::PermissionDenied {
-            let denied = Error::unreachable("cannot connect to the agent").with_cause(error);
-            return denied.with_hint("run it as root");
-        }
-        Error::unreachable("no agent is running on this host")
-            .with_cause(error)
-            .with_hint("start it: systemctl start netpipe-agent, or `netpipe agent`")
-    })?;
-
-    stream
-        .set_read_timeout(timeout)
-        .or_fail_with(|| "cannot connect to the agent".into())?;
-    Ok(BufReader::new(stream).lines())
-}
-
-pub fn query_status(state_dir: &Path) -> Result<AgentStatus> {
-    query_status_with_timeout(state_dir, STATUS_TIMEOUT)
-}
-
-pub fn query_status_with_timeout(state_dir: &Path, timeout: Duration) -> Result<AgentStatus> {
-    let error_message = || "the agent did not respond".to_owned();
-    let line = connect_and_read_lines(state_dir, Some(timeout))?.next();
-    let line = line.ok_or_else(|| Error::unreachable(error_message()))?;
-    serde_json::from_str(&line.or_fail_with(error_message)?).or_fail_with(error_message)
-}
-
-/// Calls `on_event` for each event of the agent. Always ends with an error: when the agent exits,
-/// or when the callback fails.
-pub fn follow_events(state_dir: &Path, on_event: &dyn Fn(&AgentEvent) -> Result<()>) -> Result<()> {
-    // The first line is the agent's status, not an event.
-    for line in connect_and_read_lines(state_dir, None)?.skip(1) {
-        let line = line.or_fail_with(|| "the connection to the agent was lost".into())?;
-        let event = serde_json::from_str(&line);
-        on_event(&event.or_fail_with(|| "the agent sent an invalid response".into())?)?;
-    }
-    Err(Error::unreachable("the agent has exited"))
 }

@@ -2,6 +2,13 @@
 //! This crate must not know about any operation, such as attaching a container.
 //!
 //! Start reading at `Context`, which `ResolvedHostOptions::build_context` creates.
+//!
+//! The store is the database of netpipe's records. A context's `records` is its handle on the
+//! store, opened for a purpose (a `StoreAccessMode`), and the registry is the typed view of the
+//! records. If the store is shared, the host also keeps a local copy to read during an outage.
+//!
+//! A target is a container or namespace to which netpipe attaches links. A fabric is a group of
+//! hosts that share a store, and a topology is a declared set of objects.
 
 pub mod address_probes;
 pub mod agent;
@@ -82,9 +89,10 @@ pub struct Context {
     pub interrupt: Interrupt,
     warnings: Rc<RefCell<Vec<String>>>,
     target_locks: Rc<HeldTargetLocks>,
+    /// The cached containers of Compose services.
     services: Rc<targets::compose_services::ContainerNamesByService>,
     /// The time of the first call to `find_netns_path`.
-    first_scan: Rc<OnceCell<Instant>>,
+    first_netns_scan: Rc<OnceCell<Instant>>,
     /// The results and the queue of this command's duplicate address probes.
     pub probes: Rc<ProbeResultsAndQueue>,
     pub engine_answers: Rc<RefCell<ContainerLookupCache>>,
@@ -106,7 +114,7 @@ impl Context {
             warnings: Rc::default(),
             target_locks: Rc::default(),
             services: Rc::default(),
-            first_scan: Rc::default(),
+            first_netns_scan: Rc::default(),
             probes: Rc::default(),
             engine_answers: Rc::default(),
         }
@@ -127,6 +135,7 @@ impl Context {
     /// call needs the origin to find its link.
     #[must_use]
     pub fn with_record_store(&self, records: RecordStore, interrupt: Interrupt) -> Self {
+        // These four fields are public, and may have been changed since the context was built.
         let settings = ResolvedHostOptions {
             state_dir: self.state_dir.clone(),
             engine: self.engine.clone(),
@@ -196,18 +205,16 @@ impl Context {
         &self,
         mut work: impl FnMut(&Self) -> Result<T>,
     ) -> Result<T> {
-        let mut outcome = work(self);
-        let mut retry_ctx = self.clone();
-        let may_wait = self.records.purpose() == StoreAccessMode::RESTORE;
+        const MAX_RETRIES: usize = 2;
 
-        for _ in 0..2 {
-            let kind = outcome.as_ref().err().map(Error::kind);
-            // Also retry after a conflict found while the store was unreachable, because it may be
-            // spurious. The local copy lacks any change whose reply was lost, and other hosts'
-            // latest changes.
-            let may_be_stale = kind == Some(ErrorKind::Conflict) && retry_ctx.records.is_offline();
-            let may_succeed_later = may_be_stale || kind == Some(ErrorKind::Unreachable);
-            if !may_succeed_later || !may_wait {
+        let mut outcome = work(self);
+        if self.records.purpose() != StoreAccessMode::RESTORE {
+            return outcome;
+        }
+
+        let mut attempt_ctx = self.clone();
+        for _ in 0..MAX_RETRIES {
+            if !attempt_ctx.may_have_failed_from_outage(&outcome) {
                 break;
             }
             let is_store_back = self
@@ -218,11 +225,27 @@ impl Context {
             }
 
             let purpose = StoreAccessMode::restore_with_timeout(records::ELECTION_TIMEOUT);
-            retry_ctx.records = Rc::new(RecordStore::open(self.records.config().clone(), purpose));
-            outcome = work(&retry_ctx);
-            retry_ctx.records.refresh_local_copy(&outcome);
+            attempt_ctx.records =
+                Rc::new(RecordStore::open(self.records.config().clone(), purpose));
+            outcome = work(&attempt_ctx);
+            attempt_ctx.records.refresh_local_copy(&outcome);
         }
         outcome
+    }
+
+    /// Returns whether `outcome`, which work in this context returned, is an error that an
+    /// unreachable store may have caused.
+    fn may_have_failed_from_outage<T>(&self, outcome: &Result<T>) -> bool {
+        let Err(error) = outcome else {
+            return false;
+        };
+        match error.kind() {
+            ErrorKind::Unreachable => true,
+            // A conflict in the local copy may be spurious. The copy lacks any change whose reply was
+            // lost, and other hosts' latest changes.
+            ErrorKind::Conflict => self.records.is_offline(),
+            _ => false,
+        }
     }
 
     /// Runs `work` unless a signal has arrived.
@@ -234,7 +257,7 @@ impl Context {
     /// Finds a path to the network namespace with this cookie. The result may be as old as this
     /// context's first such call.
     pub fn find_netns_path(&self, cookie: u64) -> Option<PathBuf> {
-        other_netns::find_path_by_cookie(cookie, *self.first_scan.get_or_init(Instant::now))
+        other_netns::find_path_by_cookie(cookie, *self.first_netns_scan.get_or_init(Instant::now))
     }
 
     /// Returns the registry, whose records may be stale: see [`RecordStore::registry`].

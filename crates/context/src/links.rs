@@ -1,4 +1,8 @@
 //! Looks up the links and addresses of a network namespace through its netlink socket.
+//!
+//! An owner mark is the link alias by which netpipe recognises its own links. A tenant is an
+//! isolated group of networks, and its uplink is the link from its router to the host. The host
+//! itself can be a member of a tenant's network.
 
 use std::collections::BTreeSet;
 
@@ -25,6 +29,33 @@ pub fn list_addresses(netlink: &mut NetlinkSocket) -> Result<Vec<InterfaceAddres
     addr::list(netlink).or_fail_with(|| "cannot read the host's addresses".into())
 }
 
+/// Lists the addresses and the main table's routes of one address family.
+pub fn list_addresses_and_routes(
+    netlink: &mut NetlinkSocket,
+    ipv6: bool,
+) -> Result<(Vec<InterfaceAddress>, Vec<Route>)> {
+    let family = IpFamily::from_is_ipv6(ipv6);
+    Ok((
+        addr::list_by_family(netlink, family)
+            .or_fail_with(|| "cannot read the host's addresses".into())?,
+        route::list_by_family(netlink, family)
+            .or_fail_with(|| "cannot read the host's routes".into())?,
+    ))
+}
+
+/// Returns whether a link has a netpipe owner mark, of any store.
+pub fn has_owner_mark(link: &Link) -> bool {
+    let alias = link.alias.as_deref();
+    alias.is_some_and(|alias| alias.starts_with(OWNER_MARK_PREFIX))
+}
+
+/// Looks up a host link that must exist.
+pub fn require_link(netlink: &mut NetlinkSocket, name: &IfName) -> Result<Link> {
+    find(netlink, name)?.ok_or_else(|| {
+        Error::not_found(format!("no such link on this host: {name}")).with_hint("see `ip link`")
+    })
+}
+
 /// Returns the indices of the links through which the host is a member of a tenant's network, among
 /// the links that have one of `addresses`.
 pub fn find_host_ifindexes_in_tenants(
@@ -33,13 +64,12 @@ pub fn find_host_ifindexes_in_tenants(
 ) -> Result<BTreeSet<u32>> {
     // Skip link-scope, loopback and uplink addresses: every container's link and every uplink has
     // one, and each link lookup costs a request.
-    let is_irrelevant = |address: &&InterfaceAddress| {
+    let may_be_in_tenant = |address: &&InterfaceAddress| {
         let ip = address.ip.ip();
-        address.link_scope
-            || ip.is_loopback()
-            || names::uplink_supernet(IpFamily::from_ip(ip)).contains(ip)
+        let is_uplink_address = names::uplink_supernet(IpFamily::from_ip(ip)).contains(ip);
+        !address.link_scope && !ip.is_loopback() && !is_uplink_address
     };
-    let candidates = addresses.iter().filter(|address| !is_irrelevant(address));
+    let candidates = addresses.iter().filter(may_be_in_tenant);
 
     let mut member_indices = BTreeSet::new();
     for index in BTreeSet::from_iter(candidates.map(|address| address.link)) {
@@ -71,59 +101,44 @@ pub fn list_non_tenant_addresses(netlink: &mut NetlinkSocket) -> Result<Vec<Inte
     Ok(addresses)
 }
 
-/// Lists the addresses and the main table's routes of one address family.
-pub fn list_addresses_and_routes(
-    netlink: &mut NetlinkSocket,
-    ipv6: bool,
-) -> Result<(Vec<InterfaceAddress>, Vec<Route>)> {
-    let family = IpFamily::from_is_ipv6(ipv6);
-    Ok((
-        addr::list_by_family(netlink, family)
-            .or_fail_with(|| "cannot read the host's addresses".into())?,
-        route::list_by_family(netlink, family)
-            .or_fail_with(|| "cannot read the host's routes".into())?,
-    ))
-}
-
-/// Returns whether a link has a netpipe owner mark, of any store.
-pub fn has_owner_mark(link: &Link) -> bool {
-    let alias = link.alias.as_deref();
-    alias.is_some_and(|alias| alias.starts_with(OWNER_MARK_PREFIX))
-}
-
-/// Looks up a host link that must exist.
-pub fn require_link(netlink: &mut NetlinkSocket, name: &IfName) -> Result<Link> {
-    find(netlink, name)?.ok_or_else(|| {
-        Error::not_found(format!("no such link on this host: {name}")).with_hint("see `ip link`")
-    })
-}
-
 impl Context {
     /// Returns the name under which a host link is recorded: its primary name, even if `name` is an
     /// alternative name. An alternative name is kept if an earlier release recorded attachments
     /// under it. An unknown name is returned unchanged.
     pub fn canonical_link_name(&self, name: &IfName) -> Result<IfName> {
+        let replacement = self.find_primary_name_to_record(name)?;
+        Ok(replacement.unwrap_or_else(|| name.clone()))
+    }
+
+    /// Returns the link's primary name, if that should be recorded instead of `name`. Also caches
+    /// the names of the link.
+    fn find_primary_name_to_record(&self, name: &IfName) -> Result<Option<IfName>> {
         if self.records.link_names.is_primary_name(name) {
-            return Ok(name.clone());
+            return Ok(None);
         }
         let Some(link) = find(&mut self.open_host_netlink()?, name)? else {
-            return Ok(name.clone());
+            return Ok(None);
         };
-
         self.records.link_names.insert_link(&link);
-        let Ok(primary_name) = link.name.parse::<IfName>() else {
-            return Ok(name.clone());
-        };
-        if primary_name == *name || self.registry()?.link_is_used(name)? {
-            return Ok(name.clone());
+
+        if let Ok(primary_name) = link.name.parse::<IfName>()
+            && primary_name != *name
+            && !self.registry()?.link_is_used(name)?
+        {
+            return Ok(Some(primary_name));
         }
-        Ok(primary_name)
+        Ok(None)
+    }
+
+    /// Puts the primary and alternative names of the link `name` into `records.link_names`.
+    fn cache_link_names(&self, name: &IfName) -> Result<()> {
+        self.find_primary_name_to_record(name).map(drop)
     }
 
     /// Returns whether the host has a link with this name. A later [`Self::canonical_link_name`]
     /// reuses the lookup.
     pub fn has_host_link(&self, name: &IfName) -> Result<bool> {
-        self.canonical_link_name(name)?;
+        self.cache_link_names(name)?;
         let name_cache = &self.records.link_names;
         let is_cached = name_cache.is_primary_name(name) || name_cache.is_altname(name);
         // A link is not cached if its primary name is not a valid netpipe interface name, so also
@@ -131,9 +146,10 @@ impl Context {
         Ok(is_cached || find(&mut self.open_host_netlink()?, name)?.is_some())
     }
 
-    /// Returns whether any attachment uses a link, under any of the link's names.
+    /// Returns whether any attachment uses a link, under any of the link's names. The registry's
+    /// `link_is_used` checks only one name.
     pub fn is_link_used(&self, name: &IfName) -> Result<bool> {
-        self.canonical_link_name(name)?;
+        self.cache_link_names(name)?;
         for name in self.records.link_names.name_and_altnames(name) {
             if self.registry()?.link_is_used(&name)? {
                 return Ok(true);

@@ -2,7 +2,12 @@
 //! and routes.
 //!
 //! A target is a container or namespace that netpipe attaches. Names are hashed to a fixed number
-//! of lock files, called buckets, whose numbers define the lock order.
+//! of lock files, called buckets, whose numbers define the order among locks of one kind. A change
+//! of a bridge or tunnel takes the kinds in this order: link changes, targets, the tunnel, bridges
+//! and NICs, routes.
+//!
+//! A NIC and its VLANs, such as `eth0`, `eth0.10` and `eth0.10.20`, share one lock, because using
+//! one of these links may create or delete another. The lock is named after the base link, `eth0`.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -87,6 +92,12 @@ impl Context {
         self.lock_base_link(name, &self.interrupt)
     }
 
+    /// Locks a bridge like [`Context::lock_bridge`], but no signal ends the wait. For work that
+    /// must finish.
+    pub fn lock_bridge_uninterruptibly(&self, name: &IfName) -> Result<FileLock> {
+        self.lock_base_link(name, &Interrupt::default())
+    }
+
     /// Locks a bridge, the NIC that becomes its port, and the host's routes, some of which may move
     /// with the NIC.
     pub fn lock_bridge_port_and_routes(
@@ -109,44 +120,49 @@ impl Context {
         self.lock_base_links(netlink, names, &self.interrupt)
     }
 
+    fn lock_base_link(&self, name: &IfName, interrupt: &Interrupt) -> Result<FileLock> {
+        let names = BTreeSet::from([name]);
+        let (mut locks, _) =
+            self.lock_base_links(&mut self.open_host_netlink()?, &names, interrupt)?;
+        let lock = locks.pop();
+        lock.ok_or_else(|| Error::failed(format!("`{name}` has no lock")))
+    }
+
+    /// Locks the base link of each of `names`. Returns the links as read under the locks.
     fn lock_base_links(
         &self,
         netlink: &mut NetlinkSocket,
         names: &BTreeSet<&IfName>,
         interrupt: &Interrupt,
     ) -> Result<(Vec<FileLock>, HostLinksByName)> {
-        // Guess each link's base NIC from its name, which is usually right, and lock before
-        // querying the kernel.
-        let mut roots_to_lock: BTreeMap<u8, String> = names
-            .iter()
-            .map(|name| strip_vlan_suffix(name.as_str()).to_owned())
-            .map(|root| (lock::hash_name_to_lock_bucket(&root), root))
-            .collect();
+        // Guess each base link from the name, which is usually right, and lock before querying the
+        // kernel.
+        let mut bases = BaseLinksByBucket::new();
+        for name in names {
+            insert_base_link(&mut bases, name.as_str());
+        }
 
         loop {
-            let lock_root =
-                |root: &String| lock::acquire_exclusive(&self.state_dir, "bridge", root, interrupt);
-            let locks: Vec<FileLock> = roots_to_lock
-                .values()
-                .map(lock_root)
-                .collect::<Result<_>>()?;
+            let mut locks = Vec::new();
+            for base in bases.values() {
+                locks.push(lock::acquire_exclusive(
+                    &self.state_dir,
+                    "bridge",
+                    base,
+                    interrupt,
+                )?);
+            }
 
             // Verify the guess: a VLAN link may have any name, and may have been created or deleted
             // during the wait.
-            let mut actual_roots = BTreeMap::new();
-            let mut links = HostLinksByName::new();
-            for &name in names {
-                let (root, link) = find_vlan_base_link(netlink, name)?;
-                actual_roots.insert(lock::hash_name_to_lock_bucket(&root), root);
-                links.insert(name.clone(), link);
-            }
-            if actual_roots.keys().eq(roots_to_lock.keys()) {
-                return Ok((locks, links));
+            let actual = LinksAndBases::read(netlink, names)?;
+            if actual.bases.keys().eq(bases.keys()) {
+                return Ok((locks, actual.links));
             }
 
             drop(locks);
             interrupt.fail_if_interrupted()?;
-            roots_to_lock = actual_roots;
+            bases = actual.bases;
         }
     }
 
@@ -176,56 +192,75 @@ impl Context {
     pub fn lock_tunnel(&self, name: &IfName) -> Result<FileLock> {
         lock::acquire_exclusive(&self.state_dir, "tunnel", name.as_str(), &self.interrupt)
     }
-
-    /// Locks a bridge like [`Context::lock_bridge`], but no signal ends the wait. For work that
-    /// must finish.
-    pub fn lock_bridge_uninterruptibly(&self, name: &IfName) -> Result<FileLock> {
-        self.lock_base_link(name, &Interrupt::default())
-    }
-
-    fn lock_base_link(&self, name: &IfName, interrupt: &Interrupt) -> Result<FileLock> {
-        let names = BTreeSet::from([name]);
-        let (mut locks, _) =
-            self.lock_base_links(&mut self.open_host_netlink()?, &names, interrupt)?;
-        let lock = locks.pop();
-        lock.ok_or_else(|| Error::failed(format!("`{name}` has no lock")))
-    }
 }
 
 /// The maximum depth of stacked links (`MAX_NEST_DEV` in linux/netdevice.h).
 const MAX_LINK_NESTING: usize = 8;
 
-/// Returns the name of a link's lock, and the link if it exists.
-///
-/// A NIC and its VLANs, such as `eth0`, `eth0.10` and `eth0.10.20`, share one lock, because using
-/// one of these links may create or delete another. A VLAN may have any name, so its NIC is looked
-/// up in the kernel. For a missing VLAN, the NIC is taken from the name.
-fn find_vlan_base_link(
-    netlink: &mut NetlinkSocket,
-    name: &IfName,
-) -> Result<(String, Option<Link>)> {
-    let error_message = || format!("cannot look up the link `{name}`");
-    let mut root = name.to_string();
-    let named_link = link::find(netlink, &root).or_fail_with(error_message)?;
+/// The names of base links, by the bucket of their lock.
+type BaseLinksByBucket = BTreeMap<u8, String>;
 
-    let mut current = named_link.clone();
+/// Adds the base link that the name `link_name` implies.
+fn insert_base_link(bases: &mut BaseLinksByBucket, link_name: &str) {
+    let base = strip_vlan_suffix(link_name);
+    bases.insert(lock::hash_name_to_lock_bucket(base), base.to_owned());
+}
+
+/// Some host links and their base links, as the kernel has them.
+#[derive(Default)]
+struct LinksAndBases {
+    links: HostLinksByName,
+    bases: BaseLinksByBucket,
+}
+
+impl LinksAndBases {
+    fn read(netlink: &mut NetlinkSocket, names: &BTreeSet<&IfName>) -> Result<Self> {
+        let mut found = Self::default();
+        for &name in names {
+            let link =
+                link::find(netlink, name.as_str()).or_fail_with(|| format_lookup_error(name))?;
+            // A VLAN may have any name, so ask the kernel for its NIC. For a missing link, the name
+            // must do.
+            let lowest_name = match &link {
+                Some(link) => find_lowest_link_name(netlink, name, link.clone())?,
+                None => name.to_string(),
+            };
+            insert_base_link(&mut found.bases, &lowest_name);
+            found.links.insert(name.clone(), link);
+        }
+        Ok(found)
+    }
+}
+
+/// Follows a VLAN link down to its NIC, and returns the name of the last link found. `name` is for
+/// error messages.
+fn find_lowest_link_name(netlink: &mut NetlinkSocket, name: &IfName, link: Link) -> Result<String> {
+    let mut lowest_name = String::new();
+    let mut current = link;
     for _ in 0..MAX_LINK_NESTING {
-        let Some(link) = current else { break };
-        root = link.name;
-        let is_local_vlan = link.vlan.is_some() && !link.peer_in_other_netns;
-        if !is_local_vlan {
+        let is_local_vlan = current.vlan.is_some() && !current.peer_in_other_netns;
+        lowest_name = current.name;
+        if is_local_vlan
+            && let Some(parent_index) = current.peer
+            && let Some(parent) = link::get_by_index(netlink, parent_index)
+                .or_fail_with(|| format_lookup_error(name))?
+        {
+            current = parent;
+        } else {
             break;
         }
-        let Some(parent_index) = link.peer else { break };
-        current = link::get_by_index(netlink, parent_index).or_fail_with(error_message)?;
     }
-    Ok((strip_vlan_suffix(&root).to_owned(), named_link))
+    Ok(lowest_name)
+}
+
+fn format_lookup_error(name: &IfName) -> String {
+    format!("cannot look up the link `{name}`")
 }
 
 /// Returns the NIC part of a VLAN link's name, such as `eth0` for `eth0.10`.
 fn strip_vlan_suffix(name: &str) -> &str {
     match name.split_once('.') {
-        Some((root, _)) if !root.is_empty() => root,
+        Some((base, _)) if !base.is_empty() => base,
         _ => name,
     }
 }

@@ -1,11 +1,15 @@
 //! The global options that locate netpipe's state. CNI and netavark configurations can set them
-//! too, and the host's settings file supplies any that are not set.
+//! too, and the host's settings file supplies any that are not set. A member is one server of a
+//! shared store.
+//!
+//! In `define_options!`, `= parse_x` after a field names its parser, and `..field` embeds another
+//! group of options.
 
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
 
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::records::shared_config::{KV_PASSWORD_ENV_VAR, SharedStoreConfig};
 use netpipe_base::{Error, Result, ResultExt as _, file, strip_bom};
@@ -123,7 +127,10 @@ define_options! {
 }
 
 fn parse_host_name(text: &str) -> Result<String> {
-    if is_valid_name(text, 253, "._-", "._-") {
+    const MAX_HOST_NAME_LEN: usize = 253;
+    const PUNCTUATION: &str = "._-";
+
+    if is_valid_name(text, MAX_HOST_NAME_LEN, PUNCTUATION, PUNCTUATION) {
         Ok(text.to_owned())
     } else {
         Err(Error::usage(
@@ -153,9 +160,9 @@ impl HostGlobalOptions {
             .filter(|dir| *dir != Path::new(DEFAULT_STATE_DIR))
     }
 
-    /// Returns these options, with unset options taken from `defaults`. The default engine is
-    /// ignored if the environment names one, and the default store options if `self` names another
-    /// store.
+    /// Returns these options, with unset options taken from `defaults`. There are two exceptions.
+    /// The engine of `defaults` is ignored if the environment names an engine. The store options of
+    /// `defaults` are ignored if `self` names another store.
     pub fn with_defaults_from(&self, defaults: &Self) -> Self {
         let engine = if engine_socket::is_set_in_environment() {
             None
@@ -204,42 +211,36 @@ impl HostGlobalOptions {
             KvOptionValue::Member(url) => url.to_string(),
         };
         let kv: Vec<_> = remote.kv.iter().map(format_store).collect();
-        let path = |path: &Option<PathBuf>| json!(path.as_ref().map(|path| path.to_string_lossy()));
-        let user = remote
+        let kv_list = (!kv.is_empty()).then(|| Value::from(kv));
+        let user_name = remote
             .kv_user
             .as_ref()
             .and_then(|user| user.split(':').next());
+        let prefix = remote
+            .kv_prefix
+            .as_deref()
+            .filter(|prefix| !prefix.is_empty());
 
-        let pairs = [
-            ("state-dir", path(&self.state_dir)),
-            ("engine", json!(self.engine)),
+        let text = |text: Option<&str>| text.map(Value::from);
+        let path = |path: Option<&Path>| path.map(|path| Value::from(path.to_string_lossy()));
+        vec![
+            ("state-dir", path(self.state_dir.as_deref())),
+            ("engine", text(self.engine.as_deref())),
             (
                 "ovs-db",
-                json!(self.ovs_db.as_ref().map(ToString::to_string)),
+                self.ovs_db.as_ref().map(|db| db.to_string().into()),
             ),
-            ("host-name", json!(self.host_name)),
-            ("kv", json!(Some(kv).filter(|urls| !urls.is_empty()))),
-            ("kv-cacert", path(&remote.kv_cacert)),
-            ("kv-cert", path(&remote.kv_cert)),
-            ("kv-key", path(&remote.kv_key)),
-            ("kv-server-name", json!(remote.kv_server_name)),
-            ("kv-user", json!(user)),
-            ("kv-password-file", path(&remote.kv_password_file)),
-            (
-                "kv-prefix",
-                json!(
-                    remote
-                        .kv_prefix
-                        .as_ref()
-                        .filter(|prefix| !prefix.is_empty())
-                ),
-            ),
-            ("kv-timeout", json!(remote.kv_timeout)),
-        ];
-
-        let to_entry =
-            |(key, value): (_, Value)| (key, Some(value).filter(|value| !value.is_null()));
-        pairs.map(to_entry).into()
+            ("host-name", text(self.host_name.as_deref())),
+            ("kv", kv_list),
+            ("kv-cacert", path(remote.kv_cacert.as_deref())),
+            ("kv-cert", path(remote.kv_cert.as_deref())),
+            ("kv-key", path(remote.kv_key.as_deref())),
+            ("kv-server-name", text(remote.kv_server_name.as_deref())),
+            ("kv-user", text(user_name)),
+            ("kv-password-file", path(remote.kv_password_file.as_deref())),
+            ("kv-prefix", text(prefix)),
+            ("kv-timeout", remote.kv_timeout.map(Value::from)),
+        ]
     }
 }
 
@@ -255,6 +256,8 @@ impl SharedStoreOptions {
             return self.clone();
         }
 
+        // The default password file applies only to the default user, and must not override a
+        // password in the environment.
         let has_password = std::env::var_os(KV_PASSWORD_ENV_VAR).is_some();
         let is_same_user = self.kv_user.is_none() || self.kv_user == defaults.kv_user;
         let password_file = if is_same_user && !has_password {
@@ -319,7 +322,8 @@ impl SharedStoreOptions {
     pub fn shared_store_config(&self) -> Result<Option<SharedStoreConfig>> {
         let members = self.member_urls()?;
         if members.is_empty() {
-            return self.reject_options_without_kv();
+            self.reject_options_without_kv()?;
+            return Ok(None);
         }
 
         let mut client_config = KvClientConfig::new(members);
@@ -345,7 +349,7 @@ impl SharedStoreOptions {
     }
 
     /// Fails if a `--kv-…` option is set without `--kv`, where it would be silently ignored.
-    fn reject_options_without_kv(&self) -> Result<Option<SharedStoreConfig>> {
+    fn reject_options_without_kv(&self) -> Result<()> {
         let options = [
             ("--kv-cacert", self.kv_cacert.is_some()),
             ("--kv-cert", self.kv_cert.is_some()),
@@ -360,7 +364,7 @@ impl SharedStoreOptions {
             Some((name, _)) => Err(Error::usage(format!("{name} requires --kv")).with_hint(
                 "pass --kv URL or set NETPIPE_KV, or omit it (see also the environment)",
             )),
-            None => Ok(None),
+            None => Ok(()),
         }
     }
 
@@ -415,7 +419,7 @@ mod tests {
     }
 
     #[test]
-    fn the_settings_of_a_store_count_for_no_other() {
+    fn saved_store_options_do_not_apply_to_another_store() {
         let parse = |line: &str| TestCli::parse_from(format!("netpipe {line}").split_whitespace());
         let from_file = parse("--kv a:1,b:1 --kv-prefix /lab --kv-timeout 7").options;
         let prefix = |line: &str| parse(line).options.with_defaults_from(&from_file).kv_prefix;
@@ -439,7 +443,7 @@ mod tests {
     }
 
     #[test]
-    fn a_password_is_a_files_first_line_without_marks() {
+    fn a_password_file_is_read_without_its_bom_and_line_end() {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), "\u{feff}secret\r\n").unwrap();
         assert_eq!(super::read_password_file(file.path()).unwrap(), "secret");

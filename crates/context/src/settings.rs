@@ -1,4 +1,8 @@
 //! Resolves the global options and the host's settings file, and builds contexts from the result.
+//!
+//! Here, "options" (`HostGlobalOptions`) are values as given on the command line or in the settings
+//! file. "Settings" (`ResolvedHostOptions`) are the validated result. Most callers need only
+//! `build_context`, which goes all the way from options to a `Context`.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -68,6 +72,7 @@ impl HostGlobalOptions {
         Ok(self.with_defaults_from(&self.read_settings_file()?.options))
     }
 
+    /// Resolves these options together with the settings file and the host's fabric membership.
     pub fn load_settings(&self) -> Result<ResolvedHostOptions> {
         self.with_settings_file_defaults()?
             .to_settings_with_fabric()
@@ -86,32 +91,11 @@ impl HostGlobalOptions {
         };
 
         // In a fabric (a cluster of hosts), the fabric determines the store and the host's name.
-        let mut fabric_store =
-            membership.shared_store_config(&settings.state_dir, FabricFileName::Certificate)?;
-        if membership.etcd.is_none() {
-            let state_dir = settings.state_dir.clone();
-            let initial_membership = membership.clone();
-            fabric_store.access.member_provider = Some(Arc::new(ManagerUrlsFromMembershipFile {
-                state_dir,
-                initial_membership,
-            }));
-        }
-
-        match &mut settings.remote {
-            // Keep the configured store, whose credentials for the fabric's etcd may be newer.
-            Some(configured) if configured.is_same_store(&fabric_store) => {
-                configured.access.member_provider = fabric_store.access.member_provider;
-            }
-            Some(configured) => {
-                return Err(netpipe_base::Error::conflict(format!(
-                    "this host is in a fabric, whose store is not the one at {}",
-                    configured.format_member_urls()
-                ))
-                .with_hint("omit --kv and NETPIPE_KV, or specify the fabric's own URLs too"));
-            }
-            None => settings.remote = Some(fabric_store),
-        }
-
+        let fabric_store = build_fabric_store_config(&membership, &settings.state_dir)?;
+        settings.remote = Some(match settings.remote.take() {
+            Some(configured) => merge_with_fabric_store(configured, fabric_store)?,
+            None => fabric_store,
+        });
         settings.host_name = Some(membership.name.clone());
         settings.membership = Some(Arc::new(membership));
         Ok(settings)
@@ -133,6 +117,39 @@ impl HostGlobalOptions {
     }
 }
 
+/// Returns the settings for reaching the fabric's store. Unless that is an external etcd, its members
+/// are the fabric's managers, whose current URLs are in the membership file.
+fn build_fabric_store_config(
+    membership: &FabricMembership,
+    state_dir: &Path,
+) -> Result<SharedStoreConfig> {
+    let mut store = membership.shared_store_config(state_dir, FabricFileName::Certificate)?;
+    if membership.etcd.is_none() {
+        store.access.member_provider = Some(Arc::new(ManagerUrlsFromMembershipFile {
+            state_dir: state_dir.to_owned(),
+            initial_membership: membership.clone(),
+        }));
+    }
+    Ok(store)
+}
+
+/// Keeps the `configured` store, whose credentials for the fabric's etcd may be newer. Fails unless
+/// it is the fabric's store.
+fn merge_with_fabric_store(
+    mut configured: SharedStoreConfig,
+    fabric_store: SharedStoreConfig,
+) -> Result<SharedStoreConfig> {
+    if !configured.is_same_store(&fabric_store) {
+        return Err(netpipe_base::Error::conflict(format!(
+            "this host is in a fabric, whose store is not the one at {}",
+            configured.format_member_urls()
+        ))
+        .with_hint("omit --kv and NETPIPE_KV, or specify the fabric's own URLs too"));
+    }
+    configured.access.member_provider = fabric_store.access.member_provider;
+    Ok(configured)
+}
+
 impl ResolvedHostOptions {
     /// Describes the store for messages: `embedded`, or its member URLs and prefix.
     pub fn describe_store(&self) -> String {
@@ -144,8 +161,8 @@ impl ResolvedHostOptions {
     }
 
     /// Returns the cache of the host's records, and starts it on the first call. The cache keeps
-    /// working if a `kv serve` server imports the store. Contexts built afterwards from these
-    /// options, or from later clones, read through the cache.
+    /// working if a `kv serve` server takes over the embedded store. Contexts built afterwards from
+    /// these settings, or from later clones, read through the cache.
     pub fn start_cache(&mut self) -> Result<RecordCache> {
         if let Some(cache) = &self.cache {
             return Ok(cache.clone());
@@ -170,17 +187,23 @@ impl ResolvedHostOptions {
 
     /// Builds the context for one request. It connects to the store on first use.
     pub fn build_context(&self, purpose: StoreAccessMode, interrupt: Interrupt) -> Result<Context> {
-        let (host, saves_host_name) = match (&self.host_name, &self.remote) {
-            (Some(name), _) => (name.clone(), false),
+        let mut saves_host_name = false;
+        let host = if let Some(name) = &self.host_name {
+            name.clone()
+        } else if self.remote.is_some() {
             // With a shared store, a host always uses its current host name.
-            (None, Some(_)) => (boot::read_hostname()?, false),
-            (None, None) => records::resolve_host_name(&self.state_dir)?,
+            boot::read_hostname()?
+        } else {
+            let (name, is_certain) = records::resolve_host_name(&self.state_dir)?;
+            saves_host_name = is_certain;
+            name
         };
 
         let local_member = || SharedStoreConfig::for_local_member(&self.state_dir);
         let config = StoreConfig {
             state_dir: self.state_dir.clone(),
             host,
+            // Any socket shows its namespace's cookie, so reuse an open one if possible.
             host_cookie: interrupt
                 .wakeup_socket()
                 .map_or_else(netns::current_netns_cookie, netns::socket_netns_cookie),

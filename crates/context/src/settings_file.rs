@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Command};
 use nix::unistd::geteuid;
 use serde_json::Value;
-use toml_edit::{Document, Item, Key};
+use toml_edit::{Document, Item, Key, TableLike};
 
 use crate::options::HostGlobalOptions;
 use netpipe_base::{Error, Result, ResultExt as _, file};
@@ -73,11 +73,22 @@ pub fn read_saved_setup_root(state_dir: &Path) -> Option<PathBuf> {
     root.join("etc").is_dir().then(|| root.to_owned())
 }
 
+/// Returns the program and the options of the first hook in the text of a CDI spec.
+pub fn parse_hook_command_in_cdi_spec(spec_text: &str) -> Option<(PathBuf, Vec<String>)> {
+    let spec: Value = serde_json::from_str(spec_text).ok()?;
+    let hook = &spec["devices"][0]["containerEdits"]["hooks"][0];
+    // The first two arguments are `netpipe hook`.
+    let args = hook["args"].as_array()?.iter().skip(2);
+    let options = args.filter_map(|arg| Some(arg.as_str()?.to_owned()));
+    Some((hook["path"].as_str()?.into(), options.collect()))
+}
+
 /// Returns whether an option's value is the path of a file or directory.
 pub fn is_path_option(key: &str) -> bool {
-    ["-dir", "-file", "-cacert", "kv-cert", "kv-key"]
+    let has_path_suffix = ["-dir", "-file", "-cacert"]
         .iter()
-        .any(|suffix| key.ends_with(suffix))
+        .any(|suffix| key.ends_with(suffix));
+    has_path_suffix || key.ends_with("kv-cert") || key.ends_with("kv-key")
 }
 
 impl SettingsFile {
@@ -128,65 +139,64 @@ impl SettingsFile {
             path,
             ..Self::default()
         };
-        let shown_path = file.path.display().to_string();
-        let line_of = |span: Option<std::ops::Range<usize>>| {
-            let preceding_bytes = text.bytes().take(span.map_or(0, |span| span.start));
-            1 + preceding_bytes.filter(|byte| *byte == b'\n').count()
+        let source = SourceText {
+            shown_path: file.path.display().to_string(),
+            text: &text,
         };
-        let error_at_line = |error: Error, line: usize| {
-            let mut located_error = Error::usage(format!("`{shown_path}`, line {line}: {error}"));
-            for hint in error.hints() {
-                located_error = located_error.with_hint(hint);
-            }
-            located_error.with_hint("correct the file; nothing was changed")
-        };
-
         let document = Document::parse(text.as_str()).map_err(|error| {
             let message = error.message().lines().collect::<Vec<_>>().join(", ");
-            error_at_line(Error::usage(message), line_of(error.span()))
+            source.locate_error(&Error::usage(message), source.line_of(error.span()))
         })?;
-        let mut line_by_key = BTreeMap::new();
+
+        let mut line_by_option = BTreeMap::new();
         for (key, item) in document.iter() {
             if key == MEMBER_TOML_TABLE
                 && let Some(table) = item.as_table_like()
             {
-                let mut member = KvServeSettings::new();
-                for (member_key, member_item) in table.iter() {
-                    let line = line_of(table.key(member_key).and_then(Key::span));
-                    let (name, value) = file
-                        .toml_item_to_json(member_key, member_item)
-                        .and_then(|value| parse_kv_serve_option(member_key, &value))
-                        .map_err(|error| error_at_line(error, line))?;
-                    member.insert(name, value);
-                }
-                file.member = Some(member);
-                continue;
-            }
-
-            // Every other key is a global option.
-            let line = line_of(document.key(key).and_then(Key::span));
-            let locate = |error| error_at_line(error, line);
-            let value = file.toml_item_to_json(key, item).map_err(locate)?;
-            file.set_option(key, &value).map_err(locate)?;
-            file.option_sources
-                .insert(key.into(), format!("{shown_path}:{line}"));
-            line_by_key.insert(key, line);
-        }
-
-        // Reject an option that would have no effect without another one.
-        for (key, line) in &line_by_key {
-            if let Some(prerequisite) = list_prerequisite_keys(key)
-                .find(|prerequisite| !line_by_key.contains_key(prerequisite))
-            {
-                return Err(error_at_line(
-                    Error::usage(format!("`{key}` needs `{prerequisite}`")),
-                    *line,
-                ));
+                file.member = Some(file.parse_member_table(table, &source)?);
+            } else {
+                let line = source.line_of(document.key(key).and_then(Key::span));
+                file.parse_global_option(key, item, &source, line)?;
+                line_by_option.insert(key, line);
             }
         }
+        check_prerequisites(&line_by_option, &source)?;
 
         file.text = Some(text);
         Ok(file)
+    }
+
+    fn parse_member_table(
+        &self,
+        table: &dyn TableLike,
+        source: &SourceText<'_>,
+    ) -> Result<KvServeSettings> {
+        let mut member = KvServeSettings::new();
+        for (key, item) in table.iter() {
+            let line = source.line_of(table.key(key).and_then(Key::span));
+            let (name, value) = self
+                .toml_item_to_json(key, item)
+                .and_then(|value| parse_kv_serve_option(key, &value))
+                .map_err(|error| source.locate_error(&error, line))?;
+            member.insert(name, value);
+        }
+        Ok(member)
+    }
+
+    /// Sets a global option, and notes the line that has set it.
+    fn parse_global_option(
+        &mut self,
+        key: &str,
+        item: &Item,
+        source: &SourceText<'_>,
+        line: usize,
+    ) -> Result<()> {
+        let locate = |error: Error| source.locate_error(&error, line);
+        let value = self.toml_item_to_json(key, item).map_err(locate)?;
+        self.set_option(key, &value).map_err(locate)?;
+        self.option_sources
+            .insert(key.into(), format!("{}:{line}", source.shown_path));
+        Ok(())
     }
 
     /// Converts a TOML value to the JSON form that engine options use. A relative path is resolved
@@ -225,6 +235,11 @@ impl SettingsFile {
 
         self.options
             .set_option(arg, &mut JsonOptionValue { arg, key, value })?;
+        self.validate_option(key, value)
+    }
+
+    /// Makes the further checks that some options need, after the option has been set.
+    fn validate_option(&self, key: &str, value: &Value) -> Result<()> {
         match (key, value.as_str()) {
             ("engine", Some(url)) => engine_socket::find(Some(url)).map(drop),
             ("kv", _) => self.options.remote.member_urls().map(drop),
@@ -240,18 +255,55 @@ impl SettingsFile {
     }
 }
 
+/// A settings file's path and text, for pointing at its lines in errors.
+struct SourceText<'a> {
+    shown_path: String,
+    text: &'a str,
+}
+
+impl SourceText<'_> {
+    /// Returns the number of the line in which `span` starts, or 1 if there is no span.
+    fn line_of(&self, span: Option<std::ops::Range<usize>>) -> usize {
+        let preceding_bytes = self.text.bytes().take(span.map_or(0, |span| span.start));
+        1 + preceding_bytes.filter(|byte| *byte == b'\n').count()
+    }
+
+    /// Returns `error` as a usage error that names the file and the line.
+    fn locate_error(&self, error: &Error, line: usize) -> Error {
+        let shown_path = &self.shown_path;
+        let mut located_error = Error::usage(format!("`{shown_path}`, line {line}: {error}"));
+        for hint in error.hints() {
+            located_error = located_error.with_hint(hint);
+        }
+        located_error.with_hint("correct the file; nothing was changed")
+    }
+}
+
+/// Fails if an option would have no effect without another one that the file lacks.
+fn check_prerequisites(
+    line_by_option: &BTreeMap<&str, usize>,
+    source: &SourceText<'_>,
+) -> Result<()> {
+    for (key, line) in line_by_option {
+        for prerequisite in list_prerequisite_keys(key) {
+            if !line_by_option.contains_key(prerequisite) {
+                let error = Error::usage(format!("`{key}` needs `{prerequisite}`"));
+                return Err(source.locate_error(&error, *line));
+            }
+        }
+    }
+    Ok(())
+}
+
 /// Returns the keys that must also be set for `key` to have any effect.
-fn list_prerequisite_keys(key: &str) -> impl Iterator<Item = &'static str> {
-    let partner = match key {
-        "kv-cert" => Some("kv-key"),
-        "kv-key" => Some("kv-cert"),
-        "kv-password-file" => Some("kv-user"),
-        _ => None,
-    };
-    key.starts_with("kv-")
-        .then_some("kv")
-        .into_iter()
-        .chain(partner)
+fn list_prerequisite_keys(key: &str) -> &'static [&'static str] {
+    match key {
+        "kv-cert" => &["kv", "kv-key"],
+        "kv-key" => &["kv", "kv-cert"],
+        "kv-password-file" => &["kv", "kv-user"],
+        _ if key.starts_with("kv-") => &["kv"],
+        _ => &[],
+    }
 }
 
 fn unknown_setting_error<'a>(key: &str, known_keys: impl Iterator<Item = &'a str>) -> Error {
@@ -289,16 +341,6 @@ pub fn parse_kv_serve_option(key: &str, value: &Value) -> Result<(&'static str, 
     }
 
     Ok((flag.display_name(), text))
-}
-
-/// Returns the program and the options of the first hook in the text of a CDI spec.
-pub fn parse_hook_command_in_cdi_spec(spec_text: &str) -> Option<(PathBuf, Vec<String>)> {
-    let spec: Value = serde_json::from_str(spec_text).ok()?;
-    let hook = &spec["devices"][0]["containerEdits"]["hooks"][0];
-    // The first two arguments are `netpipe hook`.
-    let args = hook["args"].as_array()?.iter().skip(2);
-    let options = args.filter_map(|arg| Some(arg.as_str()?.to_owned()));
-    Some((hook["path"].as_str()?.into(), options.collect()))
 }
 
 fn read_settings_text(path: &Path) -> Result<Option<String>> {
@@ -346,15 +388,19 @@ fn decode_text_with_bom(bytes: &[u8]) -> Result<String, usize> {
         Ok(String::from_utf16_lossy(&units))
     };
 
-    match bytes {
-        [0xff, 0xfe, rest @ ..] => decode_utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => decode_utf16(rest, u16::from_be_bytes),
-        [0xef, 0xbb, 0xbf, rest @ ..] | rest => match str::from_utf8(rest) {
-            Ok(text) => Ok(text.to_owned()),
-            Err(error) => Err(rest[..error.valid_up_to()]
-                .split(|byte| *byte == b'\n')
-                .count()),
-        },
+    let utf8 = match bytes {
+        [0xff, 0xfe, rest @ ..] => return decode_utf16(rest, u16::from_le_bytes),
+        [0xfe, 0xff, rest @ ..] => return decode_utf16(rest, u16::from_be_bytes),
+        [0xef, 0xbb, 0xbf, rest @ ..] => rest,
+        _ => bytes,
+    };
+    match str::from_utf8(utf8) {
+        Ok(text) => Ok(text.to_owned()),
+        Err(error) => {
+            let valid_part = &utf8[..error.valid_up_to()];
+            let line_number = valid_part.split(|byte| *byte == b'\n').count();
+            Err(line_number)
+        }
     }
 }
 

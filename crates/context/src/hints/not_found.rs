@@ -7,7 +7,12 @@ use netpipe_containers::{EngineClient, engine_socket};
 use netpipe_spec::{AttachRequest, IfName, LinkSpec, Target, VlanId, has_ovs_prefix};
 use netpipe_sys::netlink::NetlinkSocket;
 
-/// Formats the user's `attach` command line with a different target and link.
+// The positions of the arguments in `netpipe attach TARGET LINK`.
+const TARGET_POSITION: usize = 0;
+const LINK_POSITION: usize = 1;
+
+/// Formats the user's `attach` command line with a different target and link. If the request was not
+/// typed as a command, builds a minimal command line instead.
 fn format_attach_command(
     ctx: &Context,
     request: &AttachRequest,
@@ -17,7 +22,7 @@ fn format_attach_command(
     if let RequestOrigin::Typed(find_command_line) = ctx.origin
         && let Some(typed) = find_command_line()
     {
-        return typed.format_with_replacements(&[(0, target), (1, link)]);
+        return typed.format_with_replacements(&[(TARGET_POSITION, target), (LINK_POSITION, link)]);
     }
     let addresses: String = request
         .addresses
@@ -37,9 +42,13 @@ fn is_host_link_or_new_bridge_name(netlink: &mut NetlinkSocket, name: &IfName) -
 /// Adds a hint to a "target not found" error. It suggests another engine, a similar name, or
 /// swapping the arguments, because pipework takes the link first.
 pub fn add_missing_target_hint(ctx: &Context, request: &AttachRequest, error: Error) -> Error {
-    let is_unknown = matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Unreachable);
-    if let Target::Container(name) = &request.target
-        && error.kind() == ErrorKind::NotFound
+    let name = match &request.target {
+        Target::Container(name) => name,
+        Target::Netns(_) => return spelling::add_similar_netns_hint(ctx, &request.target, error),
+        _ => return error,
+    };
+
+    if error.kind() == ErrorKind::NotFound
         && let Some(other) = find_other_engine_with_container(ctx, name)
     {
         return error.replace_hints(format!(
@@ -47,33 +56,36 @@ pub fn add_missing_target_hint(ctx: &Context, request: &AttachRequest, error: Er
         ));
     }
 
-    if matches!(request.target, Target::Netns(_)) {
-        return spelling::add_similar_netns_hint(ctx, &request.target, error);
+    let is_unknown = matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Unreachable);
+    if is_unknown && let Some(hint) = suggest_swapping_arguments(ctx, request, name) {
+        return error.replace_hints(hint);
     }
+    error
+}
 
-    // Suggest swapping the arguments if the target looks like a link, and the link does not.
-    let Target::Container(name) = &request.target else {
-        return error;
-    };
+/// Returns a hint if the container's name looks like a link, and the link's name does not.
+fn suggest_swapping_arguments(
+    ctx: &Context,
+    request: &AttachRequest,
+    container: &str,
+) -> Option<String> {
     let LinkSpec {
         kind: None,
         name: link_argument,
     } = &request.link
     else {
-        return error;
+        return None;
     };
-    let (Ok(target_as_link), Ok(mut netlink)) = (name.parse(), ctx.open_host_netlink()) else {
-        return error;
-    };
-    let looks_swapped = is_unknown
-        && is_host_link_or_new_bridge_name(&mut netlink, &target_as_link)
+    let container_as_link: IfName = container.parse().ok()?;
+    let mut netlink = ctx.open_host_netlink().ok()?;
+
+    let looks_swapped = is_host_link_or_new_bridge_name(&mut netlink, &container_as_link)
         && !is_host_link_or_new_bridge_name(&mut netlink, link_argument);
     if !looks_swapped {
-        return error;
+        return None;
     }
-
-    let line = format_attach_command(ctx, request, link_argument.as_str(), name);
-    error.replace_hints(format!("the target comes before the link: {line}"))
+    let line = format_attach_command(ctx, request, link_argument.as_str(), container);
+    Some(format!("the target comes before the link: {line}"))
 }
 
 /// Returns the default socket of another engine that has a container called `name`.
@@ -90,14 +102,15 @@ fn find_other_engine_with_container(ctx: &Context, name: &str) -> Option<String>
     })
 }
 
-/// Returns the target called `name` if it exists, as a namespace if the request's target is one,
-/// and otherwise as a container.
+/// Looks for a target called `name`, of the same kind as the request's target: a named namespace,
+/// or else a container.
 fn find_target_named(ctx: &Context, request: &AttachRequest, name: &IfName) -> Option<Target> {
     let other = match &request.target {
         Target::Netns(_) => Target::Netns(name.to_string()),
         _ => Target::Container(name.to_string()),
     };
-    match ctx.resolve_target(&other, None) {
+    let wait_timeout = None;
+    match ctx.resolve_target(&other, wait_timeout) {
         Ok(_) => Some(other),
         // The container exists, but is not running.
         Err(error) if error.kind() == ErrorKind::Failed => Some(other),
@@ -122,26 +135,40 @@ pub fn add_missing_link_hint(
 
     let target = request.target.to_string();
     let command_with_link = |link: &str| format_attach_command(ctx, request, &target, link);
-    let network = name.as_str().parse().ok();
-    let network = network.and_then(|name| ctx.registry().ok()?.network(&name).ok()?);
-    if network.is_some_and(|network| network.bridge.is_some() || network.is_routed()) {
+    let hint = if is_attachable_network(ctx, name) {
         let line = command_with_link(&format!("net:{name}"));
-        return error.replace_hints(format!("for the network of that name: {line}"));
-    }
-
-    if let Some((nic, vlan)) = name.as_str().rsplit_once('.')
-        && let (Ok(nic), Ok(vlan)) = (nic.parse::<IfName>(), vlan.parse::<VlanId>())
-        && links::find(netlink, &nic).is_ok_and(|link| link.is_some())
-    {
+        format!("for the network of that name: {line}")
+    } else if let Some((nic, vlan)) = parse_as_vlan_of_existing_nic(netlink, name) {
         let line = command_with_link(nic.as_str());
-        return error.replace_hints(format!("for VLAN {vlan} of `{nic}`: {line} --vlan {vlan}"));
-    }
+        format!("for VLAN {vlan} of `{nic}`: {line} --vlan {vlan}")
+    } else if let Some(other) = find_target_named(ctx, request, name) {
+        let line = command_with_link(&format!("veth:{other}"));
+        format!("for a veth pair to `{other}`: {line}")
+    } else {
+        return error;
+    };
+    error.replace_hints(hint)
+}
 
-    match find_target_named(ctx, request, name) {
-        Some(other) => {
-            let line = command_with_link(&format!("veth:{other}"));
-            error.replace_hints(format!("for a veth pair to `{other}`: {line}"))
-        }
-        None => error,
+/// Returns whether a network called `name` exists, and has a bridge or router to attach to.
+fn is_attachable_network(ctx: &Context, name: &IfName) -> bool {
+    if let Ok(network_name) = name.as_str().parse()
+        && let Ok(registry) = ctx.registry()
+        && let Ok(Some(network)) = registry.network(&network_name)
+    {
+        return network.bridge.is_some() || network.is_routed();
     }
+    false
+}
+
+/// Splits a name such as `eth0.10` into a NIC and a VLAN, if the host has that NIC.
+fn parse_as_vlan_of_existing_nic(
+    netlink: &mut NetlinkSocket,
+    name: &IfName,
+) -> Option<(IfName, VlanId)> {
+    let (nic_text, vlan_text) = name.as_str().rsplit_once('.')?;
+    let nic: IfName = nic_text.parse().ok()?;
+    let vlan: VlanId = vlan_text.parse().ok()?;
+    let nic_exists = links::find(netlink, &nic).is_ok_and(|link| link.is_some());
+    nic_exists.then_some((nic, vlan))
 }

@@ -1,5 +1,8 @@
 //! Opens the embedded store, the database in the state directory, and determines the host's name in
 //! it.
+//!
+//! A host may instead use a shared store, an etcd-compatible cluster. It then keeps a local copy of
+//! its own records there, which also shows that it has used a shared store.
 
 use std::fs;
 use std::path::Path;
@@ -35,10 +38,11 @@ impl RecordStore {
         self.is_shared() || self.config.state_dir.join(STORE_FILE_NAME).exists()
     }
 
-    /// Opens an existing embedded store ahead of its first use, while the caller waits for something
-    /// else. Errors are reported on use.
+    /// Opens an existing embedded store ahead of its first use, while the caller waits for
+    /// something else. With a shared store, only reads the IDs. Errors are reported on use.
     pub fn preopen_embedded_store(&self) {
-        if self.access_mode.is_read_only() || self.kv.get().is_some() || !self.store_exists() {
+        let is_already_open = self.kv.get().is_some();
+        if self.access_mode.is_read_only() || is_already_open || !self.store_exists() {
             return;
         }
 
@@ -95,26 +99,29 @@ impl RecordStore {
 /// Also returns whether the name is certain enough to be saved. The kernel's name may change, but
 /// records and owner marks keep the first name.
 pub fn resolve_host_name(state_dir: &Path) -> Result<(String, bool)> {
+    const SAVE: bool = true;
+    const DO_NOT_SAVE: bool = false;
+
     if let Some(saved) = saved_hostname::read(state_dir) {
-        return Ok((saved, true));
+        return Ok((saved, SAVE));
     }
 
     let kernel_name = boot::read_hostname()?;
     if !state_dir.join(STORE_FILE_NAME).exists() {
-        return Ok((kernel_name, true));
+        return Ok((kernel_name, SAVE));
     }
 
     // Infer the name from the records, because earlier releases did not save it.
     let Ok(recorded_names) = host::list_host_names(&LocalKv::open_read_only(state_dir)) else {
         // The store may only be locked temporarily. A real error is reported when the store is
         // used.
-        return Ok((kernel_name, false));
+        return Ok((kernel_name, DO_NOT_SAVE));
     };
-    let mut recorded_names = recorded_names.into_iter();
-    Ok(match (recorded_names.next(), recorded_names.next()) {
-        (Some(only), None) => (only, true),
-        _ => (kernel_name, true),
-    })
+    let name = match &Vec::from_iter(recorded_names)[..] {
+        [only_name] => only_name.clone(),
+        _ => kernel_name,
+    };
+    Ok((name, SAVE))
 }
 
 /// Fails if the host has used a shared store since it last used the embedded store. Both stores
@@ -157,11 +164,16 @@ fn has_returned_to_embedded_store(state_dir: &Path, copy: &LocalKv, host: &str) 
     let embedded = LocalKv::open_read_only(state_dir);
 
     let is_newer = modified_at(&state_dir.join(STORE_FILE_NAME)) > modified_at(copy.path());
-    let mut host_prefixes = keys::host_record_prefixes(host).into_iter();
-    if !is_newer && host_prefixes.any(|prefix| has_keys(copy, prefix)) {
-        return false;
-    }
+    let copy_has_host_records = || {
+        keys::host_record_prefixes(host)
+            .into_iter()
+            .any(|prefix| has_keys(copy, prefix))
+    };
+    let embedded_has_records = || {
+        has_keys(&embedded, keys::networks_prefix())
+            || host::list_host_names(&embedded).is_ok_and(|hosts| !hosts.is_empty())
+    };
 
-    has_keys(&embedded, keys::networks_prefix())
-        || host::list_host_names(&embedded).is_ok_and(|hosts| !hosts.is_empty())
+    let supersedes_copy = is_newer || !copy_has_host_records();
+    supersedes_copy && embedded_has_records()
 }

@@ -36,8 +36,8 @@ pub enum HostQueryKind {
     Denied,
     /// The backends' connection counts, and the port conflicts.
     Services,
-    /// Like `Services`, but the drained host first closes the connections that its drain is waiting
-    /// for.
+    /// Like `Services`, but a drained host (one that takes no new connections) first closes the
+    /// connections that its backends still have.
     Close,
     /// The results of the host's own health checks.
     Health,
@@ -93,6 +93,45 @@ enum ResponseWatchEvent {
     Response(String, Vec<u8>),
 }
 
+/// Returns a channel that reports when `cache` is listening, and each response from one of `hosts`.
+fn subscribe_to_responses(
+    cache: &KvCache,
+    subject: HostQueryKind,
+    hosts: &BTreeSet<String>,
+) -> mpsc::Receiver<ResponseWatchEvent> {
+    let host_by_response_key: BTreeMap<_, _> = hosts
+        .iter()
+        .map(|host| (subject.response_key(host), host.clone()))
+        .collect();
+
+    let (sender, events) = mpsc::channel();
+    cache.subscribe(move |change, _| match change {
+        KvCacheEvent::Listed => {
+            let _ = sender.send(ResponseWatchEvent::Listening);
+        }
+        KvCacheEvent::Key { key, after, .. } => {
+            if let Some(host) = host_by_response_key.get(key)
+                && let Some(value) = after
+            {
+                let _ = sender.send(ResponseWatchEvent::Response(host.clone(), value.to_vec()));
+            }
+        }
+        KvCacheEvent::Lost | KvCacheEvent::Resumed => {}
+    });
+    events
+}
+
+/// Returns whether one of `hosts` has neither responded nor been lost.
+fn is_any_response_due(
+    hosts: &BTreeSet<String>,
+    responses: &BTreeMap<String, Vec<u8>>,
+    is_lost: &dyn Fn(&str) -> bool,
+) -> bool {
+    hosts
+        .iter()
+        .any(|host| !responses.contains_key(host) && !is_lost(host))
+}
+
 impl RecordStore {
     /// Sends a query to `hosts`, and returns the responses that arrive in time, by host. Any
     /// response written from now on counts, so one response serves all concurrent queries. Without
@@ -132,53 +171,32 @@ impl RecordStore {
             )],
         )?;
 
-        let awaited: BTreeMap<_, _> = hosts
-            .iter()
-            .map(|host| (subject.response_key(host), host.clone()))
-            .collect();
-        let (sender, events) = mpsc::channel();
-        cache.subscribe(move |change, _| match change {
-            KvCacheEvent::Listed => drop(sender.send(ResponseWatchEvent::Listening)),
-            KvCacheEvent::Key {
-                key, after: now, ..
-            } => {
-                if let Some((host, value)) = awaited.get(key).zip(now) {
-                    let _ = sender.send(ResponseWatchEvent::Response(host.clone(), value.to_vec()));
-                }
-            }
-            KvCacheEvent::Lost | KvCacheEvent::Resumed => {}
-        });
+        let events = subscribe_to_responses(&cache, subject, hosts);
 
-        // Send the query once the watch is ready, and collect responses until the deadline.
         let query = encode(&HostQuery {
             version: RECORD_VERSION,
             subject,
             hosts: hosts.clone(),
         })?;
+        let mut unsent_query = Some(query);
+        // The first deadline is for the watch, and the second for the responses.
         let mut deadline = Instant::now() + QUERY_TIMEOUT;
-        let mut is_sent = false;
-        loop {
-            let is_host_missing = hosts
-                .iter()
-                .any(|host| !responses.contains_key(host) && !is_lost(host));
-            if !is_host_missing || Instant::now() >= deadline {
-                break;
-            }
-
+        while is_any_response_due(hosts, &responses, is_lost) && Instant::now() < deadline {
             interrupt.fail_if_interrupted()?;
             match events.recv_timeout(INTERRUPT_POLL_INTERVAL) {
-                Ok(ResponseWatchEvent::Listening) if !is_sent => {
-                    self.put_expiring_key(
-                        keys::outgoing_host_query_key(&self.config.host),
-                        query.clone(),
-                    )?;
-                    deadline = Instant::now() + subject.response_timeout();
-                    is_sent = true;
+                Ok(ResponseWatchEvent::Listening) => {
+                    if let Some(query) = unsent_query.take() {
+                        self.put_expiring_key(
+                            keys::outgoing_host_query_key(&self.config.host),
+                            query,
+                        )?;
+                        deadline = Instant::now() + subject.response_timeout();
+                    }
                 }
                 Ok(ResponseWatchEvent::Response(host, value)) => {
                     responses.insert(host, value);
                 }
-                _ => {}
+                Err(_) => {}
             }
         }
         Ok(responses)
@@ -191,7 +209,8 @@ impl RecordStore {
     /// Writes a key that expires after `KEY_TTL_SECS`.
     fn put_expiring_key(&self, key: Vec<u8>, value: Vec<u8>) -> Result<()> {
         let kv = self.open_unjournaled_store()?;
-        let lease = kv.lease_grant(KEY_TTL_SECS, 0)?.id;
+        let let_store_choose_id = 0;
+        let lease = kv.lease_grant(KEY_TTL_SECS, let_store_choose_id)?.id;
         kv.txn(&Txn::unconditional([Op::put_leased(key, value, lease)]))?;
         Ok(())
     }

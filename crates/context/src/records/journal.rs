@@ -3,9 +3,13 @@
 //! The file is in /run, so restoring a backup of the store or of the state directory does not roll
 //! it back. A reboot removes it together with the links that it describes. It is never synced.
 //!
-//! The first line is the position: the store revision of the host's last change. The second line is
-//! the [`JournalStoreIdentity`], and each further line is one change.
+//! The first two lines are the head. The first is the position: the store revision of the host's
+//! last change. The second has the [`JournalStoreIdentity`] (the header), and the size of the
+//! changes after the last rewrite. Each further line is one change, with the revision at which it
+//! was committed.
 
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::fs::{DirBuilder, File};
 use std::io::{ErrorKind, Result};
 use std::os::unix::ffi::OsStrExt as _;
@@ -38,7 +42,7 @@ const REWRITE_SLACK_BYTES: u64 = 256 << 10;
 /// A rewrite keeps this many of the latest deletions, which the local copy may still lack.
 const MAX_KEPT_DELETIONS: usize = 1000;
 
-/// The store that a journal belongs to.
+/// The store that a journal belongs to, and the losses of that store that the host has noticed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JournalStoreIdentity {
     pub boot: String,
@@ -77,9 +81,10 @@ pub struct JournalRevisionAndStoreId {
 impl JournalRevisionAndStoreId {
     /// Returns whether the store lacks changes that this host's journal has.
     ///
-    /// A store with a later revision than the journal usually just has a change that is not
-    /// journaled yet. But if that revision is not beyond `lost_at`, another backup may have been
-    /// restored, so it counts as a loss.
+    /// A store with a later position than the journal usually just has a change that is not
+    /// journaled yet. But suppose that the host wrote up to revision 90 (`lost_at`), a backup at 50
+    /// was restored, and the journal is now at 55. A store at 70 may then be yet another backup, so
+    /// it counts as a loss.
     pub fn store_lacks_changes(&self, store: &StoredHostRegistration) -> bool {
         let position = store.position;
         let is_behind = position < self.position;
@@ -95,6 +100,9 @@ impl JournalRevisionAndStoreId {
 
 /// One change: its revision, its key, and the new value (`None` for a deletion).
 type JournalEntry<T> = (Revision, T, Option<T>);
+
+/// The number of lines before the first change.
+const HEAD_LINES: usize = 2;
 
 pub struct CommittedWritesJournal(File);
 
@@ -205,21 +213,26 @@ impl CommittedWritesJournal {
         let mut text = vec![0; length];
         self.0.read_exact_at(&mut text, 0)?;
 
-        let mut changes: Vec<JournalEntry<String>> = text
-            .split(|byte| *byte == b'\n')
-            .skip(2)
-            .filter_map(|line| serde_json::from_slice(line).ok())
-            .collect();
-        // Sort by key, with each key's highest revision first, and keep only that entry.
-        changes.sort_by(|(a_revision, a_key, _), (b_revision, b_key, _)| {
-            a_key.cmp(b_key).then(b_revision.cmp(a_revision))
-        });
-        changes.dedup_by(|(_, older_key, _), (_, newer_key, _)| older_key == newer_key);
+        let mut latest: BTreeMap<String, (Revision, Option<String>)> = BTreeMap::new();
+        for line in text.split(|byte| *byte == b'\n').skip(HEAD_LINES) {
+            // A torn line is skipped.
+            let Ok((revision, key, value)) = serde_json::from_slice::<JournalEntry<String>>(line)
+            else {
+                continue;
+            };
+            let is_newer = latest
+                .get(&key)
+                .is_none_or(|(known_revision, _)| revision > *known_revision);
+            if is_newer {
+                latest.insert(key, (revision, value));
+            }
+        }
 
-        let to_bytes = |(revision, key, value): JournalEntry<String>| {
-            (revision, key.into_bytes(), value.map(String::into_bytes))
-        };
-        Ok(changes.into_iter().map(to_bytes).collect())
+        let mut entries = Vec::new();
+        for (key, (revision, value)) in latest {
+            entries.push((revision, key.into_bytes(), value.map(String::into_bytes)));
+        }
+        Ok(entries)
     }
 
     /// Replaces all contents. The caller must hold the lock.
@@ -241,16 +254,18 @@ impl CommittedWritesJournal {
         position: Revision,
         mut entries: Vec<JournalEntry<Vec<u8>>>,
     ) -> Result<()> {
+        entries.sort_by_key(|(revision, ..)| Reverse(*revision));
+
         let mut changes = Vec::new();
-        let mut deletions = 0;
-        entries.sort_by_key(|(revision, ..)| -revision);
+        let mut kept_deletions = 0;
         for (revision, key, value) in entries {
             if value.is_none() {
-                deletions += 1;
+                if kept_deletions == MAX_KEPT_DELETIONS {
+                    continue;
+                }
+                kept_deletions += 1;
             }
-            if value.is_some() || deletions <= MAX_KEPT_DELETIONS {
-                serialize_committed_write(&mut changes, revision, &key, value.as_deref())?;
-            }
+            serialize_committed_write(&mut changes, revision, &key, value.as_deref())?;
         }
 
         let header = serde_json::to_string(&(header, changes.len()))?;

@@ -4,6 +4,12 @@
 //! writes. A refresh of the copy needs the store, so the copy lacks the changes made just before an
 //! outage, and those that other requests make once the store is back. Without these changes, a
 //! repair would restore a link that was detached.
+//!
+//! A "position" is the store revision of the host's last change. The copy's cursor has the position
+//! that the copy knows of, the `revision` of its last refresh, and the last revision up to which it
+//! has all deletions (`last_complete_revision`). An offline change is one made to the copy during
+//! an outage. The copy keeps that key's pre-outage value, until the change is replayed to the
+//! store.
 
 use std::sync::Mutex;
 
@@ -31,21 +37,28 @@ impl OfflineStoreWithJournal {
     /// containers still start on a full disk.
     fn sync_from_journal(&self) -> &OfflineStore {
         let mut last_synced = lock_ignoring_poison(&self.last_synced);
-        if let Some(head) = self
-            .journal
-            .read_head_blocking()
-            .filter(|head| head.position != CHANGES_LOST_POSITION)
-            && let Ok(length) = self.journal.file_size()
-            && *last_synced != (head.position, length)
+        if let Some(journal_state) = self.read_journal_state()
+            && journal_state != *last_synced
         {
-            match self.apply_journal_changes(head.position) {
-                Ok(()) => *last_synced = (head.position, length),
+            let (position, _length) = journal_state;
+            match self.apply_journal_changes(position) {
+                Ok(()) => *last_synced = journal_state,
                 Err(error) => {
                     tracing::info!(%error, "cannot add the last changes to the local copy");
                 }
             }
         }
         &self.store
+    }
+
+    /// Returns the journal's position and file length. Returns `None` if the journal is unreadable, or
+    /// if the store is known to have lost changes.
+    fn read_journal_state(&self) -> Option<(Revision, u64)> {
+        let head = self.journal.read_head_blocking()?;
+        if head.position == CHANGES_LOST_POSITION {
+            return None;
+        }
+        Some((head.position, self.journal.file_size().ok()?))
     }
 
     fn apply_journal_changes(&self, position: Revision) -> netpipe_base::Result<()> {
@@ -62,11 +75,13 @@ impl OfflineStoreWithJournal {
     fn plan_missing_changes(&self, position: Revision) -> netpipe_base::Result<Vec<Op>> {
         let kv = &self.store.copy;
         let mut ops = Vec::new();
-        let Some(mut cursor) = read_mirrored_store_cursor(kv)?
-            .filter(|cursor| cursor.last_complete_revision() < position)
-        else {
+        let Some(mut cursor) = read_mirrored_store_cursor(kv)? else {
             return Ok(ops);
         };
+        let is_up_to_date = cursor.last_complete_revision() >= position;
+        if is_up_to_date {
+            return Ok(ops);
+        }
 
         let changes = self
             .journal
@@ -76,7 +91,8 @@ impl OfflineStoreWithJournal {
             // Apply deletions from the last complete refresh onwards, because a later, partial
             // refresh of the local copy may have missed them.
             let is_missed_deletion = value.is_none() && revision > cursor.last_complete_revision();
-            if revision > cursor.revision || is_missed_deletion {
+            let is_after_last_refresh = revision > cursor.revision;
+            if is_after_last_refresh || is_missed_deletion {
                 let value = value
                     .filter(|value| host_records::belongs_in_local_copy(&cursor.host, &key, value));
                 ops.extend(plan_merging_store_value_into_copy(kv, key, value)?);
@@ -114,29 +130,41 @@ fn plan_merging_store_value_into_copy(
     if pre_outage.value == new_pre_outage_value {
         return Ok(Vec::new());
     }
+    // A deletion in the store wins over the offline change.
     let Some(stored) = stored else {
         return Ok(vec![Op::delete(key), Op::delete(pre_outage_key)]);
     };
 
     // The key has changed both offline and in the store.
-    let before = pre_outage.value.strip_prefix(b"=").map(<[u8]>::to_vec);
     let change = OfflineChange {
         key,
-        before,
+        before: decode_pre_outage_value(&pre_outage.value),
         now: copy_value,
     };
-    let is_undone = change.before == change.now;
-    let merged = match three_way_merge(&change, &stored) {
-        Some(merged) => merged,
-        None if is_undone => stored,
-        // Leave a creation or deletion to the replay, because a record is created or deleted
-        // together with its addresses.
-        None => return Ok(Vec::new()),
+    let Some(merged) = merge_offline_change(&change, stored) else {
+        return Ok(Vec::new());
     };
     Ok(vec![
         Op::put(change.key, merged),
         Op::put(pre_outage_key, new_pre_outage_value),
     ])
+}
+
+/// Returns the value that a key had before the outage, or `None` if it did not exist. A value is
+/// saved with the prefix `=`.
+fn decode_pre_outage_value(saved: &[u8]) -> Option<Vec<u8>> {
+    saved.strip_prefix(b"=").map(<[u8]>::to_vec)
+}
+
+/// Returns the value that combines an offline change with the store's value. Returns `None` if the
+/// change must be left to the replay, as a creation or deletion is: a record is created or deleted
+/// together with its addresses.
+fn merge_offline_change(change: &OfflineChange, stored: Vec<u8>) -> Option<Vec<u8>> {
+    if let Some(merged) = three_way_merge(change, &stored) {
+        return Some(merged);
+    }
+    let is_undone = change.before == change.now;
+    is_undone.then_some(stored)
 }
 
 impl Kv for OfflineStoreWithJournal {
@@ -183,7 +211,8 @@ mod tests {
             let puts = ["a", "b"].map(|name| Op::put(host_key(name), "old"));
             shared.txn(&Txn::unconditional(puts)).unwrap();
 
-            let copy = local_copy_in(directory.path(), false);
+            let in_fabric = false;
+            let copy = local_copy_in(directory.path(), in_fabric);
             copy.refresh(&shared, &BTreeSet::new()).unwrap();
             let journal =
                 CommittedWritesJournal::open_or_create(&directory.path().join("journal")).unwrap();
@@ -294,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn half_a_refresh_hides_no_deletion_and_keeps_another_hosts_change() {
+    fn a_deletion_that_a_partial_refresh_missed_comes_from_the_journal() {
         let outage = OutageFixture::begin();
         outage.write_to_store(Op::delete(host_key("a")));
         outage.write_to_store(Op::put(host_key("b"), "new"));

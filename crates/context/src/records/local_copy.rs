@@ -4,6 +4,11 @@
 //! The copy is an embedded store in the state directory. During an outage, [`super::offline`] works
 //! on the copy and saves the previous value of each record that it changes. A refresh leaves a copy
 //! with such offline changes as it is, until they have been replayed to the shared store.
+//!
+//! Start at `LocalStoreCopy::refresh`. The copy's cursor, stored under the key `source`, says which
+//! store it mirrors and how far. A "revision" counts the changes of all hosts, and the "position"
+//! is the revision of this host's last change. The journal is this host's log of its own writes,
+//! and a fabric is a group of hosts that share a store.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -26,6 +31,9 @@ use netpipe_store::state::MAX_TXN_OPS;
 use netpipe_store::{KeyValue, Kv, LocalKv, Op, Revision, Txn};
 
 const LOCAL_COPY_DIR: &str = "copy";
+
+/// How often to try an incremental refresh. A second attempt covers the keys that the first missed.
+const MAX_INCREMENTAL_REFRESHES: usize = 2;
 
 /// The key of the [`MirroredStoreCursor`]. It cannot collide with a record, because records keep
 /// their keys from the shared store, which begin with a slash.
@@ -56,6 +64,12 @@ pub(super) struct MirroredStoreCursor {
 impl MirroredStoreCursor {
     pub(super) fn last_complete_revision(&self) -> Revision {
         self.complete_at.unwrap_or(self.revision)
+    }
+
+    /// Returns whether the copy already has everything that the store had at `revision`, or a later
+    /// change of this host.
+    fn supersedes(&self, revision: Revision) -> bool {
+        self.revision >= revision || self.position > revision
     }
 
     fn is_same_store(&self, other: &Self) -> bool {
@@ -163,12 +177,14 @@ impl LocalStoreCopy {
     /// that this process has changed.
     pub(super) fn refresh(&self, shared: &dyn Kv, touched: &BTreeSet<Vec<u8>>) -> Result<()> {
         let mut touched = touched.clone();
-        for _ in 0..2 {
-            match self.refresh_incrementally(shared, &touched)? {
-                Some(missed) if missed.is_empty() => return Ok(()),
-                Some(missed) => touched.extend(missed),
-                None => break,
+        for _ in 0..MAX_INCREMENTAL_REFRESHES {
+            let Some(missed_keys) = self.refresh_incrementally(shared, &touched)? else {
+                break;
+            };
+            if missed_keys.is_empty() {
+                return Ok(());
             }
+            touched.extend(missed_keys);
         }
         self.refresh_fully(shared, &touched)
     }
@@ -181,116 +197,128 @@ impl LocalStoreCopy {
         shared: &dyn Kv,
         touched: &BTreeSet<Vec<u8>>,
     ) -> Result<Option<BTreeSet<Vec<u8>>>> {
+        let needs_full_refresh = None;
+        let is_done = Some(BTreeSet::new());
+
         let Ok(Some((kv, since))) = self.open() else {
-            return Ok(None);
+            return Ok(needs_full_refresh);
         };
-        let Some(delta) = LocalCopyDelta::read(shared, &kv, &self.source.host, since, touched)?
-        else {
-            return Ok(None);
+        let Some(delta) = self.read_delta(shared, &kv, since, touched)? else {
+            return Ok(needs_full_refresh);
         };
-        if delta.pairs.contains_key(&keys::last_restore_key()) {
-            return Ok(None);
-        }
 
-        // Under the lock, check that the copy has not changed in a way that invalidates the delta.
         let lock = lock_local_copy(&self.state_dir)?;
-        let cursor = read_mirrored_store_cursor(&kv).unwrap_or_default();
-        let Some(cursor) =
-            cursor.filter(|cursor| cursor.is_same_store(&self.source) && cursor.revision >= since)
-        else {
-            return Ok(None);
+        let cursor = match self.judge_delta(&kv, since, delta.revision) {
+            DeltaVerdict::Apply(cursor) => cursor,
+            DeltaVerdict::Unusable => return Ok(needs_full_refresh),
+            DeltaVerdict::HasOfflineChanges => return Ok(is_done),
+            DeltaVerdict::Overtaken => {
+                self.refresh_touched_addresses(&kv, shared, touched)?;
+                return Ok(is_done);
+            }
         };
 
-        if has_offline_changes(&kv) {
-            return Ok(Some(BTreeSet::new()));
+        let DeltaWrites {
+            ops,
+            key_count_changes,
+        } = DeltaWrites::plan(&kv, &delta);
+        let Ok(mismatched_ranges) = delta.find_key_count_mismatches(&kv, &key_count_changes) else {
+            return Ok(needs_full_refresh);
+        };
+        // If the key counts differ, the copy has missed deletions, so mark it as incomplete. Should
+        // the store become unreachable now, those deletions can then be taken from the journal.
+        let complete_at = (!mismatched_ranges.is_empty()).then(|| cursor.last_complete_revision());
+        if self
+            .write_changes(&kv, ops, delta.revision, complete_at)
+            .is_err()
+        {
+            return Ok(needs_full_refresh);
         }
-        // Another process may have refreshed the copy further while this one read the delta.
-        let is_overtaken = cursor.revision != since && cursor.revision >= delta.revision;
-        if is_overtaken {
-            self.refresh_touched_addresses(&kv, shared, touched)?;
-            return Ok(Some(BTreeSet::new()));
-        }
-        // Request a full refresh if the journal has already given the local copy newer changes than
-        // this delta has.
-        if cursor.position > delta.revision {
-            return Ok(None);
-        }
-
-        // Plan the writes, and note for each key whether the number of keys grows or shrinks.
-        let mut ops = Vec::new();
-        let mut growth = Vec::new();
-        for (key, value) in &delta.pairs {
-            let copied = kv.get(key).ok().flatten().map(|pair| pair.value);
-            if copied != *value {
-                ops.push(put_or_delete_op(key, value.as_deref()));
-            }
-            let count_change = i64::from(value.is_some()) - i64::from(copied.is_some());
-            growth.push((&**key, count_change));
-        }
-
-        let mismatched_ranges = delta
-            .find_key_count_mismatches(&kv, &growth)
-            .and_then(|ranges| {
-                // If the key counts differ, the local copy has missed deletions, so mark it as
-                // incomplete. Should the store become unreachable now, those deletions can then be
-                // taken from the journal.
-                let complete_at = (!ranges.is_empty()).then(|| cursor.last_complete_revision());
-                self.write_changes(&kv, ops, delta.revision, complete_at)?;
-                Ok(ranges)
-            });
         drop(lock);
 
-        Ok(mismatched_ranges
-            .and_then(|ranges| host_records::find_unsynced_keys(shared, &kv, ranges))
-            .ok())
+        Ok(host_records::find_unsynced_keys(shared, &kv, mismatched_ranges).ok())
+    }
+
+    /// Reads the store's changes after the revision `since`. Returns `None` if they cannot bring the
+    /// copy up to date, for example because the store has been restored from a backup.
+    fn read_delta(
+        &self,
+        shared: &dyn Kv,
+        kv: &LocalKv,
+        since: Revision,
+        touched: &BTreeSet<Vec<u8>>,
+    ) -> Result<Option<LocalCopyDelta>> {
+        let delta = LocalCopyDelta::read(shared, kv, &self.source.host, since, touched)?;
+        Ok(delta.filter(|delta| !delta.pairs.contains_key(&keys::last_restore_key())))
+    }
+
+    /// Decides whether the changes from the revision `since` up to `until` still fit the copy, which
+    /// another process may have changed meanwhile. The caller must hold the copy's lock.
+    fn judge_delta(&self, kv: &LocalKv, since: Revision, until: Revision) -> DeltaVerdict {
+        let Ok(Some(cursor)) = read_mirrored_store_cursor(kv) else {
+            return DeltaVerdict::Unusable;
+        };
+        if !cursor.is_same_store(&self.source) || cursor.revision < since {
+            return DeltaVerdict::Unusable;
+        }
+        if has_offline_changes(kv) {
+            return DeltaVerdict::HasOfflineChanges;
+        }
+
+        let was_refreshed_meanwhile = cursor.revision != since;
+        if was_refreshed_meanwhile && cursor.revision >= until {
+            return DeltaVerdict::Overtaken;
+        }
+        // The journal may already have given the copy newer changes than the delta has.
+        if cursor.position > until {
+            return DeltaVerdict::Unusable;
+        }
+        DeltaVerdict::Apply(cursor)
     }
 
     /// Reads all of the host's records again, and makes the copy match them.
     pub(super) fn refresh_fully(&self, shared: &dyn Kv, touched: &BTreeSet<Vec<u8>>) -> Result<()> {
         let kv = LocalKv::open(&self.directory)?;
         let cursor_before = read_mirrored_store_cursor(&kv).unwrap_or_default();
-        let copied_addresses = kv
-            .get_prefix(&keys::all_addresses_prefix())
-            .unwrap_or_default();
-        let mut addresses = touched.clone();
-        addresses.extend(copied_addresses.into_iter().map(|pair| pair.key));
+        let address_keys = list_address_keys_to_read(&kv, touched);
         let (revision, records) =
-            host_records::read_records_for_local_copy(shared, &self.source.host, &addresses)?;
-
-        // Keep the copy if the store was restored while this process had it open: the copy has the
-        // records that the host must republish.
-        let restored_at =
-            restore_record::decode_restore_time(records.get(&keys::last_restore_key()));
-        if self
-            .republished_restore_time
-            .is_some_and(|time| time != restored_at)
-        {
+            host_records::read_records_for_local_copy(shared, &self.source.host, &address_keys)?;
+        // After a restore, keep the copy: it has the records that the host must republish.
+        if self.shows_unhandled_restore(&records) {
             return Ok(());
         }
 
         let _lock = lock_local_copy(&self.state_dir)?;
         let mut copied = self.read_or_delete_if_invalid(&kv)?;
-        // Ignore reservations that another process may have copied in the meantime, so that they
-        // are not deleted.
+        // Ignore addresses that another process has copied meanwhile, so that they are not deleted.
         copied.retain(|KeyValue { key, .. }| {
-            keys::parse_network_and_ip(key).is_none()
-                || addresses.contains(key)
-                || records.contains_key(key)
+            let is_address = keys::parse_network_and_ip(key).is_some();
+            let was_read = address_keys.contains(key) || records.contains_key(key);
+            !is_address || was_read
         });
 
         // Write nothing over offline changes, or over a newer refresh by another process.
         let cursor_now = read_mirrored_store_cursor(&kv)?;
-        let is_overtaken = cursor_now != cursor_before
-            && cursor_now.is_some_and(|cursor_now| {
-                cursor_now.revision >= revision || cursor_now.position > revision
-            });
         if has_offline_changes(&kv) {
             return Ok(());
         }
-        if is_overtaken {
+        if cursor_now != cursor_before
+            && cursor_now.is_some_and(|cursor| cursor.supersedes(revision))
+        {
             return self.refresh_touched_addresses(&kv, shared, touched);
         }
-        self.write_changes(&kv, diff_to_ops(copied, records), revision, None)
+
+        let complete_at = None;
+        self.write_changes(&kv, diff_to_ops(copied, records), revision, complete_at)
+    }
+
+    /// Returns whether the store's `records` show a restore after which the host has not yet
+    /// republished its records.
+    fn shows_unhandled_restore(&self, records: &KeyValueMap) -> bool {
+        let restored_at =
+            restore_record::decode_restore_time(records.get(&keys::last_restore_key()));
+        self.republished_restore_time
+            .is_some_and(|time| time != restored_at)
     }
 
     /// Rereads the address reservations that this process changed. Needed if another process has
@@ -336,6 +364,54 @@ impl LocalStoreCopy {
         ops.push(Op::put(COPY_SOURCE_KEY, encode(&source)?));
         write_in_batches(kv, &ops)
     }
+}
+
+/// Whether a delta, the store's changes since the last refresh, may be written to the copy.
+enum DeltaVerdict {
+    /// It may. Holds the copy's current cursor.
+    Apply(MirroredStoreCursor),
+    /// The copy must stay as it is until its offline changes have been replayed.
+    HasOfflineChanges,
+    /// Another process has refreshed the copy at least as far.
+    Overtaken,
+    /// The copy needs a full refresh.
+    Unusable,
+}
+
+/// The effect of a delta on the copy.
+struct DeltaWrites<'a> {
+    ops: Vec<Op>,
+    /// For each key of the delta: 1 if it is new to the copy, -1 if it is deleted, and otherwise 0.
+    key_count_changes: Vec<(&'a [u8], i64)>,
+}
+
+impl<'a> DeltaWrites<'a> {
+    fn plan(kv: &LocalKv, delta: &'a LocalCopyDelta) -> Self {
+        let mut ops = Vec::new();
+        let mut key_count_changes = Vec::new();
+        for (key, value) in &delta.pairs {
+            let copied = kv.get(key).ok().flatten().map(|pair| pair.value);
+            if copied != *value {
+                ops.push(put_or_delete_op(key, value.as_deref()));
+            }
+            let count_change = i64::from(value.is_some()) - i64::from(copied.is_some());
+            key_count_changes.push((&**key, count_change));
+        }
+        Self {
+            ops,
+            key_count_changes,
+        }
+    }
+}
+
+/// Returns the keys of the addresses in the copy, plus the keys that this process has changed.
+fn list_address_keys_to_read(kv: &LocalKv, touched: &BTreeSet<Vec<u8>>) -> BTreeSet<Vec<u8>> {
+    let copied_addresses = kv
+        .get_prefix(&keys::all_addresses_prefix())
+        .unwrap_or_default();
+    let mut address_keys = touched.clone();
+    address_keys.extend(copied_addresses.into_iter().map(|pair| pair.key));
+    address_keys
 }
 
 impl RecordStore {
@@ -389,40 +465,33 @@ impl LocalCopySnapshot {
         mut journal: KeyValueMap,
         position: Revision,
     ) -> KeyValueMap {
-        let networks = keys::networks_prefix();
-        let services = keys::services_ports_and_drains_prefix();
-
-        if self.position >= position {
-            // Drop a stopped container's address from the journal's records if the local copy lacks
-            // it: another host may have taken or freed that address.
-            let is_stopped = |key: &[u8], value: &[u8]| {
-                decode::<AddressRecord>(key, value)
-                    .is_ok_and(|record| record.is_for_stopped_container())
-            };
-            journal.retain(|key, value| self.pairs.contains_key(key) || !is_stopped(key, value));
+        let has_hosts_last_change = self.position >= position;
+        if has_hosts_last_change {
+            self.drop_freed_addresses(&mut journal);
+            drop_services_and_unused_networks(&mut journal);
         }
 
         // Use only networks and services from the copy if it is older than the journal, or if it
         // has offline changes. Offline changes are replayed afterwards.
         if self.revision < position || self.has_offline_changes {
+            let networks = keys::networks_prefix();
+            let services = keys::services_ports_and_drains_prefix();
             self.pairs
                 .retain(|key, _| key.starts_with(&networks) || key.starts_with(&services));
         }
 
-        // If the copy has the host's last change, it also knows which networks and services were
-        // deleted. Drop the journal's services, and its networks that hold no address.
-        if self.position >= position {
-            let used: BTreeSet<_> = journal
-                .keys()
-                .filter_map(|key| keys::parse_network_and_ip(key))
-                .map(|(name, _)| keys::network_key(&name))
-                .collect();
-            journal.retain(|key, _| !key.starts_with(&networks) || used.contains(key));
-            journal.retain(|key, _| !key.starts_with(&services));
-        }
-
         journal.extend(self.pairs);
         journal
+    }
+
+    /// Drops the addresses of stopped containers from the journal's records, if the copy lacks them.
+    /// Another host may have taken or freed such an address.
+    fn drop_freed_addresses(&self, journal: &mut KeyValueMap) {
+        let is_stopped = |key: &[u8], value: &[u8]| {
+            decode::<AddressRecord>(key, value)
+                .is_ok_and(|record| record.is_for_stopped_container())
+        };
+        journal.retain(|key, value| self.pairs.contains_key(key) || !is_stopped(key, value));
     }
 
     /// Returns the store's last restore time and its revision, as of the copy's last refresh.
@@ -440,6 +509,23 @@ impl LocalCopySnapshot {
             || self.revision > store.revision
             || restored_at != store.restored_at()
     }
+}
+
+/// Drops the services, and the networks that hold no address, from the journal's records. A copy with
+/// the host's last change knows better which of these still exist.
+fn drop_services_and_unused_networks(journal: &mut KeyValueMap) {
+    let used_networks: BTreeSet<_> = journal
+        .keys()
+        .filter_map(|key| keys::parse_network_and_ip(key))
+        .map(|(name, _)| keys::network_key(&name))
+        .collect();
+
+    let networks = keys::networks_prefix();
+    let services = keys::services_ports_and_drains_prefix();
+    journal.retain(|key, _| {
+        let is_unused_network = key.starts_with(&networks) && !used_networks.contains(key);
+        !is_unused_network && !key.starts_with(&services)
+    });
 }
 
 pub(super) fn read_mirrored_store_cursor(kv: &LocalKv) -> Result<Option<MirroredStoreCursor>> {

@@ -1,5 +1,5 @@
 //! Detects that the store has lost changes made by this host, as after a backup is restored, and
-//! republishes them before any other work.
+//! republishes them before any other work. Start at `RecordStore::claim_host_and_recover_losses`.
 //!
 //! The store's position is the revision of this host's last change in it. In a shared store, that
 //! is the revision of the host's marker key, whatever other hosts have written since. In the
@@ -84,26 +84,52 @@ fn add_journal_error_context<T>(result: io::Result<T>) -> Result<T> {
     result.or_fail_with(|| "cannot use the journal in /run/netpipe".into())
 }
 
-/// Returns the revision of a store restore, and whether its backup is outdated. Returns `None` if
-/// the store was not restored, or if this host has republished its records since.
+/// The position to use if that of the host's last change is not known.
+const UNKNOWN_POSITION: Revision = 0;
+
+/// A restore of the store after which this host has not yet republished its records.
+#[derive(Clone, Copy)]
+struct UnhandledRestore {
+    /// The revision at which the restore was recorded.
+    revision: Revision,
+    backup: BackupFreshness,
+}
+
+/// What the journal and the local copy know of this host's records.
+struct LocalKnowledge {
+    header: JournalStoreIdentity,
+    /// The position of the host's last change.
+    last_position: Revision,
+    pairs: KeyValueMap,
+}
+
+/// Returns the store's last restore, unless this host has republished its records since.
 fn find_unhandled_restore(
     store: &StoredHostRegistration,
     head: Option<&JournalRevisionAndStoreId>,
     local_copy: Option<&LocalCopySnapshot>,
-) -> Option<(Revision, BackupFreshness)> {
-    let copy_state = local_copy.map(LocalCopySnapshot::restore_time_and_revision);
-    let handled_restore = head.map(|head| head.header.restored);
-    let handled_restore = handled_restore.or(copy_state.map(|(restored_at, _)| restored_at));
-    let restored = store
-        .restored
-        .filter(|restore| Some(restore.at) != handled_restore)?;
+) -> Option<UnhandledRestore> {
+    let restore = store.restored?;
+    let copy_progress = local_copy.map(LocalCopySnapshot::restore_time_and_revision);
+    let handled_restore_time = match head {
+        Some(head) => Some(head.header.restored),
+        None => copy_progress.map(|(restored_at, _revision)| restored_at),
+    };
+    if handled_restore_time == Some(restore.at) {
+        return None;
+    }
 
-    let journal_state = head.filter(|head| head.position != CHANGES_LOST_POSITION);
-    let journal_state = journal_state.map(|head| (head.header.restored, head.position));
-    let is_outdated = copy_state
-        .max(journal_state)
-        .is_some_and(|state| restored.backup_is_older_than(state));
-    Some((restored.written, BackupFreshness { is_outdated }))
+    // Progress is a restore time and a revision. Revisions are comparable only within one restore,
+    // so the time counts first.
+    let intact_head = head.filter(|head| head.position != CHANGES_LOST_POSITION);
+    let journal_progress = intact_head.map(|head| (head.header.restored, head.position));
+    let latest_progress = copy_progress.max(journal_progress);
+    let is_outdated =
+        latest_progress.is_some_and(|progress| restore.backup_is_older_than(progress));
+    Some(UnhandledRestore {
+        revision: restore.written,
+        backup: BackupFreshness { is_outdated },
+    })
 }
 
 impl LossDetector {
@@ -112,10 +138,16 @@ impl LossDetector {
         head.filter(|head| head.header.is_same_boot_and_store(&self.header))
     }
 
+    /// Returns whether the store is a shared one. Only such a store has a key prefix.
+    fn is_store_shared(&self) -> bool {
+        self.header.prefix.is_some()
+    }
+
     fn read_store_position(&self, kv: &dyn Kv) -> Result<StoredHostRegistration> {
-        match self.header.prefix {
-            Some(_) => StoredHostRegistration::read(kv, &self.host),
-            None => StoredHostRegistration::read_embedded(kv, &self.host),
+        if self.is_store_shared() {
+            StoredHostRegistration::read(kv, &self.host)
+        } else {
+            StoredHostRegistration::read_embedded(kv, &self.host)
         }
     }
 
@@ -140,7 +172,8 @@ impl LossDetector {
         if self.store_matches_journal(head_before.as_ref(), &self.read_store_position(kv)?) {
             return Ok(());
         }
-        self.recover_lost_changes(kv, || Ok(()))
+        let claim_nothing = || Ok(());
+        self.recover_lost_changes(kv, claim_nothing)
     }
 
     /// Republishes what the store has lost, and starts the journal if there is none. `claim_host`
@@ -161,95 +194,137 @@ impl LossDetector {
             return claim_host();
         }
 
-        // Find out what was lost, and collect this host's records from the journal and the local
-        // copy.
+        // A journal that exists at this point has changes that the store lacks. Without a journal,
+        // only the local copy can show a loss.
         let local_copy = self.copy.as_ref().and_then(LocalStoreCopy::read_all);
-        let copy_is_ahead = local_copy
-            .as_ref()
-            .is_some_and(|local_copy| local_copy.is_ahead_of_store(&store));
-        let restored = find_unhandled_restore(&store, head.as_ref(), local_copy.as_ref());
-        let is_lost = head.is_some() || copy_is_ahead;
+        let is_lost = head.is_some()
+            || local_copy
+                .as_ref()
+                .is_some_and(|local_copy| local_copy.is_ahead_of_store(&store));
+        let restore = find_unhandled_restore(&store, head.as_ref(), local_copy.as_ref());
+        let mut local = self.collect_local_records(head, local_copy)?;
 
-        let (mut header, last_position, mut pairs) =
-            self.collect_local_records(head, local_copy)?;
-
-        // Mark the loss in the journal, so that another command resumes if this one is killed.
         if is_lost {
-            host_republish::insert_host_link_ips_into_map(&mut pairs)?;
-            header.lost_when = unix_now_secs();
-            // Remember the highest revision that the store has lost. Reset it after
-            // `fabric restore`, because the new store's revisions are unrelated to the earlier
-            // ones.
-            header.lost_at = if restored.is_some() {
-                0
-            } else {
-                header.lost_at.max(last_position)
-            };
-            add_journal_error_context(self.journal.replace_contents(
-                &header,
-                CHANGES_LOST_POSITION,
-                pairs.clone(),
-            ))?;
+            self.mark_loss_in_journal(&mut local, restore)?;
+            claim_host()?;
+            self.republish(kv, &local, &store, restore)?;
+        } else {
+            claim_host()?;
         }
-
-        claim_host()?;
-        if is_lost {
-            let is_known = |member| self.header.members.contains(member);
-            let snapshot = LocalRecordSnapshot {
-                host: &self.host,
-                pairs: &pairs,
-                // Treat this host's records as complete only if the store was restored, or has a
-                // member URL that the journal knows (if it knows any). A store at other URLs may be
-                // a different store, with records of its own.
-                is_complete: restored.is_some()
-                    || header.members.is_empty()
-                    || header.members.iter().any(is_known),
-                position: restored.map_or(store.position, |(revision, _)| revision),
-                restored: restored.map(|(_, backup)| backup),
-            };
-            self.republish_and_warn(kv, &snapshot)?;
-            self.advance_store_revision(kv, header.lost_at)?;
-        }
-
-        // Start a new journal from what the store has now.
-        header.members.clone_from(&self.header.members);
-        header.restored = store.restored_at();
-        let addresses = pairs
-            .into_keys()
-            .filter(|key| keys::parse_network_and_ip(key).is_some());
-        let addresses = header.prefix.is_some().then(|| addresses.collect());
-        let position = self.read_store_position(kv)?.position;
-        let pairs = host_republish::read_records_to_republish(kv, &self.host, addresses)?;
-        if let Err(error) = self.journal.replace_contents(&header, position, pairs) {
-            tracing::info!(%error, "there is no journal");
-        }
-        Ok(())
+        self.start_new_journal(kv, local, &store)
     }
 
-    /// Combines what the journal and the local copy know. Returns the journal's header, the position
-    /// of the host's last change (0 if unknown), and the host's records.
+    /// Combines what the journal and the local copy know.
     fn collect_local_records(
         &self,
         head: Option<JournalRevisionAndStoreId>,
         local_copy: Option<LocalCopySnapshot>,
-    ) -> Result<(JournalStoreIdentity, Revision, KeyValueMap)> {
+    ) -> Result<LocalKnowledge> {
         let Some(head) = head else {
-            let (position, pairs) = local_copy
-                .map(|copy| (copy.position, copy.pairs))
-                .unwrap_or_default();
-            return Ok((self.header.clone(), position, pairs));
+            let header = self.header.clone();
+            return Ok(match local_copy {
+                Some(copy) => LocalKnowledge {
+                    header,
+                    last_position: copy.position,
+                    pairs: copy.pairs,
+                },
+                None => LocalKnowledge {
+                    header,
+                    last_position: UNKNOWN_POSITION,
+                    pairs: KeyValueMap::new(),
+                },
+            });
         };
 
         let mut pairs = add_journal_error_context(self.journal.read_current_records())?;
         if let Some(local_copy) = local_copy {
             pairs = local_copy.merge_over_journal(pairs, head.position);
         }
-        let position = if head.position == CHANGES_LOST_POSITION {
-            0
+        let last_position = if head.position == CHANGES_LOST_POSITION {
+            UNKNOWN_POSITION
         } else {
             head.position
         };
-        Ok((head.header, position, pairs))
+        Ok(LocalKnowledge {
+            header: head.header,
+            last_position,
+            pairs,
+        })
+    }
+
+    /// Notes the loss in `local` and in the journal, so that another command resumes the recovery if
+    /// this one is killed.
+    fn mark_loss_in_journal(
+        &self,
+        local: &mut LocalKnowledge,
+        restore: Option<UnhandledRestore>,
+    ) -> Result<()> {
+        host_republish::insert_host_link_ips_into_map(&mut local.pairs)?;
+        local.header.lost_when = unix_now_secs();
+        // Remember the highest revision that the store has lost. Reset it after `fabric restore`,
+        // because the new store's revisions are unrelated to the earlier ones.
+        local.header.lost_at = if restore.is_some() {
+            0
+        } else {
+            local.header.lost_at.max(local.last_position)
+        };
+        add_journal_error_context(self.journal.replace_contents(
+            &local.header,
+            CHANGES_LOST_POSITION,
+            local.pairs.clone(),
+        ))
+    }
+
+    /// Writes the host's records back to the store.
+    fn republish(
+        &self,
+        kv: &dyn Kv,
+        local: &LocalKnowledge,
+        store: &StoredHostRegistration,
+        restore: Option<UnhandledRestore>,
+    ) -> Result<()> {
+        // A store at URLs that the journal does not know may be a different store, with records of its
+        // own. The host's records then do not count as complete, unless the store was restored.
+        let journal_members = &local.header.members;
+        let has_known_url = journal_members.is_empty()
+            || journal_members
+                .iter()
+                .any(|member| self.header.members.contains(member));
+        let snapshot = LocalRecordSnapshot {
+            host: &self.host,
+            pairs: &local.pairs,
+            is_complete: restore.is_some() || has_known_url,
+            position: restore.map_or(store.position, |restore| restore.revision),
+            restored: restore.map(|restore| restore.backup),
+        };
+
+        self.republish_and_warn(kv, &snapshot)?;
+        self.advance_store_revision(kv, local.header.lost_at)
+    }
+
+    /// Replaces the journal with the host's records as the store has them now.
+    fn start_new_journal(
+        &self,
+        kv: &dyn Kv,
+        local: LocalKnowledge,
+        store: &StoredHostRegistration,
+    ) -> Result<()> {
+        let mut header = local.header;
+        header.members.clone_from(&self.header.members);
+        header.restored = store.restored_at();
+
+        // Of a shared store, read only the addresses that the host knows. `None` reads all of them.
+        let known_addresses = local
+            .pairs
+            .into_keys()
+            .filter(|key| keys::parse_network_and_ip(key).is_some());
+        let addresses = header.prefix.is_some().then(|| known_addresses.collect());
+        let position = self.read_store_position(kv)?.position;
+        let pairs = host_republish::read_records_to_republish(kv, &self.host, addresses)?;
+        if let Err(error) = self.journal.replace_contents(&header, position, pairs) {
+            tracing::info!(%error, "there is no journal");
+        }
+        Ok(())
     }
 
     /// Returns whether the store lacks journaled changes. Returns `false` if that cannot be read.
@@ -335,9 +410,13 @@ impl LossDetector {
         // Advance the journal's position only if the transaction also updated the host's last-write
         // key in a shared store. A transaction with the maximum number of operations has no room
         // for that update.
-        let is_marked = self.header.prefix.is_none() || txn.success.len() < MAX_TXN_OPS;
+        let is_marked = !self.is_store_shared() || txn.success.len() < MAX_TXN_OPS;
         let revision = response.revision;
-        let position = if is_marked { revision } else { 0 };
+        let position = if is_marked {
+            revision
+        } else {
+            UNKNOWN_POSITION
+        };
         let journal = &self.journal;
         let header = &self.header;
         if response.succeeded
@@ -413,49 +492,55 @@ impl RecordStore {
         kv: &dyn Kv,
         writes: bool,
     ) -> Result<Option<LossDetector>> {
-        if !writes || dry_run::is_enabled() {
-            self.warn_if_store_behind(kv);
-        }
         if !writes {
+            self.warn_if_store_behind(kv);
             return Ok(None);
         }
 
         let detector = if dry_run::is_enabled() {
+            self.warn_if_store_behind(kv);
             None
         } else {
             self.build_loss_detector(CommittedWritesJournal::open_or_create(&self.journal_path()))?
         };
-        let Some(remote) = &self.config.remote else {
-            if let Some(detector) = &detector {
-                detector.detect_and_recover(kv)?;
-            }
-            return Ok(detector);
-        };
 
-        // In a shared store, this machine must also hold the claim on its host name.
+        if let Some(remote) = &self.config.remote {
+            self.claim_host_in_shared_store(kv, &remote.prefix, detector.as_ref())?;
+        } else if let Some(detector) = &detector {
+            detector.detect_and_recover(kv)?;
+        }
+        Ok(detector)
+    }
+
+    /// Makes sure that this machine holds the claim on its host name in a shared store. With a
+    /// `detector`, also republishes what the store has lost.
+    fn claim_host_in_shared_store(
+        &self,
+        kv: &dyn Kv,
+        prefix: &str,
+        detector: Option<&LossDetector>,
+    ) -> Result<()> {
+        let host = &self.config.host;
         let claimant = HostNameClaimant {
-            host: &self.config.host,
+            host,
             machine: boot::hashed_machine_id(),
             boot: self.boot_id()?,
-            prefix: &remote.prefix,
+            prefix,
         };
-        let journal_head = detector.as_ref().and_then(LossDetector::read_journal_head);
-        let registration = StoredHostRegistration::read(kv, &self.config.host)?;
+        let journal_head = detector.and_then(LossDetector::read_journal_head);
+        let registration = StoredHostRegistration::read(kv, host)?;
         let is_claimed_by_us = registration.is_claimed_by(&claimant)?;
 
         let Some(detector) = detector else {
-            registration.claim_host_name(kv, &claimant)?;
-            return Ok(None);
+            return registration.claim_host_name(kv, &claimant);
         };
-
-        let is_up_to_date = is_claimed_by_us
-            && detector.store_matches_journal(journal_head.as_ref(), &registration);
-        if !is_up_to_date {
-            detector.recover_lost_changes(kv, || {
-                StoredHostRegistration::read(kv, &self.config.host)?.claim_host_name(kv, &claimant)
-            })?;
+        if is_claimed_by_us && detector.store_matches_journal(journal_head.as_ref(), &registration)
+        {
+            return Ok(());
         }
-        Ok(Some(detector))
+        detector.recover_lost_changes(kv, || {
+            StoredHostRegistration::read(kv, host)?.claim_host_name(kv, &claimant)
+        })
     }
 
     /// Returns whether the local copy of a shared store has changes that the store lacks.
@@ -492,6 +577,7 @@ impl RecordStore {
             && self.journal_store_id().is_some()
             && self.check_embedded_store_allowed().is_ok()
         {
+            // Opening the store runs the recovery.
             self.kv()?;
         }
         Ok(())
@@ -499,6 +585,7 @@ impl RecordStore {
 
     /// Returns whether the store lacks changes that a read-only request cannot republish.
     pub fn is_store_behind(&self) -> Result<bool> {
+        // Opening the store runs the check.
         self.kv()?;
         Ok(self.findings.is_behind.load(Ordering::SeqCst))
     }

@@ -1,6 +1,10 @@
 //! A host's local knowledge of its fabric, available without the store: the files in the `fabric`
-//! subdirectory of its state directory. A fabric is a group of hosts that share a store. Its
-//! managers admit new hosts, and run the store unless it is an external etcd.
+//! subdirectory of its state directory. Start at `FabricMembership`.
+//!
+//! A fabric is a group of hosts that share a store. Its managers admit new hosts, and run the store
+//! unless it is an external etcd. A "membership" is this host's place in the fabric, whereas a
+//! "member" is a manager's Raft server of the store. The controller is the process that keeps a
+//! host in its fabric.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -34,219 +38,7 @@ const MEMBER_READ_TIMEOUT: Duration = Duration::from_secs(2);
 /// to the local store. Docker's calls take it shared.
 pub const STORE_SWITCH_LOCK: (&str, &str) = ("switch", "the host's records");
 
-/// The files in the host's fabric directory.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum FabricFileName {
-    /// The host's membership. The host is in a fabric while this file exists.
-    Membership,
-    /// The membership of a host that has begun to leave, kept until the fabric has removed it.
-    Leaving,
-    Ca,
-    /// The CA's private key. Only managers have it.
-    CaKey,
-    /// The earlier CAs, with the cross-signatures that lead from them to the current CA.
-    CaHistory,
-    /// A CA that is being installed.
-    CaPending,
-    /// The hosts that were removed from the fabric.
-    Removed,
-    /// The host's private key.
-    Key,
-    Certificate,
-    /// A manager's second certificate for the host key, which grants all permissions in the store.
-    ManagerCertificate,
-    WireguardKey,
-    /// The file that caches the other hosts and their containers, as the agent last saw them.
-    Mesh,
-    /// The file that lists the other hosts' records which this host knew before a store restore,
-    /// and which the restored store still lacks.
-    Awaited,
-    /// The file that lists the reused container addresses, each with the hosts that are blocked
-    /// from it because they still know its previous owner.
-    Blocked,
-    /// The attachments of other hosts, as the agent last saw them.
-    Attachments,
-    /// The fabric-wide ports, as the agent last saw them.
-    Ports,
-    /// The other hosts that do not respond to the agent's probes.
-    Unreachable,
-    /// The data directory of this host's store member.
-    Member,
-    /// The error with which this host's store member last exited, shown by `status`.
-    MemberError,
-    /// The member data that `fabric restore` has prepared, until the controller installs it.
-    RestoredMember,
-    /// A request to the controller to make this host's store member the only voter.
-    Recover,
-    /// The SSH destinations that `fabric add` has used.
-    Destinations,
-    /// The controller's log.
-    Log,
-    EtcdCa,
-    EtcdCertificate,
-    EtcdKey,
-    EtcdPassword,
-}
-
-pub fn fabric_dir_path(state_dir: &Path) -> PathBuf {
-    state_dir.join("fabric")
-}
-
-/// Returns the directory for daily backups and the data of former store members. Leaving a fabric
-/// does not remove it.
-pub fn backup_dir_path(state_dir: &Path) -> PathBuf {
-    state_dir.join("backups")
-}
-
-/// Formats the hint that suggests `fabric restore`, naming this host's latest daily backup if it
-/// has one.
-pub fn format_restore_hint(state_dir: &Path, condition: &str) -> String {
-    let latest = list_daily_backups(state_dir).pop();
-    let file = latest.map_or("FILE".into(), |path| path.display().to_string());
-    format!("{condition}: netpipe fabric restore {file}")
-}
-
-/// Lists the daily backups by name, which puts the oldest first. A backup modified more than a day
-/// in the future was made with a wrong clock, and counts as the oldest.
-pub fn list_daily_backups(state_dir: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(backup_dir_path(state_dir))
-        .into_iter()
-        .flatten();
-    let mut backups: Vec<_> = entries.flatten().map(|entry| entry.path()).collect();
-    backups.retain(|path| {
-        path.extension()
-            .is_some_and(|extension| extension == "backup")
-    });
-
-    let tomorrow = SystemTime::now() + Duration::from_hours(24);
-    let modified_at = |path: &Path| path.metadata().and_then(|metadata| metadata.modified());
-    backups.sort_by_cached_key(|path| {
-        (
-            modified_at(path).is_ok_and(|at| at < tomorrow),
-            path.clone(),
-        )
-    });
-    backups
-}
-
-/// Removes a directory recursively. Retries while it is not empty, because an agent that has not
-/// noticed the end of the membership may still create files in it.
-pub fn remove_dir_with_retries(directory: &Path) -> Result<()> {
-    use std::io::ErrorKind::{DirectoryNotEmpty, NotFound};
-    loop {
-        match std::fs::remove_dir_all(directory) {
-            Err(error) if error.kind() == DirectoryNotEmpty => {}
-            Err(error) if error.kind() == NotFound => return Ok(()),
-            result => return result.or_file_error("remove", directory),
-        }
-    }
-}
-
-impl FabricFileName {
-    pub fn path(self, state_dir: &Path) -> PathBuf {
-        fabric_dir_path(state_dir).join(match self {
-            Self::Membership => "membership.json",
-            Self::Leaving => "leaving.json",
-            Self::Ca => "ca.crt",
-            Self::CaKey => "ca.key",
-            Self::CaHistory => "ca-history.json",
-            Self::CaPending => "ca-pending.json",
-            Self::Removed => "removed.json",
-            Self::Key => "host.key",
-            Self::Certificate => "host.crt",
-            Self::ManagerCertificate => "manager.crt",
-            Self::WireguardKey => "wireguard.key",
-            Self::Mesh => "mesh.json",
-            Self::Awaited => "mesh-awaited.json",
-            Self::Blocked => "blocked.json",
-            Self::Attachments => "attachments.json",
-            Self::Ports => "ports.json",
-            Self::Unreachable => "unreachable.json",
-            Self::Member => "member",
-            Self::MemberError => "member/error",
-            Self::RestoredMember => "member.restored",
-            Self::Recover => "recover",
-            Self::Destinations => "destinations.json",
-            Self::Log => "controller.log",
-            Self::EtcdCa => "etcd-ca.crt",
-            Self::EtcdCertificate => "etcd.crt",
-            Self::EtcdKey => "etcd.key",
-            Self::EtcdPassword => "etcd.password",
-        })
-    }
-
-    /// Reads the file, or returns `None` if it is missing.
-    pub fn read_if_exists(self, state_dir: &Path) -> Result<Option<String>> {
-        let path = self.path(state_dir);
-        match fs::read_to_string(&path) {
-            Err(error)
-                if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) =>
-            {
-                Ok(None)
-            }
-            text => text.map(Some).or_file_error("read", &path),
-        }
-    }
-
-    /// Parses the file as JSON, or returns `None` if it is missing.
-    pub fn read_json<T: serde::de::DeserializeOwned>(self, state_dir: &Path) -> Result<Option<T>> {
-        self.read_if_exists(state_dir)?
-            .map(|text| serde_json::from_str(&text))
-            .transpose()
-            .or_file_error("read", &self.path(state_dir))
-    }
-
-    pub fn read(self, state_dir: &Path) -> Result<String> {
-        let path = self.path(state_dir);
-        fs::read_to_string(&path).or_file_error("read", &path)
-    }
-
-    /// Replaces the file atomically and durably, readable only by its owner.
-    pub fn write(self, state_dir: &Path, bytes: impl AsRef<[u8]>) -> Result<()> {
-        let path = self.path(state_dir);
-        let fabric_dir = fabric_dir_path(state_dir);
-
-        // Do not create parent directories, so that a removed state directory is not recreated.
-        match fs::DirBuilder::new().mode(0o700).create(&fabric_dir) {
-            Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
-            result => result.or_file_error("write", &path)?,
-        }
-
-        file::write_atomically(&path, bytes.as_ref(), FileMode::Private, Durability::Synced)
-    }
-
-    pub fn remove(self, state_dir: &Path) -> Result<()> {
-        let path = self.path(state_dir);
-        let removed = match self {
-            Self::Member | Self::RestoredMember => fs::remove_dir_all(&path),
-            _ => fs::remove_file(&path),
-        };
-        file::none_if_not_found(removed)
-            .map(drop)
-            .or_file_error("remove", &path)
-    }
-}
-
-/// The settings of the external etcd that stores a fabric, without the contents of its TLS files.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ExternalEtcdConfig {
-    pub urls: String,
-    pub prefix: String,
-    pub server_name: Option<String>,
-    pub user: Option<String>,
-    #[serde(default)]
-    pub sources: OriginalTlsFilePaths,
-}
-
-/// The paths of the TLS files that were passed to `fabric init`. A host that has these files picks
-/// up their renewals.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct OriginalTlsFilePaths {
-    pub ca: Option<PathBuf>,
-    pub certificate: Option<PathBuf>,
-    pub key: Option<PathBuf>,
-}
-
+/// This host's place in its fabric, as saved in `membership.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FabricMembership {
     pub version: u32,
@@ -286,6 +78,26 @@ pub struct PinnedUnderlay {
     pub link: Option<IfName>,
     /// The host's WireGuard port, or `None` if it uses the fabric's.
     pub port: Option<u16>,
+}
+
+/// The settings of the external etcd that stores a fabric, without the contents of its TLS files.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExternalEtcdConfig {
+    pub urls: String,
+    pub prefix: String,
+    pub server_name: Option<String>,
+    pub user: Option<String>,
+    #[serde(default)]
+    pub sources: OriginalTlsFilePaths,
+}
+
+/// The paths of the TLS files that were passed to `fabric init`. A host that has these files picks
+/// up their renewals.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OriginalTlsFilePaths {
+    pub ca: Option<PathBuf>,
+    pub certificate: Option<PathBuf>,
+    pub key: Option<PathBuf>,
 }
 
 impl FabricMembership {
@@ -416,19 +228,27 @@ impl FabricMembership {
         certificate: FabricFileName,
         ip: IpAddr,
     ) -> bool {
+        let fabric_record = self.read_fabric_record_from_member(state_dir, certificate, ip);
+        matches!(fabric_record, Ok(Some(record)) if record.id == self.fabric.id)
+    }
+
+    /// Reads the fabric's record from the store member at `ip`, without falling back to another.
+    fn read_fabric_record_from_member(
+        &self,
+        state_dir: &Path,
+        certificate: FabricFileName,
+        ip: IpAddr,
+    ) -> Result<Option<FabricRecord>> {
+        // Derive the connection settings as for a host that knows only this manager, and so does not
+        // try its own loopback address either.
         let mut single_manager = self.clone();
         single_manager.votes = false;
         single_manager.fabric.managers = vec![ip];
 
-        let read = |mut remote: SharedStoreConfig| {
-            remote.access.request_timeout = MEMBER_READ_TIMEOUT / 2;
-            fabric::read_fabric_record(&*remote.connect(&self.name, Some(MEMBER_READ_TIMEOUT))?)
-        };
-
-        let stored = single_manager
-            .shared_store_config(state_dir, certificate)
-            .and_then(read);
-        stored.is_ok_and(|stored| stored.is_some_and(|stored| stored.id == self.fabric.id))
+        let mut remote = single_manager.shared_store_config(state_dir, certificate)?;
+        remote.access.request_timeout = MEMBER_READ_TIMEOUT / 2;
+        let kv = remote.connect(&self.name, Some(MEMBER_READ_TIMEOUT))?;
+        fabric::read_fabric_record(&*kv)
     }
 
     /// Probes the store members at `addresses` in parallel, and returns whether each responds.
@@ -458,37 +278,247 @@ impl FabricMembership {
         certificate: FabricFileName,
     ) -> Result<SharedStoreConfig> {
         let state_dir = &std::path::absolute(state_dir).or_file_error("find", state_dir)?;
+        match &self.etcd {
+            Some(etcd) => etcd.store_config(state_dir),
+            None => self.own_store_config(state_dir, certificate),
+        }
+    }
+
+    /// Returns the settings for reaching the store that the fabric's managers run.
+    fn own_store_config(
+        &self,
+        state_dir: &Path,
+        certificate: FabricFileName,
+    ) -> Result<SharedStoreConfig> {
+        let url = |ip| format!("https://{}", SocketAddr::new(ip, self.fabric.client_port()));
+        let urls: Vec<_> = self.manager_addresses().into_iter().map(url).collect();
+        let mut access = KvClientConfig::parse_endpoints(&urls.join(","))?;
+        access.tls = ClientTlsFiles {
+            ca: Some(FabricFileName::Ca.path(state_dir)),
+            cert: Some(certificate.path(state_dir)),
+            key: Some(FabricFileName::Key.path(state_dir)),
+            server_name: Some(MANAGER_TLS_NAME.into()),
+        };
+        Ok(SharedStoreConfig {
+            access,
+            prefix: String::new(),
+        })
+    }
+}
+
+impl ExternalEtcdConfig {
+    /// Returns the settings for reaching the etcd, with the TLS files and password in `state_dir`.
+    fn store_config(&self, state_dir: &Path) -> Result<SharedStoreConfig> {
         let path_if_exists =
             |file: FabricFileName| Some(file.path(state_dir)).filter(|path| path.exists());
 
-        let Some(etcd) = &self.etcd else {
-            let url = |ip| format!("https://{}", SocketAddr::new(ip, self.fabric.client_port()));
-            let urls: Vec<_> = self.manager_addresses().into_iter().map(url).collect();
-            let mut access = KvClientConfig::parse_endpoints(&urls.join(","))?;
-            access.tls = ClientTlsFiles {
-                ca: Some(FabricFileName::Ca.path(state_dir)),
-                cert: Some(certificate.path(state_dir)),
-                key: Some(FabricFileName::Key.path(state_dir)),
-                server_name: Some(MANAGER_TLS_NAME.into()),
-            };
-            let prefix = String::new();
-            return Ok(SharedStoreConfig { access, prefix });
-        };
-
-        let mut access = KvClientConfig::parse_endpoints(&etcd.urls)?;
+        let mut access = KvClientConfig::parse_endpoints(&self.urls)?;
         access.tls = ClientTlsFiles {
             ca: path_if_exists(FabricFileName::EtcdCa),
             cert: path_if_exists(FabricFileName::EtcdCertificate),
             key: path_if_exists(FabricFileName::EtcdKey),
-            server_name: etcd.server_name.clone(),
+            server_name: self.server_name.clone(),
         };
-        if let Some(name) = etcd.user.clone() {
+        if let Some(name) = self.user.clone() {
             let password = FabricFileName::EtcdPassword.read(state_dir)?;
             access.user = Some(UserCredentials { name, password });
         }
+        Ok(SharedStoreConfig {
+            access,
+            prefix: self.prefix.clone(),
+        })
+    }
+}
 
-        let prefix = etcd.prefix.clone();
-        Ok(SharedStoreConfig { access, prefix })
+/// The files in the host's fabric directory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FabricFileName {
+    /// The host's membership. The host is in a fabric while this file exists.
+    Membership,
+    /// The membership of a host that has begun to leave, kept until the fabric has removed it.
+    Leaving,
+    Ca,
+    /// The CA's private key. Only managers have it.
+    CaKey,
+    /// The earlier CAs, with the cross-signatures that lead from them to the current CA.
+    CaHistory,
+    /// A CA that is being installed.
+    CaPending,
+    /// The hosts that were removed from the fabric.
+    Removed,
+    /// The host's private key.
+    Key,
+    Certificate,
+    /// A manager's second certificate for the host key, which grants all permissions in the store.
+    ManagerCertificate,
+    WireguardKey,
+    /// The file that caches the other hosts and their containers, as the agent last saw them.
+    Mesh,
+    /// The other hosts' records that a restored store still lacks. This host knew them before the
+    /// restore.
+    Awaited,
+    /// The container addresses that have a new owner, each with the hosts that must not reach it
+    /// yet, because they still know the previous owner.
+    Blocked,
+    /// The attachments of other hosts, as the agent last saw them.
+    Attachments,
+    /// The fabric-wide ports, as the agent last saw them.
+    Ports,
+    /// The other hosts that do not respond to the agent's probes.
+    Unreachable,
+    /// The data directory of this host's store member.
+    Member,
+    /// The error with which this host's store member last exited, shown by `status`.
+    MemberError,
+    /// The member data that `fabric restore` has prepared, until the controller installs it.
+    RestoredMember,
+    /// A request to the controller to make this host's store member the only voter.
+    Recover,
+    /// The SSH destinations that `fabric add` has used.
+    Destinations,
+    /// The controller's log.
+    Log,
+    EtcdCa,
+    EtcdCertificate,
+    EtcdKey,
+    EtcdPassword,
+}
+
+impl FabricFileName {
+    pub fn path(self, state_dir: &Path) -> PathBuf {
+        fabric_dir_path(state_dir).join(match self {
+            Self::Membership => "membership.json",
+            Self::Leaving => "leaving.json",
+            Self::Ca => "ca.crt",
+            Self::CaKey => "ca.key",
+            Self::CaHistory => "ca-history.json",
+            Self::CaPending => "ca-pending.json",
+            Self::Removed => "removed.json",
+            Self::Key => "host.key",
+            Self::Certificate => "host.crt",
+            Self::ManagerCertificate => "manager.crt",
+            Self::WireguardKey => "wireguard.key",
+            Self::Mesh => "mesh.json",
+            Self::Awaited => "mesh-awaited.json",
+            Self::Blocked => "blocked.json",
+            Self::Attachments => "attachments.json",
+            Self::Ports => "ports.json",
+            Self::Unreachable => "unreachable.json",
+            Self::Member => "member",
+            Self::MemberError => "member/error",
+            Self::RestoredMember => "member.restored",
+            Self::Recover => "recover",
+            Self::Destinations => "destinations.json",
+            Self::Log => "controller.log",
+            Self::EtcdCa => "etcd-ca.crt",
+            Self::EtcdCertificate => "etcd.crt",
+            Self::EtcdKey => "etcd.key",
+            Self::EtcdPassword => "etcd.password",
+        })
+    }
+
+    /// Reads the file, or returns `None` if it is missing.
+    pub fn read_if_exists(self, state_dir: &Path) -> Result<Option<String>> {
+        let path = self.path(state_dir);
+        match fs::read_to_string(&path) {
+            Err(error)
+                if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) =>
+            {
+                Ok(None)
+            }
+            text => text.map(Some).or_file_error("read", &path),
+        }
+    }
+
+    /// Parses the file as JSON, or returns `None` if it is missing.
+    pub fn read_json<T: serde::de::DeserializeOwned>(self, state_dir: &Path) -> Result<Option<T>> {
+        self.read_if_exists(state_dir)?
+            .map(|text| serde_json::from_str(&text))
+            .transpose()
+            .or_file_error("read", &self.path(state_dir))
+    }
+
+    pub fn read(self, state_dir: &Path) -> Result<String> {
+        let path = self.path(state_dir);
+        fs::read_to_string(&path).or_file_error("read", &path)
+    }
+
+    /// Replaces the file atomically and durably, readable only by its owner.
+    pub fn write(self, state_dir: &Path, bytes: impl AsRef<[u8]>) -> Result<()> {
+        let path = self.path(state_dir);
+        let fabric_dir = fabric_dir_path(state_dir);
+
+        // Do not create parent directories, so that a removed state directory is not recreated.
+        match fs::DirBuilder::new().mode(0o700).create(&fabric_dir) {
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
+            result => result.or_file_error("write", &path)?,
+        }
+
+        file::write_atomically(&path, bytes.as_ref(), FileMode::Private, Durability::Synced)
+    }
+
+    pub fn remove(self, state_dir: &Path) -> Result<()> {
+        let path = self.path(state_dir);
+        let removed = match self {
+            Self::Member | Self::RestoredMember => fs::remove_dir_all(&path),
+            _ => fs::remove_file(&path),
+        };
+        file::none_if_not_found(removed)
+            .map(drop)
+            .or_file_error("remove", &path)
+    }
+}
+
+pub fn fabric_dir_path(state_dir: &Path) -> PathBuf {
+    state_dir.join("fabric")
+}
+
+/// Returns the directory for daily backups and the data of former store members. Leaving a fabric
+/// does not remove it.
+pub fn backup_dir_path(state_dir: &Path) -> PathBuf {
+    state_dir.join("backups")
+}
+
+/// Formats the hint that suggests `fabric restore`, naming this host's latest daily backup if it
+/// has one.
+pub fn format_restore_hint(state_dir: &Path, condition: &str) -> String {
+    let latest = list_daily_backups(state_dir).pop();
+    let file = latest.map_or("FILE".into(), |path| path.display().to_string());
+    format!("{condition}: netpipe fabric restore {file}")
+}
+
+/// Lists the daily backups by name, which puts the oldest first. A backup modified more than a day
+/// in the future was made with a wrong clock, and counts as the oldest.
+pub fn list_daily_backups(state_dir: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(backup_dir_path(state_dir))
+        .into_iter()
+        .flatten();
+    let mut backups: Vec<_> = entries.flatten().map(|entry| entry.path()).collect();
+    backups.retain(|path| {
+        path.extension()
+            .is_some_and(|extension| extension == "backup")
+    });
+
+    let tomorrow = SystemTime::now() + Duration::from_hours(24);
+    let modified_at = |path: &Path| path.metadata().and_then(|metadata| metadata.modified());
+    backups.sort_by_cached_key(|path| {
+        let has_plausible_time = modified_at(path).is_ok_and(|at| at < tomorrow);
+        // `false` sorts first.
+        (has_plausible_time, path.clone())
+    });
+    backups
+}
+
+/// Removes a directory recursively. Retries while it is not empty, because an agent that has not
+/// noticed the end of the membership may still create files in it.
+pub fn remove_dir_with_retries(directory: &Path) -> Result<()> {
+    use std::io::ErrorKind::{DirectoryNotEmpty, NotFound};
+    loop {
+        match std::fs::remove_dir_all(directory) {
+            Err(error) if error.kind() == DirectoryNotEmpty => {}
+            Err(error) if error.kind() == NotFound => return Ok(()),
+            result => return result.or_file_error("remove", directory),
+        }
     }
 }
 

@@ -6,7 +6,8 @@
 //!
 //! The embedded store is a database in the state directory. A shared store replaces it for several
 //! hosts. The local copy is a host's saved part of a shared store, and the cache is a long-running
-//! process's in-memory copy.
+//! process's in-memory copy. The journal is the host's log of its own writes, with which it detects
+//! that a store has lost them. To claim an address or name is to record it as taken.
 
 mod dry_run_store;
 mod embedded;
@@ -67,9 +68,12 @@ pub enum StoreAccessMode {
     /// Like `Read`, but uses the local copy during an outage, so that status reports still work.
     Report,
     /// Restores or removes what this host has recorded. During an outage, uses the local copy,
-    /// which rejects new claims. Without a `timeout`, the wait for the store is shorter if the
-    /// agent knows of the outage. With a zero `timeout`, the copy is used at once.
-    Restore { timeout: Option<Duration> },
+    /// which rejects new claims.
+    Restore {
+        /// How long to wait for a shared store. Zero means that the local copy is used at once. `None`
+        /// selects a default, which is shorter if the agent knows of the outage.
+        timeout: Option<Duration>,
+    },
     /// Claims addresses or names. Every read is current, and an outage is an error.
     Claim,
 }
@@ -143,6 +147,7 @@ pub struct RecordStore {
     unreachable_members: OnceCell<String>,
     is_full: Cell<bool>,
     changed_keys: tracked_store::ChangedKeysToRefresh,
+    /// The warnings and flags from checking whether the store has lost writes.
     findings: Arc<loss_detection::LossWarningsAndFlags>,
     boot_id: OnceCell<String>,
     store_id: OnceCell<StoreId>,
@@ -171,6 +176,7 @@ impl RecordStore {
         &self.config
     }
 
+    /// Returns the access mode with which the handle was opened.
     pub fn purpose(&self) -> StoreAccessMode {
         self.access_mode
     }
@@ -229,20 +235,29 @@ impl RecordStore {
     /// Passes the used addresses of all networks to `read`, from the cache's index if possible.
     pub fn with_allocated_addresses<T>(&self, read: impl Fn(&UsedIpsByNetwork) -> T) -> Result<T> {
         let kv = self.kv()?;
-        let may_lag = self.access_mode.is_read_only();
-        let is_usable =
-            |cache: &&RecordCache| may_lag || (cache.is_current() && !self.is_offline());
+        if let Some(cache) = self.cache_for_reading_addresses(kv)?
+            && let Some(result) = cache.with_address_index(&self.config.host, &read)
+        {
+            return Ok(result);
+        }
+        Ok(read(&self.registry()?.build_address_index()?))
+    }
 
-        if let Some(cache) = self.config.cache.as_ref().filter(is_usable) {
-            if !may_lag {
-                cache.wait_until_current_with(kv)?;
-            }
-            if let Some(result) = cache.with_address_index(&self.config.host, &read) {
-                return Ok(result);
-            }
+    /// Returns the cache, if it is recent enough for the access mode.
+    fn cache_for_reading_addresses(&self, kv: &dyn Kv) -> Result<Option<&RecordCache>> {
+        let Some(cache) = &self.config.cache else {
+            return Ok(None);
+        };
+        if self.access_mode.is_read_only() {
+            return Ok(Some(cache));
         }
 
-        Ok(read(&self.registry()?.build_address_index()?))
+        // A writer needs a cache that is following the store, and that has caught up with it.
+        if !cache.is_current() || self.is_offline() {
+            return Ok(None);
+        }
+        cache.wait_until_current_with(kv)?;
+        Ok(Some(cache))
     }
 
     /// Returns the error for new claims, if an earlier read found the shared store unreachable.
@@ -297,32 +312,44 @@ impl RecordStore {
             return Ok(*cached);
         }
 
+        let id = if self.access_mode.is_read_only() {
+            self.read_or_invent_store_id()
+        } else {
+            self.read_or_create_store_id()?
+        };
+        Ok(*self.store_id.get_or_init(|| id))
+    }
+
+    /// Reads the saved store ID. If there is none, returns a substitute without saving it.
+    fn read_or_invent_store_id(&self) -> StoreId {
+        match store_id::read(&self.config.state_dir) {
+            Ok(Some(id)) => id,
+            Ok(None) => self.journal_store_id().unwrap_or_else(StoreId::random),
+            Err(_) => StoreId::random(),
+        }
+    }
+
+    /// Reads the saved store ID. If there is none, saves the journal's ID, or else a random one.
+    fn read_or_create_store_id(&self) -> Result<StoreId> {
         let dir = &self.config.state_dir;
-        let is_read_only = self.access_mode.is_read_only();
-        let stored = match store_id::read(dir) {
-            Ok(None) if is_read_only => Ok(self.journal_store_id()),
+        let result = match store_id::read(dir) {
+            Ok(Some(id)) => return Ok(id),
             Ok(None) => {
                 ensure_state_dir(dir)?;
                 let id = self.journal_store_id().unwrap_or_else(StoreId::random);
-                store_id::write_if_absent(dir, id).map(Some)
+                store_id::write_if_absent(dir, id)
             }
-            stored => stored,
+            Err(error) => Err(error),
         };
 
-        let stored = match stored {
-            Err(_) if is_read_only => Ok(None),
-            stored => stored,
-        };
-        let id = stored
+        result
             .or_fail_with(|| {
                 format!(
                     "cannot read `{}`",
                     dir.join(store_id::SYMLINK_NAME).display()
                 )
             })
-            .map_err(|error| error.with_hint("remove it if it is not netpipe's symbolic link"))?
-            .unwrap_or_else(StoreId::random);
-        Ok(*self.store_id.get_or_init(|| id))
+            .map_err(|error| error.with_hint("remove it if it is not netpipe's symbolic link"))
     }
 }
 

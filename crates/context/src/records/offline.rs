@@ -1,5 +1,9 @@
-//! Uses the local copy in place of an unreachable shared store. This host's existing records can be
-//! changed, but nothing new can be claimed.
+//! Uses the local copy, the host's saved part of a shared store, while that store is unreachable.
+//! This host's existing records can be changed, but nothing new can be claimed.
+//!
+//! The first change to a key also saves its pre-outage value, so that the change can later be
+//! replayed to the store. A saved value is `=` followed by the record, or empty if the record did
+//! not exist.
 
 use std::path::{Path, PathBuf};
 
@@ -15,6 +19,9 @@ use netpipe_sys::signal::Interrupt;
 
 /// The key prefix under which the local copy saves each changed key's value from before the outage.
 pub const PRE_OUTAGE_VALUE_PREFIX: &[u8] = b"before";
+
+/// The prefix of a saved value whose record existed.
+const EXISTED_PREFIX: &[u8] = b"=";
 
 /// Builds the error for work that needs the unreachable shared store at `members`.
 pub fn outage_error(members: &str) -> Error {
@@ -41,6 +48,16 @@ impl OfflineStore {
         KvError::from_storage_error(outage_error(&self.members))
     }
 
+    /// Fails for a transaction that needs the shared store. But if its comparisons fail in the copy
+    /// already, returns that response, so that the caller can name the conflicting owner on this host.
+    fn refuse_txn(&self, txn: &Txn) -> KvResult<TxnResponse> {
+        let response = self.copy.txn(&Txn::when(txn.compares.clone()))?;
+        if response.succeeded {
+            return Err(self.unavailable_error());
+        }
+        Ok(response)
+    }
+
     /// Returns the operations that save each changed key's pre-outage value, once per key. Returns
     /// `None` if the transaction needs the shared store.
     fn build_pre_outage_value_ops(&self, txn: &Txn) -> KvResult<Option<Vec<Op>>> {
@@ -54,18 +71,20 @@ impl OfflineStore {
             };
 
             let current_value = self.copy.get(key)?.map(|pair| pair.value);
-            let (saved_key, saved_value) =
+            let (saved_key, value_to_save) =
                 build_pre_outage_value_entry(key, current_value.as_deref());
-            let already_saved = self.copy.get(&saved_key)?;
-            let value_in_store = already_saved
-                .as_ref()
-                .map_or(&saved_value, |pair| &pair.value);
-            let is_new = is_put && value_in_store.is_empty();
+            let earlier_save = self.copy.get(&saved_key)?;
+            let exists_in_store = match &earlier_save {
+                Some(saved) => !saved.value.is_empty(),
+                None => current_value.is_some(),
+            };
+
+            let is_new = is_put && !exists_in_store;
             if !is_key_writable_offline(key, is_new) {
                 return Ok(None);
             }
-            if already_saved.is_none() {
-                save_ops.push(Op::put(saved_key, saved_value));
+            if earlier_save.is_none() {
+                save_ops.push(Op::put(saved_key, value_to_save));
             }
         }
         Ok(Some(save_ops))
@@ -96,7 +115,7 @@ pub fn read_pre_outage_values(copy: &dyn Kv, prefix: &[u8]) -> KvResult<KeyValue
         .get_prefix(&[PRE_OUTAGE_VALUE_PREFIX, prefix].concat())?
         .into_iter();
     let pairs = entries.filter_map(|entry| {
-        let value = entry.value.strip_prefix(b"=")?.to_vec();
+        let value = entry.value.strip_prefix(EXISTED_PREFIX)?.to_vec();
         Some((entry.key[PRE_OUTAGE_VALUE_PREFIX.len()..].to_vec(), value))
     });
     Ok(pairs.collect())
@@ -112,15 +131,7 @@ impl Kv for OfflineStore {
         // too.
         let _lock = lock_local_copy(&self.state_dir).map_err(KvError::from_storage_error)?;
         let Some(save_ops) = self.build_pre_outage_value_ops(txn)? else {
-            // Evaluate the comparisons anyway: if they fail locally, the caller can name the
-            // conflicting owner on this host.
-            let compare_only = Txn::when(txn.compares.clone());
-            let response = self.copy.txn(&compare_only)?;
-            return if response.succeeded {
-                Err(self.unavailable_error())
-            } else {
-                Ok(response)
-            };
+            return self.refuse_txn(txn);
         };
 
         let mut extended = txn.clone();
@@ -130,11 +141,13 @@ impl Kv for OfflineStore {
         // their earlier records.
         let mut response = self.copy.txn_unsynced(&extended)?;
         if response.succeeded {
+            // Hide the responses to the added operations from the caller.
             response.responses.truncate(txn.success.len());
         }
         Ok(response)
     }
 
+    /// Fails, because whatever the copy cannot do itself needs the shared store.
     fn wrapped_store(&self) -> KvResult<&dyn Kv> {
         Err(self.unavailable_error())
     }
@@ -150,9 +163,8 @@ pub fn lock_local_copy(state_dir: &Path) -> netpipe_base::Result<FileLock> {
     )
 }
 
-/// Builds the key and value that save a record's pre-outage value. The value is `=` followed by the
-/// record, or empty if the record did not exist.
+/// Builds the key and value that save a record's pre-outage value.
 pub fn build_pre_outage_value_entry(key: &[u8], previous: Option<&[u8]>) -> (Vec<u8>, Vec<u8>) {
-    let saved_value = previous.map_or_else(Vec::new, |value| [b"=", value].concat());
+    let saved_value = previous.map_or_else(Vec::new, |value| [EXISTED_PREFIX, value].concat());
     ([PRE_OUTAGE_VALUE_PREFIX, key].concat(), saved_value)
 }

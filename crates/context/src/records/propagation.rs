@@ -1,4 +1,6 @@
-//! Waits until other hosts have applied a change.
+//! Waits until other hosts have applied a change to the networks. Each host's agent publishes the
+//! store revision up to which it has applied them. Also opens the store for writing such keys,
+//! which are not records.
 
 use std::collections::BTreeSet;
 use std::sync::mpsc;
@@ -18,10 +20,12 @@ const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(5);
 const INTERRUPT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl RecordStore {
-    /// Opens the shared store without the journal, for keys that are not records.
+    /// Opens the shared store without the journal (the host's log of its own writes), for keys that
+    /// are not records. Writes fail once this host has been removed from its fabric.
     ///
-    /// Every change also updates a last-write key. This handle updates the agent's key instead of
-    /// the host's, because the host's key must advance only for journaled changes.
+    /// Every change also updates a last-write key, by which a host notices that a store has lost
+    /// changes. This handle updates the agent's key instead of the host's, because the host's key
+    /// must advance only for journaled changes.
     pub fn open_unjournaled_store(&self) -> Result<Box<dyn Kv>> {
         let remote = self
             .shared_store_config()
@@ -30,14 +34,20 @@ impl RecordStore {
             &remote.prefix,
             keys::agent_last_write_key(&self.config.host),
         )?;
-        Ok(RemovalFence::wrap_store(self.removal_fence(), kv, ""))
+        // `kv` already adds netpipe's prefix to each key.
+        let key_prefix = "";
+        Ok(RemovalFence::wrap_store(
+            self.removal_fence(),
+            kv,
+            key_prefix,
+        ))
     }
 
-    /// Returns the hosts in `hosts` that have not applied the networks of `revision`, after waiting
-    /// briefly for the hosts that run an agent.
+    /// Returns those of `hosts` that have not yet applied the networks as they were at `revision`.
+    /// Waits briefly for the hosts that run an agent.
     pub fn wait_for_hosts_to_apply(
         &self,
-        mut hosts: BTreeSet<String>,
+        hosts: BTreeSet<String>,
         revision: Revision,
         interrupt: &Interrupt,
     ) -> Result<BTreeSet<String>> {
@@ -58,20 +68,36 @@ impl RecordStore {
             .map(KeyRange::from_prefix),
         )?;
 
-        let (changes_tx, changes_rx) = mpsc::channel();
-        let deadline = Instant::now() + PROPAGATION_TIMEOUT;
-        cache.subscribe(move |_, _| changes_tx.send(()).unwrap_or_default());
-
-        while Instant::now() < deadline && interrupt.fail_if_interrupted().is_ok() {
-            let _ = changes_rx.recv_timeout(INTERRUPT_POLL_INTERVAL);
-            if cache.has_initial_list() {
-                let progress = AppliedRevisionsByHost::read(&cache)?;
-                hosts.retain(|host| progress.revisions_of_host(host).networks < revision);
-                if !hosts.iter().any(|host| progress.has_agent(host)) {
-                    break;
-                }
-            }
-        }
-        Ok(hosts)
+        wait_for_agents(&cache, hosts, revision, interrupt)
     }
+}
+
+/// Waits until each host with an agent has applied `revision`, a signal arrives, or time runs out.
+/// Returns the hosts that are still pending.
+fn wait_for_agents(
+    cache: &KvCache,
+    mut pending_hosts: BTreeSet<String>,
+    revision: Revision,
+    interrupt: &Interrupt,
+) -> Result<BTreeSet<String>> {
+    let (changes_tx, changes_rx) = mpsc::channel();
+    let deadline = Instant::now() + PROPAGATION_TIMEOUT;
+    cache.subscribe(move |_, _| {
+        let _ = changes_tx.send(());
+    });
+
+    let is_interrupted = || interrupt.fail_if_interrupted().is_err();
+    while Instant::now() < deadline && !is_interrupted() {
+        let _ = changes_rx.recv_timeout(INTERRUPT_POLL_INTERVAL);
+        if !cache.has_initial_list() {
+            continue;
+        }
+
+        let progress = AppliedRevisionsByHost::read(cache)?;
+        pending_hosts.retain(|host| progress.revisions_of_host(host).networks < revision);
+        if !pending_hosts.iter().any(|host| progress.has_agent(host)) {
+            break;
+        }
+    }
+    Ok(pending_hosts)
 }

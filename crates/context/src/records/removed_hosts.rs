@@ -1,6 +1,8 @@
-//! This host's local list of the hosts that were removed from the fabric. Also has the fence, a
-//! check that stops this host from writing to an external etcd once it is removed itself. The
-//! fabric's own store rejects a removed host without this fence.
+//! This host's local list of the hosts that were removed from the fabric, the group of hosts that
+//! share its store. A host is identified there by the digest of its public key.
+//!
+//! Also has the fence, a check that stops this host from writing to an external etcd once it is
+//! removed itself. The fabric's own store rejects a removed host without this fence.
 
 use std::path::{Path, PathBuf};
 
@@ -56,9 +58,10 @@ pub fn is_this_host_removed(state_dir: &Path) -> bool {
     let Ok(Some(text)) = FabricFileName::Removed.read_if_exists(state_dir) else {
         return false;
     };
-    // Search the text instead of parsing it, because every command calls this. Key digests are the
-    // only strings of that length in the file.
-    read_own_public_key_digest(state_dir).is_some_and(|key| text.contains(&format!("\"{key}\":")))
+    // Search the text for the digest as a JSON key instead of parsing it, because every command calls
+    // this. No other string in the file looks like a digest.
+    read_own_public_key_digest(state_dir)
+        .is_some_and(|digest| text.contains(&format!("\"{digest}\":")))
 }
 
 /// Returns the digest of this host's public key, which is the last 65 bytes of the private key's
@@ -86,7 +89,7 @@ pub fn read_own_public_key_digest(_state_dir: &Path) -> Option<HexBytes32> {
 pub struct RemovalFence {
     state_dir: PathBuf,
     /// The digest of this host's public key, by which removals identify a host.
-    key: HexBytes32,
+    key_digest: HexBytes32,
 }
 
 impl RecordStore {
@@ -98,10 +101,13 @@ impl RecordStore {
     /// Returns this host's removal fence, or `None` if it is in no fabric or its key cannot be
     /// read.
     pub fn removal_fence(&self) -> Option<RemovalFence> {
-        self.config.fabric?;
+        let _fabric_id = self.config.fabric?;
         let state_dir = self.config.state_dir.clone();
-        let key = read_own_public_key_digest(&state_dir)?;
-        Some(RemovalFence { state_dir, key })
+        let key_digest = read_own_public_key_digest(&state_dir)?;
+        Some(RemovalFence {
+            state_dir,
+            key_digest,
+        })
     }
 }
 
@@ -112,14 +118,17 @@ impl RemovalFence {
         let Some(fence) = fence else {
             return kv;
         };
-        let removal = [prefix.as_bytes(), &keys::removed_host_key(fence.key)].concat();
+        let removal_key = [prefix.as_bytes(), &keys::removed_host_key(fence.key_digest)].concat();
         Box::new(FencedStore {
             kv,
             fence,
-            removal_key: removal,
+            removal_key,
         })
     }
 }
+
+/// The room for conditions that a transaction must have left, so that the fence can add its own.
+const SPARE_COMPARES: usize = 2;
 
 struct FencedStore {
     kv: Box<dyn Kv>,
@@ -138,12 +147,11 @@ impl FencedStore {
             return Ok(());
         };
 
-        let record = decode(&pair.key, &pair.value).map(|record| (self.fence.key, record));
-        // Ignore a failure to save the removal: the next write hits the fence again.
-        let _ = add_to_removed_hosts_file(
-            &self.fence.state_dir,
-            &RemovedHosts(record.into_iter().collect()),
-        );
+        if let Ok(record) = decode(&pair.key, &pair.value) {
+            let removal = RemovedHosts([(self.fence.key_digest, record)].into_iter().collect());
+            // Ignore a failure to save the removal: the next write hits the fence again.
+            let _ = add_to_removed_hosts_file(&self.fence.state_dir, &removal);
+        }
 
         Err(KvError::from_storage_error(
             host_removed_error().into_generic_failure(),
@@ -164,7 +172,8 @@ impl Kv for FencedStore {
 
         // Check for the removal with a separate read if the transaction cannot take another
         // condition: its failure branch writes, or it has too many conditions already.
-        if txn.compares.len() + 2 > MAX_TXN_OPS || !only_reads(&txn.failure) {
+        let is_nearly_full = txn.compares.len() + SPARE_COMPARES > MAX_TXN_OPS;
+        if is_nearly_full || !only_reads(&txn.failure) {
             self.fail_and_save_if_removed()?;
             return self.kv.txn(txn);
         }

@@ -1,14 +1,17 @@
 //! Replays the local copy's offline changes to the shared store. The local copy is this host's copy
-//! of its records, which takes changes while the store is unreachable. A change is written as it is
-//! if the store's record still has its pre-outage value. Otherwise it is merged or dropped, except
-//! for a few deletions.
+//! of its records, which takes changes while the store is unreachable. Start at
+//! `replay_offline_changes`.
+//!
+//! A change is written as it is if the store's record still has its pre-outage value. Otherwise it
+//! is merged or dropped. Only the deletions that `is_unconditional_deletion` describes are written
+//! regardless.
 
 use std::collections::BTreeMap;
 
 use serde_json::{Map, Value};
 
 use super::local_copy::{LocalStoreCopy, has_offline_changes, put_or_delete_op};
-use super::offline::{PRE_OUTAGE_VALUE_PREFIX, build_pre_outage_value_entry, lock_local_copy};
+use super::offline::{PRE_OUTAGE_VALUE_PREFIX, lock_local_copy};
 use netpipe_base::Result;
 use netpipe_registry::{Registry, attachment_list, host_records, keys};
 use netpipe_store::state::MAX_TXN_OPS;
@@ -27,6 +30,16 @@ pub(super) struct OfflineChange {
 }
 
 impl OfflineChange {
+    /// Returns whether the key's value differs from its value before the outage.
+    fn is_effective(&self) -> bool {
+        self.before != self.now
+    }
+
+    /// Returns the key under which the local copy has saved the pre-outage value.
+    fn pre_outage_key(&self) -> Vec<u8> {
+        [PRE_OUTAGE_VALUE_PREFIX, &self.key].concat()
+    }
+
     fn unchanged_precondition(&self) -> Compare {
         match &self.before {
             Some(value) => Compare::value_equals(self.key.clone(), value.clone()),
@@ -52,15 +65,14 @@ impl LocalStoreCopy {
             .flat_map(|record_changes| record_changes.chunks(MAX_CHANGES_PER_TXN))
         {
             let freed_address_ops = build_freed_address_record_ops(&registry, changes)?;
-            let is_replayed =
-                replay_offline_changes_in_one_txn(shared, changes, freed_address_ops)?;
+            let is_replayed = replay_batch(shared, changes, freed_address_ops)?;
             if !is_replayed {
                 conflicts += 1;
             }
 
             let clear_pre_outage_values = changes
                 .iter()
-                .map(|change| Op::delete(build_pre_outage_value_entry(&change.key, None).0));
+                .map(|change| Op::delete(change.pre_outage_key()));
             kv.txn_unsynced(&Txn::unconditional(clear_pre_outage_values))?;
         }
         Ok(Some(conflicts))
@@ -103,33 +115,23 @@ fn build_freed_address_record_ops(
 
     let changed_keys = changes
         .iter()
-        .filter(|change| change.before != change.now)
+        .filter(|change| change.is_effective())
         .map(|change| &change.key);
     registry.freed_address_put_ops(&record, changed_keys)
 }
 
-/// Applies changes to the shared store atomically, with as many `freed_address_ops` as fit into the
-/// transaction. Returns whether the store now has the changes.
-fn replay_offline_changes_in_one_txn(
+/// Applies changes to the shared store: atomically if possible, and otherwise one by one. Returns
+/// whether the store now has all of them unchanged.
+fn replay_batch(
     shared: &dyn Kv,
     changes: &[OfflineChange],
     freed_address_ops: Vec<Op>,
 ) -> Result<bool> {
-    let effective_changes = || changes.iter().filter(|change| change.before != change.now);
-    if effective_changes().next().is_none() {
-        return Ok(true);
-    }
-
-    let guarded_changes =
-        effective_changes().filter(|change| !is_unconditional_deletion(shared, change));
-    let txn = Txn::when(guarded_changes.map(OfflineChange::unchanged_precondition));
-    let change_ops =
-        effective_changes().map(|change| put_or_delete_op(&change.key, change.now.as_deref()));
-    let ops = change_ops
-        .chain(freed_address_ops.clone())
-        .take(MAX_CHANGES_PER_TXN);
-    let response = shared.txn(&txn.then(ops))?;
-    if response.succeeded {
+    let effective: Vec<_> = changes
+        .iter()
+        .filter(|change| change.is_effective())
+        .collect();
+    if effective.is_empty() || try_replay_atomically(shared, &effective, &freed_address_ops)? {
         return Ok(true);
     }
 
@@ -138,13 +140,33 @@ fn replay_offline_changes_in_one_txn(
         shared.txn(&Txn::unconditional([op]))?;
     }
     let mut are_all_replayed = true;
-    for change in effective_changes() {
-        let is_replayed = confirm_replayed_or_merge(shared, change)?;
-        if !is_replayed {
+    for change in effective {
+        if confirm_replayed_or_merge(shared, change)? == ReplayOutcome::Conflict {
             are_all_replayed = false;
         }
     }
     Ok(are_all_replayed)
+}
+
+/// Writes the changes in one transaction, with as many `freed_address_ops` as fit into it. Returns
+/// false, and writes nothing, if a record has changed in the store.
+fn try_replay_atomically(
+    shared: &dyn Kv,
+    changes: &[&OfflineChange],
+    freed_address_ops: &[Op],
+) -> Result<bool> {
+    let mut preconditions = Vec::new();
+    let mut ops = Vec::new();
+    for change in changes {
+        if !is_unconditional_deletion(shared, change) {
+            preconditions.push(change.unchanged_precondition());
+        }
+        ops.push(put_or_delete_op(&change.key, change.now.as_deref()));
+    }
+    ops.extend_from_slice(freed_address_ops);
+    ops.truncate(MAX_CHANGES_PER_TXN);
+
+    Ok(shared.txn(&Txn::when(preconditions).then(ops))?.succeeded)
 }
 
 /// Returns whether a change deletes an attachment that must go even if its record has changed in
@@ -157,15 +179,17 @@ fn is_unconditional_deletion(shared: &dyn Kv, change: &OfflineChange) -> bool {
         return false;
     };
 
-    // Delete a Docker endpoint's placeholder record even if its health has changed in the store,
-    // because Docker never uses the placeholder again.
+    // A placeholder is the record of a link that Docker has yet to move into its container. Delete
+    // it even if its health has changed in the store, because Docker never uses the placeholder
+    // again.
     if previous.awaits_engine_move() {
         return true;
     }
 
     // Also delete a pending record that has only been marked active in the store since. The outage
     // may have lost just the response to that write.
-    if !previous.is_unfinished() || previous.detaching {
+    let was_being_created = previous.is_unfinished() && !previous.detaching;
+    if !was_being_created {
         return false;
     }
     let Ok(Some(stored)) = shared.get(&change.key) else {
@@ -175,16 +199,24 @@ fn is_unconditional_deletion(shared: &dyn Kv, change: &OfflineChange) -> bool {
         .is_ok_and(|record| record == previous.to_active())
 }
 
-/// Returns whether the shared store already has an offline change, as when a process died after
-/// replaying it.
+/// What became of one offline change whose atomic replay failed.
+#[derive(PartialEq, Eq)]
+enum ReplayOutcome {
+    /// The store already had the change, as when a process died after replaying it.
+    AlreadyStored,
+    /// The store has another value. The change has been merged into it, or dropped.
+    Conflict,
+}
+
+/// Checks whether the shared store already has an offline change.
 ///
 /// If not, and another writer has changed the record, merges the two versions where possible. The
 /// other writer's fields win. This host's remaining changes are kept, because only this host knows
 /// the link's namespace and boot ID.
-fn confirm_replayed_or_merge(shared: &dyn Kv, change: &OfflineChange) -> Result<bool> {
+fn confirm_replayed_or_merge(shared: &dyn Kv, change: &OfflineChange) -> Result<ReplayOutcome> {
     let stored = shared.get(&change.key)?;
     if stored.as_ref().map(|pair| &pair.value) == change.now.as_ref() {
-        return Ok(true);
+        return Ok(ReplayOutcome::AlreadyStored);
     }
 
     if let Some(stored) = stored
@@ -193,7 +225,7 @@ fn confirm_replayed_or_merge(shared: &dyn Kv, change: &OfflineChange) -> Result<
         let unchanged = Compare::mod_revision_equals(stored.key.clone(), stored.mod_revision);
         shared.txn(&Txn::when([unchanged]).then([Op::put(stored.key, merged)]))?;
     }
-    Ok(false)
+    Ok(ReplayOutcome::Conflict)
 }
 
 /// Returns the `stored` record with the fields that only this host changed merged in. Returns
@@ -227,7 +259,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_placeholder_goes_even_if_the_store_has_changed_it() {
+    fn a_placeholder_is_deleted_even_if_the_store_has_changed_it() {
         let directory = tempfile::tempdir().unwrap();
         let shared = LocalKv::open(directory.path()).unwrap();
         for sandbox in [Some("/proc/7/ns/net"), None] {
@@ -244,7 +276,7 @@ mod tests {
                 .unwrap();
 
             let changes = [OfflineChange { key, before, now }];
-            replay_offline_changes_in_one_txn(&shared, &changes, Vec::new()).unwrap();
+            replay_batch(&shared, &changes, Vec::new()).unwrap();
             assert_eq!(
                 shared.get(&changes[0].key).unwrap().is_some(),
                 sandbox.is_some()
@@ -253,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_goes_even_if_the_store_has_activated_it() {
+    fn a_pending_record_is_deleted_even_if_the_store_has_activated_it() {
         let directory = tempfile::tempdir().unwrap();
         let shared = LocalKv::open(directory.path()).unwrap();
         let record = |state, cookie| {
@@ -277,7 +309,7 @@ mod tests {
                 .unwrap();
 
             let changes = [OfflineChange { key, before, now }];
-            replay_offline_changes_in_one_txn(&shared, &changes, Vec::new()).unwrap();
+            replay_batch(&shared, &changes, Vec::new()).unwrap();
             assert_eq!(shared.get(&changes[0].key).unwrap().is_some(), stays);
         }
     }

@@ -1,7 +1,12 @@
 //! Republishes this host's networks, services and own records to a store that has lost changes.
 //!
 //! Networks belong to all hosts, so the store's record normally wins unless this host has seen a
-//! newer one. Every tenant ends up with exactly one number, which no other tenant has.
+//! newer one. Every tenant (an isolated group of networks) ends up with exactly one number, which
+//! no other tenant has. That number is `router` in the networks' records.
+//!
+//! `local` is this host's snapshot of its records. Its `restored` is set if `fabric restore`
+//! created the store, its `position` is the last revision that the store shares with this host, and
+//! `is_complete` says whether the host has seen all of its own records.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -65,6 +70,115 @@ struct RepublishPlan {
     conflicts: Vec<String>,
 }
 
+impl RepublishPlan {
+    /// Plans the changes from this host's snapshot and the `stored` keys under the networks'
+    /// prefix.
+    fn new(local: &LocalRecordSnapshot<'_>, stored: &[KeyValue]) -> Result<Self> {
+        let local_networks: Vec<_> = local
+            .pairs
+            .iter()
+            .filter_map(|(key, value)| NetworkRecord::from_key_value(key, value))
+            .collect();
+        let to_republish: BTreeMap<_, _> = local_networks
+            .iter()
+            .filter(|network| should_republish_network(local, network, stored))
+            .cloned()
+            .collect();
+        let StoredNetworks {
+            current: mut networks,
+            removed,
+        } = StoredNetworks::classify(local, stored, &to_republish);
+        let numbers = TenantNumbers::collect(local, stored);
+
+        let mut plan = Self::default();
+        let republish_ops =
+            plan.plan_own_networks(local, to_republish, &mut networks, &numbers.used)?;
+        // Write the removed networks' changes first, so that a network has given up its number
+        // before another network takes it.
+        plan.changes = plan_removed_networks(removed, &mut networks, &numbers.used)?;
+        plan.changes.extend(republish_ops);
+        plan.changes.extend(numbers.plan_update(&networks)?);
+
+        plan.collect_network_differences(local, &local_networks, &networks);
+        Ok(plan)
+    }
+
+    /// Plans restoring this host's networks with numbers that are free in the store, and adds them
+    /// to `networks`. Skips a conflicting network unless this host has addresses in it.
+    fn plan_own_networks(
+        &mut self,
+        local: &LocalRecordSnapshot<'_>,
+        to_republish: BTreeMap<NetworkName, NetworkRecord>,
+        networks: &mut Vec<NamedNetwork>,
+        numbers: &UsedOrRetiredTenantNumbers,
+    ) -> Result<Vec<Op>> {
+        let mut ops = Vec::new();
+        for (name, record) in to_republish {
+            if let Err(error) = check_network_conflict(&record, networks)
+                && !is_used_locally(local, &name)
+            {
+                let conflict = format!("network `{name}` is not restored to the store: {error}");
+                self.conflicts.push(conflict);
+                continue;
+            }
+
+            let record =
+                renumber::with_free_tenant_and_segment_numbers(&name, record, networks, numbers)?;
+            ops.push(Op::put(keys::network_key(&name), encode(&record)?));
+            networks.push((name, record));
+        }
+        Ok(ops)
+    }
+
+    /// Records how this host's networks differ from the store's: renumbered tenants, foreign
+    /// networks and conflicts.
+    fn collect_network_differences(
+        &mut self,
+        local: &LocalRecordSnapshot<'_>,
+        local_networks: &[NamedNetwork],
+        stored_networks: &[NamedNetwork],
+    ) {
+        for (name, local_record) in local_networks {
+            let Some((_, stored_record)) = stored_networks.iter().find(|(other, _)| other == name)
+            else {
+                continue;
+            };
+            let is_same_tenant = stored_record.spec.tenant == local_record.spec.tenant;
+            if is_same_tenant {
+                self.renumbering
+                    .extend(local_record.router.zip(stored_record.router));
+            } else {
+                self.foreign_networks.insert(name.clone());
+            }
+
+            let is_used = is_used_locally(local, name);
+            let differs_after_restore =
+                local.restored.is_some() && stored_record.spec != local_record.spec;
+            if is_used && (!is_same_tenant || differs_after_restore) {
+                self.conflicts.push(format!(
+                    "the store has a different network `{name}` than this host had, and keeps it"
+                ));
+            }
+        }
+    }
+
+    /// Returns the host's records adjusted to the store's networks: with the tenants' new numbers,
+    /// and without addresses in foreign networks.
+    fn renumbered_host_records(&self, pairs: &KeyValueMap) -> Result<KeyValueMap> {
+        let is_foreign = |key: &[u8]| {
+            keys::parse_network_and_ip(key)
+                .is_some_and(|(network, _)| self.foreign_networks.contains(&network))
+        };
+        pairs
+            .iter()
+            .filter(|(key, _)| !is_foreign(key))
+            .map(|(key, value)| {
+                renumber::store_entry_with_new_uplink_name(key, value, &self.renumbering)
+            })
+            .collect()
+    }
+}
+
 fn check_network_conflict(record: &NetworkRecord, networks: &[NamedNetwork]) -> Result<()> {
     let others = networks.iter().map(|(name, other)| (name, &other.spec));
     allocation::reject_subnet_or_vlan_conflict(&record.spec, others)
@@ -99,153 +213,99 @@ fn plan_removed_networks(
     Ok(ops)
 }
 
-impl RepublishPlan {
-    /// Plans the changes from this host's snapshot and the `stored` keys under the networks'
-    /// prefix.
-    fn new(local: &LocalRecordSnapshot<'_>, stored: &[KeyValue]) -> Result<Self> {
-        let local_networks: Vec<_> = local
-            .pairs
-            .iter()
-            .filter_map(|(key, value)| NetworkRecord::from_key_value(key, value))
-            .collect();
-        let to_republish: BTreeMap<_, _> = local_networks
-            .iter()
-            .filter(|network| should_republish_network(local, network, stored))
-            .cloned()
-            .collect();
+/// The store's networks, except those that this host republishes.
+#[derive(Default)]
+struct StoredNetworks {
+    current: Vec<NamedNetwork>,
+    /// The networks in the backup that were removed after it was taken. They are kept, unless they
+    /// conflict with networks in use.
+    removed: Vec<NamedNetwork>,
+}
 
-        // Networks in the backup that were removed after it was taken are kept, unless they
-        // conflict with networks in use.
-        let mut networks = Vec::new();
-        let mut removed = Vec::new();
-        for pair in stored {
-            match NetworkRecord::from_key_value(&pair.key, &pair.value) {
-                Some((name, _)) if to_republish.contains_key(&name) => {}
-                Some(network)
-                    if local.is_newer_than_stored(pair) && !local.pairs.contains_key(&pair.key) =>
-                {
-                    removed.push(network);
-                }
-                Some(network) => networks.push(network),
-                None => {}
-            }
-        }
-
-        // Restore this host's networks, with numbers that are free in the store. Skip a conflicting
-        // network unless this host has addresses in it.
-        let (stored_numbers, mut numbers) = compute_used_tenant_numbers(local, stored);
-        let mut plan = Self::default();
-        for (name, record) in to_republish {
-            if let Err(error) = check_network_conflict(&record, &networks)
-                && list_local_ips_in_network(local, &name).next().is_none()
-            {
-                let conflict = format!("network `{name}` is not restored to the store: {error}");
-                plan.conflicts.push(conflict);
-                continue;
-            }
-            let record =
-                renumber::with_free_tenant_and_segment_numbers(&name, record, &networks, &numbers)?;
-            plan.changes
-                .push(Op::put(keys::network_key(&name), encode(&record)?));
-            networks.push((name, record));
-        }
-
-        // Write the removed networks' changes first, so that a network has given up its number
-        // before another network takes it.
-        let mut changes = plan_removed_networks(removed, &mut networks, &numbers)?;
-        changes.append(&mut plan.changes);
-        plan.changes = changes;
-
-        if let Some(stored_numbers) = stored_numbers {
-            numbers.mark_used(networks.iter().filter_map(|(_, record)| record.router));
-            let put = Op::put(keys::tenant_numbers_key(), encode(&numbers)?);
-            if numbers != stored_numbers {
-                plan.changes.push(put);
-            }
-        }
-
-        plan.collect_network_differences(local, &local_networks, &networks);
-        Ok(plan)
-    }
-
-    /// Records how this host's networks differ from the store's: renumbered tenants, foreign
-    /// networks and conflicts.
-    fn collect_network_differences(
-        &mut self,
+impl StoredNetworks {
+    fn classify(
         local: &LocalRecordSnapshot<'_>,
-        local_networks: &[NamedNetwork],
-        stored_networks: &[NamedNetwork],
-    ) {
-        for (name, local_record) in local_networks {
-            let Some((_, stored_record)) = stored_networks.iter().find(|(other, _)| other == name)
-            else {
+        stored: &[KeyValue],
+        to_republish: &BTreeMap<NetworkName, NetworkRecord>,
+    ) -> Self {
+        let mut networks = Self::default();
+        for pair in stored {
+            let Some((name, record)) = NetworkRecord::from_key_value(&pair.key, &pair.value) else {
                 continue;
             };
-            let is_same_tenant = stored_record.spec.tenant == local_record.spec.tenant;
-            if is_same_tenant {
-                self.renumbering
-                    .extend(local_record.router.zip(stored_record.router));
-            } else {
-                self.foreign_networks.insert(name.clone());
+            if to_republish.contains_key(&name) {
+                continue;
             }
 
-            let is_used = list_local_ips_in_network(local, name).next().is_some();
-            let differs_after_restore =
-                local.restored.is_some() && stored_record.spec != local_record.spec;
-            if is_used && (!is_same_tenant || differs_after_restore) {
-                self.conflicts.push(format!(
-                    "the store has a different network `{name}` than this host had, and keeps it"
-                ));
+            let was_removed =
+                local.is_newer_than_stored(pair) && !local.pairs.contains_key(&pair.key);
+            if was_removed {
+                networks.removed.push((name, record));
+            } else {
+                networks.current.push((name, record));
             }
         }
-    }
-
-    /// Returns the host's records adjusted to the store's networks: with the tenants' new numbers,
-    /// and without addresses in foreign networks.
-    fn renumbered_host_records(&self, pairs: &KeyValueMap) -> Result<KeyValueMap> {
-        let is_foreign = |key: &[u8]| {
-            keys::parse_network_and_ip(key)
-                .is_some_and(|(network, _)| self.foreign_networks.contains(&network))
-        };
-        pairs
-            .iter()
-            .filter(|(key, _)| !is_foreign(key))
-            .map(|(key, value)| {
-                renumber::store_entry_with_new_uplink_name(key, value, &self.renumbering)
-            })
-            .collect()
+        networks
     }
 }
 
-/// Returns the store's record of used tenant numbers, and all numbers that the store or this host
-/// has assigned. The record is empty if only this host has one, and `None` if neither has.
-fn compute_used_tenant_numbers(
-    local: &LocalRecordSnapshot<'_>,
-    stored: &[KeyValue],
-) -> (
-    Option<UsedOrRetiredTenantNumbers>,
-    UsedOrRetiredTenantNumbers,
-) {
-    let key = keys::tenant_numbers_key();
-    let stored_pair = stored.iter().find(|pair| pair.key == key);
-    let [stored_numbers, local_numbers] =
-        [stored_pair.map(|pair| &pair.value), local.pairs.get(&key)]
-            .map(|value| decode::<UsedOrRetiredTenantNumbers>(&key, value?).ok());
+/// The tenant numbers that have been handed out.
+struct TenantNumbers {
+    /// The store's record of the numbers, if it has one.
+    stored: Option<UsedOrRetiredTenantNumbers>,
+    has_local_record: bool,
+    /// All numbers that the store or this host has assigned.
+    used: UsedOrRetiredTenantNumbers,
+}
 
-    let mut used_numbers = stored_numbers.clone().unwrap_or_default();
-    if let Some(local_numbers) = &local_numbers {
-        used_numbers.merge(local_numbers);
+impl TenantNumbers {
+    fn collect(local: &LocalRecordSnapshot<'_>, stored: &[KeyValue]) -> Self {
+        let key = keys::tenant_numbers_key();
+        let decode_numbers = |value: &[u8]| decode::<UsedOrRetiredTenantNumbers>(&key, value).ok();
+        let stored_pair = stored.iter().find(|pair| pair.key == key);
+        let stored_numbers = stored_pair.and_then(|pair| decode_numbers(&pair.value));
+        let local_numbers = local
+            .pairs
+            .get(&key)
+            .and_then(|value| decode_numbers(value));
+
+        let mut used = stored_numbers.clone().unwrap_or_default();
+        if let Some(local_numbers) = &local_numbers {
+            used.merge(local_numbers);
+        }
+        let all_pairs = stored
+            .iter()
+            .map(|pair| (&pair.key, &pair.value))
+            .chain(local.pairs);
+        let all_networks =
+            all_pairs.filter_map(|(key, value)| NetworkRecord::from_key_value(key, value));
+        used.mark_used(all_networks.filter_map(|(_, record)| record.router));
+
+        Self {
+            stored: stored_numbers,
+            has_local_record: local_numbers.is_some(),
+            used,
+        }
     }
-    let stored = stored.iter().map(|pair| (&pair.key, &pair.value));
-    let networks = stored.chain(local.pairs);
-    used_numbers.mark_used(
-        networks.filter_map(|(key, value)| NetworkRecord::from_key_value(key, value)?.1.router),
-    );
 
-    (
-        stored_numbers.or(local_numbers.map(|_| UsedOrRetiredTenantNumbers::default())),
-        used_numbers,
-    )
+    /// Plans bringing the store's record up to date with the final `networks`. Creates no record if
+    /// neither the store nor this host has one.
+    fn plan_update(mut self, networks: &[NamedNetwork]) -> Result<Option<Op>> {
+        if self.stored.is_none() && !self.has_local_record {
+            return Ok(None);
+        }
+
+        self.used
+            .mark_used(networks.iter().filter_map(|(_, record)| record.router));
+        let put = Op::put(keys::tenant_numbers_key(), encode(&self.used)?);
+        let has_changed = self.used != self.stored.unwrap_or_default();
+        Ok(has_changed.then_some(put))
+    }
+}
+
+/// Returns whether this host has an address in the network.
+fn is_used_locally(local: &LocalRecordSnapshot<'_>, name: &NetworkName) -> bool {
+    list_local_ips_in_network(local, name).next().is_some()
 }
 
 /// Returns the addresses in a network for which this host has records.
@@ -267,41 +327,68 @@ fn should_republish_network(
     stored: &[KeyValue],
 ) -> bool {
     let key = keys::network_key(name);
-    let mut used_ips = list_local_ips_in_network(local, name);
-    let contains_ip =
-        |record: &NetworkRecord, ip| record.spec.subnets.iter().any(|subnet| subnet.contains(ip));
-    let decode_network =
-        |pair: &KeyValue| Some(NetworkRecord::from_key_value(&pair.key, &pair.value)?.1);
-    let stored_pair = stored.iter().find(|pair| pair.key == key);
+    let Some(stored_pair) = stored.iter().find(|pair| pair.key == key) else {
+        return is_used_locally(local, name)
+            || should_restore_unused_network(local, record, stored);
+    };
 
-    match (stored_pair, local.restored) {
-        (Some(stored_pair), _) if local.pairs.get(&key) == Some(&stored_pair.value) => false,
-        (Some(stored_pair), Some(_)) => local.is_newer_than_stored(stored_pair),
-        (Some(stored_pair), None) => {
-            let lacks_used_ip = |stored_record: NetworkRecord| {
-                stored_record.spec.tenant == record.spec.tenant
-                    && used_ips
-                        .any(|ip| contains_ip(record, ip) && !contains_ip(&stored_record, ip))
-            };
-            stored_pair.mod_revision <= local.position
-                || decode_network(stored_pair).is_some_and(lacks_used_ip)
-        }
-        (None, Some(restored)) => restored.is_outdated || used_ips.next().is_some(),
-        (None, None) => {
-            // Do not republish an unused network if a network unknown to this host now has a subnet
-            // within it. The unused network may have been deleted to free that subnet.
-            let unknown_networks = stored
-                .iter()
-                .filter(|pair| !local.pairs.contains_key(&pair.key));
-            let mut subnets = unknown_networks
-                .filter_map(decode_network)
-                .flat_map(|other| other.spec.subnets);
-            let is_used = used_ips.next().is_some();
-            is_used
-                || (local.is_complete
-                    && !subnets.any(|subnet| contains_ip(record, subnet.network())))
-        }
+    if local.pairs.get(&key) == Some(&stored_pair.value) {
+        return false;
     }
+    if local.restored.is_some() {
+        return local.is_newer_than_stored(stored_pair);
+    }
+    let is_stored_version_older = stored_pair.mod_revision <= local.position;
+    is_stored_version_older || stored_version_lacks_used_subnet(local, name, record, stored_pair)
+}
+
+/// Returns whether to restore a network that the store lacks, and in which this host has no address.
+fn should_restore_unused_network(
+    local: &LocalRecordSnapshot<'_>,
+    record: &NetworkRecord,
+    stored: &[KeyValue],
+) -> bool {
+    // A backup that is newer than this host's knowledge lacks the network for a reason.
+    if let Some(backup) = local.restored {
+        return backup.is_outdated;
+    }
+    if !local.is_complete {
+        return false;
+    }
+
+    // Do not restore it if a network unknown to this host now has a subnet within it. It may have
+    // been deleted to free that subnet.
+    let unknown_pairs = stored
+        .iter()
+        .filter(|pair| !local.pairs.contains_key(&pair.key));
+    let mut unknown_subnets = unknown_pairs
+        .filter_map(decode_network)
+        .flat_map(|other| other.spec.subnets);
+    !unknown_subnets.any(|subnet| contains_ip(record, subnet.network()))
+}
+
+/// Returns whether the store's version of a network has the same tenant as this host's `record`, but
+/// lacks a subnet in which this host has an address.
+fn stored_version_lacks_used_subnet(
+    local: &LocalRecordSnapshot<'_>,
+    name: &NetworkName,
+    record: &NetworkRecord,
+    stored_pair: &KeyValue,
+) -> bool {
+    let Some(stored_record) = decode_network(stored_pair) else {
+        return false;
+    };
+    stored_record.spec.tenant == record.spec.tenant
+        && list_local_ips_in_network(local, name)
+            .any(|ip| contains_ip(record, ip) && !contains_ip(&stored_record, ip))
+}
+
+fn decode_network(pair: &KeyValue) -> Option<NetworkRecord> {
+    NetworkRecord::from_key_value(&pair.key, &pair.value).map(|(_name, record)| record)
+}
+
+fn contains_ip(record: &NetworkRecord, ip: std::net::IpAddr) -> bool {
+    record.spec.subnets.iter().any(|subnet| subnet.contains(ip))
 }
 
 #[cfg(test)]
@@ -313,7 +400,8 @@ mod tests {
     use netpipe_store::LocalKv;
 
     /// Parses test records. `NAME:TENANT:NUMBER` is a network; a trailing `+` means that the host
-    /// has a container in it.
+    /// has a container in it. The subnet follows from the first letter of the name, so `a1` and
+    /// `a2` overlap.
     fn parse_test_records(text: &str) -> KeyValueMap {
         let mut records = KeyValueMap::new();
         let mut add = |key: String, value: serde_json::Value| {

@@ -1,8 +1,15 @@
 //! Opens a shared store, falls back to the local copy during an outage, and keeps the copy current.
 //! The local copy is this host's on-disk copy of its own records.
 //!
-//! The agent holds a lock while the store is unreachable, so that other processes need not wait for
-//! their own timeout. Without an outage, checking that lock costs one failed `open`.
+//! Start at `RecordStore::open_shared_or_local_copy`.
+//!
+//! The agent (netpipe's daemon) holds a lock while the store is unreachable, so that other
+//! processes need not wait for their own timeout. Without an outage, checking that lock costs one
+//! failed `open`.
+//!
+//! The last-contact file tells how long an outage has lasted. It holds the ID of the boot in which
+//! the store last responded. An outage empties it, so that its modification time is the outage's
+//! start.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -58,12 +65,15 @@ fn choose_connect_timeout(
     {
         return Some(timeout.max(OUTAGE_CONNECT_TIMEOUT));
     }
-    match (access_mode.allows_local_copy(), is_known_outage()) {
-        (true, true) => Some(OUTAGE_CONNECT_TIMEOUT),
-        (true, false) => Some(ELECTION_TIMEOUT),
-        (false, true) => Some(OUTAGE_TIMEOUT_WITHOUT_COPY),
-        (false, false) => None,
+    let is_outage = is_known_outage();
+    if access_mode.allows_local_copy() {
+        return Some(if is_outage {
+            OUTAGE_CONNECT_TIMEOUT
+        } else {
+            ELECTION_TIMEOUT
+        });
     }
+    is_outage.then_some(OUTAGE_TIMEOUT_WITHOUT_COPY)
 }
 
 /// Replaces the hints of an "unreachable" error with `netpipe fabric status`, which suggests a fix
@@ -103,6 +113,81 @@ impl SharedStoreConfig {
 }
 
 impl RecordStore {
+    /// Opens the shared store, or its copy if the store is unreachable or full and the access mode
+    /// allows the copy.
+    pub(super) fn open_shared_or_local_copy(
+        &self,
+        remote: &SharedStoreConfig,
+    ) -> Result<Box<dyn Kv>> {
+        // A host that was removed from its fabric keeps its containers working from the local copy,
+        // as in an outage.
+        if self.is_host_removed() {
+            let error = removed_hosts::host_removed_error().into_generic_failure();
+            if self.access_mode.allows_local_copy() {
+                return self.open_offline_store(remote, error);
+            }
+            return Err(error);
+        }
+
+        if self.access_mode.skips_shared_store()
+            && let Ok(offline) =
+                self.open_offline_store(remote, outage_error(&remote.format_member_urls()))
+        {
+            return Ok(offline);
+        }
+
+        let shared = match self.connect_shared_store(remote) {
+            Err(error)
+                if self.access_mode.allows_local_copy()
+                    && error.kind() == ErrorKind::Unreachable =>
+            {
+                return self.open_offline_store(remote, error);
+            }
+            opened => opened?,
+        };
+
+        if self.access_mode.allows_local_copy() && is_store_full(&*shared) {
+            self.is_full.set(true);
+            if let Ok(offline) = self.open_offline_store(remote, full_store_error()) {
+                return Ok(offline);
+            }
+        }
+
+        self.recover_and_replay(remote, shared)
+    }
+
+    /// Prepares a store that has been reached for use. The first process that reaches it replays the
+    /// offline changes, even if that process would otherwise only read.
+    fn recover_and_replay(
+        &self,
+        remote: &SharedStoreConfig,
+        shared: Box<dyn Kv>,
+    ) -> Result<Box<dyn Kv>> {
+        if self.access_mode.is_read_only() && !self.local_copy_has_offline_changes() {
+            return self.recover_and_wrap_store(shared, StoreOpenMode::ReadOnly);
+        }
+
+        let shared = self.recover_and_wrap_store(shared, StoreOpenMode::ReadWrite)?;
+        if !dry_run::is_enabled() {
+            self.replay_offline_changes(LocalStoreCopy::new(&self.config, remote), &*shared);
+        }
+        Ok(shared)
+    }
+
+    /// Opens the cache for reading. During an outage, the local copy is used instead if the cache
+    /// was never filled or lacks offline changes.
+    pub(super) fn open_cache_or_local_copy(&self, cache: &RecordCache) -> Result<Box<dyn Kv>> {
+        let is_unavailable = cache.is_store_unavailable() || self.is_offline();
+        let is_behind = || !cache.has_initial_list() || self.local_copy_has_offline_changes();
+
+        match self.shared_store_config() {
+            Some(remote) if is_unavailable && is_behind() => {
+                self.open_offline_store(remote, outage_error(&remote.format_member_urls()))
+            }
+            _ => Ok(Box::new((**cache).clone())),
+        }
+    }
+
     /// Connects to the shared store itself, not its copy, waiting no longer than the access mode
     /// allows.
     pub fn connect_shared_store(&self, remote: &SharedStoreConfig) -> Result<Box<dyn Kv>> {
@@ -113,39 +198,56 @@ impl RecordStore {
             !waits_for_restart && remote.has_known_outage(dir)
         });
 
-        let open = |limit| {
-            let kv = remote.connect(&self.config.host, limit);
-            self.save_connect_result(kv.is_ok());
-            kv
-        };
-
-        // A refused connection shows that the store's host is up, so the store may only be
-        // restarting. Match the error's text, because gRPC does not preserve the error's kind.
-        let is_cut_off = |error: Error| !error.to_string().contains("Connection refused");
-        let is_host_up = || !open(Some(OUTAGE_CONNECT_TIMEOUT)).is_err_and(is_cut_off);
-
-        let mut kv = open(limit);
-        if waits_for_restart && kv.is_err() && is_host_up() {
+        let mut kv = self.connect_and_save_result(remote, limit);
+        if waits_for_restart && kv.is_err() && self.is_store_host_up(remote) {
             let has_restarted = self.wait_for_store(RESTART_GRACE_PERIOD, &Interrupt::default());
             if has_restarted {
-                kv = open(limit);
+                kv = self.connect_and_save_result(remote, limit);
             }
         }
 
-        let kv = kv.map_err(|error| {
-            if self.is_host_removed() {
-                removed_hosts::host_removed_error().into_generic_failure()
-            } else if self.config.fabric.is_some() {
-                add_fabric_status_hint(error)
-            } else {
-                error
-            }
-        })?;
-        Ok(RemovalFence::wrap_store(self.removal_fence(), kv, ""))
+        let kv = kv.map_err(|error| self.explain_connect_error(error))?;
+        // `kv` already adds netpipe's prefix to each key.
+        let key_prefix = "";
+        Ok(RemovalFence::wrap_store(
+            self.removal_fence(),
+            kv,
+            key_prefix,
+        ))
     }
 
-    /// Returns the path of the file that holds the ID of the boot in which the store last
-    /// responded. An outage empties the file.
+    /// Makes one attempt to connect, and notes the result in the last-contact file.
+    fn connect_and_save_result(
+        &self,
+        remote: &SharedStoreConfig,
+        timeout: Option<Duration>,
+    ) -> Result<Box<dyn Kv>> {
+        let kv = remote.connect(&self.config.host, timeout);
+        self.save_connect_result(kv.is_ok());
+        kv
+    }
+
+    /// Returns whether the store's machine is up, so that the store may only be restarting. Even a
+    /// refused connection shows that.
+    fn is_store_host_up(&self, remote: &SharedStoreConfig) -> bool {
+        match self.connect_and_save_result(remote, Some(OUTAGE_CONNECT_TIMEOUT)) {
+            Ok(_) => true,
+            // Match the error's text, because gRPC does not preserve the error's kind.
+            Err(error) => error.to_string().contains("Connection refused"),
+        }
+    }
+
+    /// Returns the error to report for a failed connection. In a fabric, more is known of the cause.
+    fn explain_connect_error(&self, error: Error) -> Error {
+        if self.is_host_removed() {
+            removed_hosts::host_removed_error().into_generic_failure()
+        } else if self.config.fabric.is_some() {
+            add_fabric_status_hint(error)
+        } else {
+            error
+        }
+    }
+
     fn last_contact_file_path(&self) -> Option<PathBuf> {
         let name = outage_lock_name_from_store_urls(self.shared_store_config()?);
         Some(lock::pid_lock_path(
@@ -155,23 +257,23 @@ impl RecordStore {
         ))
     }
 
-    /// Records in the last-contact file whether the store has answered, if that has changed. Does
-    /// so only in the access mode `Restore`, and not in a dry run. Returns `None` if nothing was
-    /// written.
-    fn save_connect_result(&self, has_answered: bool) -> Option<()> {
+    /// Records in the last-contact file whether the store has answered, if that has changed. Does so
+    /// only in the access mode `Restore`, and not in a dry run. Errors are ignored.
+    fn save_connect_result(&self, has_answered: bool) {
         if !matches!(self.access_mode, StoreAccessMode::Restore { .. }) || dry_run::is_enabled() {
-            return None;
+            return;
         }
+        let Some(file) = self.last_contact_file_path() else {
+            return;
+        };
+        let Ok(boot) = self.boot_id() else {
+            return;
+        };
 
-        let file = self.last_contact_file_path()?;
-        let boot = self.boot_id().ok()?;
         let had_answered = || self.outage_duration().is_none();
-        let has_changed = !file.exists() || has_answered != had_answered();
-        if !has_changed {
-            return None;
+        if !file.exists() || has_answered != had_answered() {
+            let _ = fs::write(file, if has_answered { boot } else { "" });
         }
-
-        fs::write(file, if has_answered { boot } else { "" }).ok()
     }
 
     /// Returns how long the store has been unreachable, or `None` if no outage is recorded. A store
@@ -180,10 +282,11 @@ impl RecordStore {
         let file = self.last_contact_file_path()?;
         let text = fs::read_to_string(&file).ok()?;
         let age = file.metadata().ok()?.modified().ok()?.elapsed();
-        match text.as_str() {
-            "" => Some(age.unwrap_or(Duration::MAX)),
-            boot => (boot != self.boot_id().ok()?).then_some(Duration::MAX),
+        if text.is_empty() {
+            return Some(age.unwrap_or(Duration::MAX));
         }
+        let has_answered_in_this_boot = text == self.boot_id().ok()?;
+        (!has_answered_in_this_boot).then_some(Duration::MAX)
     }
 
     /// Returns whether an unresponsive fabric store may only be restarting. Writers then wait for
@@ -245,74 +348,6 @@ impl RecordStore {
                 .shared_store_config()
                 .map(SharedStoreConfig::format_member_urls);
             let _ = self.unreachable_members.set(members.unwrap_or_default());
-        }
-    }
-
-    /// Opens the shared store, or its copy if the store is unreachable or full and the access mode
-    /// allows the copy.
-    pub(super) fn open_shared_or_local_copy(
-        &self,
-        remote: &SharedStoreConfig,
-    ) -> Result<Box<dyn Kv>> {
-        // A host that was removed from its fabric keeps its containers working from the local copy,
-        // as in an outage.
-        if self.is_host_removed() {
-            let error = removed_hosts::host_removed_error().into_generic_failure();
-            if self.access_mode.allows_local_copy() {
-                return self.open_offline_store(remote, error);
-            }
-            return Err(error);
-        }
-
-        if self.access_mode.skips_shared_store()
-            && let Ok(offline) =
-                self.open_offline_store(remote, outage_error(&remote.format_member_urls()))
-        {
-            return Ok(offline);
-        }
-
-        let shared = match self.connect_shared_store(remote) {
-            Err(error)
-                if self.access_mode.allows_local_copy()
-                    && error.kind() == ErrorKind::Unreachable =>
-            {
-                return self.open_offline_store(remote, error);
-            }
-            opened => opened?,
-        };
-
-        if self.access_mode.allows_local_copy() && is_store_full(&*shared) {
-            self.is_full.set(true);
-            if let Ok(offline) = self.open_offline_store(remote, full_store_error()) {
-                return Ok(offline);
-            }
-        }
-
-        // The first process that reaches the store replays the offline changes.
-        let writes = !self.access_mode.is_read_only() || self.local_copy_has_offline_changes();
-        let open_mode = if writes {
-            StoreOpenMode::ReadWrite
-        } else {
-            StoreOpenMode::ReadOnly
-        };
-        let shared = self.recover_and_wrap_store(shared, open_mode)?;
-        if writes && !dry_run::is_enabled() {
-            self.replay_offline_changes(LocalStoreCopy::new(&self.config, remote), &*shared);
-        }
-        Ok(shared)
-    }
-
-    /// Opens the cache for reading. During an outage, the local copy is used instead if the cache
-    /// was never filled or lacks offline changes.
-    pub(super) fn open_cache_or_local_copy(&self, cache: &RecordCache) -> Result<Box<dyn Kv>> {
-        let is_unavailable = cache.is_store_unavailable() || self.is_offline();
-        let is_behind = || !cache.has_initial_list() || self.local_copy_has_offline_changes();
-
-        match self.shared_store_config() {
-            Some(remote) if is_unavailable && is_behind() => {
-                self.open_offline_store(remote, outage_error(&remote.format_member_urls()))
-            }
-            _ => Ok(Box::new((**cache).clone())),
         }
     }
 
@@ -418,14 +453,7 @@ impl RecordStore {
     /// Replays the local copy's offline changes. A failure does not stop the command; the changes
     /// stay for the next command.
     fn replay_offline_changes(&self, copy: LocalStoreCopy, shared: &dyn Kv) {
-        let replayed = copy.replay_offline_changes(shared).and_then(|conflicts| {
-            if conflicts.is_some() {
-                copy.with_journal_head(self.journal_head())
-                    .refresh_fully(shared, &BTreeSet::new())?;
-            }
-            Ok(conflicts.unwrap_or(0))
-        });
-        match replayed {
+        match self.replay_and_refresh_copy(copy, shared) {
             Ok(0) => {}
             Ok(_) => self.findings.add_warning(
                 "records of this host were changed in the shared store while it did not respond \
@@ -435,6 +463,18 @@ impl RecordStore {
             ),
             Err(error) => tracing::warn!(%error, "cannot update the shared store"),
         }
+    }
+
+    /// Replays the offline changes, if there are any, and then refreshes the copy. Returns the number
+    /// of conflicts.
+    fn replay_and_refresh_copy(&self, copy: LocalStoreCopy, shared: &dyn Kv) -> Result<usize> {
+        let Some(conflict_count) = copy.replay_offline_changes(shared)? else {
+            return Ok(0);
+        };
+        let touched_keys = BTreeSet::new();
+        copy.with_journal_head(self.journal_head())
+            .refresh_fully(shared, &touched_keys)?;
+        Ok(conflict_count)
     }
 
     /// Refreshes the local copy after an operation with this outcome. A failure is only logged,

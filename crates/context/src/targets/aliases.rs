@@ -1,5 +1,5 @@
-//! Resolves the other names by which commands print a container: its Compose service, an alias, a
-//! service, or its name on another host.
+//! Resolves the aliases of a container: the other names under which commands print it. These are
+//! its DNS names, the name of its Compose service, and its name on another host.
 
 use std::collections::BTreeSet;
 
@@ -16,40 +16,63 @@ pub fn matches_name_or_alias(record: &AttachmentRecord, target: &Target) -> bool
         return record.owner.target == *target;
     };
 
-    let network = record.network.iter().map(|network| network.as_str());
-    let scopes = network.chain(record.tenant.iter().map(|tenant| tenant.as_str()));
-    let mut bare_names = scopes.filter_map(|scope| name.strip_suffix(scope)?.strip_suffix('.'));
-    // For a Compose job, match only its DNS names. Its service's names apply to it only in access
-    // lists.
+    let is_attached_host =
+        record.is_host_target() && name.strip_prefix("host@") == Some(&record.owner.host);
+    record.owner.target == *target
+        || has_dns_name(record, name)
+        || is_attached_host
+        || is_in_compose_service(record, name)
+}
+
+/// Returns whether the attachment is known as `name`, which may end in `.NETWORK` or `.TENANT`.
+fn has_dns_name(record: &AttachmentRecord, name: &str) -> bool {
+    // A Compose job shares the names of its service only for the purpose of access lists, so those
+    // names must not find it here.
     let names = if record.is_compose_job() {
         record.dns_names()
     } else {
         record.access_list_names()
     };
-    let compose = record.compose_project_and_service();
+    if names.contains(&name.to_ascii_lowercase()) {
+        return true;
+    }
 
-    let is_dns_name = names.contains(&name.to_ascii_lowercase())
-        || bare_names.any(|bare_name| names.contains(bare_name));
-    let is_attached_host =
-        record.is_host_target() && name.strip_prefix("host@") == Some(&record.owner.host);
-    let is_compose_service =
-        compose.is_some_and(|(project, service)| format!("{project}-{service}") == name.as_str());
+    let network = record.network.iter().map(|network| network.as_str());
+    let suffixes = network.chain(record.tenant.iter().map(|tenant| tenant.as_str()));
+    let mut bare_names = suffixes.filter_map(|suffix| name.strip_suffix(suffix)?.strip_suffix('.'));
+    bare_names.any(|bare_name| names.contains(bare_name))
+}
 
-    record.owner.target == *target || is_dns_name || is_attached_host || is_compose_service
+/// Returns whether `name` is the `PROJECT-SERVICE` of the attachment's container.
+fn is_in_compose_service(record: &AttachmentRecord, name: &str) -> bool {
+    record
+        .compose_project_and_service()
+        .is_some_and(|(project, service)| format!("{project}-{service}") == name)
+}
+
+/// Returns whether two attachments belong to the same Compose service, or to no Compose service and
+/// the same tenant.
+fn are_replicas(a: &AttachmentRecord, b: &AttachmentRecord) -> bool {
+    let service = a.compose_project_and_service();
+    service == b.compose_project_and_service() && (service.is_some() || a.tenant == b.tenant)
 }
 
 impl Context {
-    /// Returns the attachments on all hosts that a name refers to, this host's first. Returns
-    /// nothing if this host has a target with exactly that name, or if its lookup fails for a
-    /// reason other than "not found" or "unreachable". Reading all records is slow, so it is done
-    /// only for a name that would otherwise be an error.
+    /// Works like `find_attachments_by_alias`, but first looks the name up as a target of this
+    /// host. Returns nothing unless that fails with "not found" or "unreachable". Reading all
+    /// records is slow, so it is done only for a name that would otherwise be an error.
     pub fn find_by_alias_if_no_target(&self, target: &Target) -> Result<Vec<AttachmentRecord>> {
+        let wait_timeout = None;
         let is_absent =
             |error: Error| matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Unreachable);
-        if !self.resolve_target(target, None).is_err_and(is_absent) {
-            return Ok(Vec::new());
+        if self
+            .resolve_target(target, wait_timeout)
+            .is_err_and(is_absent)
+        {
+            self.find_attachments_by_alias(target)
+        } else {
+            Ok(Vec::new())
         }
-        self.find_attachments_by_alias(target)
     }
 
     /// Returns the attachments on all hosts that a name refers to, this host's first. Returns
@@ -103,17 +126,15 @@ impl Context {
     /// Resolves a name to one local target, for a command that can use any replica of a service.
     pub fn resolve_any_local_replica(&self, target: &Target) -> Result<Target> {
         let records = self.find_by_alias_if_no_target(target).unwrap_or_default();
-        // Group the local containers by Compose service, or else by tenant. If they form a single
-        // group, they are replicas and the first will do.
-        let local_services: BTreeSet<_> = records
+        let mut local_records = records
             .iter()
-            .filter(|record| record.owner.host == self.host)
-            .map(|record| record.compose_project_and_service().ok_or(&record.tenant))
-            .collect();
-        match local_services.len() {
-            1 => Ok(records[0].current_target()),
-            _ => self.resolve_single_local_target(target),
+            .filter(|record| record.owner.host == self.host);
+        if let Some(first) = local_records.next()
+            && local_records.all(|other| are_replicas(first, other))
+        {
+            return Ok(first.current_target());
         }
+        self.resolve_single_local_target(target)
     }
 
     /// Resolves a name to exactly one local target. Fails if the name refers to several.
