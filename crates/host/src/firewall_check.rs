@@ -2,7 +2,11 @@
 //! changes no rules. Elsewhere, netpipe overrides only a DROP policy of the iptables FORWARD chain;
 //! opening the firewall further is the administrator's decision.
 //!
-//! A flow is a simulated packet, and a blocker is a rule or policy that would stop it.
+//! Start at `warn_of_blocking_rules`, which lends its caller a `FirewallBlockerCollector`.
+//!
+//! A flow is a simulated packet, its `scope` has the conditions of the rule that would allow it,
+//! and a blocker is a rule or policy that would stop it. A fabric is a group of hosts joined by
+//! tunnels and a shared store, which its managers keep. The agent is netpipe's daemon.
 
 use std::io::BufReader;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -40,20 +44,6 @@ const SAMPLE_EXTERNAL_IPV6: Ipv6Addr = Ipv6Addr::new(0x2001, 2, 0, 0, 0, 0, 0, 2
 /// thousands.
 pub const MAX_CHECKED_PORTS: usize = 16;
 
-/// Collects the firewall rules that block the traffic of several objects, without duplicates.
-pub struct FirewallBlockerCollector<'a> {
-    ctx: &'a Context,
-    pub simulator: FirewallSimulator,
-    /// The host links that have been looked up so far.
-    links: Vec<Link>,
-    /// The addresses of all host links. Empty until first needed.
-    addresses: Vec<InterfaceAddress>,
-    /// The names of the links of the IPv4 and the IPv6 default route. `None` until looked up.
-    pub default_route_links: [Option<String>; 2],
-    /// The blocking rules found so far, in an order in which their suggested fixes can be run.
-    pub blockers: Vec<FirewallBlockerAdvice>,
-}
-
 /// Runs `run_checks` and warns about every blocking rule that it finds. An unreadable firewall does
 /// not fail the command; `doctor` reports that problem.
 pub fn warn_of_blocking_rules(
@@ -68,62 +58,66 @@ pub fn warn_of_blocking_rules(
     }
 }
 
-/// Warns that other hosts cannot reach networks with NAT, if this host has a route to another
-/// host's containers. Skips CNI networks. A NAT network accepts connections only at published
-/// ports, and netpipe does not open it further without the user's request.
-pub fn warn_nat_networks_unreachable_by_route(ctx: &Context) {
-    // This is only a warning, so a failure must not fail the command.
-    let _ = try_warn_nat_networks_unreachable_by_route(ctx);
+/// The interface name in a flow for which no interface is known.
+const UNNAMED_LINK: &str = "";
+
+/// The other end of a tunnel's outer packets: a host, or the members of a multicast group.
+struct TunnelFarEnd {
+    /// The source address of the simulated packet.
+    address: IpAddr,
+    /// The host's interface on which the packet arrives.
+    link: String,
+    description: String,
+    scope: AllowRuleLinksAndSubnets,
 }
 
-fn try_warn_nat_networks_unreachable_by_route(ctx: &Context) -> Result<()> {
-    let registry = ctx.registry()?;
-    let direct_routes =
-        registry.list_records::<DirectRouteRecord>(&keys::direct_routes_prefix(&ctx.host))?;
-    let direct_subnets = direct_routes
-        .into_iter()
-        .flatten()
-        .map(|route| route.subnet);
-    let tunnel_subnets = registry
-        .tunnels()?
-        .into_iter()
-        .flat_map(|tunnel| tunnel.routes);
-    let Some(route) = direct_subnets.chain(tunnel_subnets).next() else {
-        return Ok(());
-    };
+/// The traffic between this host and one other host of its fabric.
+struct FabricPath {
+    local: IpAddr,
+    peer: IpAddr,
+    /// The host's interface that leads to the peer.
+    link: String,
+    /// Whether the suggested rules allow only the peer's address.
+    has_fixed_address: bool,
+}
 
-    for (name, record) in registry.network_record_results()? {
-        if record.is_ok_and(|network| network.spec.nat && !network.is_for_cni()) {
-            ctx.warn_once(format!(
-                "network `{name}` has NAT, so other hosts, such as that of {route}, reach \
-                     only its published ports; to route to its containers, use a bridge without \
-                     --nat, or a fabric"
-            ));
+impl FabricPath {
+    /// Builds the flow of `service` from the peer to this host. `name` describes the service.
+    fn inbound_flow(&self, name: &str, service: FlowProtocol) -> SimulatedFlow {
+        SimulatedFlow {
+            // Do not restrict the rule's destination, because this host's address may change.
+            scope: AllowRuleLinksAndSubnets {
+                source: self.has_fixed_address.then(|| self.peer.into()),
+                ..AllowRuleLinksAndSubnets::default()
+            },
+            ..SimulatedFlow::new_to_host(
+                self.describe(name, "from"),
+                &self.link,
+                self.peer,
+                self.local,
+                service,
+            )
         }
     }
-    Ok(())
-}
 
-/// Returns an address in the subnet for a simulated packet: the address as written, unless that is
-/// an IPv4 network address.
-pub fn sample_address_in_subnet(subnet: IpNetwork) -> IpAddr {
-    match subnet.ip() {
-        // Use the subnet's second host address. A /31 or /32 has no network address (RFC 3021).
-        IpAddr::V4(ip) if subnet.ip() == subnet.network() && subnet.prefix() < 31 => {
-            Ipv4Addr::from_bits(ip.to_bits() | 2).into()
-        }
-        ip => ip,
+    fn describe(&self, name: &str, direction: &str) -> String {
+        let peer = self.peer;
+        format!("the fabric's {name} {direction} {peer}")
     }
 }
 
-/// Returns an address that no firewall rule is likely to name, from the benchmarking ranges (RFC
-/// 2544, RFC 5180).
-pub fn sample_external_address(ipv6: bool) -> IpAddr {
-    if ipv6 {
-        SAMPLE_EXTERNAL_IPV6.into()
-    } else {
-        SAMPLE_EXTERNAL_IPV4.into()
-    }
+/// Collects the firewall rules that block the traffic of several objects, without duplicates.
+pub struct FirewallBlockerCollector<'a> {
+    ctx: &'a Context,
+    pub simulator: FirewallSimulator,
+    /// The host links that have been looked up so far.
+    links: Vec<Link>,
+    /// The addresses of all host links. Empty until first needed.
+    addresses: Vec<InterfaceAddress>,
+    /// The names of the links of the IPv4 and the IPv6 default route. `None` until looked up.
+    pub default_route_links: [Option<String>; 2],
+    /// The blocking rules found so far, in an order in which their suggested fixes can be run.
+    pub blockers: Vec<FirewallBlockerAdvice>,
 }
 
 impl<'a> FirewallBlockerCollector<'a> {
@@ -256,9 +250,9 @@ impl<'a> FirewallBlockerCollector<'a> {
         self.check_flow(&build_dns_flow(bridge, client, server))
     }
 
-    /// Checks the ports that the host's inbound list (`in`) allows, if `record` attaches the host
-    /// itself to a network. Checks only the first port of each range, and at most
-    /// `MAX_CHECKED_PORTS` ranges.
+    /// Checks the ports that the host's inbound list (the option `in`, which says who may connect)
+    /// allows, if `record` attaches the host itself to a network. Checks only the first port of
+    /// each range, and at most `MAX_CHECKED_PORTS` ranges.
     pub fn check_host_inbound_ports(&mut self, record: &AttachmentRecord) -> Result<()> {
         let Some(inbound_list) = &record.inbound else {
             return Ok(());
@@ -322,6 +316,7 @@ impl<'a> FirewallBlockerCollector<'a> {
             to,
             FlowProtocol::Udp(DHCP_SERVER_PORT),
         );
+        // The suggested rule matches DHCP requests to any address, not only broadcasts.
         flow.scope.destination = None;
         self.check_flow(&flow)
     }
@@ -330,8 +325,9 @@ impl<'a> FirewallBlockerCollector<'a> {
     /// `destination`. The name is empty if there is no route.
     pub fn look_up_route(&self, destination: IpAddr) -> Result<(String, Option<IpAddr>)> {
         let mut netlink = self.ctx.open_host_netlink()?;
-        let Ok(route) = route_get::lookup_route_to_ip(&mut netlink, destination, None) else {
-            return Ok((String::new(), None));
+        let via_link = None;
+        let Ok(route) = route_get::lookup_route_to_ip(&mut netlink, destination, via_link) else {
+            return Ok((UNNAMED_LINK.to_owned(), None));
         };
 
         let link = links::list(&mut netlink)?
@@ -349,34 +345,26 @@ impl<'a> FirewallBlockerCollector<'a> {
     ) -> Result<()> {
         let service = encap.port.map_or(FlowProtocol::Gre, FlowProtocol::Udp);
         for &peer in encap.remote.iter().chain(peers) {
-            let (mut link, source) = self.look_up_route(peer)?;
-            let mut scope = AllowRuleLinksAndSubnets::default();
-
-            // The members of a multicast group are unknown, so match on the tunnel's underlay
-            // interface instead.
-            let (remote, peer_description) = if peer.is_multicast() {
-                let Some(dev) = self.find_tunnel_underlay_device(name)? else {
-                    continue;
-                };
-                link = dev;
-                scope.input = Some(link.clone());
-                (
-                    sample_external_address(peer.is_ipv6()),
-                    format!("the hosts on `{link}`"),
-                )
-            } else {
-                scope.source = Some(peer.into());
-                (peer, peer.to_string())
+            let (route_link, route_source) = self.look_up_route(peer)?;
+            let Some(far_end) = self.find_tunnel_far_end(name, peer, route_link)? else {
+                continue;
             };
 
             // Simulate a packet from the peer, and one in the opposite direction.
-            let local = encap.local.or(source).unwrap_or(remote);
+            let local = encap.local.or(route_source).unwrap_or(far_end.address);
+            let peer_description = far_end.description;
             let describe = |direction: &str| {
                 format!("the traffic of tunnel `{name}` {direction} {peer_description}")
             };
             let flow = SimulatedFlow {
-                scope,
-                ..SimulatedFlow::new_to_host(describe("from"), &link, remote, local, service)
+                scope: far_end.scope,
+                ..SimulatedFlow::new_to_host(
+                    describe("from"),
+                    &far_end.link,
+                    far_end.address,
+                    local,
+                    service,
+                )
             };
             self.check_flow(&flow)?;
             self.check_flow(&build_reverse_flow(
@@ -386,6 +374,41 @@ impl<'a> FirewallBlockerCollector<'a> {
             ))?;
         }
         Ok(())
+    }
+
+    /// Describes the sender of the packets that the tunnel `name` gets from `peer`. Returns `None`
+    /// for a multicast group if the tunnel has no recorded underlay device.
+    fn find_tunnel_far_end(
+        &self,
+        name: &str,
+        peer: IpAddr,
+        route_link: String,
+    ) -> Result<Option<TunnelFarEnd>> {
+        if !peer.is_multicast() {
+            return Ok(Some(TunnelFarEnd {
+                address: peer,
+                link: route_link,
+                description: peer.to_string(),
+                scope: AllowRuleLinksAndSubnets {
+                    source: Some(peer.into()),
+                    ..AllowRuleLinksAndSubnets::default()
+                },
+            }));
+        }
+
+        // The members of a multicast group are unknown, so match on the underlay device instead.
+        let Some(link) = self.find_tunnel_underlay_device(name)? else {
+            return Ok(None);
+        };
+        Ok(Some(TunnelFarEnd {
+            address: sample_external_address(peer.is_ipv6()),
+            description: format!("the hosts on `{link}`"),
+            scope: AllowRuleLinksAndSubnets {
+                input: Some(link.clone()),
+                ..AllowRuleLinksAndSubnets::default()
+            },
+            link,
+        }))
     }
 
     /// Returns the name of the underlay device (`--dev`) that is recorded for the tunnel `name`.
@@ -401,9 +424,11 @@ impl<'a> FirewallBlockerCollector<'a> {
 
     /// Checks the fabric's ports to and from each other host of the fabric.
     pub fn check_fabric(&mut self, hosts: FabricHosts) -> Result<()> {
-        for (name, (_, vtep)) in hosts.0 {
+        let FabricHosts(records_by_host) = hosts;
+        for (name, (_node, tunnel_endpoint)) in records_by_host {
             if name != self.ctx.host {
-                self.check_fabric_peer(vtep.address, !vtep.behind_nat)?;
+                let has_fixed_address = !tunnel_endpoint.behind_nat;
+                self.check_fabric_peer(tunnel_endpoint.address, has_fixed_address)?;
             }
         }
         Ok(())
@@ -424,50 +449,53 @@ impl<'a> FirewallBlockerCollector<'a> {
             return Ok(false);
         }
 
+        // The control port is followed by the managers' two ports, for clients and for Raft peers.
         let fabric = &membership.fabric;
-        let last_control_port = if membership.etcd.is_some() {
+        let last_tcp_port = if membership.etcd.is_some() {
             fabric.control_port
         } else {
             fabric.peer_port()
         };
-        let control_services = (fabric.control_port..=last_control_port)
-            .map(|port| (FlowProtocol::Tcp(port), format!("TCP port {port}")));
         let transport = membership
             .overlay_config()
             .port
             .map_or(FlowProtocol::Gre, FlowProtocol::Udp);
-        let (link, _) = self.look_up_route(peer)?;
+        let (link, _source) = self.look_up_route(peer)?;
+        let path = FabricPath {
+            local: membership.local,
+            peer,
+            link,
+            has_fixed_address,
+        };
 
-        // The tunnel protocol is checked after the control ports, so the final value of
-        // `is_blocked` is the result for the tunnel traffic.
-        let mut is_blocked = false;
-        for (service, name) in control_services.chain([(transport, fabric.transport.to_string())]) {
-            let describe = |direction: &str| format!("the fabric's {name} {direction} {peer}");
-            let mut flow = SimulatedFlow::new_to_host(
-                describe("from"),
-                &link,
-                peer,
-                membership.local,
-                service,
-            );
-            flow.is_untracked =
-                service == transport && fabric.transport != FabricTransport::Wireguard;
-            // Do not restrict the rule's destination, because this host's address may change.
-            flow.scope = AllowRuleLinksAndSubnets {
-                source: has_fixed_address.then(|| peer.into()),
-                ..AllowRuleLinksAndSubnets::default()
-            };
-
-            let mut blockers = self.find_blocking_rules(&flow)?;
-            blockers.extend(self.find_blocking_rules(&build_reverse_flow(
-                flow,
-                describe("to"),
-                FilterHook::Output,
-            ))?);
-            is_blocked = !blockers.is_empty();
+        for port in fabric.control_port..=last_tcp_port {
+            let name = format!("TCP port {port}");
+            let flow = path.inbound_flow(&name, FlowProtocol::Tcp(port));
+            let blockers = self.find_blockers_both_ways(flow, path.describe(&name, "to"))?;
             self.add_findings(blockers);
         }
-        Ok(is_blocked)
+
+        let name = fabric.transport.to_string();
+        let mut flow = path.inbound_flow(&name, transport);
+        // netpipe exempts the tunnel traffic from connection tracking, except with WireGuard.
+        flow.is_untracked = fabric.transport != FabricTransport::Wireguard;
+        let blockers = self.find_blockers_both_ways(flow, path.describe(&name, "to"))?;
+        let is_tunnel_blocked = !blockers.is_empty();
+        self.add_findings(blockers);
+        Ok(is_tunnel_blocked)
+    }
+
+    /// Returns the rules that would block a flow to this host, or the same flow in the opposite
+    /// direction.
+    fn find_blockers_both_ways(
+        &mut self,
+        inbound: SimulatedFlow,
+        outbound_description: String,
+    ) -> Result<Vec<FirewallBlockerAdvice>> {
+        let mut blockers = self.find_blocking_rules(&inbound)?;
+        let outbound = build_reverse_flow(inbound, outbound_description, FilterHook::Output);
+        blockers.extend(self.find_blocking_rules(&outbound)?);
+        Ok(blockers)
     }
 
     /// Lists the names of netpipe's bridges that have an address in the IP family of `subnet`, each
@@ -494,7 +522,10 @@ impl<'a> FirewallBlockerCollector<'a> {
         let mut local_endpoints = self.list_bridge_endpoints(subnet)?;
         // Without a bridge that has an address, simulate a container behind an unnamed link.
         if local_endpoints.is_empty() {
-            local_endpoints.push((String::new(), sample_external_address(subnet.is_ipv6())));
+            local_endpoints.push((
+                UNNAMED_LINK.to_owned(),
+                sample_external_address(subnet.is_ipv6()),
+            ));
         }
 
         let describe = |direction: &str| format!("traffic that is routed {direction} {subnet}");
@@ -505,6 +536,7 @@ impl<'a> FirewallBlockerCollector<'a> {
                     source: Some(subnet),
                     ..AllowRuleLinksAndSubnets::default()
                 },
+                // netpipe itself accepts this flow if the iptables FORWARD policy is DROP.
                 gets_rule: true,
                 ..SimulatedFlow::new_routed(
                     link,
@@ -521,6 +553,64 @@ impl<'a> FirewallBlockerCollector<'a> {
             ))?;
         }
         Ok(())
+    }
+}
+
+/// Warns that other hosts cannot reach networks with NAT, if this host has a route to another
+/// host's containers. Skips CNI networks. A NAT network accepts connections only at published
+/// ports, and netpipe does not open it further without the user's request.
+pub fn warn_nat_networks_unreachable_by_route(ctx: &Context) {
+    // This is only a warning, so a failure must not fail the command.
+    let _ = try_warn_nat_networks_unreachable_by_route(ctx);
+}
+
+fn try_warn_nat_networks_unreachable_by_route(ctx: &Context) -> Result<()> {
+    let registry = ctx.registry()?;
+    let direct_routes =
+        registry.list_records::<DirectRouteRecord>(&keys::direct_routes_prefix(&ctx.host))?;
+    let direct_subnets = direct_routes
+        .into_iter()
+        .flatten()
+        .map(|route| route.subnet);
+    let tunnel_subnets = registry
+        .tunnels()?
+        .into_iter()
+        .flat_map(|tunnel| tunnel.routes);
+    let Some(route) = direct_subnets.chain(tunnel_subnets).next() else {
+        return Ok(());
+    };
+
+    for (name, record) in registry.network_record_results()? {
+        if record.is_ok_and(|network| network.spec.nat && !network.is_for_cni()) {
+            ctx.warn_once(format!(
+                "network `{name}` has NAT, so other hosts, such as that of {route}, reach \
+                     only its published ports; to route to its containers, use a bridge without \
+                     --nat, or a fabric"
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Returns an address in the subnet for a simulated packet: the address as written, unless that is
+/// an IPv4 network address.
+pub fn sample_address_in_subnet(subnet: IpNetwork) -> IpAddr {
+    match subnet.ip() {
+        // Use the subnet's second host address. A /31 or /32 has no network address (RFC 3021).
+        IpAddr::V4(ip) if subnet.ip() == subnet.network() && subnet.prefix() < 31 => {
+            Ipv4Addr::from_bits(ip.to_bits() | 2).into()
+        }
+        ip => ip,
+    }
+}
+
+/// Returns an address that no firewall rule is likely to name, from the benchmarking ranges (RFC
+/// 2544, RFC 5180).
+pub fn sample_external_address(ipv6: bool) -> IpAddr {
+    if ipv6 {
+        SAMPLE_EXTERNAL_IPV6.into()
+    } else {
+        SAMPLE_EXTERNAL_IPV4.into()
     }
 }
 

@@ -1,6 +1,11 @@
 //! The life cycle of port, direct route and tunnel records. A record is written as pending, and
 //! marked active once the object exists. For a removal the record is marked as leaving, and deleted
-//! afterwards. After any interruption, the record shows how to continue.
+//! afterwards. A pending record is also marked as restoring if a repair is recreating its object
+//! after a reboot. After any interruption, the record shows how to continue.
+//!
+//! Start at `install_port_route_or_tunnel`, `remove_port_route_or_tunnel` and
+//! `finish_or_undo_interrupted_record`. Each `inject_if_due` call is a point at which tests can
+//! inject a fault; its argument names what has just happened.
 
 use crate::address::host_link::{self, HostLinkIpAssignmentStage};
 use netpipe_base::{Error, ErrorKind, Result};
@@ -9,6 +14,7 @@ use netpipe_context::messages::steps_to_shell_commands;
 use netpipe_context::undo::add_failed_undo_hints;
 use netpipe_exec::{Executor, FailedSteps, fault_injection};
 use netpipe_plan::Step;
+use netpipe_registry::host_address::HostAddress;
 use netpipe_registry::keyed_record::KeyedRecord;
 use netpipe_registry::lifecycle::{LifecyclePhase, RecordLifecycle, RecordState};
 use netpipe_spec::IfName;
@@ -21,11 +27,13 @@ pub trait RecordedPortRouteOrTunnel: KeyedRecord + Clone {
     /// The message that `gc` prints after finishing an interrupted removal.
     const REMOVED_MESSAGE: &'static str;
 
-    /// Whether a repair after a reboot recreates the object from the existing record.
+    /// Whether a record stays valid across a reboot. True for a tunnel, and false for a port or
+    /// route.
     ///
-    /// If true, even a pending record is kept across a reboot, since a power failure may lose the
-    /// write that marks it active. If false, the repair builds a new record, and the write that
-    /// marks a record active is synced to disk before success is reported.
+    /// If true, a repair recreates the object from the existing record. Even a pending record is
+    /// then kept, since a power failure may lose the write that marks it active. If false, the
+    /// repair builds a new record, and the write that marks a record active is synced to disk
+    /// before success is reported.
     const REUSES_RECORD_AFTER_REBOOT: bool = false;
 
     /// Returns the record's life cycle fields, such as its state and boot ID.
@@ -181,37 +189,6 @@ pub(crate) fn require_same_host_netns(
     }
 }
 
-fn mark_record_active<T: RecordedPortRouteOrTunnel>(ctx: &Context, record: &T) -> Result<T> {
-    let active = record.with_lifecycle(record.lifecycle().to_active());
-    if T::REUSES_RECORD_AFTER_REBOOT {
-        ctx.registry()?
-            .update_record_without_sync(record, &active)?;
-    } else {
-        ctx.registry()?.update_record(record, &active)?;
-    }
-    Ok(active)
-}
-
-/// Replaces `record` with `previous`, or deletes `record` if there was no previous version.
-fn restore_previous_record<T: RecordedPortRouteOrTunnel>(
-    ctx: &Context,
-    record: &T,
-    previous: Option<&T>,
-) -> Result<()> {
-    match previous {
-        Some(_) => ctx.registry()?.roll_back_record(record, previous),
-        None => record.delete_record(ctx),
-    }
-}
-
-/// Returns the record to store if restoring `record`'s object after a reboot fails. That record is
-/// active, but does not belong to the current boot. Returns `None` if the object is not being
-/// restored.
-fn build_pre_reboot_record<T: RecordedPortRouteOrTunnel>(record: &T) -> Option<T> {
-    let previous = record.lifecycle().state_before_restore();
-    previous.map(|lifecycle| record.with_lifecycle(lifecycle))
-}
-
 /// Writes the record, replacing `previous` from an earlier boot, then runs the steps and marks the
 /// record active. Rolls everything back on failure.
 pub fn install_port_route_or_tunnel<T: RecordedPortRouteOrTunnel>(
@@ -221,7 +198,8 @@ pub fn install_port_route_or_tunnel<T: RecordedPortRouteOrTunnel>(
     record: &T,
     steps: &[Step],
 ) -> Result<T> {
-    install_with_firewall_guards(ctx, netlink, previous, record, steps, |_| Ok(()))
+    let write_no_guards: WriteFirewallGuardsFn = |_| Ok(());
+    install_with_firewall_guards(ctx, netlink, previous, record, steps, write_no_guards)
 }
 
 /// A callback that writes the firewall rules derived from the records. It is called before a new
@@ -254,46 +232,124 @@ pub(crate) fn install_with_firewall_guards<T: RecordedPortRouteOrTunnel>(
     )?;
     ctx.registry()?.upsert_record(previous, record)?;
 
-    // Check the addresses again now that they are recorded, create the object, and activate the
-    // record.
-    let mut executor = Executor::new(netlink, None, &ctx.interrupt);
-    let mut install = || -> Result<T> {
+    let installation = Installation {
+        ctx,
+        previous,
+        record,
+        new_addresses,
+    };
+    let target_netns = None;
+    let mut executor = Executor::new(netlink, target_netns, &ctx.interrupt);
+    match installation.create_and_activate(&mut executor, steps, write_guards) {
+        Ok(active) => {
+            executor.commit();
+            Ok(active)
+        }
+        Err(error) => {
+            let failed_undo_steps = executor.roll_back();
+            drop(executor);
+            Err(installation.finish_rollback(netlink, error, failed_undo_steps))
+        }
+    }
+}
+
+/// The creation of an object whose pending record has been stored.
+struct Installation<'a, T> {
+    ctx: &'a Context,
+    /// The record from an earlier boot that `record` has replaced.
+    previous: Option<&'a T>,
+    record: &'a T,
+    new_addresses: Vec<HostAddress>,
+}
+
+impl<T: RecordedPortRouteOrTunnel> Installation<'_, T> {
+    /// Checks the addresses again now that they are recorded, and creates the object. Returns the
+    /// active record.
+    fn create_and_activate(
+        &self,
+        executor: &mut Executor<'_>,
+        steps: &[Step],
+        write_guards: WriteFirewallGuardsFn,
+    ) -> Result<T> {
+        let ctx = self.ctx;
         fault_injection::inject_if_due("the reservation")?;
         host_link::free_stale_claims_and_check_link_ips(
             ctx,
-            &new_addresses,
+            &self.new_addresses,
             HostLinkIpAssignmentStage::Recorded,
         )?;
+
         write_guards(ctx)?;
         executor.run_steps(steps)?;
-        record.finish_install(ctx, &mut executor, previous.is_none())?;
-        let active = mark_record_active(ctx, record)?;
+        let is_new = self.previous.is_none();
+        self.record.finish_install(ctx, executor, is_new)?;
+
+        let active = mark_record_active(ctx, self.record)?;
         fault_injection::inject_if_due("the commit")?;
         Ok(active)
-    };
-    let error = match install() {
-        Ok(active) => {
-            executor.commit();
-            return Ok(active);
-        }
-        Err(error) => error,
-    };
+    }
 
-    // The installation failed: roll back the kernel, and then the record.
-    let mut failed_undo_steps = executor.roll_back();
-    drop(executor);
-    failed_undo_steps.extend(record.clean_up_after_rollback(ctx, netlink));
-    let record_rollback_result = if failed_undo_steps.is_empty() {
-        restore_previous_record(ctx, record, previous)
+    /// Cleans up the kernel and the record after the steps have been rolled back. Returns `error`
+    /// with hints about whatever could not be undone.
+    fn finish_rollback(
+        &self,
+        netlink: &mut NetlinkSocket,
+        error: Error,
+        mut failed_undo_steps: FailedSteps,
+    ) -> Error {
+        let ctx = self.ctx;
+        failed_undo_steps.extend(self.record.clean_up_after_rollback(ctx, netlink));
+
+        let record_rollback_result = if failed_undo_steps.is_empty() {
+            restore_previous_record(ctx, self.record, self.previous)
+        } else {
+            // Store the pending record again, so that `gc` can find what the rollback left behind.
+            let record_to_keep = Some(self.record);
+            match ctx.registry() {
+                Ok(registry) => registry.roll_back_record(self.record, record_to_keep),
+                Err(store_error) => return store_error,
+            }
+        };
+        add_failed_undo_hints(error, failed_undo_steps, record_rollback_result)
+    }
+}
+
+fn mark_record_active<T: RecordedPortRouteOrTunnel>(ctx: &Context, record: &T) -> Result<T> {
+    let active = record.with_lifecycle(record.lifecycle().to_active());
+    if T::REUSES_RECORD_AFTER_REBOOT {
+        ctx.registry()?
+            .update_record_without_sync(record, &active)?;
     } else {
-        // Keep the record, so that `gc` can find what the rollback left behind.
-        ctx.registry()?.roll_back_record(record, Some(record))
-    };
-    Err(add_failed_undo_hints(
-        error,
-        failed_undo_steps,
-        record_rollback_result,
-    ))
+        ctx.registry()?.update_record(record, &active)?;
+    }
+    Ok(active)
+}
+
+/// Replaces `record` with `previous`, or deletes `record` if there was no previous version.
+fn restore_previous_record<T: RecordedPortRouteOrTunnel>(
+    ctx: &Context,
+    record: &T,
+    previous: Option<&T>,
+) -> Result<()> {
+    match previous {
+        Some(_) => ctx.registry()?.roll_back_record(record, previous),
+        None => record.delete_record(ctx),
+    }
+}
+
+/// Deletes the record of an object that is gone. If a repair was restoring the object after a reboot,
+/// puts back the record from before that repair instead, so that a later repair can try again.
+fn delete_or_revert_record<T: RecordedPortRouteOrTunnel>(ctx: &Context, record: &T) -> Result<()> {
+    let lifecycle_before_repair = record.lifecycle().state_before_restore();
+    let record_before_repair =
+        lifecycle_before_repair.map(|lifecycle| record.with_lifecycle(lifecycle));
+    restore_previous_record(ctx, record, record_before_repair.as_ref())
+}
+
+/// Returns whether the record can describe an object that exists now. A reboot ends that for a port
+/// or route, but not for a tunnel.
+fn is_valid_in_this_boot<T: RecordedPortRouteOrTunnel>(ctx: &Context, record: &T) -> Result<bool> {
+    Ok(T::REUSES_RECORD_AFTER_REBOOT || is_from_this_boot(ctx, record)?)
 }
 
 /// Recovers a record after a crash: activates a complete object, rolls back a partial one, and
@@ -327,7 +383,7 @@ pub fn finish_or_undo_interrupted_record<T: RecordedPortRouteOrTunnel>(
         if T::REUSES_RECORD_AFTER_REBOOT {
             return Ok(CrashRecoveryOutcome::Kept(mark_record_active(ctx, record)?));
         }
-        restore_previous_record(ctx, record, build_pre_reboot_record(record).as_ref())?;
+        delete_or_revert_record(ctx, record)?;
         return Ok(CrashRecoveryOutcome::Discarded);
     }
 
@@ -389,13 +445,14 @@ fn delete_from_kernel_and_store<T: RecordedPortRouteOrTunnel>(
     // If a reboot removed a port or route, whatever now has its name belongs to someone else and
     // must not be deleted. A tunnel is recognised by its owner mark, so its deletion is always
     // planned.
-    let steps = if T::REUSES_RECORD_AFTER_REBOOT || is_from_this_boot(ctx, record)? {
+    let steps = if is_valid_in_this_boot(ctx, record)? {
         record.plan_deletion(ctx, netlink)?
     } else {
         Vec::new()
     };
 
-    let mut failed_steps = Executor::new(netlink, None, &ctx.interrupt)
+    let target_netns = None;
+    let mut failed_steps = Executor::new(netlink, target_netns, &ctx.interrupt)
         .run_steps_best_effort(&steps)
         .into_iter();
     if let Some((_, first_error)) = failed_steps.next() {
@@ -407,7 +464,7 @@ fn delete_from_kernel_and_store<T: RecordedPortRouteOrTunnel>(
         return Err(error);
     }
 
-    restore_previous_record(ctx, record, build_pre_reboot_record(record).as_ref())?;
+    delete_or_revert_record(ctx, record)?;
     fault_injection::inject_if_due("the commit")
 }
 
@@ -490,21 +547,21 @@ pub fn repair_port_route_or_tunnel<T: RecordedPortRouteOrTunnel>(
         return Err(Error::failed("it was removed in the meantime"));
     };
 
+    // An outdated record needs no recovery, because the repair only uses it to build a new record.
     let is_leaving = record.lifecycle().phase() == LifecyclePhase::Leaving;
-    // Skip recovery if the record is from an earlier boot and the repair only uses it to build a
-    // new record.
-    let recovered =
-        if is_leaving || T::REUSES_RECORD_AFTER_REBOOT || is_from_this_boot(ctx, &record)? {
-            finish_or_undo_interrupted_record(ctx, &mut netlink, &record)?
-        } else {
-            CrashRecoveryOutcome::Outdated
-        };
-
-    match (read_record()?, recovered) {
-        (Some(record), _) => record.repair(ctx, &mut netlink),
-        (None, CrashRecoveryOutcome::RolledBack) => Err(Error::failed(
-            "the command that created it did not finish, so it was rolled back",
-        )),
-        (None, _) => Ok(()),
+    let mut was_rolled_back = false;
+    if is_leaving || is_valid_in_this_boot(ctx, &record)? {
+        let outcome = finish_or_undo_interrupted_record(ctx, &mut netlink, &record)?;
+        was_rolled_back = matches!(outcome, CrashRecoveryOutcome::RolledBack);
     }
+
+    if let Some(recovered_record) = read_record()? {
+        return recovered_record.repair(ctx, &mut netlink);
+    }
+    if was_rolled_back {
+        return Err(Error::failed(
+            "the command that created it did not finish, so it was rolled back",
+        ));
+    }
+    Ok(())
 }

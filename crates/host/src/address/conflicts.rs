@@ -1,7 +1,12 @@
 //! Finds the recorded owners that conflict with a request for IP addresses.
 //!
+//! Start at `reject_or_reclaim_used_ips`.
+//!
 //! An address space is the name, such as a network's, under which the store records owners. A host
-//! link is a bridge, port or tunnel of a host.
+//! link is a bridge, port or tunnel of a host. An `AddressRecord` belongs to an attachment
+//! (`owner`) or to a host link (`host_link`), or else is a reservation by a user, a container
+//! engine or a Compose service. An attachment that has taken a reserved address has `reserved` set
+//! in that record.
 
 use std::net::IpAddr;
 
@@ -14,6 +19,49 @@ use netpipe_registry::record::{AddressRecord, AttachmentId, AttachmentRecord};
 use netpipe_registry::segment::Segment;
 use netpipe_registry::{AddressConflict, host_removal};
 use netpipe_spec::{NetworkName, escape_and_truncate};
+
+/// Fails if a recorded owner keeps the requester from getting one of the addresses. For a host
+/// link, may free the addresses of attachments that no longer exist.
+pub(super) fn reject_or_reclaim_used_ips(
+    ctx: &Context,
+    query: &AddressConflictQuery<'_>,
+) -> Result<()> {
+    let mut conflicts = find_owners_and_prune_stale(ctx, query)?;
+    if let AddressRequesterKind::Link(link, _) = query.requester {
+        conflicts.extend(find_unregistered_ip_users_on_link(ctx, query, link)?);
+    }
+
+    for conflict in conflicts {
+        reject_or_reclaim_used_ip(ctx, query.requester, conflict)?;
+    }
+    Ok(())
+}
+
+/// Fails if the recorded owner of one address keeps `requester` from getting it.
+fn reject_or_reclaim_used_ip(
+    ctx: &Context,
+    requester: AddressRequesterKind<'_>,
+    conflict: AddressConflict,
+) -> Result<()> {
+    let is_allowed = match requester {
+        AddressRequesterKind::Gateway => return reject_gateway_in_use(ctx, &conflict),
+        AddressRequesterKind::Link(link, stage) => {
+            return reject_or_reclaim_for_host_link(ctx, conflict, link, stage);
+        }
+        // The existing record may be the engine's own reservation for this container.
+        AddressRequesterKind::Container(annotation) => {
+            conflict.existing.note.as_deref() == Some(annotation)
+        }
+        // A reservation only keeps containers away, so it may cover a host link's address.
+        AddressRequesterKind::Reservation => conflict.existing.host_link.is_some(),
+        AddressRequesterKind::Attachment(_) | AddressRequesterKind::Service => false,
+    };
+    if is_allowed {
+        Ok(())
+    } else {
+        Err(conflict.into())
+    }
+}
 
 /// Returns the recorded owners of the requested addresses. Skips stale host address entries left by
 /// an earlier release, and deletes them unless the command is read-only.
@@ -39,41 +87,6 @@ pub(super) fn find_owners_and_prune_stale(
         }
     }
     Ok(conflicts)
-}
-
-/// Fails if a recorded owner keeps the requester from getting one of the addresses. For a host
-/// link, may free the addresses of attachments that no longer exist.
-pub(super) fn reject_or_reclaim_used_ips(
-    ctx: &Context,
-    query: &AddressConflictQuery<'_>,
-) -> Result<()> {
-    let mut conflicts = find_owners_and_prune_stale(ctx, query)?;
-    if let AddressRequesterKind::Link(link, _) = query.requester {
-        conflicts.extend(find_unregistered_ip_users_on_link(ctx, query, link)?);
-    }
-
-    for conflict in conflicts {
-        match query.requester {
-            // The existing record is the engine's own reservation for this container.
-            AddressRequesterKind::Container(annotation)
-                if conflict.existing.note.as_deref() == Some(annotation) => {}
-            AddressRequesterKind::Reservation if conflict.existing.host_link.is_some() => {}
-            AddressRequesterKind::Attachment(_)
-            | AddressRequesterKind::Container(_)
-            | AddressRequesterKind::Reservation
-            | AddressRequesterKind::Service => {
-                return Err(conflict.into());
-            }
-            AddressRequesterKind::Gateway => reject_gateway_in_use(ctx, &conflict)?,
-            AddressRequesterKind::Link(link, stage) => {
-                let is_conflict = detect_conflict_or_reclaim(ctx, &conflict, link, stage)?;
-                if is_conflict {
-                    return Err(host_link_ip_held_by_other_error(conflict));
-                }
-            }
-        }
-    }
-    Ok(())
 }
 
 /// Finds attachments on `link` that use a requested address without recording it in the link's
@@ -181,50 +194,86 @@ fn is_owner_running(ctx: &Context, owner: &AttachmentId) -> Result<bool> {
     Ok(matches!(state, None | Some(TargetState::Here(_))))
 }
 
-/// Returns whether an address's recorded owner keeps the host link `link` from getting the address.
-/// At the `Recorded` stage, frees the address if its attachment no longer exists.
-fn detect_conflict_or_reclaim(
+/// What the recorded owner of an address means for a host link that wants the address.
+enum Verdict<'a> {
+    Usable,
+    InUse,
+    /// The address belongs to this attachment, which no longer exists.
+    Abandoned(&'a AttachmentId),
+}
+
+/// Fails if an address's recorded owner keeps the host link `link` from getting the address. At the
+/// `Recorded` stage, frees the address if its attachment no longer exists.
+fn reject_or_reclaim_for_host_link(
     ctx: &Context,
-    conflict: &AddressConflict,
+    conflict: AddressConflict,
     link: &HostLinkId,
     stage: HostLinkIpAssignmentStage,
-) -> Result<bool> {
-    let address_record = &conflict.existing;
-    // A link being restored keeps its recorded address, unless a running container uses that
-    // address.
-    if stage == HostLinkIpAssignmentStage::Restoring {
-        return match &address_record.owner {
-            Some(owner) => is_owner_running(ctx, owner),
-            None => Ok(false),
-        };
-    }
-    // A manual reservation is no conflict, because it may be meant for this link. Another host link
-    // conflicts only if it is on another host and a tunnel connects the two links.
-    if address_record.is_manual_reservation() {
-        return Ok(false);
-    }
-    if let Some(other_link) = &address_record.host_link {
-        return Ok(other_link.host != link.host
-            && ctx.registry()?.are_connected_by_tunnel(link, other_link)?);
-    }
-
-    // A reservation by a container engine or Compose service always conflicts. An attachment's
-    // address conflicts if it is marked as reserved, or if the attachment still exists.
-    let Some(owner) = &address_record.owner else {
-        return Ok(true);
-    };
-    if address_record.reserved || !is_owner_gone(ctx, owner)? {
-        return Ok(true);
-    }
-
-    if stage == HostLinkIpAssignmentStage::Recorded {
-        // Delete the attachment's record too: without its address it could never be repaired.
-        if let Some(record) = ctx.registry()?.attachment(owner)? {
-            ctx.registry()?.delete_attachment(&record)?;
+) -> Result<()> {
+    match judge_for_host_link(ctx, &conflict.existing, link, stage)? {
+        Verdict::InUse => Err(host_link_ip_held_by_other_error(conflict)),
+        Verdict::Abandoned(owner) if stage == HostLinkIpAssignmentStage::Recorded => {
+            reclaim_abandoned_address(ctx, owner, &conflict)
         }
-        ctx.registry()?.free_abandoned_address(conflict)?;
+        Verdict::Abandoned(_) | Verdict::Usable => Ok(()),
     }
-    Ok(false)
+}
+
+/// Decides whether `link` can have the address of `address_record`. Changes no record.
+fn judge_for_host_link<'a>(
+    ctx: &Context,
+    address_record: &'a AddressRecord,
+    link: &HostLinkId,
+    stage: HostLinkIpAssignmentStage,
+) -> Result<Verdict<'a>> {
+    // A link being restored keeps its recorded address, unless a running container uses it.
+    if stage == HostLinkIpAssignmentStage::Restoring {
+        if let Some(owner) = &address_record.owner
+            && is_owner_running(ctx, owner)?
+        {
+            return Ok(Verdict::InUse);
+        }
+        return Ok(Verdict::Usable);
+    }
+
+    // A manual reservation may be meant for this link.
+    if address_record.is_manual_reservation() {
+        return Ok(Verdict::Usable);
+    }
+
+    // Another host link conflicts only if it is on another host and a tunnel connects the two links.
+    if let Some(other_link) = &address_record.host_link {
+        if other_link.host != link.host
+            && ctx.registry()?.are_connected_by_tunnel(link, other_link)?
+        {
+            return Ok(Verdict::InUse);
+        }
+        return Ok(Verdict::Usable);
+    }
+
+    // A record without an owner is now a reservation by a container engine or Compose service.
+    let Some(owner) = &address_record.owner else {
+        return Ok(Verdict::InUse);
+    };
+    // A reserved address would become a reservation again, even if its attachment is gone.
+    if address_record.reserved || !is_owner_gone(ctx, owner)? {
+        return Ok(Verdict::InUse);
+    }
+    Ok(Verdict::Abandoned(owner))
+}
+
+/// Frees the address of an attachment that no longer exists. Deletes the attachment's record too,
+/// because without its address it could never be repaired.
+fn reclaim_abandoned_address(
+    ctx: &Context,
+    owner: &AttachmentId,
+    conflict: &AddressConflict,
+) -> Result<()> {
+    if let Some(record) = ctx.registry()?.attachment(owner)? {
+        ctx.registry()?.delete_attachment(&record)?;
+    }
+    ctx.registry()?.free_abandoned_address(conflict)?;
+    Ok(())
 }
 
 fn host_link_ip_held_by_other_error(conflict: AddressConflict) -> Error {
@@ -237,7 +286,8 @@ fn host_link_ip_held_by_other_error(conflict: AddressConflict) -> Error {
         return conflict.into();
     };
 
-    let is_local = *host == conflict.host;
+    let this_host = &conflict.host;
+    let is_local = host == this_host;
     let host_suffix = if is_local {
         String::new()
     } else {
@@ -255,6 +305,17 @@ fn host_link_ip_held_by_other_error(conflict: AddressConflict) -> Error {
     error.with_hint(host_removal::host_del_hint(host))
 }
 
+/// Returns whether the address belongs to an existing attachment that did not take it as the router,
+/// with `--reserved`.
+fn is_held_by_ordinary_attachment(ctx: &Context, conflict: &AddressConflict) -> Result<bool> {
+    let Some(owner) = &conflict.existing.owner else {
+        return Ok(false);
+    };
+    let record = ctx.registry()?.attachment(owner)?;
+    let is_router = record.is_some_and(|record| record.reserved.contains(&conflict.ip));
+    Ok(!is_router && !is_owner_gone(ctx, owner)?)
+}
+
 /// Fails if an existing container or a Compose service has the gateway's address, unless the
 /// container was attached as the router, with `--reserved`.
 fn reject_gateway_in_use(ctx: &Context, conflict: &AddressConflict) -> Result<()> {
@@ -265,15 +326,7 @@ fn reject_gateway_in_use(ctx: &Context, conflict: &AddressConflict) -> Result<()
     } = conflict;
     let is_engine_or_service =
         address_record.is_engine_reservation() || address_record.service_name().is_some();
-    let is_used = match &address_record.owner {
-        _ if is_engine_or_service => true,
-        Some(owner) => {
-            let record = ctx.registry()?.attachment(owner)?;
-            !record.is_some_and(|record| record.reserved.contains(ip))
-                && !is_owner_gone(ctx, owner)?
-        }
-        None => false,
-    };
+    let is_used = is_engine_or_service || is_held_by_ordinary_attachment(ctx, conflict)?;
     if !is_used {
         return Ok(());
     }

@@ -1,5 +1,8 @@
 //! Finds IP addresses that a host link (a bridge, port or tunnel) shares with another owner on the
 //! same layer 2 segment. For conflicts between two containers, see `registry::address_conflict`.
+//!
+//! An owner is represented by an `AddressRecord`, which names an attachment (its field `owner`) or
+//! a host link (`host_link`), or else is a reservation.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -7,10 +10,12 @@ use std::net::IpAddr;
 use super::{conflicts, list_segment_address_spaces};
 use netpipe_base::Result;
 use netpipe_context::{Context, links};
+use netpipe_registry::Registry;
 use netpipe_registry::host_address::{HostAddress, HostLinkId, HostLinkKind};
 use netpipe_registry::record::{AddressRecord, AttachmentRecord};
 use netpipe_registry::segment::Segment;
 use netpipe_sys::link::Link;
+use netpipe_sys::netlink::NetlinkSocket;
 
 /// An IP address with two owners, the first of which is on this host.
 #[derive(Debug)]
@@ -24,14 +29,15 @@ pub struct DuplicateAddress {
 type OwnersBySegment = BTreeMap<Segment, BTreeMap<IpAddr, Vec<AddressRecord>>>;
 
 /// Finds the duplicate addresses of the given attachments and of the host's own links.
-pub fn find(ctx: &Context, records: &[&AttachmentRecord]) -> Result<Vec<DuplicateAddress>> {
+pub fn find(ctx: &Context, attachments: &[&AttachmentRecord]) -> Result<Vec<DuplicateAddress>> {
     let registry = ctx.registry()?;
-    let segments = collect_local_ip_owners_by_segment(ctx, records)?;
+    let segments = collect_local_ip_owners_by_segment(ctx, attachments)?;
     let networks = registry.readable_networks()?;
 
     let mut duplicates = Vec::new();
     for (segment, local_owners_by_ip) in segments {
-        let spaces = list_segment_address_spaces(ctx, &networks, Some(&segment), None)?;
+        let extra_network = None;
+        let spaces = list_segment_address_spaces(ctx, &networks, Some(&segment), extra_network)?;
         let address_keys = local_owners_by_ip
             .keys()
             .flat_map(|ip| spaces.iter().map(move |space| (space, *ip)));
@@ -81,75 +87,34 @@ fn list_conflicting_pairs(
     Ok(pairs)
 }
 
-/// Collects the address owners among `records` and this host's links. A host link's unrecorded
-/// address is included if an attachment on the same segment has that address too, and did not pass
-/// `--no-probe`.
+/// Collects the address owners among `attachments` and this host's links.
 fn collect_local_ip_owners_by_segment(
     ctx: &Context,
-    records: &[&AttachmentRecord],
+    attachments: &[&AttachmentRecord],
 ) -> Result<OwnersBySegment> {
     let registry = ctx.registry()?;
     let mut netlink = ctx.open_host_netlink()?;
     let mut host_addresses = registry.host_addresses()?;
 
-    // Look up the links that the attachments and the host's recorded addresses refer to.
-    let attachment_links = records.iter().map(|record| &record.link);
-    let address_links = host_addresses.iter().map(|address| &address.owner.link);
-    let names: BTreeSet<_> = attachment_links.chain(address_links).collect();
-    let mut host_links: Vec<Link> = Vec::new();
-    for name in names {
-        if let Some(link) = links::find(&mut netlink, name)? {
-            host_links.push(link);
-        }
-    }
+    let host_links = find_mentioned_links(&mut netlink, attachments, &host_addresses)?;
+    // Cache the links' alternative names, which `canonical_segment` resolves.
     for link in &host_links {
         ctx.records.link_names.insert_link(link);
     }
 
-    let mut owners_by_segment = OwnersBySegment::new();
-    // Add the attachments' addresses, and note which were probed: with `--no-probe`, an attachment
-    // may share one of the host's addresses on purpose. Skip attachments with `--no-register`,
-    // which may use any address.
-    let mut probed_addresses = BTreeSet::new();
-    for record in records.iter().filter(|record| !record.is_unfinished()) {
-        if record.network.is_none() {
-            continue;
-        }
-        let Some(segment) = Segment::from_attachment(record) else {
-            continue;
-        };
-        let segment = registry.canonical_segment(&segment);
-        let owners_by_ip = owners_by_segment.entry(segment.clone()).or_default();
-        for address in record.static_and_leased_addresses() {
-            let owners = owners_by_ip.entry(address.ip()).or_default();
-            owners.push(AddressRecord::new_owned_by(&record.owner));
-            if !record.leasing.no_probe {
-                probed_addresses.insert((segment.clone(), address.ip()));
-            }
-        }
-    }
+    let AttachmentAddresses {
+        mut owners_by_segment,
+        probed,
+    } = collect_attachment_addresses(&registry, attachments);
 
-    // Add the host's unrecorded addresses that an attachment has too.
-    for address in links::list_addresses(&mut netlink)? {
-        let Some(link) = host_links.iter().find(|link| link.index == address.link) else {
-            continue;
-        };
-        let Ok(name) = link.name.parse() else {
-            continue;
-        };
-        let kind = if link.is_bridge() {
-            HostLinkKind::Bridge
-        } else {
-            HostLinkKind::Port
-        };
-        let link_id = HostLinkId::new(&ctx.host, kind, &name);
-
-        let ip = address.ip.ip();
+    // An address that the kernel has on a host link counts even without a record, if an attachment
+    // on that segment has it too.
+    for address in list_kernel_addresses(ctx, &mut netlink, &host_links)? {
         let is_recorded = host_addresses
             .iter()
-            .any(|host_address| host_address.ip == ip && host_address.owner.link == name);
-        if !is_recorded && probed_addresses.contains(&(link_id.segment(), ip)) {
-            host_addresses.push(HostAddress { owner: link_id, ip });
+            .any(|recorded| recorded.ip == address.ip && recorded.owner.link == address.owner.link);
+        if !is_recorded && probed.contains(&(address.owner.segment(), address.ip)) {
+            host_addresses.push(address);
         }
     }
 
@@ -162,6 +127,92 @@ fn collect_local_ip_owners_by_segment(
     Ok(owners_by_segment)
 }
 
+/// Looks up the links that the attachments and the host's recorded addresses refer to.
+fn find_mentioned_links(
+    netlink: &mut NetlinkSocket,
+    attachments: &[&AttachmentRecord],
+    host_addresses: &[HostAddress],
+) -> Result<Vec<Link>> {
+    let attachment_links = attachments.iter().map(|record| &record.link);
+    let address_links = host_addresses.iter().map(|address| &address.owner.link);
+    let names: BTreeSet<_> = attachment_links.chain(address_links).collect();
+
+    let mut host_links = Vec::new();
+    for name in names {
+        host_links.extend(links::find(netlink, name)?);
+    }
+    Ok(host_links)
+}
+
+/// The addresses of this host's attachments.
+#[derive(Default)]
+struct AttachmentAddresses {
+    owners_by_segment: OwnersBySegment,
+    /// The addresses of attachments without `--no-probe`. With that option, an attachment may share
+    /// one of the host's addresses on purpose.
+    probed: BTreeSet<(Segment, IpAddr)>,
+}
+
+/// Collects the addresses of the finished attachments. Skips attachments with `--no-register`, which
+/// may use any address.
+fn collect_attachment_addresses(
+    registry: &Registry<'_>,
+    attachments: &[&AttachmentRecord],
+) -> AttachmentAddresses {
+    let mut addresses = AttachmentAddresses::default();
+    for record in attachments {
+        let is_registered = record.network.is_some();
+        if record.is_unfinished() || !is_registered {
+            continue;
+        }
+        let Some(segment) = Segment::from_attachment(record) else {
+            continue;
+        };
+
+        let segment = registry.canonical_segment(&segment);
+        let owners_by_ip = addresses
+            .owners_by_segment
+            .entry(segment.clone())
+            .or_default();
+        for address in record.static_and_leased_addresses() {
+            let owners = owners_by_ip.entry(address.ip()).or_default();
+            owners.push(AddressRecord::new_owned_by(&record.owner));
+            if !record.leasing.no_probe {
+                addresses.probed.insert((segment.clone(), address.ip()));
+            }
+        }
+    }
+    addresses
+}
+
+/// Lists the addresses that the kernel has on `host_links`.
+fn list_kernel_addresses(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    host_links: &[Link],
+) -> Result<Vec<HostAddress>> {
+    let mut host_addresses = Vec::new();
+    for address in links::list_addresses(netlink)? {
+        let Some(link) = host_links.iter().find(|link| link.index == address.link) else {
+            continue;
+        };
+        let Ok(name) = link.name.parse() else {
+            continue;
+        };
+
+        let kind = if link.is_bridge() {
+            HostLinkKind::Bridge
+        } else {
+            HostLinkKind::Port
+        };
+        host_addresses.push(HostAddress {
+            owner: HostLinkId::new(&ctx.host, kind, &name),
+            ip: address.ip.ip(),
+        });
+    }
+    Ok(host_addresses)
+}
+
 /// Returns whether two address records belong to two different, existing users of the address, at
 /// least one of which is a host link. `local` must be this host's record.
 fn are_conflicting_owners(
@@ -171,16 +222,20 @@ fn are_conflicting_owners(
     other: &AddressRecord,
 ) -> Result<bool> {
     let registry = ctx.registry()?;
-    let are_distinct = match (&local.host_link, &other.host_link) {
+    let can_collide = match (&local.host_link, &other.host_link) {
+        // Two host links collide only across hosts, through a tunnel.
         (Some(local_link), Some(other_link)) => {
             local_link.host != other_link.host
                 && registry.are_connected_by_tunnel(local_link, other_link)?
         }
+        // A local attachment and a host link.
         (None, Some(_)) => true,
+        // A local host link and a container. Other reservations do not use the address.
         (Some(_), None) => other.owner.is_some() || other.is_engine_reservation(),
+        // Conflicts without a host link are found elsewhere.
         (None, None) => false,
     };
-    if !are_distinct {
+    if !can_collide {
         return Ok(false);
     }
 

@@ -1,4 +1,8 @@
 //! Checks that the IP addresses requested for a host link (a bridge, port or tunnel) are free.
+//!
+//! `reclaim_and_check_addresses` does the work, and `free_stale_claims_and_check_link_ips` wraps it
+//! for the addresses of a record. Both first reclaim stale claims: they delete the store's entries
+//! for addresses whose owner no longer has them. A probe is an ARP or neighbour discovery request.
 
 use std::net::IpAddr;
 
@@ -18,7 +22,7 @@ use netpipe_sys::netlink::NetlinkSocket;
 /// `ports` are the interfaces that are about to become ports of the link.
 pub fn reclaim_and_check_addresses(
     ctx: &Context,
-    link: &HostLinkId,
+    link_id: &HostLinkId,
     stage: HostLinkIpAssignmentStage,
     ips: &[IpAddr],
     ports: &[IfName],
@@ -28,16 +32,20 @@ pub fn reclaim_and_check_addresses(
     }
 
     let mut netlink = ctx.open_host_netlink()?;
-    let existing_link = links::find(&mut netlink, &link.link)?;
+    let existing_link = links::find(&mut netlink, &link_id.link)?;
+    // Cache the link's alternative names, so that the records of its segment are found under any
+    // name.
     if let Some(existing_link) = &existing_link {
         ctx.records.link_names.insert_link(existing_link);
     }
 
     let networks = ctx.registry()?.readable_networks()?;
-    let spaces = list_segment_address_spaces(ctx, &networks, Some(&link.segment()), None)?;
+    let extra_network = None;
+    let spaces =
+        list_segment_address_spaces(ctx, &networks, Some(&link_id.segment()), extra_network)?;
     let query = AddressConflictQuery {
         networks: &networks,
-        ..AddressConflictQuery::new(AddressRequesterKind::Link(link, stage), ips, &spaces)
+        ..AddressConflictQuery::new(AddressRequesterKind::Link(link_id, stage), ips, &spaces)
     };
 
     let probe_links = match stage {
@@ -61,19 +69,22 @@ pub fn free_stale_claims_and_check_link_ips(
     addresses: &[HostAddress],
     stage: HostLinkIpAssignmentStage,
 ) -> Result<()> {
-    let Some(HostAddress { owner: link, .. }) = addresses.first() else {
+    let Some(HostAddress { owner: link_id, .. }) = addresses.first() else {
         return Ok(());
     };
     let ips: Vec<_> = addresses.iter().map(|address| address.ip).collect();
-    reclaim_and_check_addresses(ctx, link, stage, &ips, &[])
+    let future_ports = &[];
+    reclaim_and_check_addresses(ctx, link_id, stage, &ips, future_ports)
 }
 
 /// Returns the links on which to probe whether another machine has one of the requested addresses.
 /// Empty if this host already has them all.
 ///
-/// The future `ports` are probed, and an existing bridge if it may lead to machines that netpipe
-/// has no record of. The bridge is also probed if another host has recorded one of the addresses:
-/// only a probe shows whether the two hosts' links are connected.
+/// Otherwise the links are:
+/// - each of the future `ports` that is not a port yet;
+/// - the existing bridge, if it may lead to machines that netpipe has no record of;
+/// - the existing bridge, if another host has recorded one of the addresses. Only a probe shows
+///   whether the two hosts' links are connected.
 fn find_links_to_probe_for_duplicates(
     ctx: &Context,
     netlink: &mut NetlinkSocket,

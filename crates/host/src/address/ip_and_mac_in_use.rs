@@ -1,5 +1,6 @@
-//! Detects IP and MAC addresses that are in use on a layer 2 segment: by the host, its routers or
-//! other machines, and for a MAC also by another attachment.
+//! Detects addresses that are already in use on a layer 2 segment. `reject_host_or_gateway_ip`
+//! compares IP addresses with those of the host and its routers. `reject_duplicate_macs` compares
+//! MACs with those of other attachments, the host and other machines.
 
 use std::net::IpAddr;
 
@@ -17,6 +18,94 @@ use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::route;
 use netpipe_sys::route::route_get;
+
+/// Fails if a requested address belongs to the host, or to the host's default router on the
+/// segment's link.
+pub(super) fn reject_host_or_gateway_ip(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    query: &AddressConflictQuery<'_>,
+) -> Result<()> {
+    let Some(segment_link) = query.segment_link else {
+        return Ok(());
+    };
+
+    // If `auto` allocation has cached the host's addresses and gateways, an address outside that
+    // list is neither, and needs no route lookup.
+    let cached_ips = ctx.probes.host_ips.get();
+    for ip in query.ips {
+        let may_be_in_use = cached_ips.is_none_or(|host_ips| host_ips.contains(ip));
+        if may_be_in_use
+            && let Some(owner_description) =
+                describe_host_or_router_owner(netlink, segment_link, *ip)?
+        {
+            let error = Error::conflict(format!("{ip} is an address {owner_description}"));
+            return Err(add_host_ip_hints(ctx, query, *ip, error)?);
+        }
+    }
+    Ok(())
+}
+
+/// Returns the words that name the owner of `ip`, if that is the host or its default router on
+/// `segment_link`.
+fn describe_host_or_router_owner(
+    netlink: &mut NetlinkSocket,
+    segment_link: &Link,
+    ip: IpAddr,
+) -> Result<Option<String>> {
+    // An unroutable address is neither the host's nor its router's.
+    let via_link = None;
+    let Ok(route) = route_get::lookup_route_to_ip(netlink, ip, via_link) else {
+        return Ok(None);
+    };
+    if route.is_local {
+        return Ok(Some("of this host itself".to_owned()));
+    }
+
+    // `is_default_gateway` dumps all routes, so first check that the address is on this link.
+    if route.link == segment_link.index && is_default_gateway(netlink, segment_link, ip)? {
+        return Ok(Some(format!(
+            "of this host's router on `{}`",
+            segment_link.name
+        )));
+    }
+    Ok(None)
+}
+
+/// Adds advice to the error about an address of the host or its router. Fails if the store cannot be
+/// read.
+fn add_host_ip_hints(
+    ctx: &Context,
+    query: &AddressConflictQuery<'_>,
+    ip: IpAddr,
+    error: Error,
+) -> Result<Error> {
+    if !matches!(query.requester, AddressRequesterKind::Attachment(_)) {
+        return Ok(error.with_hint("specify another address"));
+    }
+
+    // For an attachment, name the host link that has recorded the address, if there is one.
+    let error = error.with_hint("specify another address, or `auto`");
+    for conflict in conflicts::find_owners_and_prune_stale(ctx, query)? {
+        if conflict.ip == ip
+            && let Some(host_link) = conflict.existing.host_link
+        {
+            return Ok(error.with_hint(format!("it belongs to {host_link}")));
+        }
+    }
+    Ok(error.with_hint("to use it anyway, pass --no-probe"))
+}
+
+fn is_default_gateway(
+    netlink: &mut NetlinkSocket,
+    segment_link: &Link,
+    ip: IpAddr,
+) -> Result<bool> {
+    let routes =
+        route::list_main_table(netlink).or_fail_with(|| "cannot read the host's routes".into())?;
+    let mut default_routes = routes.iter().filter(|route| route.is_default());
+    Ok(default_routes.any(|route| route.link == segment_link.index && route.gateway == Some(ip)))
+}
 
 /// Returns the host's own link on an attachment's segment, if the host has one.
 pub fn find_host_link_on_segment<'l>(
@@ -56,71 +145,6 @@ pub fn list_host_and_gateway_ips<'c>(
     Ok(ctx.probes.host_ips.get_or_init(|| ips))
 }
 
-/// Fails if a requested address belongs to the host, or to the host's default router on the
-/// segment's link.
-pub(super) fn reject_host_or_gateway_ip(
-    ctx: &Context,
-    netlink: &mut NetlinkSocket,
-    query: &AddressConflictQuery<'_>,
-) -> Result<()> {
-    let Some(segment_link) = query.segment_link else {
-        return Ok(());
-    };
-
-    // If `auto` allocation has cached the host's addresses and gateways, an address outside that
-    // list is neither, and needs no route lookup.
-    let cached_ips = ctx.probes.host_ips.get();
-    for ip in query.ips {
-        if cached_ips.is_some_and(|host_ips| !host_ips.contains(ip)) {
-            continue;
-        }
-
-        // An unroutable address is neither the host's nor its router's.
-        let Ok(route) = route_get::lookup_route_to_ip(netlink, *ip, None) else {
-            continue;
-        };
-        // `is_default_gateway` dumps all routes, so first check that the address is on this link.
-        let owner_description = if route.is_local {
-            "of this host itself".to_owned()
-        } else if route.link == segment_link.index
-            && is_default_gateway(netlink, segment_link, *ip)?
-        {
-            format!("of this host's router on `{}`", segment_link.name)
-        } else {
-            continue;
-        };
-
-        let error = Error::conflict(format!("{ip} is an address {owner_description}"));
-        if !matches!(query.requester, AddressRequesterKind::Attachment(_)) {
-            return Err(error.with_hint("specify another address"));
-        }
-
-        // For an attachment, name the host link that has recorded the address, if there is one.
-        let error = error.with_hint("specify another address, or `auto`");
-        let conflicts = conflicts::find_owners_and_prune_stale(ctx, query)?;
-        let recorded_link = conflicts
-            .into_iter()
-            .filter(|conflict| conflict.ip == *ip)
-            .find_map(|conflict| conflict.existing.host_link);
-        return Err(match recorded_link {
-            Some(host_link) => error.with_hint(format!("it belongs to {host_link}")),
-            None => error.with_hint("to use it anyway, pass --no-probe"),
-        });
-    }
-    Ok(())
-}
-
-fn is_default_gateway(
-    netlink: &mut NetlinkSocket,
-    segment_link: &Link,
-    ip: IpAddr,
-) -> Result<bool> {
-    let routes =
-        route::list_main_table(netlink).or_fail_with(|| "cannot read the host's routes".into())?;
-    let mut default_routes = routes.iter().filter(|route| route.is_default());
-    Ok(default_routes.any(|route| route.link == segment_link.index && route.gateway == Some(ip)))
-}
-
 /// Fails if a new attachment has an explicit MAC that is already in use on its segment, unless the
 /// request has `--no-probe`. MACs that netpipe derives from the owner's name are not checked.
 pub fn reject_duplicate_macs(
@@ -144,25 +168,14 @@ pub fn reject_duplicate_macs(
             .map(|record| AttachmentFilter::Mac(record.mac)),
     );
     let stored_records = ctx.registry()?.find_attachments(&mac_filters)?;
+    let new_records: Vec<_> = new_attachments
+        .iter()
+        .map(|(_request, record)| *record)
+        .collect();
     for record in explicit_records {
-        let has_same_mac = |other: &&AttachmentRecord| {
-            other.owner != record.owner && other.mac == record.mac && is_same_segment(other, record)
-        };
-        // The record of a target that no longer exists is no conflict; it only waits for `gc`.
-        let target_exists = |other: &&AttachmentRecord| {
-            !matches!(
-                target_state::query_for_record(ctx, other),
-                Ok(TargetState::Gone(_))
-            )
-        };
-
-        // Compare with the other new attachments and the stored ones, and then with the kernel.
-        let planned = new_attachments
-            .iter()
-            .map(|(_, other)| *other)
-            .find(has_same_mac);
-        let mut recorded = stored_records.iter().filter(has_same_mac);
-        if let Some(other) = planned.or_else(|| recorded.find(target_exists)) {
+        if let Some(other) =
+            find_attachment_with_same_mac(ctx, record, &new_records, &stored_records)
+        {
             let AttachmentId { target, ifname, .. } = &other.owner;
             return Err(mac_in_use_error(
                 record.mac,
@@ -170,11 +183,40 @@ pub fn reject_duplicate_macs(
             ));
         }
 
-        if let Some(error) = find_mac_conflict_on_link(ctx, netlink, record)? {
-            return Err(error);
-        }
+        reject_mac_used_on_link(ctx, netlink, record)?;
     }
     Ok(())
+}
+
+/// Finds another attachment on the segment of `record` that has the same MAC. New attachments are
+/// searched first.
+fn find_attachment_with_same_mac<'a>(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    new_records: &[&'a AttachmentRecord],
+    stored_records: &'a [AttachmentRecord],
+) -> Option<&'a AttachmentRecord> {
+    let has_same_mac = |other: &AttachmentRecord| {
+        other.owner != record.owner && other.mac == record.mac && is_same_segment(other, record)
+    };
+    if let Some(other) = new_records
+        .iter()
+        .copied()
+        .find(|other| has_same_mac(other))
+    {
+        return Some(other);
+    }
+
+    // The record of a target that no longer exists is no conflict; it only waits for `gc`.
+    let is_target_gone = |other: &AttachmentRecord| {
+        matches!(
+            target_state::query_for_record(ctx, other),
+            Ok(TargetState::Gone(_))
+        )
+    };
+    stored_records
+        .iter()
+        .find(|other| has_same_mac(other) && !is_target_gone(other))
 }
 
 fn mac_in_use_error(mac: Mac, owner: &str) -> Error {
@@ -196,44 +238,43 @@ fn is_same_segment(a: &AttachmentRecord, b: &AttachmentRecord) -> bool {
 /// for minutes after it has moved away.
 const MAX_FDB_ENTRY_AGE_SECS: u32 = 5;
 
-/// Returns a conflict error if a new bridge or macvlan attachment's MAC belongs to the parent link
-/// itself, or was recently seen on a bridge port that is not an attachment's.
-fn find_mac_conflict_on_link(
+/// Fails if a new bridge or macvlan attachment's MAC belongs to the parent link itself, or was
+/// recently seen on a bridge port that is not an attachment's.
+fn reject_mac_used_on_link(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     record: &AttachmentRecord,
-) -> Result<Option<Error>> {
+) -> Result<()> {
     let parent_name: &IfName = record.parent_link();
     let parent = match record.kind {
         LinkKind::Bridge | LinkKind::Macvlan => links::find(netlink, parent_name)?,
         _ => None,
     };
     let Some(parent) = parent else {
-        return Ok(None);
+        return Ok(());
     };
 
     if parent.mac == Some(record.mac) {
-        return Ok(Some(mac_in_use_error(
+        return Err(mac_in_use_error(
             record.mac,
             &format!("`{parent_name}` itself"),
-        )));
+        ));
     }
 
     if parent.is_bridge() && record.kind == LinkKind::Bridge {
-        find_mac_conflict_in_fdb(ctx, netlink, &parent, record)
-    } else {
-        Ok(None)
+        reject_mac_in_fdb(ctx, netlink, &parent, record)?;
     }
+    Ok(())
 }
 
-/// Returns a conflict error if the bridge's forwarding database has a static or recent entry for
-/// the attachment's MAC, on a port that is not an attachment's.
-fn find_mac_conflict_in_fdb(
+/// Fails if the bridge's forwarding database has a static or recent entry for the attachment's MAC,
+/// on a port that is not an attachment's. A static entry has no age.
+fn reject_mac_in_fdb(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     bridge: &Link,
     record: &AttachmentRecord,
-) -> Result<Option<Error>> {
+) -> Result<()> {
     let error_message = || format!("cannot read the forwarding table of `{}`", bridge.name);
     let vlan = record.access_vlan().or(bridge.default_pvid);
     let is_recent_match = |entry: &BridgeFdbEntry| {
@@ -260,12 +301,13 @@ fn find_mac_conflict_in_fdb(
         }
 
         let mut error = mac_in_use_error(record.mac, &format!("a host behind `{}`", port.name));
-        if entry.age_secs.is_some() {
+        let is_learnt = entry.age_secs.is_some();
+        if is_learnt {
             error = error.with_hint(format!(
                 "if it has just moved here, try again in {MAX_FDB_ENTRY_AGE_SECS} seconds"
             ));
         }
-        return Ok(Some(error));
+        return Err(error);
     }
-    Ok(None)
+    Ok(())
 }

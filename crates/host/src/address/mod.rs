@@ -1,5 +1,7 @@
 //! Checks whether an IP address is free. The entry point is [`reclaim_check_and_queue_probes`],
-//! which checks the networks' gateways, the registry, the host's kernel and the LAN.
+//! which checks the networks' gateways, the registry (the typed view of the store's records), the
+//! host's kernel and the LAN. On the way it reclaims stale claims: entries whose owner no longer
+//! has the address.
 //!
 //! A segment is a layer 2 network, in which an address has one owner. An address space is the name,
 //! such as a network's, under which the store records owners. A host link is a bridge, port or
@@ -103,26 +105,6 @@ impl<'a> AddressConflictQuery<'a> {
     }
 }
 
-/// Lists the address spaces of `segment`, plus the address space of `network`, which is used on
-/// that segment.
-pub fn list_segment_address_spaces(
-    ctx: &Context,
-    networks: &NamedNetworkSpecs,
-    segment: Option<&Segment>,
-    network: Option<&NetworkName>,
-) -> Result<Vec<NetworkName>> {
-    let registry = ctx.registry()?;
-    let mut spaces = segment
-        .map(|segment| registry.segment_address_spaces(segment, networks))
-        .unwrap_or_default();
-    if let Some(network) = network
-        && !spaces.contains(network)
-    {
-        spaces.push(network.clone());
-    }
-    Ok(spaces)
-}
-
 /// Fails if one of the addresses is in use, after freeing stale claims on them. An attachment's
 /// addresses are not looked up in the registry here. Probes are slow, so they are only queued: the
 /// caller sends them while it holds no lock, and then calls this function again.
@@ -157,12 +139,33 @@ pub fn reclaim_probe_and_check_free(
 ) -> Result<()> {
     loop {
         reclaim_check_and_queue_probes(ctx, netlink, query)?;
+        // This call fails exactly if probes are queued, and marks them as due for sending.
         let has_queued_probes = ctx.probes.fail_and_schedule_if_pending().is_err();
         if !has_queued_probes {
             return Ok(());
         }
         neighbour_probe::send_queued_address_probes(ctx)?;
     }
+}
+
+/// Lists the address spaces of `segment`, plus the address space of `network`, which is used on
+/// that segment.
+pub fn list_segment_address_spaces(
+    ctx: &Context,
+    networks: &NamedNetworkSpecs,
+    segment: Option<&Segment>,
+    network: Option<&NetworkName>,
+) -> Result<Vec<NetworkName>> {
+    let registry = ctx.registry()?;
+    let mut spaces = segment
+        .map(|segment| registry.segment_address_spaces(segment, networks))
+        .unwrap_or_default();
+    if let Some(network) = network
+        && !spaces.contains(network)
+    {
+        spaces.push(network.clone());
+    }
+    Ok(spaces)
 }
 
 /// Predicts for a dry run whether an attachment would fail because one of its addresses is in use.
@@ -194,24 +197,35 @@ pub fn check_attachment_ips_for_dry_run(
         &spaces,
     );
 
-    // A recorded address counts as free if its owner is this attachment, or an attachment that no
-    // longer exists. So does a manual reservation that the request names with `--reserved`.
     for conflict in conflicts::find_owners_and_prune_stale(ctx, &query)? {
         let address_record = &conflict.existing;
-        let is_free = match &address_record.owner {
-            Some(owner) => *owner == record.owner || conflicts::is_owner_gone(ctx, owner)?,
-            None => {
-                address_record.host_link.is_none()
-                    && !address_record.is_engine_reservation()
-                    && address_record.service_name().is_none()
-                    && record.reserved.contains(&conflict.ip)
-            }
-        };
+        let is_free = is_free_for_attachment(ctx, record, conflict.ip, address_record)?;
         if !is_free && !may_be_removed(address_record) {
             return Err(conflict.into());
         }
     }
     Ok(())
+}
+
+/// Returns whether an attachment may take `ip` although `address_record` exists for it. It may if the
+/// owner is the attachment itself or no longer exists, or if `--reserved` names a user's reservation.
+fn is_free_for_attachment(
+    ctx: &Context,
+    attachment: &AttachmentRecord,
+    ip: IpAddr,
+    address_record: &AddressRecord,
+) -> Result<bool> {
+    if let Some(owner) = &address_record.owner {
+        return Ok(*owner == attachment.owner || conflicts::is_owner_gone(ctx, owner)?);
+    }
+
+    let is_held_by_link_engine_or_service = address_record.host_link.is_some()
+        || address_record.is_engine_reservation()
+        || address_record.service_name().is_some();
+    if is_held_by_link_engine_or_service {
+        return Ok(false);
+    }
+    Ok(attachment.reserved.contains(&ip))
 }
 
 /// Fails if an attachment or container requests the gateway of one of the segment's networks,

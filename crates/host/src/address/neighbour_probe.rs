@@ -1,8 +1,13 @@
 //! Duplicate address detection: probes a segment before an address is used there.
 //!
 //! Machines without a record can be behind a NIC, or behind a bridge port that is not netpipe's. A
-//! probe for a free address must wait for a timeout, so planning only queues the probes that it
-//! needs and then fails. netpipe sends the probes without holding locks, and plans again.
+//! probe for a free address must wait for a timeout, so it is not sent during planning. Instead it
+//! passes through three fields of `ctx.probes`:
+//!
+//! First, planning adds it to `requested` (`reject_used_or_queue_probes`). Next,
+//! `fail_and_schedule_if_pending` moves it to `scheduled` and fails, which releases the locks.
+//! Last, `send_queued_address_probes` sends it and stores the result in `answers`, and netpipe
+//! plans again.
 
 use std::net::IpAddr;
 
@@ -15,7 +20,7 @@ use netpipe_exec::Executor;
 use netpipe_lookup::attach_point::{AttachPoint, ExistingOrMissingBridge};
 use netpipe_plan::NetnsSide;
 use netpipe_registry::record::{AttachmentId, AttachmentRecord};
-use netpipe_registry::{AddressConflict, tunnel};
+use netpipe_registry::tunnel;
 use netpipe_spec::{IfName, LinkKind, Mac, NicSubinterfaceMode, PortVlanMode, StoreId};
 use netpipe_sys::arp_probe::{self, ProbeSourceInterface};
 use netpipe_sys::link::{self, Link};
@@ -28,164 +33,6 @@ const MAX_PROBE_ROUNDS: u32 = 4;
 
 /// The command gives up if probes find more than this many addresses in use.
 const MAX_IN_USE_ADDRESSES: usize = 512;
-
-/// Sends the queued probes, in one batch per link. Returns whether any were queued.
-pub fn send_queued_address_probes(ctx: &Context) -> Result<bool> {
-    ctx.probes.requested.take();
-    let mut pending = ctx.probes.scheduled.take();
-    let had_probes = !pending.is_empty();
-
-    while let Some(first) = pending.first() {
-        let link_index = first.link.index;
-        let mac = first.mac;
-        let name = first.link.name.parse()?;
-        let (batch, remaining): (Vec<_>, _) = pending
-            .into_iter()
-            .partition(|probe| probe.link.index == link_index);
-        pending = remaining;
-        let ips: Vec<IpAddr> = batch.iter().map(|probe| probe.ip).collect();
-
-        let source = ProbeSourceInterface::new(link_index, mac);
-        let replies = probe_link_or_warn(ctx, &name, link_index, source, &ips)?;
-
-        // Record each probed address as free, and then overwrite those that got a reply.
-        let mut answers = ctx.probes.answers.borrow_mut();
-        for ip in ips {
-            answers.insert((link_index, ip), None);
-        }
-        for (ip, mac) in replies.responders.iter().zip(&replies.macs) {
-            answers.insert((link_index, *ip), Some(*mac));
-        }
-
-        let used_count = answers.values().flatten().count();
-        if used_count > MAX_IN_USE_ADDRESSES {
-            return Err(Error::conflict(format!(
-                "neighbours on `{name}` reply for all {used_count} unregistered addresses that \
-                         were probed"
-            ))
-            .with_hint(
-                "a router may answer for others (proxy ARP): specify an address, or --no-probe",
-            ));
-        }
-    }
-    Ok(had_probes)
-}
-
-/// Probes the addresses on one link. If probing fails, warns and returns no replies.
-fn probe_link_or_warn(
-    ctx: &Context,
-    name: &IfName,
-    link_index: u32,
-    source: ProbeSourceInterface,
-    ips: &[IpAddr],
-) -> Result<arp_probe::NeighbourReplies> {
-    let mut netlink = ctx.open_host_netlink()?;
-    // Wait for the link first: frames are lost until it is running.
-    Executor::new(&mut netlink, None, &ctx.interrupt)
-        .wait_for_link_running(NetnsSide::Host, name)?;
-
-    let router = find_default_gateway(&mut netlink, link_index);
-    match probe_with_retries(ctx, source, ips, router) {
-        Ok(replies) => Ok(replies),
-        Err(error) if matches!(error.kind(), ErrorKind::Interrupted(_)) => Err(error),
-        Err(error) => {
-            // Probing fails without CAP_NET_RAW, for example.
-            ctx.warn(format!(
-                "cannot check whether the addresses are in use: {error}"
-            ));
-            Ok(arp_probe::NeighbourReplies::default())
-        }
-    }
-}
-
-/// Returns the link's MAC if the link is up and has carrier, so that it can send probes.
-fn mac_if_running(link: &Link) -> Option<Mac> {
-    if link.up && link.carrier {
-        link.mac
-    } else {
-        None
-    }
-}
-
-/// Probes `ips` and the router's address in one batch. If there is a router and nothing answers,
-/// repeats the probe, since a switch takes a while to enable a port.
-fn probe_with_retries(
-    ctx: &Context,
-    source: ProbeSourceInterface,
-    ips: &[IpAddr],
-    router: Option<IpAddr>,
-) -> Result<arp_probe::NeighbourReplies> {
-    let probed_ips: Vec<IpAddr> = ips.iter().copied().chain(router).collect();
-    let mut replies = arp_probe::NeighbourReplies::default();
-    for _ in 0..MAX_PROBE_ROUNDS {
-        replies = arp_probe::probe_addresses_in_use(source, &probed_ips, &ctx.interrupt)?;
-        process::close_sockets_in_background(std::mem::take(&mut replies.used_sockets));
-        if router.is_none() || !replies.responders.is_empty() {
-            break;
-        }
-    }
-    Ok(replies)
-}
-
-/// Probes a link, and returns whether any machine answers for the address. Returns false without
-/// probing if the link is not running, or cannot lead to machines without a record.
-pub fn is_address_in_use(ctx: &Context, ip: IpAddr, link: &IfName) -> Result<bool> {
-    let mut netlink = ctx.open_host_netlink()?;
-    let Some(probe_link) = links::find(&mut netlink, link)? else {
-        return Ok(false);
-    };
-    let Some(mac) = mac_if_running(&probe_link) else {
-        return Ok(false);
-    };
-    if !may_reach_unrecorded_hosts(ctx, &mut netlink, &probe_link)? {
-        return Ok(false);
-    }
-
-    // Wait for the link first: frames are lost until it is running.
-    Executor::new(&mut netlink, None, &ctx.interrupt)
-        .wait_for_link_running(NetnsSide::Host, link)?;
-    let source = ProbeSourceInterface::new(probe_link.index, mac);
-    let replies = probe_with_retries(ctx, source, &[ip], None)?;
-    Ok(!replies.responders.is_empty())
-}
-
-/// Returns whether a link's segment may have machines that netpipe has no record of.
-pub fn may_reach_unrecorded_hosts(
-    ctx: &Context,
-    netlink: &mut NetlinkSocket,
-    link: &Link,
-) -> Result<bool> {
-    Ok(!link.is_bridge() || has_ports_to_unrecorded_hosts(ctx, netlink, link)?)
-}
-
-/// Finds a host link that has an address overlapping one of the subnets.
-pub fn find_link_in_subnets(
-    netlink: &mut NetlinkSocket,
-    subnets: &[IpNetwork],
-) -> Result<Option<Link>> {
-    let addresses = links::list_addresses(netlink)?;
-    let overlaps = |network: IpNetwork| {
-        subnets
-            .iter()
-            .any(|subnet| subnet.contains(network.ip()) || network.contains(subnet.network()))
-    };
-    let Some(address) = addresses
-        .iter()
-        .find(|address| overlaps(address.ip) && !address.link_scope)
-    else {
-        return Ok(None);
-    };
-
-    link::get_by_index(netlink, address.link)
-        .or_fail_with(|| "cannot look up the host's links".into())
-}
-
-/// Returns the gateway of the host's default route over a link.
-fn find_default_gateway(netlink: &mut NetlinkSocket, link_index: u32) -> Option<IpAddr> {
-    let mut routes = route::list_main_table(netlink).ok()?.into_iter();
-    let route = routes.find(|route| route.link == link_index && route.is_default())?;
-    route.gateway
-}
 
 /// Fails if a neighbour has answered for one of the addresses, and queues probes for the addresses
 /// not yet probed. For an attachment, an address with a recorded owner does not fail here.
@@ -208,15 +55,7 @@ pub(super) fn reject_used_or_queue_probes(
 
             // If the address has a recorded owner, do not fail here: the reservation fails later,
             // with a message that names the owner instead of a MAC.
-            let blocks_reservation = |conflict: &AddressConflict| {
-                let address_record = &conflict.existing;
-                conflict.ip == *ip
-                    && (address_record.owner.is_some()
-                        || address_record.host_link.is_some()
-                        || !reserved.contains(ip))
-            };
-            let recorded_owners = conflicts::find_owners_and_prune_stale(ctx, query)?;
-            if !recorded_owners.iter().any(blocks_reservation) {
+            if !has_recorded_owner(ctx, query, *ip, reserved)? {
                 return Err(error
                     .with_hint("specify another address, or `auto`")
                     .with_hint("to use it anyway, pass --no-probe"));
@@ -224,6 +63,25 @@ pub(super) fn reject_used_or_queue_probes(
         }
     }
     Ok(())
+}
+
+/// Returns whether the store has an entry that keeps an attachment from getting `ip`. A mere
+/// reservation does not, if the attachment lists `ip` in `reserved` (`--reserved`).
+fn has_recorded_owner(
+    ctx: &Context,
+    query: &AddressConflictQuery<'_>,
+    ip: IpAddr,
+    reserved: &[IpAddr],
+) -> Result<bool> {
+    for conflict in conflicts::find_owners_and_prune_stale(ctx, query)? {
+        let is_reservation =
+            conflict.existing.owner.is_none() && conflict.existing.host_link.is_none();
+        let may_take = is_reservation && reserved.contains(&ip);
+        if conflict.ip == ip && !may_take {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Fails if a neighbour has taken one of an attachment's addresses since the attachment was last
@@ -271,6 +129,179 @@ fn address_in_use_error(ip: IpAddr, owner_mac: Mac, link: &Link) -> Error {
     Error::conflict(format!(
         "{ip} is in use: {owner_mac} replies for it on `{name}`"
     ))
+}
+
+/// Sends the queued probes, in one batch per link. Returns whether any were queued.
+pub fn send_queued_address_probes(ctx: &Context) -> Result<bool> {
+    // Discard requests that were not scheduled. The next planning pass repeats those that it needs.
+    ctx.probes.requested.take();
+    let mut scheduled = ctx.probes.scheduled.take();
+    let had_probes = !scheduled.is_empty();
+
+    while let Some(first) = scheduled.first() {
+        let link_index = first.link.index;
+        let source = ProbeSourceInterface::new(link_index, first.mac);
+        let name = first.link.name.parse()?;
+        let batch = scheduled.extract_if(.., |probe| probe.link.index == link_index);
+        let ips: Vec<IpAddr> = batch.map(|probe| probe.ip).collect();
+
+        let replies = probe_link_or_warn(ctx, &name, link_index, source, &ips)?;
+        store_answers(ctx, link_index, &ips, &replies);
+        reject_too_many_answers(ctx, &name)?;
+    }
+    Ok(had_probes)
+}
+
+/// Stores, for each probed address, the MAC that replied, or `None` if the address is free.
+fn store_answers(
+    ctx: &Context,
+    link_index: u32,
+    probed_ips: &[IpAddr],
+    replies: &arp_probe::NeighbourReplies,
+) {
+    let mut answers = ctx.probes.answers.borrow_mut();
+    for ip in probed_ips {
+        answers.insert((link_index, *ip), None);
+    }
+    for (ip, mac) in replies.responders.iter().zip(&replies.macs) {
+        answers.insert((link_index, *ip), Some(*mac));
+    }
+}
+
+/// Fails if so many addresses are in use that one machine probably answers for all of them. `name` is
+/// the link that was probed last.
+fn reject_too_many_answers(ctx: &Context, name: &IfName) -> Result<()> {
+    let used_count = ctx.probes.answers.borrow().values().flatten().count();
+    if used_count <= MAX_IN_USE_ADDRESSES {
+        return Ok(());
+    }
+
+    Err(Error::conflict(format!(
+        "neighbours on `{name}` reply for all {used_count} unregistered addresses that \
+             were probed"
+    ))
+    .with_hint("a router may answer for others (proxy ARP): specify an address, or --no-probe"))
+}
+
+/// Waits until a host link is running, because frames are lost before that.
+fn wait_for_link(ctx: &Context, netlink: &mut NetlinkSocket, name: &IfName) -> Result<()> {
+    let target_netns = None;
+    Executor::new(netlink, target_netns, &ctx.interrupt)
+        .wait_for_link_running(NetnsSide::Host, name)?;
+    Ok(())
+}
+
+/// Probes the addresses on one link. If probing fails, warns and returns no replies.
+fn probe_link_or_warn(
+    ctx: &Context,
+    name: &IfName,
+    link_index: u32,
+    source: ProbeSourceInterface,
+    ips: &[IpAddr],
+) -> Result<arp_probe::NeighbourReplies> {
+    let mut netlink = ctx.open_host_netlink()?;
+    wait_for_link(ctx, &mut netlink, name)?;
+
+    let router = find_default_gateway(&mut netlink, link_index);
+    match probe_with_retries(ctx, source, ips, router) {
+        Ok(replies) => Ok(replies),
+        Err(error) if matches!(error.kind(), ErrorKind::Interrupted(_)) => Err(error),
+        Err(error) => {
+            // Probing fails without CAP_NET_RAW, for example.
+            ctx.warn(format!(
+                "cannot check whether the addresses are in use: {error}"
+            ));
+            Ok(arp_probe::NeighbourReplies::default())
+        }
+    }
+}
+
+/// Returns the link's MAC if the link is up and has carrier, so that it can send probes.
+fn mac_if_running(link: &Link) -> Option<Mac> {
+    if link.up && link.carrier {
+        link.mac
+    } else {
+        None
+    }
+}
+
+/// Probes `ips` and the router's address in one batch. If there is a router and nothing answers,
+/// repeats the probe, since a switch takes a while to enable a port.
+fn probe_with_retries(
+    ctx: &Context,
+    source: ProbeSourceInterface,
+    ips: &[IpAddr],
+    router: Option<IpAddr>,
+) -> Result<arp_probe::NeighbourReplies> {
+    let probed_ips: Vec<IpAddr> = ips.iter().copied().chain(router).collect();
+    let mut replies = arp_probe::NeighbourReplies::default();
+    for _ in 0..MAX_PROBE_ROUNDS {
+        replies = arp_probe::probe_addresses_in_use(source, &probed_ips, &ctx.interrupt)?;
+        process::close_sockets_in_background(std::mem::take(&mut replies.used_sockets));
+        if router.is_none() || !replies.responders.is_empty() {
+            break;
+        }
+    }
+    Ok(replies)
+}
+
+/// Returns the gateway of the host's default route over a link.
+fn find_default_gateway(netlink: &mut NetlinkSocket, link_index: u32) -> Option<IpAddr> {
+    let mut routes = route::list_main_table(netlink).ok()?.into_iter();
+    let route = routes.find(|route| route.link == link_index && route.is_default())?;
+    route.gateway
+}
+
+/// Probes a link, and returns whether any machine answers for the address. Returns false without
+/// probing if the link is not running, or cannot lead to machines without a record.
+pub fn is_address_in_use(ctx: &Context, ip: IpAddr, link: &IfName) -> Result<bool> {
+    let mut netlink = ctx.open_host_netlink()?;
+    let Some(probe_link) = links::find(&mut netlink, link)? else {
+        return Ok(false);
+    };
+    let Some(mac) = mac_if_running(&probe_link) else {
+        return Ok(false);
+    };
+    if !may_reach_unrecorded_hosts(ctx, &mut netlink, &probe_link)? {
+        return Ok(false);
+    }
+
+    wait_for_link(ctx, &mut netlink, link)?;
+    let source = ProbeSourceInterface::new(probe_link.index, mac);
+    let router = None;
+    let replies = probe_with_retries(ctx, source, &[ip], router)?;
+    Ok(!replies.responders.is_empty())
+}
+
+/// Returns whether a link's segment may have machines that netpipe has no record of.
+pub fn may_reach_unrecorded_hosts(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    link: &Link,
+) -> Result<bool> {
+    Ok(!link.is_bridge() || has_ports_to_unrecorded_hosts(ctx, netlink, link)?)
+}
+
+/// Finds a host link that has an address overlapping one of the subnets.
+pub fn find_link_in_subnets(
+    netlink: &mut NetlinkSocket,
+    subnets: &[IpNetwork],
+) -> Result<Option<Link>> {
+    let addresses = links::list_addresses(netlink)?;
+    let overlaps = |network: IpNetwork| {
+        subnets
+            .iter()
+            .any(|subnet| subnet.contains(network.ip()) || network.contains(subnet.network()))
+    };
+    let Some(address) = addresses
+        .iter()
+        .find(|address| overlaps(address.ip) && !address.link_scope)
+    else {
+        return Ok(None);
+    };
+
+    link::get_by_index(netlink, address.link)
+        .or_fail_with(|| "cannot look up the host's links".into())
 }
 
 /// Returns the host link to probe on, with its MAC. Returns `None` if no unrecorded machine can be
@@ -332,21 +363,27 @@ pub fn has_ports_to_unrecorded_hosts(
     let error_message = || format!("cannot look up the ports of `{}`", bridge.name);
     let ports = link::list_bridge_ports(netlink, bridge.index).or_fail_with(error_message)?;
     let local_store_id = ctx.store_id()?;
-    let leads_to_recorded_hosts = |port: &Link| {
-        if !links::has_owner_mark(port) {
-            return false;
-        }
-        let Some(alias) = port.alias.as_deref() else {
-            return false;
-        };
-        // Owner marks of older releases have no store ID, and count as this store's.
-        let is_own_store =
-            StoreId::from_owner_mark(alias).is_none_or(|store| store == local_store_id);
-        is_own_store && (!tunnel::is_tunnel_mark(alias) || ctx.records.has_other_hosts_records())
-    };
+    let has_unrecorded_hosts = ports
+        .iter()
+        .any(|port| may_lead_to_unrecorded_hosts(ctx, port, local_store_id));
 
-    let has_unrecorded_hosts = !ports.iter().all(leads_to_recorded_hosts);
     let mut cache = ctx.probes.has_unrecorded_hosts.borrow_mut();
     cache.insert(bridge.index, has_unrecorded_hosts);
     Ok(has_unrecorded_hosts)
+}
+
+/// Returns whether the machines behind one bridge port may lack records in this store.
+fn may_lead_to_unrecorded_hosts(ctx: &Context, port: &Link, local_store_id: StoreId) -> bool {
+    if !links::has_owner_mark(port) {
+        return true;
+    }
+    let Some(owner_mark) = port.alias.as_deref() else {
+        return true;
+    };
+
+    // Owner marks of older releases have no store ID, and count as this store's.
+    if StoreId::from_owner_mark(owner_mark).is_some_and(|store| store != local_store_id) {
+        return true;
+    }
+    tunnel::is_tunnel_mark(owner_mark) && !ctx.records.has_other_hosts_records()
 }

@@ -52,6 +52,8 @@ pub(super) fn find_new_addresses(
         .collect())
 }
 
+/// Fails if one of `ips` is in use on the bridge's segment. First deletes (reclaims) the store's
+/// entries for addresses whose owner no longer has them.
 pub(super) fn reclaim_and_check_addresses(
     ctx: &Context,
     bridge: &DesiredBridgeConfig,
@@ -94,23 +96,66 @@ fn read_non_link_local_addresses(ctx: &Context, name: &IfName) -> Result<Vec<Int
 /// `promote_secondaries` is set (`__inet_del_ifa` in net/ipv4/devinet.c). So the steps set that
 /// sysctl temporarily where needed.
 pub fn plan_removal(name: &IfName, current: &[IpNetwork], to_remove: &[IpNetwork]) -> Vec<Step> {
-    let delete_step = |ip: &IpNetwork| Step::new_delete_address(NetnsSide::Host, name, *ip);
-    let mut steps: Vec<Step> = to_remove.iter().map(delete_step).collect();
+    let removal = AddressRemoval::plan(name, current, to_remove);
+    [removal.preparation, removal.deletions_and_cleanup].concat()
+}
 
+/// The steps of [`plan_removal`], in two parts between which other steps may run.
+struct AddressRemoval {
+    /// Turns `promote_secondaries` on. Empty if that is not needed.
+    preparation: Vec<Step>,
+    /// Deletes the addresses, and reverts the preparation.
+    deletions_and_cleanup: Vec<Step>,
+}
+
+impl AddressRemoval {
+    fn plan(name: &IfName, current: &[IpNetwork], to_remove: &[IpNetwork]) -> Self {
+        let delete_step = |ip: &IpNetwork| Step::new_delete_address(NetnsSide::Host, name, *ip);
+        let mut deletions_and_cleanup: Vec<Step> = to_remove.iter().map(delete_step).collect();
+
+        let mut preparation = Vec::new();
+        if endangers_secondary_address(current, to_remove)
+            && is_promotion_set_to(name.as_str(), OFF)
+        {
+            preparation.push(enable_promotion_step(name));
+            deletions_and_cleanup.push(disable_promotion_step(name));
+        }
+        Self {
+            preparation,
+            deletions_and_cleanup,
+        }
+    }
+}
+
+/// Returns whether an IPv4 address that should stay is in the subnet of a removed address.
+fn endangers_secondary_address(current: &[IpNetwork], to_remove: &[IpNetwork]) -> bool {
     let is_in_removed_subnet =
         |ip: &IpNetwork| to_remove.iter().any(|removed| removed.contains(ip.ip()));
-    let is_at_risk =
-        |ip: &IpNetwork| ip.is_ipv4() && !to_remove.contains(ip) && is_in_removed_subnet(ip);
-    let key = format!("net/ipv4/conf/{name}/promote_secondaries");
-    if current.iter().any(is_at_risk) && sysctl::get(&key).is_some_and(|value| value.trim() == "0")
-    {
-        let set_sysctl_step = |to: &str, from| {
-            Step::new_set_sysctl(NetnsSide::Host, Sysctl::new(key.clone(), to), from)
-        };
-        steps.insert(0, set_sysctl_step("1", "0"));
-        steps.push(set_sysctl_step("0", "1"));
-    }
-    steps
+    current
+        .iter()
+        .any(|ip| ip.is_ipv4() && !to_remove.contains(ip) && is_in_removed_subnet(ip))
+}
+
+// The values of the sysctl `promote_secondaries`.
+const ON: &str = "1";
+const OFF: &str = "0";
+
+fn promotion_sysctl_key(link: &str) -> String {
+    format!("net/ipv4/conf/{link}/promote_secondaries")
+}
+
+fn is_promotion_set_to(link: &str, expected: &str) -> bool {
+    sysctl::get(&promotion_sysctl_key(link)).is_some_and(|value| value.trim() == expected)
+}
+
+fn enable_promotion_step(name: &IfName) -> Step {
+    let setting = Sysctl::new(promotion_sysctl_key(name.as_str()), ON);
+    Step::new_set_sysctl(NetnsSide::Host, setting, OFF)
+}
+
+fn disable_promotion_step(name: &IfName) -> Step {
+    let setting = Sysctl::new(promotion_sysctl_key(name.as_str()), OFF);
+    Step::new_set_sysctl(NetnsSide::Host, setting, ON)
 }
 
 /// Plans turning `promote_secondaries` off, in case a command was killed while removing
@@ -119,12 +164,11 @@ pub(crate) fn plan_promote_secondaries_reset(
     name: &IfName,
     removed_ips: &[IpNetwork],
 ) -> Option<Step> {
-    let key = |link: &str| format!("net/ipv4/conf/{link}/promote_secondaries");
-    let is_on = |link: &str| sysctl::get(&key(link)).is_some_and(|value| value.trim() == "1");
-    let is_left_on =
-        removed_ips.iter().any(IpNetwork::is_ipv4) && is_on(name.as_str()) && !is_on("default");
-    is_left_on
-        .then(|| Step::new_set_sysctl(NetnsSide::Host, Sysctl::new(key(name.as_str()), "0"), "1"))
+    // If the sysctl is on by default for new links, netpipe did not turn it on.
+    let is_left_on = removed_ips.iter().any(IpNetwork::is_ipv4)
+        && is_promotion_set_to(name.as_str(), ON)
+        && !is_promotion_set_to("default", ON);
+    is_left_on.then(|| disable_promotion_step(name))
 }
 
 /// Removes addresses from the record and then from the bridge, under the bridge's lock.
@@ -160,14 +204,14 @@ pub(crate) fn plan_replacement(
     desired: &[IpNetwork],
     mut additions: Vec<Step>,
 ) -> Vec<Step> {
-    let to_remove = to_remove
+    let obsolete = to_remove
         .iter()
         .filter(|ip| current.contains(ip) && !desired.contains(ip));
 
     // Change the prefix of an IPv6 address in place, and remove every other old address last.
-    let mut steps = Vec::new();
+    let mut prefix_changes = Vec::new();
     let mut removed_last = Vec::new();
-    for &before in to_remove {
+    for &before in obsolete {
         let with_new_prefix = desired
             .iter()
             .find(|ip| ip.is_ipv6() && ip.ip() == before.ip());
@@ -177,20 +221,23 @@ pub(crate) fn plan_replacement(
         };
 
         additions.retain(|step| ip_added_by_step(step) != Some(ip.ip()));
-        steps.push(Step::Lan(HostIpConfigStep::SetPrefix {
+        prefix_changes.push(Step::Lan(HostIpConfigStep::SetPrefix {
             dev: name.clone(),
             ip,
             before,
         }));
     }
 
-    let mut removals = plan_removal(name, &[current, desired].concat(), &removed_last);
     // Enable `promote_secondaries` before the additions too: undoing an addition needs it, because
     // by then the new address is the primary one of its subnet.
-    if matches!(removals.first(), Some(Step::SetSysctl { .. })) {
-        steps.push(removals.remove(0));
-    }
-    [steps, additions, removals].concat()
+    let removal = AddressRemoval::plan(name, &[current, desired].concat(), &removed_last);
+    [
+        prefix_changes,
+        removal.preparation,
+        additions,
+        removal.deletions_and_cleanup,
+    ]
+    .concat()
 }
 
 /// Splits off the address removals at the end of [`plan_replacement`]'s steps. The removals should

@@ -1,6 +1,8 @@
-//! Reads and writes the records of bridges. The record of a permanent bridge names the topology
-//! that owns the bridge, and has the options from which a repair recreates it. An automatic bridge,
-//! which exists only while it is used, has a record only for the VLANs of its ports.
+//! Reads and writes the records of bridges. A record has up to three parts: the topology that owns
+//! the bridge, the options (`config`) from which a repair recreates it, and the VLANs of its ports.
+//! `records_bridge_itself` is true if it has one of the first two, as for a permanent bridge. An
+//! automatic bridge, which exists only while it is used, has a record only for the VLANs of its
+//! ports.
 
 use ipnetwork::IpNetwork;
 
@@ -11,6 +13,11 @@ use netpipe_exec::fault_injection;
 use netpipe_registry::bridge::{BridgeRecord, RecordedBridgeConfig};
 use netpipe_registry::keys;
 use netpipe_spec::IfName;
+
+pub fn find(ctx: &Context, name: &IfName) -> Result<Option<BridgeRecord>> {
+    ctx.registry()?
+        .get_record(&keys::bridge_key(&ctx.host, name))
+}
 
 /// Records a bridge's options, then calls `create`. Unless `is_new`, the options are merged with
 /// the recorded ones.
@@ -39,24 +46,25 @@ pub fn unrecord_then_remove_addresses(
     remove: impl FnOnce() -> Result<()>,
 ) -> Result<()> {
     let before = find(ctx, name)?;
-    let mut record = clone_or_build_bridge_record(ctx, name, false, before.as_ref());
+    let is_new = false;
+    let mut record = clone_or_build_bridge_record(ctx, name, is_new, before.as_ref());
     if let Some(config) = &mut record.config {
         config.addresses.retain(|ip| !to_remove.contains(ip));
     }
     write_record_then_apply(ctx, before.as_ref(), &record, remove)
 }
 
-/// Returns a copy of `before`, or an empty record. If `is_new`, the current topology, if any,
-/// becomes the bridge's owner.
+/// Returns a copy of `before`, or an empty record. If `claim_for_topology`, the current topology,
+/// if any, becomes the bridge's owner.
 pub(super) fn clone_or_build_bridge_record(
     ctx: &Context,
     name: &IfName,
-    is_new: bool,
+    claim_for_topology: bool,
     before: Option<&BridgeRecord>,
 ) -> BridgeRecord {
     let new_record = || BridgeRecord::new(&ctx.host, name);
     let mut record = before.cloned().unwrap_or_else(new_record);
-    if is_new && let Some(topology) = ctx.origin.topology_name() {
+    if claim_for_topology && let Some(topology) = ctx.origin.topology_name() {
         record.topology = Some(topology.clone());
     }
     record
@@ -106,16 +114,13 @@ pub(crate) fn write_record_then_apply<T>(
         registry.upsert_record(before, record)?;
     }
 
+    // Tests can inject a fault here, just after the record has been written.
     let result = fault_injection::inject_if_due("the record").and_then(|()| apply());
     if result.is_err() {
-        registry.roll_back_record(record, before)?;
+        let written = record;
+        registry.roll_back_record(written, before)?;
     }
     result
-}
-
-pub fn find(ctx: &Context, name: &IfName) -> Result<Option<BridgeRecord>> {
-    ctx.registry()?
-        .get_record(&keys::bridge_key(&ctx.host, name))
 }
 
 /// Changes a bridge's recorded options, if the bridge has any. The caller holds the bridge's lock.
@@ -155,7 +160,8 @@ pub fn delete_record_then_bridge(
     let registry = ctx.registry()?;
     registry.delete_record(&record)?;
     if let Err(error) = remove() {
-        registry.roll_back_record(&record, Some(&record))?;
+        let record_to_restore = Some(&record);
+        registry.roll_back_record(&record, record_to_restore)?;
         return Err(error);
     }
     Ok(record.config.is_some())
@@ -178,10 +184,12 @@ pub fn delete_if_auto_bridge_gone(ctx: &Context, name: &IfName) -> Result<()> {
 }
 
 /// Updates the records of the Compose services that created the bridge `name`, after the bridge was
-/// recreated. They get its new interface index and the current boot ID.
+/// recreated. A service's claim, the note in its record that it uses the bridge, gets the new
+/// interface index, and the record gets the current boot ID.
 ///
-/// Takes no Compose lock, because that lock would have to precede all other locks. This is safe: a
-/// process that changes a service's record meanwhile has read the bridge's link itself.
+/// This function takes no Compose lock, because that lock must be taken before all others. If
+/// another process changes a service's record meanwhile, the update here fails and is skipped. That
+/// is safe, because the other process has looked up the new link itself.
 pub fn point_compose_claims_at_new_link(ctx: &Context, name: &IfName) -> Result<()> {
     let records = ctx.registry()?.list_compose_records()?;
     for record in records.into_iter().flatten() {

@@ -1,7 +1,9 @@
 //! Gives an existing bridge exactly the requested options, in place and all or nothing.
 //!
-//! While a change is unfinished, the `replaces` field of the recorded options lists the old
-//! settings that have yet to be removed.
+//! Start at `create_or_reconfigure_bridge`. `desired` is the command's request, and `requested` is
+//! the same in the form of a record. `current` has the options that are recorded now, and `after`
+//! those that will be. While a change is unfinished, the `replaces` field of the recorded options
+//! lists the old settings that have yet to be removed (`pending_removal` here).
 
 use std::net::IpAddr;
 
@@ -65,51 +67,182 @@ pub fn create_or_reconfigure_bridge_then(
         return further_work().map(|()| add_outcome);
     };
 
-    // Record the new options first, so that a repair can finish a killed change.
-    let mut netlink = ctx.open_host_netlink()?;
-    let mut executor = Executor::new(&mut netlink, None, &ctx.interrupt);
-    let is_new = change
-        .before
-        .as_ref()
-        .is_none_or(|record| !record.records_bridge_itself());
-    let mut record =
-        bridge_record::clone_or_build_bridge_record(ctx, name, is_new, change.before.as_ref());
-    record.config = Some(change.after.clone());
-    let new_addresses = addresses::find_new_addresses(ctx, desired, &change.steps)?;
-    ctx.registry()?
-        .upsert_record(change.before.as_ref(), &record)?;
+    change.apply(ctx, desired, lock, further_work)
+}
 
-    // Run every step except the address removals, which come last because they cannot be fully
-    // undone.
-    let (first_steps, removals) = addresses::partition_trailing_removal_steps(&change.steps);
-    let outcome = change.run_first_steps(ctx, desired, &new_addresses, &mut executor, first_steps);
+impl PlannedBridgeChange {
+    /// Carries out the change and `further_work`, and undoes the change if either fails. `lock` is the
+    /// bridge's lock.
+    fn apply(
+        self,
+        ctx: &Context,
+        desired: &DesiredBridgeConfig,
+        lock: FileLock,
+        further_work: impl FnOnce() -> Result<()>,
+    ) -> Result<BridgeAddOutcome> {
+        let name = &desired.name;
+        let mut netlink = ctx.open_host_netlink()?;
+        let target_netns = None;
+        let mut executor = Executor::new(&mut netlink, target_netns, &ctx.interrupt);
 
-    // Release the bridge's lock only on success. After a failure, hold it through the undo, so that
-    // no other command relies on changes that are about to be reverted.
-    let held_lock = if outcome.is_ok() {
+        // Record the new options first, so that a repair can finish a killed change.
+        let record = self.build_new_record(ctx, name);
+        let new_addresses = addresses::find_new_addresses(ctx, desired, &self.steps)?;
+        ctx.registry()?
+            .upsert_record(self.before.as_ref(), &record)?;
+
+        // The address removals come last, because they cannot be fully undone.
+        let (first_steps, removals) = addresses::partition_trailing_removal_steps(&self.steps);
+        if let Err(error) =
+            self.run_first_steps(ctx, desired, &new_addresses, &mut executor, first_steps)
+        {
+            // Hold the lock through the undo, so that no other command relies on the reverted changes.
+            return Err(self.undo(ctx, name, &record, &mut executor, Some(lock), error)?);
+        }
         drop(lock);
-        None
-    } else {
-        Some(lock)
-    };
-    let outcome =
-        outcome.and_then(|()| change.finish(ctx, name, &mut executor, removals, further_work));
 
-    if let Err(error) = outcome {
-        let error_with_hints = change.undo(ctx, name, &record, &mut executor, held_lock, error)?;
-        return Err(error_with_hints);
+        if let Err(error) = self.finish(ctx, name, &mut executor, removals, further_work) {
+            let held_lock = None;
+            return Err(self.undo(ctx, name, &record, &mut executor, held_lock, error)?);
+        }
+        executor.commit();
+
+        crate::direct_route::enable_forwarding_on_new_link(ctx, name);
+        let created = false;
+        super::warn_of_network_managers(ctx, desired, created);
+        crate::firewall_check::warn_of_blocking_rules(ctx, |collector| {
+            let container_subnets = &[];
+            collector.check_bridge(name.as_str(), container_subnets)
+        });
+        Ok(BridgeAddOutcome {
+            created,
+            changes: self.commands,
+        })
     }
 
-    executor.commit();
-    crate::direct_route::enable_forwarding_on_new_link(ctx, name);
-    super::warn_of_network_managers(ctx, desired, false);
-    crate::firewall_check::warn_of_blocking_rules(ctx, |collector| {
-        collector.check_bridge(name.as_str(), &[])
-    });
-    Ok(BridgeAddOutcome {
-        created: false,
-        changes: change.commands,
-    })
+    /// Builds the record with the new options. If the bridge had neither options nor an owner, the
+    /// current topology becomes its owner.
+    fn build_new_record(&self, ctx: &Context, name: &IfName) -> BridgeRecord {
+        let before = self.before.as_ref();
+        let claim_for_topology = before.is_none_or(|record| !record.records_bridge_itself());
+        let mut record =
+            bridge_record::clone_or_build_bridge_record(ctx, name, claim_for_topology, before);
+        record.config = Some(self.after.clone());
+        record
+    }
+
+    /// Checks the new addresses and runs `steps`, which remove no address. The caller holds the
+    /// bridge's lock.
+    fn run_first_steps(
+        &self,
+        ctx: &Context,
+        desired: &DesiredBridgeConfig,
+        new_addresses: &[IpAddr],
+        executor: &mut Executor<'_>,
+        steps: &[Step],
+    ) -> Result<()> {
+        let name = &desired.name;
+        fault_injection::inject_if_due("the record")?;
+        addresses::reclaim_and_check_addresses(
+            ctx,
+            desired,
+            new_addresses,
+            HostLinkIpAssignmentStage::Recorded,
+        )?;
+
+        executor.run_steps(steps)?;
+        recorded_vlans::apply_port_vlans_and_probe_for_loop(ctx, executor, name, LoopCheck::Skip)?;
+        self.check_no_bridge_loop(ctx, name)
+    }
+
+    /// Updates the attachments, runs `further_work` and then the address `removals`, and records the
+    /// change as complete. The caller must not hold the bridge's lock.
+    fn finish(
+        &self,
+        ctx: &Context,
+        name: &IfName,
+        executor: &mut Executor<'_>,
+        removals: &[Step],
+        further_work: impl FnOnce() -> Result<()>,
+    ) -> Result<()> {
+        change_steps::update_attachment_mtus(ctx, name, &self.after)?;
+        further_work()?;
+
+        let lock = ctx.lock_bridge(name)?;
+        executor.run_steps(removals)?;
+        drop(lock);
+
+        change_steps::record_change_as_complete(ctx, name, &self.after)
+    }
+
+    /// Restores the bridge and its record after `error`. Returns `error`, with hints about whatever
+    /// could not be restored. Fails only if the bridge cannot be locked, or the store cannot be
+    /// opened.
+    fn undo(
+        &self,
+        ctx: &Context,
+        name: &IfName,
+        written_record: &BridgeRecord,
+        executor: &mut Executor<'_>,
+        held_lock: Option<FileLock>,
+        error: Error,
+    ) -> Result<Error> {
+        ctx.interrupt.clear_received_signal();
+        let lock = match held_lock {
+            Some(lock) => lock,
+            None => ctx.lock_bridge_uninterruptibly(name)?,
+        };
+        let failed_mtu = mtu::find_default_attachment_mtu(ctx, name).ok().flatten();
+        let failed_undo_steps = executor.roll_back();
+        let record_result = ctx
+            .registry()?
+            .roll_back_record(written_record, self.before.as_ref());
+        drop(lock);
+
+        let error = add_failed_undo_hints(error, failed_undo_steps, Ok(()))
+            .with_prefix(&format!("cannot change bridge `{name}`"));
+        let undo_result = record_result.and_then(|()| self.roll_back_ports(ctx, name, failed_mtu));
+        Ok(match undo_result {
+            Ok(()) => error,
+            Err(undo_error) => error.with_hint(format!(
+                "the bridge is not fully restored ({undo_error}); run `netpipe check --repair`"
+            )),
+        })
+    }
+
+    /// Probes for a loop if the change adds a port, or turns STP off and so may unblock a port.
+    fn check_no_bridge_loop(&self, ctx: &Context, name: &IfName) -> Result<()> {
+        let before = self
+            .before
+            .as_ref()
+            .and_then(|record| record.config.as_ref());
+        let is_new = |nic| before.is_none_or(|recorded| !recorded.ports.contains(nic));
+        if self.after.ports.iter().any(is_new)
+            || before.is_some_and(|recorded| recorded.stp && !self.after.stp)
+        {
+            loop_detection::send_probe_and_reject_loop(ctx, name)?;
+        }
+        Ok(())
+    }
+
+    /// Restores what rolling back the steps does not: Open vSwitch ports, the VLANs of ports, and
+    /// the attachments' MTU. `failed_mtu` is the default MTU of attachments under the failed
+    /// change.
+    fn roll_back_ports(&self, ctx: &Context, name: &IfName, failed_mtu: Option<u32>) -> Result<()> {
+        let Some(pending_removal) = &self.after.replaces else {
+            return Ok(());
+        };
+
+        if !pending_removal.ports.is_empty() {
+            repair::restore_bridge_from_record(ctx, name)?;
+        }
+        match failed_mtu {
+            Some(failed_mtu) if pending_removal.mtu.is_some() => {
+                mtu::update_bridge_and_port_mtus(ctx, name, failed_mtu)
+            }
+            _ => Ok(()),
+        }
+    }
 }
 
 /// Creates the bridge, or adds the settings that it lacks, as `bridge add` does.
@@ -138,132 +271,109 @@ pub fn reclaim_ips_and_plan_change(
 ) -> Result<Option<PlannedBridgeChange>> {
     let name = &desired.name;
     with_error_context(&format!("cannot change bridge `{name}`"), || {
-        let before = bridge_record::find(ctx, name)?;
-        let Some(current) = read_recorded_settings_and_stp(ctx, desired, before.as_ref())? else {
-            return Ok(None);
-        };
-        require_same_host_netns(ctx, &current.boot_id, current.host_cookie)?;
-
-        // Compare the request with the current settings.
-        let requested = bridge_record::desired_to_recorded_config(ctx, desired)?;
-        let replaced = find_settings_lost_by_change(ctx, name, &current, &requested)?;
-        let reasons = describe_differences_from_request(&current, &requested, &replaced);
-        if reasons.is_empty() {
-            return Ok(None);
-        }
-
-        let old_mtu = replaced.mtu;
-        let after = RecordedBridgeConfig {
-            compose: current.compose,
-            replaces: Some(replaced),
-            ..requested
-        };
-
-        // Plan the steps, and check that the new settings and addresses are allowed.
-        let steps = change_steps::plan_bridge_reconfiguration(ctx, name, &after)?;
-        validate_new_settings(ctx, name, &current, &after)?;
-        addresses::reclaim_and_check_addresses(
-            ctx,
-            desired,
-            &addresses::find_new_addresses(ctx, desired, &steps)?,
-            HostLinkIpAssignmentStage::Planned,
-        )?;
-
-        let mut commands = steps_to_shell_commands(&steps, "");
-        if let Some(old_mtu) = old_mtu {
-            let mut mtu_commands = dry_run_attachment_mtu_changes(ctx, name, &after, old_mtu)?;
-            mtu_commands.retain(|command| !commands.contains(command));
-            commands.extend(mtu_commands);
-        }
-
-        Ok(Some(PlannedBridgeChange {
-            before,
-            after,
-            steps,
-            reasons,
-            commands,
-        }))
+        plan_change(ctx, desired)
     })
 }
 
-/// Warns about the options that a bridge keeps although `bridge add` omitted them. Only `--exact`
-/// removes omitted options.
-pub fn warn_of_kept_options(ctx: &Context, desired: &DesiredBridgeConfig) -> Result<()> {
-    let Some(recorded) = bridge_record::find(ctx, &desired.name)?.and_then(|record| record.config)
-    else {
-        return Ok(());
-    };
-    super::warn_that_omitted_settings_stay(
-        ctx,
-        &format!("bridge `{}`", desired.name),
-        &describe_options_not_in_request(&recorded, desired),
-    );
-    Ok(())
-}
-
-/// Describes each recorded option that the request omits.
-pub fn describe_options_not_in_request(
-    recorded: &RecordedBridgeConfig,
+/// Compares the bridge with the request, and plans and validates the change.
+fn plan_change(
+    ctx: &Context,
     desired: &DesiredBridgeConfig,
-) -> Vec<String> {
-    let mut kept = Vec::new();
-    for ip in difference(&recorded.addresses, &desired.addresses) {
-        kept.push(format!("the address {ip}"));
+) -> Result<Option<PlannedBridgeChange>> {
+    let name = &desired.name;
+    let before = bridge_record::find(ctx, name)?;
+    // Leave a bridge without netpipe's owner mark to `bridge::add`, which rejects a foreign bridge
+    // and finishes a half-created one.
+    let Some(bridge) = find_own_bridge(ctx, desired)? else {
+        return Ok(None);
+    };
+    let current = build_current_options(ctx, desired, before.as_ref(), &bridge)?;
+    require_same_host_netns(ctx, &current.boot_id, current.host_cookie)?;
+
+    let requested = bridge_record::desired_to_recorded_config(ctx, desired)?;
+    let pending_removal = find_settings_lost_by_change(ctx, name, &current, &requested)?;
+    let reasons = describe_differences_from_request(&current, &requested, &pending_removal);
+    if reasons.is_empty() {
+        return Ok(None);
     }
-    for nic in difference(&recorded.ports, &desired.ports) {
-        kept.push(format!("the port `{nic}`"));
-    }
-    if let Some(mtu) = recorded.mtu
-        && desired.mtu.is_none()
-    {
-        kept.push(format!("the MTU {mtu}"));
-    }
-    if let Some(mac) = recorded.mac
-        && desired.mac.is_none()
-    {
-        kept.push(format!("the MAC {mac}"));
-    }
-    if recorded.stp && !desired.stp {
-        kept.push("STP".into());
-    }
-    if recorded.vlans.is_some() && desired.vlans.is_none() {
-        kept.push("VLAN filtering".into());
-    }
-    kept
+
+    let after = RecordedBridgeConfig {
+        compose: current.compose,
+        replaces: Some(pending_removal),
+        ..requested
+    };
+    let steps = change_steps::plan_bridge_reconfiguration(ctx, name, &after)?;
+    validate_new_settings(ctx, name, &current, &after)?;
+    let new_addresses = addresses::find_new_addresses(ctx, desired, &steps)?;
+    addresses::reclaim_and_check_addresses(
+        ctx,
+        desired,
+        &new_addresses,
+        HostLinkIpAssignmentStage::Planned,
+    )?;
+
+    let commands = list_shell_commands(ctx, name, &after, &steps)?;
+    Ok(Some(PlannedBridgeChange {
+        before,
+        after,
+        steps,
+        reasons,
+        commands,
+    }))
 }
 
-/// Iterates over the `items` that are not in `excluded`.
-fn difference<'a, T: PartialEq>(items: &'a [T], excluded: &'a [T]) -> impl Iterator<Item = &'a T> {
-    items.iter().filter(move |item| !excluded.contains(item))
+/// Returns the shell commands for `steps`, followed by those for the attachments' MTUs. Fails if an
+/// attachment cannot have the new MTU.
+fn list_shell_commands(
+    ctx: &Context,
+    name: &IfName,
+    after: &RecordedBridgeConfig,
+    steps: &[Step],
+) -> Result<Vec<String>> {
+    let mut commands = steps_to_shell_commands(steps, super::NO_NETNS_PREFIX);
+    if let Some(pending_removal) = &after.replaces
+        && let Some(old_mtu) = pending_removal.mtu
+    {
+        let mut mtu_commands = dry_run_attachment_mtu_changes(ctx, name, after, old_mtu)?;
+        mtu_commands.retain(|command| !commands.contains(command));
+        commands.extend(mtu_commands);
+    }
+    Ok(commands)
 }
 
-/// Returns the recorded settings of an existing bridge, or the defaults if it has none. Sets `stp`
-/// in them if the bridge runs STP although the request omits it. Returns `None` if the bridge is
-/// missing or lacks netpipe's owner mark.
-fn read_recorded_settings_and_stp(
+/// The live state of a bridge that has netpipe's owner mark.
+struct OwnBridge {
+    runs_stp: bool,
+}
+
+/// Looks up the requested bridge. Returns `None` if it is missing or lacks netpipe's owner mark.
+fn find_own_bridge(ctx: &Context, desired: &DesiredBridgeConfig) -> Result<Option<OwnBridge>> {
+    let Some(link) = links::find(&mut ctx.open_host_netlink()?, &desired.name)? else {
+        return Ok(None);
+    };
+    if !desired.ovs {
+        let is_own = link.is_bridge() && super::linux_bridge::is_created_by_netpipe(&link);
+        return Ok(is_own.then_some(OwnBridge { runs_stp: link.stp }));
+    }
+
+    let Some(ovs_state) = ovs_bridge::find(ctx, &desired.name)? else {
+        return Ok(None);
+    };
+    let is_own = super::ovs_port_owner::is_netpipe_bridge(&ovs_state.bridge);
+    Ok(is_own.then_some(OwnBridge {
+        runs_stp: ovs_state.bridge.stp,
+    }))
+}
+
+/// Returns the bridge's recorded options, or the defaults if it has none. Sets `stp` in them if the
+/// bridge runs STP although the request omits it.
+fn build_current_options(
     ctx: &Context,
     desired: &DesiredBridgeConfig,
     record: Option<&BridgeRecord>,
-) -> Result<Option<RecordedBridgeConfig>> {
+    bridge: &OwnBridge,
+) -> Result<RecordedBridgeConfig> {
     let name = &desired.name;
-    let Some(link) = links::find(&mut ctx.open_host_netlink()?, name)? else {
-        return Ok(None);
-    };
-
-    // Leave a bridge without netpipe's owner mark to `bridge::add`, which rejects a foreign bridge
-    // and finishes a half-created one.
-    let runs_stp = if desired.ovs {
-        let bridge_row = ovs_bridge::find(ctx, name)?.map(|ovs_state| ovs_state.bridge);
-        bridge_row
-            .filter(super::ovs_port_owner::is_netpipe_bridge)
-            .map(|bridge| bridge.stp)
-    } else {
-        (link.is_bridge() && super::linux_bridge::is_created_by_netpipe(&link)).then_some(link.stp)
-    };
-    let Some(runs_stp) = runs_stp else {
-        return Ok(None);
-    };
-
     let mut current = match record.and_then(|record| record.config.clone()) {
         Some(recorded) => recorded,
         None => RecordedBridgeConfig {
@@ -274,10 +384,10 @@ fn read_recorded_settings_and_stp(
             )?
         },
     };
-    if runs_stp && !desired.stp {
+    if bridge.runs_stp && !desired.stp {
         current.stp = true;
     }
-    Ok(Some(current))
+    Ok(current)
 }
 
 /// Returns the settings that the change removes from the bridge, including any that a killed change
@@ -288,48 +398,74 @@ fn find_settings_lost_by_change(
     current: &RecordedBridgeConfig,
     requested: &RecordedBridgeConfig,
 ) -> Result<BridgeSettingsPendingRemoval> {
-    let mut replaced = current.replaces.clone().unwrap_or_default();
-    replaced.mac = requested.mac.is_none() && (replaced.mac || current.mac.is_some());
-    replaced.vlan_filtering =
-        requested.vlans.is_none() && (replaced.vlan_filtering || current.vlans.is_some());
+    let left_over = current.replaces.clone().unwrap_or_default();
+    let removes_mac = requested.mac.is_none() && (left_over.mac || current.mac.is_some());
+    let removes_vlan_filtering =
+        requested.vlans.is_none() && (left_over.vlan_filtering || current.vlans.is_some());
 
     // Remove the ports that the request omits, except NICs that `bridge port add` added.
     let nic_records = port::list_nic_port_records_of_bridge(ctx, name)?;
-    replaced.ports.extend_from_slice(&current.ports);
-    replaced.ports.retain(|port| {
-        !requested.ports.contains(port) && nic_records.iter().all(|record| record.nic != *port)
-    });
+    let is_added_nic = |port: &IfName| nic_records.iter().any(|record| record.nic == *port);
+    let mut ports = left_over.ports;
+    ports.extend_from_slice(&current.ports);
+    ports.retain(|port| !requested.ports.contains(port) && !is_added_nic(port));
 
-    replaced.addresses.extend(&current.addresses);
     // Remove unrecorded static addresses too, with two exceptions. Addresses that the bridge took
     // over from a NIC are removed with that NIC's port, and a Compose service removes only recorded
     // addresses.
-    if !requested.compose && nic_records.iter().all(|record| record.moved.is_none()) {
-        replaced
-            .addresses
-            .extend(addresses::list_static(ctx, name)?);
+    let has_nic_addresses = nic_records.iter().any(|record| record.moved.is_some());
+    let mut old_addresses = left_over.addresses;
+    old_addresses.extend(&current.addresses);
+    if !requested.compose && !has_nic_addresses {
+        old_addresses.extend(addresses::list_static(ctx, name)?);
     }
-    replaced
-        .addresses
-        .retain(|ip| !requested.addresses.contains(ip));
-    replaced.addresses.sort();
-    replaced.addresses.dedup();
+    let lost_addresses = select_addresses_to_remove(ctx, name, current, requested, old_addresses)?;
 
-    if !replaced.addresses.is_empty() {
-        exclude_gateway_addresses(ctx, name, current, &mut replaced.addresses)?;
+    let mut old_attachment_mtu = left_over.mtu;
+    if old_attachment_mtu.is_none() && may_change_mtu(current, requested, &ports) {
+        old_attachment_mtu = mtu::find_default_attachment_mtu(ctx, name)?;
     }
 
-    // Save the attachments' old MTU if the MTU may change. A bridge without a requested MTU takes
-    // its MTU from its ports.
-    let adds_port = difference(&requested.ports, &current.ports)
-        .next()
-        .is_some();
-    let changes_ports = adds_port || !replaced.ports.is_empty();
-    let may_change_mtu = current.mtu != requested.mtu || (requested.mtu.is_none() && changes_ports);
-    if replaced.mtu.is_none() && may_change_mtu {
-        replaced.mtu = mtu::find_default_attachment_mtu(ctx, name)?;
+    Ok(BridgeSettingsPendingRemoval {
+        addresses: lost_addresses,
+        ports,
+        mtu: old_attachment_mtu,
+        mac: removes_mac,
+        vlan_filtering: removes_vlan_filtering,
+    })
+}
+
+/// Returns the `candidates` that are neither requested nor a protected gateway, sorted and without
+/// duplicates.
+fn select_addresses_to_remove(
+    ctx: &Context,
+    name: &IfName,
+    current: &RecordedBridgeConfig,
+    requested: &RecordedBridgeConfig,
+    mut candidates: Vec<IpNetwork>,
+) -> Result<Vec<IpNetwork>> {
+    candidates.retain(|ip| !requested.addresses.contains(ip));
+    candidates.sort();
+    candidates.dedup();
+    if !candidates.is_empty() {
+        exclude_gateway_addresses(ctx, name, current, &mut candidates)?;
     }
-    Ok(replaced)
+    Ok(candidates)
+}
+
+/// Returns whether the change may affect the bridge's MTU. A bridge without a requested MTU takes its
+/// MTU from its ports.
+fn may_change_mtu(
+    current: &RecordedBridgeConfig,
+    requested: &RecordedBridgeConfig,
+    removed_ports: &[IfName],
+) -> bool {
+    let adds_port = requested
+        .ports
+        .iter()
+        .any(|port| !current.ports.contains(port));
+    let changes_ports = adds_port || !removed_ports.is_empty();
+    current.mtu != requested.mtu || (requested.mtu.is_none() && changes_ports)
 }
 
 /// Protects the gateway addresses of the bridge's networks from removal, by taking them out of
@@ -353,12 +489,11 @@ fn exclude_gateway_addresses(
     Ok(())
 }
 
-/// Returns one sentence for each difference between the bridge and the request. `replaced` has the
-/// settings that the change removes.
+/// Returns one sentence for each difference between the bridge and the request.
 fn describe_differences_from_request(
     current: &RecordedBridgeConfig,
     requested: &RecordedBridgeConfig,
-    replaced: &BridgeSettingsPendingRemoval,
+    pending_removal: &BridgeSettingsPendingRemoval,
 ) -> Vec<String> {
     fn describe_option<T: PartialEq + std::fmt::Display>(
         setting: &str,
@@ -378,11 +513,11 @@ fn describe_differences_from_request(
     }
 
     let mut reasons = Vec::new();
-    for ip in &replaced.addresses {
+    for ip in &pending_removal.addresses {
         reasons.push(format!("it has the address {ip}"));
     }
     for ip in difference(&current.addresses, &requested.addresses) {
-        if !replaced.addresses.contains(ip) {
+        if !pending_removal.addresses.contains(ip) {
             reasons.push(format!(
                 "it keeps the address {ip} only as a network's gateway"
             ));
@@ -392,7 +527,7 @@ fn describe_differences_from_request(
         reasons.push(format!("it lacks the address {ip}"));
     }
 
-    for nic in &replaced.ports {
+    for nic in &pending_removal.ports {
         reasons.push(format!("it has the port `{nic}`"));
     }
     for nic in difference(&requested.ports, &current.ports) {
@@ -450,8 +585,8 @@ fn validate_new_settings(
 
     if let Some(mtu) = after.mtu {
         let mut final_addresses = addresses::list_current(ctx, name)?;
-        if let Some(replaced) = &after.replaces {
-            final_addresses.retain(|ip| !replaced.addresses.contains(ip));
+        if let Some(pending_removal) = &after.replaces {
+            final_addresses.retain(|ip| !pending_removal.addresses.contains(ip));
         }
         final_addresses.extend(&after.addresses);
         mtu::check_mtu_allows_ipv6(name, &final_addresses, mtu)?;
@@ -479,7 +614,11 @@ fn dry_run_attachment_mtu_changes(
     } else {
         bridge_mtus.configured_mtu = after.mtu;
     }
-    for nic in after.replaces.iter().flat_map(|replaced| &replaced.ports) {
+    for nic in after
+        .replaces
+        .iter()
+        .flat_map(|pending_removal| &pending_removal.ports)
+    {
         bridge_mtus.ports.retain(|port| port.name != nic.as_str());
     }
     for nic in &after.ports {
@@ -499,118 +638,55 @@ fn dry_run_attachment_mtu_changes(
     bridge_mtus.dry_run_commands(ctx, old_mtu)
 }
 
-impl PlannedBridgeChange {
-    /// Checks the new addresses and runs `steps`, which remove no address. The caller holds the
-    /// bridge's lock.
-    fn run_first_steps(
-        &self,
-        ctx: &Context,
-        desired: &DesiredBridgeConfig,
-        new_addresses: &[IpAddr],
-        executor: &mut Executor<'_>,
-        steps: &[Step],
-    ) -> Result<()> {
-        let name = &desired.name;
-        fault_injection::inject_if_due("the record")?;
-        addresses::reclaim_and_check_addresses(
-            ctx,
-            desired,
-            new_addresses,
-            HostLinkIpAssignmentStage::Recorded,
-        )?;
+/// Warns about the options that a bridge keeps although `bridge add` omitted them. Only `--exact`
+/// removes omitted options.
+pub fn warn_of_kept_options(ctx: &Context, desired: &DesiredBridgeConfig) -> Result<()> {
+    let Some(recorded) = bridge_record::find(ctx, &desired.name)?.and_then(|record| record.config)
+    else {
+        return Ok(());
+    };
+    super::warn_that_omitted_settings_stay(
+        ctx,
+        &format!("bridge `{}`", desired.name),
+        &describe_options_not_in_request(&recorded, desired),
+    );
+    Ok(())
+}
 
-        executor.run_steps(steps)?;
-        recorded_vlans::apply_port_vlans_and_probe_for_loop(ctx, executor, name, LoopCheck::Skip)?;
-        self.check_no_bridge_loop(ctx, name)
+/// Describes each recorded option that the request omits.
+pub fn describe_options_not_in_request(
+    recorded: &RecordedBridgeConfig,
+    desired: &DesiredBridgeConfig,
+) -> Vec<String> {
+    let mut kept = Vec::new();
+    for ip in difference(&recorded.addresses, &desired.addresses) {
+        kept.push(format!("the address {ip}"));
     }
-
-    /// Updates the attachments, runs `further_work` and then the address `removals`, and records the
-    /// change as complete. The caller must not hold the bridge's lock.
-    fn finish(
-        &self,
-        ctx: &Context,
-        name: &IfName,
-        executor: &mut Executor<'_>,
-        removals: &[Step],
-        further_work: impl FnOnce() -> Result<()>,
-    ) -> Result<()> {
-        change_steps::update_attachment_mtus(ctx, name, &self.after)?;
-        further_work()?;
-
-        let lock = ctx.lock_bridge(name)?;
-        executor.run_steps(removals)?;
-        drop(lock);
-
-        change_steps::record_change_as_complete(ctx, name, &self.after)
+    for nic in difference(&recorded.ports, &desired.ports) {
+        kept.push(format!("the port `{nic}`"));
     }
-
-    /// Restores the bridge and its record after `error`. Returns `error`, with hints about whatever
-    /// could not be restored.
-    fn undo(
-        &self,
-        ctx: &Context,
-        name: &IfName,
-        written_record: &BridgeRecord,
-        executor: &mut Executor<'_>,
-        held_lock: Option<FileLock>,
-        error: Error,
-    ) -> Result<Error> {
-        ctx.interrupt.clear_received_signal();
-        let lock = match held_lock {
-            Some(lock) => lock,
-            None => ctx.lock_bridge_uninterruptibly(name)?,
-        };
-        let failed_mtu = mtu::find_default_attachment_mtu(ctx, name).ok().flatten();
-        let failed_undo_steps = executor.roll_back();
-        let record_result = ctx
-            .registry()?
-            .roll_back_record(written_record, self.before.as_ref());
-        drop(lock);
-
-        let error = add_failed_undo_hints(error, failed_undo_steps, Ok(()))
-            .with_prefix(&format!("cannot change bridge `{name}`"));
-        let undo_result = record_result.and_then(|()| self.roll_back_ports(ctx, name, failed_mtu));
-        Ok(match undo_result {
-            Ok(()) => error,
-            Err(undo_error) => error.with_hint(format!(
-                "the bridge is not fully restored ({undo_error}); run `netpipe check --repair`"
-            )),
-        })
+    if let Some(mtu) = recorded.mtu
+        && desired.mtu.is_none()
+    {
+        kept.push(format!("the MTU {mtu}"));
     }
-
-    /// Probes for a loop if the change adds a port, or turns STP off and so may unblock a port.
-    fn check_no_bridge_loop(&self, ctx: &Context, name: &IfName) -> Result<()> {
-        let before = self
-            .before
-            .as_ref()
-            .and_then(|record| record.config.as_ref());
-        let is_new = |nic| before.is_none_or(|recorded| !recorded.ports.contains(nic));
-        if self.after.ports.iter().any(is_new)
-            || before.is_some_and(|recorded| recorded.stp && !self.after.stp)
-        {
-            loop_detection::send_probe_and_reject_loop(ctx, name)?;
-        }
-        Ok(())
+    if let Some(mac) = recorded.mac
+        && desired.mac.is_none()
+    {
+        kept.push(format!("the MAC {mac}"));
     }
-
-    /// Restores what rolling back the steps does not: Open vSwitch ports, the VLANs of ports, and
-    /// the attachments' MTU. `failed_mtu` is the default MTU of attachments under the failed
-    /// change.
-    fn roll_back_ports(&self, ctx: &Context, name: &IfName, failed_mtu: Option<u32>) -> Result<()> {
-        let Some(replaced) = &self.after.replaces else {
-            return Ok(());
-        };
-
-        if !replaced.ports.is_empty() {
-            repair::restore_bridge_from_record(ctx, name)?;
-        }
-        match failed_mtu {
-            Some(failed_mtu) if replaced.mtu.is_some() => {
-                mtu::update_bridge_and_port_mtus(ctx, name, failed_mtu)
-            }
-            _ => Ok(()),
-        }
+    if recorded.stp && !desired.stp {
+        kept.push("STP".into());
     }
+    if recorded.vlans.is_some() && desired.vlans.is_none() {
+        kept.push("VLAN filtering".into());
+    }
+    kept
+}
+
+/// Iterates over the `items` that are not in `excluded`.
+fn difference<'a, T: PartialEq>(items: &'a [T], excluded: &'a [T]) -> impl Iterator<Item = &'a T> {
+    items.iter().filter(move |item| !excluded.contains(item))
 }
 
 #[cfg(test)]
@@ -625,7 +701,7 @@ mod tests {
     }
 
     #[test]
-    fn a_repeat_keeps_only_what_it_omits() {
+    fn only_omitted_options_are_described_as_kept() {
         let recorded = parse_settings(r#""mtu":1400,"stp":true,"ports":["eth0"]"#);
         let desired = DesiredBridgeConfig {
             stp: true,

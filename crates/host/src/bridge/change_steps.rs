@@ -1,11 +1,15 @@
 //! Plans and finishes the steps that make an existing bridge match its changed record. The steps
 //! are planned from the record and the kernel's state, so a repair can plan the change again.
 //!
-//! The record's `replaces` field lists the old settings that the change has yet to remove.
+//! Start at `plan_bridge_reconfiguration`. The record's `replaces` field (`replaced` here) lists
+//! the old settings that the change has yet to remove. In it, `mac` says whether a recorded MAC is
+//! being dropped, and `mtu` has the attachments' old MTU if the MTU may change.
+
+use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use super::linux_bridge::{self, default_mac};
+use super::linux_bridge::{self, LinuxBridge, default_mac};
 use super::loop_detection::LoopCheck;
 use super::mtu::{self, BridgeAndPortMtus};
 use super::ovs_port_owner::PORT_OWNER_MARK;
@@ -20,14 +24,8 @@ use netpipe_plan::link_kind::DEFAULT_MTU;
 use netpipe_plan::{HostIpConfigStep, OvsStep, Step, VlanStep};
 use netpipe_registry::bridge::{BridgeRecord, BridgeSettingsPendingRemoval, RecordedBridgeConfig};
 use netpipe_spec::{IfName, Mac};
+use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::ovsdb::OvsBridgeSetting;
-
-pub(super) fn is_change_in_progress(record: &BridgeRecord) -> bool {
-    record
-        .config
-        .as_ref()
-        .is_some_and(|config| config.replaces.is_some())
-}
 
 /// Plans the changes to the bridge itself and its NICs. Returns no steps if the bridge is missing.
 ///
@@ -44,56 +42,24 @@ pub(super) fn plan_bridge_reconfiguration(
     };
     let replaced = config.replaces.clone().unwrap_or_default();
 
-    // Collect the options that only add to the bridge.
-    let mut add_options = DesiredBridgeConfig {
-        addresses: config.addresses.clone(),
-        vlans: config.vlans,
-        datapath: config.datapath,
-        ..DesiredBridgeConfig::with_defaults(name)
-    };
-    // Skip a NIC that has been unplugged, so that it does not block the change. `check` reports it.
-    for nic in &config.ports {
-        if links::find(netlink, nic)?.is_some() {
-            add_options.ports.push(nic.clone());
-        }
-    }
-
-    // Choose the new MAC: the requested one, or the default if a recorded MAC is being removed. A
-    // bridge that has taken over a NIC's addresses keeps its current MAC.
-    let mut new_mac = config
-        .mac
-        .or_else(|| replaced.mac.then(|| default_mac(ctx, name)));
-    if new_mac == link.mac || port::bridge_has_nic_addresses(ctx, name)? {
-        new_mac = None;
-    }
-
-    let target = DesiredBridge {
+    let add_options = build_add_options(netlink, name, config)?;
+    let new_mac = choose_new_mac(ctx, name, config, &replaced, link.mac)?;
+    let change = BridgeChange {
         add_options: &add_options,
         config,
         replaced: &replaced,
-        new_and_old_mac: new_mac.zip(link.mac),
+        mac_change: new_mac
+            .zip(link.mac)
+            .map(|(new, old)| MacChange { new, old }),
     };
     let mut steps = if config.ovs {
-        plan_ovs_bridge_change(ctx, &target)?
+        plan_ovs_bridge_change(ctx, &change)?
     } else {
-        plan_linux_bridge_change(ctx, &target)?
+        plan_linux_bridge_change(ctx, &change)?
     };
 
-    // Announce the addresses, because neighbours would otherwise keep sending to the old MAC, or to
-    // an address's previous owner.
     let current_addresses = addresses::list_current(ctx, name)?;
-    let mut announced = Vec::new();
-    if new_mac.is_some() {
-        let kept = current_addresses
-            .iter()
-            .filter(|ip| !replaced.addresses.contains(ip));
-        announced.extend(kept.map(IpNetwork::ip));
-    }
-    let added = config
-        .addresses
-        .iter()
-        .filter(|ip| !current_addresses.contains(ip));
-    announced.extend(added.map(IpNetwork::ip));
+    let announced = list_addresses_to_announce(&change, &current_addresses, new_mac);
     if let Some(mac) = new_mac.or(link.mac)
         && !announced.is_empty()
     {
@@ -122,50 +88,113 @@ pub(super) fn plan_bridge_reconfiguration(
     Ok(steps)
 }
 
-/// The target state of a Linux or Open vSwitch bridge that is being changed.
-struct DesiredBridge<'a> {
+/// The inputs for planning the change of a Linux or Open vSwitch bridge.
+struct BridgeChange<'a> {
     /// The options that `bridge add` without `--exact` can apply.
     add_options: &'a DesiredBridgeConfig,
     /// The options that the bridge will have.
     config: &'a RecordedBridgeConfig,
     /// The old settings to remove.
     replaced: &'a BridgeSettingsPendingRemoval,
-    /// The new MAC and the current MAC. `None` if the MAC does not change.
-    new_and_old_mac: Option<(Mac, Mac)>,
+    mac_change: Option<MacChange>,
 }
 
-fn plan_linux_bridge_change(ctx: &Context, target: &DesiredBridge<'_>) -> Result<Vec<Step>> {
-    let name = &target.add_options.name;
-    let DesiredBridge {
-        config, replaced, ..
-    } = target;
-    let mut bridge = linux_bridge::require_bridge(ctx, name)?;
-    let mut steps = Vec::new();
+#[derive(Clone, Copy)]
+struct MacChange {
+    new: Mac,
+    old: Mac,
+}
 
-    // Remove old ports before adding new ones, because both may lead into the same LAN and form a
-    // loop.
-    for nic in &replaced.ports {
-        let position = bridge
-            .ports
-            .iter()
-            .position(|port| port.name == nic.as_str());
-        if let Some(position) = position {
-            bridge.ports.remove(position);
-            steps.push(Step::new_set_master(nic, None, Some(name)));
+/// Collects the options in `config` that only add to the bridge.
+fn build_add_options(
+    netlink: &mut NetlinkSocket,
+    name: &IfName,
+    config: &RecordedBridgeConfig,
+) -> Result<DesiredBridgeConfig> {
+    // Skip a NIC that has been unplugged, so that it does not block the change. `check` reports it.
+    let mut ports = Vec::new();
+    for nic in &config.ports {
+        if links::find(netlink, nic)?.is_some() {
+            ports.push(nic.clone());
         }
     }
 
-    if config.stp != bridge.link.stp {
+    Ok(DesiredBridgeConfig {
+        addresses: config.addresses.clone(),
+        vlans: config.vlans,
+        datapath: config.datapath,
+        ports,
+        ..DesiredBridgeConfig::with_defaults(name)
+    })
+}
+
+/// Returns the requested MAC, or the default if a recorded MAC is being dropped. Returns `None` if
+/// the MAC stays, as it always does on a bridge that has taken over a NIC's addresses.
+fn choose_new_mac(
+    ctx: &Context,
+    name: &IfName,
+    config: &RecordedBridgeConfig,
+    replaced: &BridgeSettingsPendingRemoval,
+    current_mac: Option<Mac>,
+) -> Result<Option<Mac>> {
+    let drops_recorded_mac = replaced.mac;
+    let new_mac = match config.mac {
+        None if drops_recorded_mac => Some(default_mac(ctx, name)),
+        requested_mac => requested_mac,
+    };
+    if new_mac == current_mac || port::bridge_has_nic_addresses(ctx, name)? {
+        return Ok(None);
+    }
+    Ok(new_mac)
+}
+
+/// Lists the addresses that neighbours would otherwise keep sending to the bridge's old MAC, or to
+/// the address's previous owner.
+fn list_addresses_to_announce(
+    change: &BridgeChange<'_>,
+    current_addresses: &[IpNetwork],
+    new_mac: Option<Mac>,
+) -> Vec<IpAddr> {
+    let mut announced = Vec::new();
+    if new_mac.is_some() {
+        let kept = current_addresses
+            .iter()
+            .filter(|ip| !change.replaced.addresses.contains(ip));
+        announced.extend(kept.map(IpNetwork::ip));
+    }
+
+    let added = change
+        .config
+        .addresses
+        .iter()
+        .filter(|ip| !current_addresses.contains(ip));
+    announced.extend(added.map(IpNetwork::ip));
+    announced
+}
+
+fn plan_linux_bridge_change(ctx: &Context, change: &BridgeChange<'_>) -> Result<Vec<Step>> {
+    let name = &change.add_options.name;
+    let BridgeChange {
+        config, replaced, ..
+    } = change;
+    // This copy follows the planned steps, so that the additions at the end build on them.
+    let mut simulated_bridge = linux_bridge::require_bridge(ctx, name)?;
+
+    // Remove old ports before adding new ones, because both may lead into the same LAN and form a
+    // loop.
+    let mut steps = plan_and_simulate_port_removals(name, &replaced.ports, &mut simulated_bridge);
+
+    if config.stp != simulated_bridge.link.stp {
         steps.push(Step::SetStp {
             name: name.clone(),
             on: config.stp,
         });
     }
-    if let Some((mac, before)) = target.new_and_old_mac {
+    if let Some(MacChange { new, old }) = change.mac_change {
         steps.push(Step::Lan(HostIpConfigStep::SetMac {
             name: name.clone(),
-            mac,
-            before,
+            mac: new,
+            before: old,
         }));
     }
 
@@ -179,21 +208,14 @@ fn plan_linux_bridge_change(ctx: &Context, target: &DesiredBridge<'_>) -> Result
         steps.extend(mtu::plan_bridge_mtu(
             name,
             bridge_mtus.default_attachment_mtu(),
-            bridge.link.mtu,
+            simulated_bridge.link.mtu,
         ));
     }
 
-    // Change the VLAN protocol, and turn filtering off if it is no longer requested or used.
-    let protocol = config.vlans.unwrap_or_default();
-    if (config.vlans.is_some() || replaced.vlan_filtering) && protocol != bridge.link.vlan_protocol
-    {
-        let before = std::mem::replace(&mut bridge.link.vlan_protocol, protocol);
-        steps.push(Step::Vlan(VlanStep::SetProtocol {
-            bridge: name.clone(),
-            protocol,
-            before,
-        }));
-    }
+    steps.extend(plan_and_simulate_vlan_protocol(
+        change,
+        &mut simulated_bridge,
+    ));
     if replaced.vlan_filtering {
         steps.extend(vlan_filtering::plan_disable_if_unused(ctx, name)?);
     }
@@ -201,18 +223,59 @@ fn plan_linux_bridge_change(ctx: &Context, target: &DesiredBridge<'_>) -> Result
     // Finally, add the missing addresses, ports and VLAN filtering.
     steps.extend(plan_linux_bridge_add(
         ctx,
-        Some(&bridge),
-        target.add_options,
+        Some(&simulated_bridge),
+        change.add_options,
     )?);
     Ok(steps)
 }
 
-fn plan_ovs_bridge_change(ctx: &Context, target: &DesiredBridge<'_>) -> Result<Vec<Step>> {
-    use OvsBridgeSetting::{Mac, Mtu, Stp};
-    let name = &target.add_options.name;
-    let DesiredBridge {
+/// Plans releasing the `nics` that are ports of the Linux bridge `name`, and removes them from
+/// `bridge`.
+fn plan_and_simulate_port_removals(
+    name: &IfName,
+    nics: &[IfName],
+    bridge: &mut LinuxBridge,
+) -> Vec<Step> {
+    let mut steps = Vec::new();
+    for nic in nics {
+        if let Some(position) = bridge
+            .ports
+            .iter()
+            .position(|port| port.name == nic.as_str())
+        {
+            bridge.ports.remove(position);
+            let new_master = None;
+            steps.push(Step::new_set_master(nic, new_master, Some(name)));
+        }
+    }
+    steps
+}
+
+/// Plans setting the requested VLAN protocol, or the default one if VLAN filtering is being dropped.
+/// Updates `bridge` to match.
+fn plan_and_simulate_vlan_protocol(
+    change: &BridgeChange<'_>,
+    bridge: &mut LinuxBridge,
+) -> Option<Step> {
+    let manages_protocol = change.config.vlans.is_some() || change.replaced.vlan_filtering;
+    let protocol = change.config.vlans.unwrap_or_default();
+    if !manages_protocol || protocol == bridge.link.vlan_protocol {
+        return None;
+    }
+
+    let before = std::mem::replace(&mut bridge.link.vlan_protocol, protocol);
+    Some(Step::Vlan(VlanStep::SetProtocol {
+        bridge: change.add_options.name.clone(),
+        protocol,
+        before,
+    }))
+}
+
+fn plan_ovs_bridge_change(ctx: &Context, change: &BridgeChange<'_>) -> Result<Vec<Step>> {
+    let name = &change.add_options.name;
+    let BridgeChange {
         config, replaced, ..
-    } = target;
+    } = change;
     let Some(ovs_state) = ovs_bridge::find(ctx, name)? else {
         return Ok(Vec::new());
     };
@@ -233,44 +296,70 @@ fn plan_ovs_bridge_change(ctx: &Context, target: &DesiredBridge<'_>) -> Result<V
         }
     }
 
-    let mut push_setting = |setting, before| {
+    let mut updates = Vec::new();
+    if config.stp != ovs_state.bridge.stp {
+        updates.push(OvsSettingUpdate {
+            from: OvsBridgeSetting::Stp(ovs_state.bridge.stp),
+            to: OvsBridgeSetting::Stp(config.stp),
+        });
+    }
+    if let Some(MacChange { new, old }) = change.mac_change {
+        updates.push(OvsSettingUpdate {
+            from: OvsBridgeSetting::Mac(old),
+            to: OvsBridgeSetting::Mac(new),
+        });
+    }
+    let may_change_mtu = replaced.mtu.is_some();
+    if may_change_mtu {
+        updates.extend(plan_ovs_mtu_updates(ctx, change)?);
+    }
+    for OvsSettingUpdate { from, to } in updates {
         steps.push(Step::Ovs(OvsStep::SetBridge {
             db: ctx.ovsdb_address(),
             name: name.clone(),
-            setting,
-            before,
+            setting: to,
+            before: from,
         }));
-    };
-    if config.stp != ovs_state.bridge.stp {
-        push_setting(Stp(config.stp), Stp(ovs_state.bridge.stp));
-    }
-    if let Some((mac, before)) = target.new_and_old_mac {
-        push_setting(Mac(mac), Mac(before));
-    }
-
-    if replaced.mtu.is_some() {
-        let recorded_mtu = bridge_record::find(ctx, name)?.and_then(|record| record.config?.mtu);
-        // When `mtu_request` is cleared, Open vSwitch keeps the last MTU until a port changes. So
-        // request the smallest port MTU as an intermediate step, both in the change and in its
-        // undo.
-        let mut before = recorded_mtu;
-        if config.mtu.is_none() || recorded_mtu.is_none() {
-            before = Some(find_smallest_remaining_port_mtu(
-                ctx,
-                name,
-                &replaced.ports,
-            )?);
-            push_setting(Mtu(before), Mtu(recorded_mtu));
-        }
-        push_setting(Mtu(config.mtu), Mtu(before));
     }
 
     steps.extend(ovs_bridge::plan_add(
         ctx,
         Some(&ovs_state),
-        target.add_options,
+        change.add_options,
     )?);
     Ok(steps)
+}
+
+/// A change of one setting of an Open vSwitch bridge.
+struct OvsSettingUpdate {
+    from: OvsBridgeSetting,
+    to: OvsBridgeSetting,
+}
+
+/// Plans changing the bridge's `mtu_request` from the recorded value to the new one.
+fn plan_ovs_mtu_updates(ctx: &Context, change: &BridgeChange<'_>) -> Result<Vec<OvsSettingUpdate>> {
+    let name = &change.add_options.name;
+    let old_mtu = bridge_record::find(ctx, name)?.and_then(|record| record.config?.mtu);
+    let new_mtu = change.config.mtu;
+    let update = |from, to| OvsSettingUpdate {
+        from: OvsBridgeSetting::Mtu(from),
+        to: OvsBridgeSetting::Mtu(to),
+    };
+    if old_mtu.is_some() && new_mtu.is_some() {
+        return Ok(vec![update(old_mtu, new_mtu)]);
+    }
+
+    // When `mtu_request` is cleared, Open vSwitch keeps the last MTU until a port changes. So request
+    // the smallest port MTU as an intermediate step, both in the change and in its undo.
+    let intermediate_mtu = Some(find_smallest_remaining_port_mtu(
+        ctx,
+        name,
+        &change.replaced.ports,
+    )?);
+    Ok(vec![
+        update(old_mtu, intermediate_mtu),
+        update(intermediate_mtu, new_mtu),
+    ])
 }
 
 /// Returns the smallest MTU among the bridge's ports other than `removed_ports`, or the default MTU
@@ -291,6 +380,13 @@ fn find_smallest_remaining_port_mtu(
         .map(|port| port.mtu)
         .min()
         .unwrap_or(DEFAULT_MTU))
+}
+
+pub(super) fn is_change_in_progress(record: &BridgeRecord) -> bool {
+    record
+        .config
+        .as_ref()
+        .is_some_and(|config| config.replaces.is_some())
 }
 
 /// Runs the remaining steps of a killed bridge change, and returns the bridge's new settings.

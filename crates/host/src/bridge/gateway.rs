@@ -12,20 +12,9 @@ use netpipe_exec::Executor;
 use netpipe_plan::link_kind::bridge::is_created_by_netpipe;
 use netpipe_plan::{NetnsSide, Step};
 use netpipe_spec::{IfName, Sysctl};
+use netpipe_sys::firewall::IpFamily;
+use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::{forwarding, sysctl};
-
-/// Returns the bridge addresses that conflict with `gateways`: any other IPv4 address if there is
-/// an IPv4 gateway, and IPv6 addresses in an overlapping subnet.
-fn find_conflicting_addresses(current: &[IpNetwork], gateways: &[IpNetwork]) -> Vec<IpNetwork> {
-    let is_conflicting = |address: &&IpNetwork| {
-        !gateways.contains(address)
-            && gateways.iter().any(|gateway| {
-                let overlaps = address.contains(gateway.ip()) || gateway.contains(address.ip());
-                overlaps || address.is_ipv4() && gateway.is_ipv4()
-            })
-    };
-    current.iter().filter(is_conflicting).copied().collect()
-}
 
 /// Adds the missing `gateways` to the bridge, and enables forwarding for their address families.
 /// Conflicting addresses are removed if `replace_conflicting` is set, and are an error otherwise.
@@ -41,6 +30,7 @@ pub fn configure_host_as_gateway(
     let mut missing = gateways.to_vec();
     missing.retain(|gateway| !current.contains(gateway));
 
+    // Only a missing gateway displaces other addresses, and it never displaces another gateway.
     let mut conflicting = find_conflicting_addresses(&current, &missing);
     conflicting.retain(|ip| !gateways.contains(ip));
     if !replace_conflicting
@@ -57,6 +47,25 @@ pub fn configure_host_as_gateway(
     })
 }
 
+/// Returns the bridge addresses that conflict with `gateways`: any other IPv4 address if there is
+/// an IPv4 gateway, and IPv6 addresses in an overlapping subnet.
+fn find_conflicting_addresses(current: &[IpNetwork], gateways: &[IpNetwork]) -> Vec<IpNetwork> {
+    let is_conflicting = |address: &&IpNetwork| {
+        !gateways.contains(address)
+            && gateways
+                .iter()
+                .any(|gateway| conflicts_with(**address, *gateway))
+    };
+    current.iter().filter(is_conflicting).copied().collect()
+}
+
+/// Returns whether a bridge cannot have both `address` and `gateway`.
+fn conflicts_with(address: IpNetwork, gateway: IpNetwork) -> bool {
+    let overlaps = address.contains(gateway.ip()) || gateway.contains(address.ip());
+    let are_both_ipv4 = address.is_ipv4() && gateway.is_ipv4();
+    overlaps || are_both_ipv4
+}
+
 /// Enables forwarding for the address families of `addresses`, then runs `action`. Restores the
 /// previous setting if `action` fails.
 pub fn enable_forwarding_then(
@@ -65,7 +74,8 @@ pub fn enable_forwarding_then(
     action: impl FnOnce() -> Result<()>,
 ) -> Result<()> {
     let mut steps = Vec::new();
-    for is_ipv6 in [false, true] {
+    for family in IpFamily::ALL {
+        let is_ipv6 = family == IpFamily::V6;
         let key = forwarding::global_sysctl_key(is_ipv6);
         let is_used = addresses.iter().any(|ip| ip.is_ipv6() == is_ipv6);
         if is_used && sysctl::get(key).is_some_and(|value| value == "0") {
@@ -78,9 +88,11 @@ pub fn enable_forwarding_then(
     }
 
     let mut netlink = ctx.open_host_netlink()?;
-    let mut executor = Executor::new(&mut netlink, None, &ctx.interrupt);
+    let target_netns = None;
+    let mut executor = Executor::new(&mut netlink, target_netns, &ctx.interrupt);
     let outcome = executor.run_steps(&steps).and_then(|()| action());
-    keep_or_roll_back_steps(executor, outcome, || Ok(()))
+    let restore_no_record = || Ok(());
+    keep_or_roll_back_steps(executor, outcome, restore_no_record)
 }
 
 /// Adds addresses to a bridge. If netpipe created the bridge, the addresses are also recorded, as
@@ -99,23 +111,33 @@ fn add_bridge_addresses(ctx: &Context, name: &IfName, missing: Vec<IpNetwork>) -
     if is_created_by_netpipe(&bridge) {
         return super::add(ctx, &desired).map(drop);
     }
+    add_addresses_to_foreign_bridge(ctx, &mut netlink, &desired, bridge.index)
+}
 
-    let _lock = ctx.lock_bridge(name)?;
+/// Adds the `desired` addresses to a bridge that netpipe did not create, without recording them.
+fn add_addresses_to_foreign_bridge(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    desired: &DesiredBridgeConfig,
+    bridge_index: u32,
+) -> Result<()> {
+    let _lock = ctx.lock_bridge(&desired.name)?;
     let ips: Vec<_> = desired.addresses.iter().map(IpNetwork::ip).collect();
     addresses::reclaim_and_check_addresses(
         ctx,
-        &desired,
+        desired,
         &ips,
         HostLinkIpAssignmentStage::Recorded,
     )?;
 
     // Read the addresses again under the lock: a call for another container may have added them
     // first.
-    let mut current = links::list_addresses(&mut netlink)?;
-    current.retain(|address| address.link == bridge.index);
-    // Pass `true` for "is up", so that a foreign bridge is not set up.
-    let steps = super::plan_addresses_and_link_up(&desired, &current, true);
-    run_steps_or_roll_back(ctx, &mut netlink, &steps)
+    let mut current = links::list_addresses(netlink)?;
+    current.retain(|address| address.link == bridge_index);
+    // A foreign bridge that is down must stay down.
+    let skip_link_up = true;
+    let steps = super::plan_addresses_and_link_up(desired, &current, skip_link_up);
+    run_steps_or_roll_back(ctx, netlink, &steps)
 }
 
 #[cfg(test)]
@@ -129,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bridge_has_one_gateway_of_ipv4_and_one_in_each_subnet_of_ipv6() {
+    fn any_ipv4_address_conflicts_but_only_an_overlapping_ipv6_one() {
         let current = parse_addresses("10.0.0.1/24 fd00::1/64 fd01::1/64");
         for (gateways, conflicting) in [
             ("10.0.0.1/24 fd02::1/64", ""),

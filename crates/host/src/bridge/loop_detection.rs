@@ -1,7 +1,8 @@
 //! Detects an active forwarding loop through a Linux or Open vSwitch bridge, by sending broadcasts
 //! and checking whether they come back.
 //!
-//! In this file, an uplink is a bridge port that does not lead into a container.
+//! Start at `send_probe_and_reject_loop`. In this file, an uplink is a bridge port that does not
+//! lead into a container, and a VLAN of `None` stands for frames that are in no VLAN.
 
 use super::ovs_port_owner::OvsPortOwner;
 use netpipe_base::{Error, Result};
@@ -57,6 +58,7 @@ pub struct LiveBridge {
     pub ports: Vec<PortWithVlansAndIsolation>,
 }
 
+/// A bridge port, with the settings that decide which frames it forwards.
 #[derive(Default)]
 pub struct PortWithVlansAndIsolation {
     pub name: String,
@@ -115,6 +117,13 @@ impl PortWithVlansAndIsolation {
         };
         self.link.as_ref().is_none_or(is_forwarding)
     }
+}
+
+/// A broadcast to send out of one uplink.
+#[derive(Clone, Copy)]
+struct Probe<'a> {
+    port: &'a PortWithVlansAndIsolation,
+    vlan: Option<VlanId>,
 }
 
 /// Fails with a conflict if broadcasts loop through the bridge. Succeeds if the bridge runs STP or
@@ -203,65 +212,76 @@ impl LiveBridge {
         port: &'a PortWithVlansAndIsolation,
         vlan: Option<VlanId>,
     ) -> ProbeLinkAndVlanTag<'a> {
-        let linux_port_vlans = port.link.as_ref().and(port.vlans.as_ref());
+        // A Linux port that is an untagged member of the VLAN sends its frames without a tag.
+        let tag = match (&port.link, &port.vlans) {
+            (Some(_), Some(port_vlans)) => vlan.filter(|id| port_vlans.tagged.contains(*id)),
+            _ => vlan,
+        };
         ProbeLinkAndVlanTag {
             link: port.link.as_ref().unwrap_or(&self.link),
-            tag: vlan.filter(|id| linux_port_vlans.is_none_or(|vlans| vlans.tagged.contains(*id))),
+            tag,
             protocol: self.link.vlan_protocol,
         }
     }
 
-    /// Lists the uplinks to probe for a loop, each with a VLAN. A pair is listed if another uplink
-    /// can forward frames of that VLAN to the uplink. Lists at most `MAX_PROBED_VLANS` VLANs for
-    /// each uplink.
-    fn ports_and_vlans_to_probe(&self) -> Vec<(&PortWithVlansAndIsolation, Option<VlanId>)> {
-        let vlan_sets = self.ports.iter().flat_map(|port| &port.vlans);
-        let vlan_sets = vlan_sets.flat_map(|vlans| [&vlans.untagged, &vlans.tagged]);
-
-        // Only a limited number of VLANs is probed per port. Give priority to the first VLAN of
-        // each range that is configured on any port.
-        let range_starts = VlanSet::from_iter(
-            vlan_sets
-                .clone()
-                .flat_map(VlanSet::ranges)
-                .map(|(start, _end)| start),
-        );
-        let other_vlans =
-            VlanSet::from_iter(vlan_sets.flat_map(VlanSet::ids)).without(&range_starts);
-
+    /// Lists a probe for each uplink and VLAN in which a loop is possible, but at most
+    /// `MAX_PROBED_VLANS` for each uplink.
+    fn list_probes(&self) -> Vec<Probe<'_>> {
+        let vlans = self.vlans_in_probe_order();
         let mut probes = Vec::new();
         for port in self.uplinks().filter(|port| port.may_forward()) {
-            let forwards_to_port = |other: &PortWithVlansAndIsolation| {
-                other.name != port.name && !(other.is_isolated && port.is_isolated)
-            };
-            let tagged_candidates = range_starts.ids().chain(other_vlans.ids()).map(Some);
-            let candidates = [None].into_iter().chain(tagged_candidates);
-            let can_loop = |vlan: &Option<VlanId>| {
-                port.carries_vlan(*vlan)
-                    && self.uplinks_forwarding_vlan(*vlan).any(forwards_to_port)
-            };
-            for vlan in candidates.filter(can_loop).take(MAX_PROBED_VLANS) {
-                probes.push((port, vlan));
+            let loopable_vlans = vlans.iter().filter(|vlan| self.can_loop(port, **vlan));
+            for &vlan in loopable_vlans.take(MAX_PROBED_VLANS) {
+                probes.push(Probe { port, vlan });
             }
         }
         probes
     }
 
+    /// Lists the VLANs of all ports, by priority: `None`, then the first VLAN of each configured range,
+    /// and then the rest.
+    fn vlans_in_probe_order(&self) -> Vec<Option<VlanId>> {
+        let mut vlan_sets = Vec::new();
+        for vlans in self.ports.iter().filter_map(|port| port.vlans.as_ref()) {
+            vlan_sets.extend([&vlans.untagged, &vlans.tagged]);
+        }
+
+        let ranges = vlan_sets.iter().copied().flat_map(VlanSet::ranges);
+        let range_starts = VlanSet::from_iter(ranges.map(|(start, _end)| start));
+        let all_vlans = VlanSet::from_iter(vlan_sets.iter().copied().flat_map(VlanSet::ids));
+        let other_vlans = all_vlans.without(&range_starts);
+
+        let mut ordered = vec![None];
+        ordered.extend(range_starts.ids().chain(other_vlans.ids()).map(Some));
+        ordered
+    }
+
+    /// Returns whether `port` carries `vlan`, and another uplink can forward that VLAN's frames to it.
+    fn can_loop(&self, port: &PortWithVlansAndIsolation, vlan: Option<VlanId>) -> bool {
+        let forwards_to_port = |other: &PortWithVlansAndIsolation| {
+            other.name != port.name && !(other.is_isolated && port.is_isolated)
+        };
+        port.carries_vlan(vlan) && self.uplinks_forwarding_vlan(vlan).any(forwards_to_port)
+    }
+
     /// Probes for a loop, and returns a description of the evidence if there is one.
     pub fn probe_for_loop(&self, wait: LoopProbeWait, interrupt: &Interrupt) -> Option<String> {
         let expects_storm = wait == LoopProbeWait::Long;
-        let mut probes = self.ports_and_vlans_to_probe();
-        probes.sort_by_key(|(_, vlan)| *vlan);
-        probes.dedup_by_key(|(port, vlan)| (self.probe_egress(port, *vlan).link.index, *vlan));
+        let egress_of = |probe: &Probe<'_>| self.probe_egress(probe.port, probe.vlan).link.index;
+
+        // All Open vSwitch ports are probed through one interface, so one probe per VLAN is enough.
+        let mut probes = self.list_probes();
+        probes.sort_by_key(|probe| probe.vlan);
+        probes.dedup_by_key(|probe| (egress_of(probe), probe.vlan));
 
         let egresses = Vec::from_iter(
             probes
                 .iter()
-                .map(|(port, vlan)| self.probe_egress(port, *vlan)),
+                .map(|probe| self.probe_egress(probe.port, probe.vlan)),
         );
         let looping_index =
             segment_probe::probe_for_broadcast_loop(&egresses, expects_storm, interrupt)?;
-        let (port, vlan) = probes[looping_index];
+        let Probe { port, vlan } = probes[looping_index];
 
         let via_port = port
             .link
@@ -300,20 +320,22 @@ mod tests {
             ..LiveBridge::default()
         };
         bridge
-            .ports_and_vlans_to_probe()
+            .list_probes()
             .iter()
-            .map(|(_port, vlan)| vlan.unwrap().get())
+            .map(|probe| probe.vlan.unwrap().get())
             .collect()
     }
 
     #[test]
     fn only_ports_that_forward_to_each_other_are_probed() {
+        // Each port is given as its trunk and whether it is isolated.
         assert!(list_probed_vlans(&[("10", false), ("20", false)]).is_empty());
         assert!(list_probed_vlans(&[("10", true), ("10", true)]).is_empty());
         assert_eq!(
             list_probed_vlans(&[("10,20", true), ("20,30", false)]),
             [20, 20]
         );
+        // The two wide trunks reach the limit, and the third port has one VLAN.
         let wide = list_probed_vlans(&[("1-4094", false), ("1-4094", false), ("3000", false)]);
         assert_eq!(wide.len(), 2 * MAX_PROBED_VLANS + 1);
         assert_eq!(wide[..2], [1, 3000]);

@@ -1,9 +1,11 @@
 //! Linux and Open vSwitch bridges, with their ports and VLANs. This file adds and removes the
-//! bridges themselves.
+//! bridges themselves: start at `add` and `delete`. Messages that other modules share are at the
+//! end.
 //!
 //! An automatic bridge is created for its first attachment or tunnel, and removed with the last. A
 //! permanent bridge stays until it is deleted. The owner mark, such as a link alias, shows that
-//! netpipe created a bridge, and which of the two kinds it is.
+//! netpipe created a bridge, and which of the two kinds it is. A bridge is unfinished if its
+//! command was killed before it could set the mark.
 
 pub mod addresses;
 pub mod bridge_record;
@@ -43,6 +45,9 @@ use netpipe_spec::{IfName, Mac, OWNER_MARK_PREFIX, OvsDatapath, VlanProtocol};
 use netpipe_sys::addr::InterfaceAddress;
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::{firewall, sysctl};
+
+/// The shell command prefix for steps that run on the host, and so enter no namespace.
+const NO_NETNS_PREFIX: &str = "";
 
 /// The settings that a command or topology requests for a bridge.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -122,37 +127,34 @@ pub fn add(ctx: &Context, desired: &DesiredBridgeConfig) -> Result<BridgeAddOutc
 
 fn lock_and_add(ctx: &Context, desired: &DesiredBridgeConfig) -> Result<BridgeAddOutcome> {
     let _lock = ctx.lock_bridge(&desired.name)?;
-    let PlannedAdd {
-        exists,
-        is_permanent,
-        steps,
-    } = plan_add(ctx, desired)?;
+    let PlannedAdd { state, steps } = plan_add(ctx, desired)?;
 
     let new_addresses = addresses::find_new_addresses(ctx, desired, &steps)?;
     let check_addresses =
         |stage| addresses::reclaim_and_check_addresses(ctx, desired, &new_addresses, stage);
     check_addresses(HostLinkIpAssignmentStage::Planned)?;
 
-    // An automatic bridge that becomes permanent counts as new, so the current topology becomes
-    // its owner.
-    let is_new = !is_permanent;
-    bridge_record::record_then_create(ctx, desired, is_new, || {
+    // Unless the bridge is permanent already, its record is replaced, and the current topology
+    // becomes its owner.
+    let replaces_record = state != BridgeState::Permanent;
+    bridge_record::record_then_create(ctx, desired, replaces_record, || {
         check_addresses(HostLinkIpAssignmentStage::Recorded)?;
         let loop_check = LoopCheck::probe_if(!desired.ports.is_empty());
         run_steps_and_restore_port_vlans(ctx, &desired.name, &steps, loop_check)
     })?;
 
     crate::direct_route::enable_forwarding_on_new_link(ctx, &desired.name);
-    let created = !exists;
+    let created = state == BridgeState::Missing;
     warn_of_network_managers(ctx, desired, created);
     crate::firewall_check::warn_of_blocking_rules(ctx, |collector| {
-        collector.check_bridge(desired.name.as_str(), &[])
+        let container_subnets = &[];
+        collector.check_bridge(desired.name.as_str(), container_subnets)
     });
 
     let changes = if created {
         Vec::new()
     } else {
-        steps_to_shell_commands(&steps, "")
+        steps_to_shell_commands(&steps, NO_NETNS_PREFIX)
     };
     Ok(BridgeAddOutcome { created, changes })
 }
@@ -166,7 +168,8 @@ pub(crate) fn run_steps_and_restore_port_vlans(
     loop_check: LoopCheck,
 ) -> Result<()> {
     let mut netlink = ctx.open_host_netlink()?;
-    let mut executor = Executor::new(&mut netlink, None, &ctx.interrupt);
+    let target_netns = None;
+    let mut executor = Executor::new(&mut netlink, target_netns, &ctx.interrupt);
     let loop_check = if steps.is_empty() {
         LoopCheck::Skip
     } else {
@@ -175,13 +178,14 @@ pub(crate) fn run_steps_and_restore_port_vlans(
     let result = executor.run_steps(steps).and_then(|()| {
         recorded_vlans::apply_port_vlans_and_probe_for_loop(ctx, &mut executor, bridge, loop_check)
     });
-    keep_or_roll_back_steps(executor, result, || Ok(()))
+    let restore_no_record = || Ok(());
+    keep_or_roll_back_steps(executor, result, restore_no_record)
 }
 
-fn warn_of_network_managers(ctx: &Context, desired: &DesiredBridgeConfig, is_new: bool) {
+fn warn_of_network_managers(ctx: &Context, desired: &DesiredBridgeConfig, was_created: bool) {
     // Warn about matching systemd-networkd files only for a new bridge. An existing bridge may rely
     // on a catch-all file for the host's addresses.
-    if is_new {
+    if was_created {
         let own_links = [
             (desired.name.as_str(), "bridge"),
             network_manager::VETH_LINK_PATTERN,
@@ -201,7 +205,7 @@ fn warn_of_network_managers(ctx: &Context, desired: &DesiredBridgeConfig, is_new
 /// Returns whether the bridge exists and is permanent, in which case [`add`] merges the request
 /// into its record instead of replacing the record.
 pub fn is_existing_permanent_bridge(ctx: &Context, desired: &DesiredBridgeConfig) -> Result<bool> {
-    Ok(plan_add(ctx, desired)?.is_permanent)
+    Ok(plan_add(ctx, desired)?.state == BridgeState::Permanent)
 }
 
 /// Returns the shell commands that [`add`] would run. Changes nothing.
@@ -216,38 +220,52 @@ pub fn dry_run_add(ctx: &Context, desired: &DesiredBridgeConfig) -> Result<Vec<S
             HostLinkIpAssignmentStage::Planned,
         )
     })?;
-    Ok(steps_to_shell_commands(&steps, ""))
+    Ok(steps_to_shell_commands(&steps, NO_NETNS_PREFIX))
 }
 
 /// The steps that [`add`] runs, and what planning found out about the bridge.
 struct PlannedAdd {
-    exists: bool,
-    /// Whether the bridge exists with netpipe's owner mark, and is not marked as created
-    /// automatically.
-    is_permanent: bool,
+    state: BridgeState,
     steps: Vec<Step>,
 }
 
+/// The state in which [`add`] finds the bridge.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum BridgeState {
+    Missing,
+    /// The bridge exists, but is automatic or has no owner mark yet.
+    NotYetPermanent,
+    Permanent,
+}
+
+impl BridgeState {
+    /// Returns the state of an existing bridge that has `owner_mark`.
+    fn from_owner_mark(owner_mark: Option<&str>) -> Self {
+        match owner_mark {
+            Some(mark) if !is_auto_bridge_mark(mark) => Self::Permanent,
+            _ => Self::NotYetPermanent,
+        }
+    }
+}
+
 fn plan_add(ctx: &Context, desired: &DesiredBridgeConfig) -> Result<PlannedAdd> {
-    let (exists, owner_mark, steps);
     if desired.ovs {
         let existing = ovs_bridge::find(ctx, &desired.name)?;
-        steps = ovs_bridge::plan_add(ctx, existing.as_ref(), desired)?;
-        exists = existing.is_some();
-        owner_mark = existing.and_then(|state| state.bridge.owner_mark().map(str::to_owned));
-    } else {
-        let existing = find_existing_linux_bridge(ctx, desired)?;
-        steps = plan_linux_bridge_add(ctx, existing.as_ref(), desired)?;
-        exists = existing.is_some();
-        owner_mark = existing.and_then(|bridge| bridge.link.alias);
+        let steps = ovs_bridge::plan_add(ctx, existing.as_ref(), desired)?;
+        let state = match &existing {
+            Some(ovs_state) => BridgeState::from_owner_mark(ovs_state.bridge.owner_mark()),
+            None => BridgeState::Missing,
+        };
+        return Ok(PlannedAdd { state, steps });
     }
 
-    let is_permanent = owner_mark.is_some_and(|mark| !is_auto_bridge_mark(&mark));
-    Ok(PlannedAdd {
-        exists,
-        is_permanent,
-        steps,
-    })
+    let existing = find_existing_linux_bridge(ctx, desired)?;
+    let steps = plan_linux_bridge_add(ctx, existing.as_ref(), desired)?;
+    let state = match &existing {
+        Some(bridge) => BridgeState::from_owner_mark(bridge.link.alias.as_deref()),
+        None => BridgeState::Missing,
+    };
+    Ok(PlannedAdd { state, steps })
 }
 
 /// Looks up the Linux bridge. Reads its ports only if VLAN filtering is requested, since planning
@@ -281,36 +299,6 @@ pub fn plan_addresses_and_link_up(
         steps.push(Step::new_link_up(side, name));
     }
     steps
-}
-
-/// Fails with a conflict if there are differences between an existing object and the request.
-pub(crate) fn reject_differing_options(differences: &[String]) -> Result<()> {
-    if differences.is_empty() {
-        return Ok(());
-    }
-    Err(
-        Error::conflict(format!("it exists, and {}", differences.join("; "))).with_hint(
-            "to change it, pass --exact with all its options, or use `netpipe apply --prune`",
-        ),
-    )
-}
-
-/// Warns about the settings that an existing object keeps although the command omitted them.
-pub(crate) fn warn_that_omitted_settings_stay(ctx: &Context, object: &str, kept: &[String]) {
-    if !kept.is_empty() {
-        ctx.warn(format!(
-            "{object} keeps {}; to remove what the command does not name, pass --exact",
-            kept.join(", ")
-        ));
-    }
-}
-
-/// Builds the error for a link that is already a port of another device.
-pub(crate) fn already_enslaved_error(ctx: &Context, port: &IfName) -> Error {
-    Error::conflict(format!("`{port}` is already a port of another device")).with_hint(format!(
-        "remove it from the bridge first: {}",
-        port::format_port_removal_command(ctx, port.as_str())
-    ))
 }
 
 /// Plans creating a Linux bridge, or adding the requested settings that `existing` lacks.
@@ -382,8 +370,7 @@ fn plan_creation_and_settings(
         .unwrap_or_else(|| default_mac(ctx, &desired.name));
     match existing {
         Some(bridge) => {
-            let is_half_created = plan::is_half_created(&bridge.link, Some(ctx.store_id()?));
-            check_matches_request(bridge, desired, mac, is_half_created)?;
+            check_matches_request(ctx, bridge, desired, mac)?;
         }
         None => steps.push(Step::AddBridge {
             name: desired.name.clone(),
@@ -434,23 +421,35 @@ fn plan_enslave_port(
     match port_link.master {
         Some(master) if bridge.is_some_and(|bridge| bridge.link.index == master) => Ok(None),
         Some(_) => Err(already_enslaved_error(ctx, port)),
-        None => Ok(Some(Step::new_set_master(port, Some(name), None))),
+        None => {
+            let old_master = None;
+            Ok(Some(Step::new_set_master(port, Some(name), old_master)))
+        }
     }
 }
 
-/// Fails if an existing bridge is not netpipe's, or differs from the request. A killed command may
-/// leave a bridge without an owner mark. Such a bridge counts as netpipe's if its MAC is `mac`, or
-/// if `is_half_created` is set.
+/// Fails if an existing bridge is not netpipe's, or differs from the request. An unfinished bridge
+/// has no owner mark, but counts as netpipe's. It is recognised by `planned_mac`, the MAC that this
+/// request would give a new bridge, or by `plan::is_half_created`.
 fn check_matches_request(
+    ctx: &Context,
     bridge: &LinuxBridge,
     desired: &DesiredBridgeConfig,
-    mac: Mac,
-    is_half_created: bool,
+    planned_mac: Mac,
 ) -> Result<()> {
     let link = &bridge.link;
-    let mut differences = Vec::new();
-    let is_unfinished = (link.alias.is_none() && link.mac == Some(mac)) || is_half_created;
+    let is_unfinished = plan::is_half_created(link, Some(ctx.store_id()?))
+        || (link.alias.is_none() && link.mac == Some(planned_mac));
+    if !bridge.is_owned_by_netpipe() && !is_unfinished {
+        return Err(Error::conflict(format!(
+            "bridge `{}` already exists, and is not managed by netpipe",
+            link.name
+        ))
+        .with_hint("attach to it as it is, or specify another name"));
+    }
 
+    // An unfinished bridge may not have its MTU yet.
+    let mut differences = Vec::new();
     if let Some(mtu) = desired.mtu
         && mtu != link.mtu
         && !is_unfinished
@@ -472,14 +471,6 @@ fn check_matches_request(
             "its VLAN protocol is {current_protocol}, not {desired_protocol}"
         ));
     }
-
-    if !(bridge.is_owned_by_netpipe() || is_unfinished) {
-        return Err(Error::conflict(format!(
-            "bridge `{}` already exists, and is not managed by netpipe",
-            link.name
-        ))
-        .with_hint("attach to it as it is, or specify another name"));
-    }
     reject_differing_options(&differences)
 }
 
@@ -493,15 +484,7 @@ pub fn delete(ctx: &Context, name: &IfName, ovs: bool) -> Result<bool> {
                 .with_hint("see `netpipe list`; detach them first"));
         }
 
-        let mut networks = ctx.registry()?.readable_networks()?.into_iter();
-        if let Some((network, _)) =
-            networks.find(|(_, spec)| spec.is_managed() && spec.bridge.as_ref() == Some(name))
-        {
-            return Err(
-                Error::conflict(format!("the gateway of network `{network}` is on it"))
-                    .with_hint(format!("remove that first: netpipe network del {network}")),
-            );
-        }
+        reject_network_gateway_on_bridge(ctx, name)?;
 
         if ovs {
             ovs_bridge::delete(ctx, name)
@@ -509,6 +492,19 @@ pub fn delete(ctx: &Context, name: &IfName, ovs: bool) -> Result<bool> {
             delete_linux_bridge(ctx, name)
         }
     })
+}
+
+/// Fails if the bridge has the gateway of a network that netpipe manages.
+fn reject_network_gateway_on_bridge(ctx: &Context, name: &IfName) -> Result<()> {
+    for (network, spec) in ctx.registry()?.readable_networks()? {
+        if spec.is_managed() && spec.bridge.as_ref() == Some(name) {
+            return Err(
+                Error::conflict(format!("the gateway of network `{network}` is on it"))
+                    .with_hint(format!("remove that first: netpipe network del {network}")),
+            );
+        }
+    }
+    Ok(())
 }
 
 /// Deletes a Linux bridge with its firewall rules and records. The caller holds the bridge's lock.
@@ -532,12 +528,14 @@ fn delete_linux_bridge(ctx: &Context, name: &IfName) -> Result<bool> {
         // Release the remaining ports instead of deleting them: they are not netpipe's.
         for port in &bridge.ports {
             if let Ok(port_name) = port.name.parse::<IfName>() {
-                steps.push(Step::new_set_master(&port_name, None, Some(name)));
+                let new_master = None;
+                steps.push(Step::new_set_master(&port_name, new_master, Some(name)));
             }
         }
         steps.push(Step::DelLink {
             side: NetnsSide::Host,
             name: name.clone(),
+            // An unfinished bridge has no owner mark, so its MAC identifies it.
             mac: if is_unfinished { bridge.link.mac } else { None },
             mark: bridge.link.alias.clone(),
         });
@@ -622,4 +620,34 @@ fn reject_unrecorded_container_ports(ctx: &Context, bridge: &LinuxBridge) -> Res
         netpipe_spec::escape_and_truncate(&port.name)
     ))
     .with_hint("`netpipe check --repair` records it; `netpipe gc --force` removes it"))
+}
+
+/// Fails with a conflict if there are differences between an existing object and the request.
+pub(crate) fn reject_differing_options(differences: &[String]) -> Result<()> {
+    if differences.is_empty() {
+        return Ok(());
+    }
+    Err(
+        Error::conflict(format!("it exists, and {}", differences.join("; "))).with_hint(
+            "to change it, pass --exact with all its options, or use `netpipe apply --prune`",
+        ),
+    )
+}
+
+/// Warns about the settings that an existing object keeps although the command omitted them.
+pub(crate) fn warn_that_omitted_settings_stay(ctx: &Context, object: &str, kept: &[String]) {
+    if !kept.is_empty() {
+        ctx.warn(format!(
+            "{object} keeps {}; to remove what the command does not name, pass --exact",
+            kept.join(", ")
+        ));
+    }
+}
+
+/// Builds the error for a link that is already a port of another device.
+pub(crate) fn already_enslaved_error(ctx: &Context, port: &IfName) -> Error {
+    Error::conflict(format!("`{port}` is already a port of another device")).with_hint(format!(
+        "remove it from the bridge first: {}",
+        port::format_port_removal_command(ctx, port.as_str())
+    ))
 }

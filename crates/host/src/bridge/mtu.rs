@@ -1,5 +1,9 @@
-//! Adjusts the MTU of a bridge and its attachments to the limit set by the bridge's record, NICs
-//! and tunnels.
+//! Adjusts the MTU of a bridge and its attachments. Start at `update_bridge_and_port_mtus`.
+//!
+//! The "limit" is the MTU that an attachment gets by default (`default_attachment_mtu`). It follows
+//! from the bridge's record, NICs and tunnels, and `old_limit` is its value before a change. A
+//! tenant is an isolated group of networks, and its router is a namespace with a veth pair into the
+//! bridge.
 //!
 //! To change an attachment's MTU, the caller must hold no bridge or tunnel lock, because the
 //! attachment's target (its container or namespace) must be locked first.
@@ -22,7 +26,25 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{IPV6_MIN_MTU, IfName, LinkKind};
 use netpipe_sys::link::Link;
+use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::sysctl;
+
+/// Updates the MTUs of a bridge and its attachments from the records. `old_limit` is the
+/// attachments' default MTU before the change. After a failure, restore the records and call this
+/// again.
+pub(crate) fn update_bridge_and_port_mtus(
+    ctx: &Context,
+    bridge: &IfName,
+    old_limit: u32,
+) -> Result<()> {
+    let Some(bridge_mtus) = BridgeAndPortMtus::read(ctx, bridge)? else {
+        return Ok(());
+    };
+    let select_all_ports = |_mtu| true;
+    bridge_mtus.update_port_mtus(ctx, old_limit, select_all_ports)?;
+    recompute_and_set_kernel_bridge_mtu(ctx, bridge)?;
+    disable_accept_ra_again(ctx, bridge, old_limit)
+}
 
 /// The inputs that determine the MTUs on a bridge. A dry run edits the public fields to simulate a
 /// change.
@@ -36,27 +58,171 @@ pub(crate) struct BridgeAndPortMtus {
     pub tunnels: Vec<TunnelRecord>,
 }
 
+impl BridgeAndPortMtus {
+    pub fn read(ctx: &Context, name: &IfName) -> Result<Option<Self>> {
+        let Some((link, ports)) = read_bridge_and_port_links(ctx, name)? else {
+            return Ok(None);
+        };
+        let mut tunnels = ctx.registry()?.tunnels()?;
+        tunnels.retain(|tunnel| tunnel.bridge.as_ref() == Some(name) && !tunnel.removing);
+
+        let configured_mtu = find_configured_mtu(ctx, name, &link, &ports)?;
+
+        Ok(Some(Self {
+            name: name.clone(),
+            link,
+            configured_mtu,
+            ports,
+            tunnels,
+        }))
+    }
+
+    fn is_own_linux_bridge(&self) -> bool {
+        self.link.is_bridge() && is_created_by_netpipe(&self.link)
+    }
+
+    /// Returns the MTU of an attachment for which no MTU was requested: the bridge's configured
+    /// MTU, or else its smallest NIC's, limited by its tunnels' MTUs.
+    pub fn default_attachment_mtu(&self) -> u32 {
+        let nics = self
+            .ports
+            .iter()
+            .filter(|port| !links::has_owner_mark(port));
+        let mut bridge_limit = self
+            .configured_mtu
+            .or_else(|| nics.map(|nic| nic.mtu).min());
+        // If the bridge has no configured MTU and no NIC, a Linux bridge may rise to the MTU of its
+        // tunnels. An Open vSwitch bridge is limited to the default MTU.
+        if bridge_limit.is_none() && !self.link.is_bridge() {
+            bridge_limit = Some(DEFAULT_MTU);
+        }
+
+        let tunnel_mtus = self.tunnels.iter().map(|tunnel| tunnel.mtu);
+        tunnel_mtus.chain(bridge_limit).min().unwrap_or(DEFAULT_MTU)
+    }
+
+    /// Lists the attachments whose MTU has to change, each with its new MTU. `old_limit` is the
+    /// default MTU of attachments before the change.
+    pub fn list_attachments_to_resize(
+        &self,
+        ctx: &Context,
+        old_limit: u32,
+    ) -> Result<Vec<(AttachmentRecord, u32)>> {
+        let limit = self.default_attachment_mtu();
+        let is_foreign = self.link.is_bridge() && !is_created_by_netpipe(&self.link);
+
+        let mut resized = Vec::new();
+        for record in ctx.registry()?.attachments_on_link(&self.name)? {
+            let is_explicit = record.own_mtu;
+            let original_mtu = record.asked_mtu;
+            let mtu = attachment_mtu_after_bridge_change(
+                is_explicit,
+                record.mtu,
+                original_mtu,
+                old_limit,
+                limit,
+            );
+            // On a bridge that is not netpipe's, raise a port's MTU only if it equals the old
+            // default MTU. The kernel does not report whether an administrator has set the bridge's
+            // MTU explicitly.
+            let may_exceed_bridge = is_foreign && mtu > record.mtu && record.mtu != old_limit;
+            if mtu != record.mtu
+                && !may_exceed_bridge
+                && matches!(record.kind, LinkKind::Bridge | LinkKind::Ovs)
+            {
+                resized.push((record, mtu));
+            }
+        }
+        Ok(resized)
+    }
+
+    /// Updates the MTU of the attachments and router links for whose current MTU `selects_mtu`
+    /// returns true.
+    pub fn update_port_mtus(
+        &self,
+        ctx: &Context,
+        old_limit: u32,
+        selects_mtu: impl Fn(u32) -> bool,
+    ) -> Result<()> {
+        let mut resized = self.list_attachments_to_resize(ctx, old_limit)?;
+        resized.retain(|(record, _)| selects_mtu(record.mtu));
+        for (record, mtu) in resized {
+            match check_attachment_accepts_mtu(&record, mtu) {
+                Ok(()) => set_attachment_mtu(ctx, &record, mtu)?,
+                Err(error) => ctx.warn(format!(
+                    "`{}` of `{}` keeps its MTU of {}: {error}",
+                    record.owner.ifname, record.owner.target, record.mtu
+                )),
+            }
+        }
+
+        run_steps_or_roll_back(
+            ctx,
+            &mut ctx.open_host_netlink()?,
+            &self.plan_router_link_mtus(ctx, selects_mtu)?,
+        )
+    }
+
+    /// Plans the MTU of both ends of each router's link into the bridge. Both ends have the same
+    /// name.
+    fn plan_router_link_mtus(
+        &self,
+        ctx: &Context,
+        selects_mtu: impl Fn(u32) -> bool,
+    ) -> Result<Vec<Step>> {
+        // Never go below the IPv6 minimum, or the gateway would lose its IPv6 address.
+        let mtu = self.default_attachment_mtu().max(IPV6_MIN_MTU);
+        let mut steps = Vec::new();
+        for port in self.ports.iter().filter(|port| selects_mtu(port.mtu)) {
+            let owner_mark = port.alias.as_deref();
+            let Some((store, tenant)) = owner_mark.and_then(names::parse_router_owner_mark) else {
+                continue;
+            };
+            if store != ctx.store_id()? {
+                continue;
+            }
+            let Ok(name) = port.name.parse::<IfName>() else {
+                continue;
+            };
+
+            steps.push(Step::new_set_mtu(NetnsSide::Host, &name, mtu, port.mtu));
+            let router = HostOrRouterNetns::Router(names::router_netns_name(&tenant, store));
+            let router_end_mtu = NetnsConfigObject::Mtu(name, mtu);
+            steps.push(router.wrap_step(RouterStep::Add(router_end_mtu)));
+        }
+        Ok(steps)
+    }
+
+    /// Returns the shell commands that [`update_bridge_and_port_mtus`] would run.
+    pub fn dry_run_commands(&self, ctx: &Context, old_limit: u32) -> Result<Vec<String>> {
+        let mut commands = Vec::new();
+        for (record, mtu) in self.list_attachments_to_resize(ctx, old_limit)? {
+            let owner = &record.owner;
+            commands.push(format!(
+                "netpipe exec {} ip link set {} mtu {mtu}",
+                owner.target, owner.ifname
+            ));
+            if let Some(name) = record.host_ifname {
+                commands.push(format!("ip link set {name} mtu {mtu}"));
+            }
+        }
+
+        let limit = self.default_attachment_mtu();
+        let differs_from_limit = |mtu| mtu != limit;
+        let mut steps = self.plan_router_link_mtus(ctx, differs_from_limit)?;
+        if self.is_own_linux_bridge() {
+            steps.extend(plan_bridge_mtu(&self.name, limit, self.link.mtu));
+        }
+        commands.extend(steps_to_shell_commands(&steps, super::NO_NETNS_PREFIX));
+        Ok(commands)
+    }
+}
+
 /// Returns the MTU that a new attachment to the bridge gets without `--mtu`, or `None` if the
 /// bridge does not exist.
 pub fn find_default_attachment_mtu(ctx: &Context, bridge: &IfName) -> Result<Option<u32>> {
     Ok(BridgeAndPortMtus::read(ctx, bridge)?
         .map(|bridge_mtus| bridge_mtus.default_attachment_mtu()))
-}
-
-/// Updates the MTUs of a bridge and its attachments from the records. `old_limit` is the
-/// attachments' default MTU before the change. After a failure, restore the records and call this
-/// again.
-pub(crate) fn update_bridge_and_port_mtus(
-    ctx: &Context,
-    bridge: &IfName,
-    old_limit: u32,
-) -> Result<()> {
-    let Some(bridge_mtus) = BridgeAndPortMtus::read(ctx, bridge)? else {
-        return Ok(());
-    };
-    bridge_mtus.update_port_mtus(ctx, old_limit, |_| true)?;
-    recompute_and_set_kernel_bridge_mtu(ctx, bridge)?;
-    disable_accept_ra_again(ctx, bridge, old_limit)
 }
 
 /// Sets `accept_ra` to 0 again on a netpipe bridge whose previous MTU, `old_limit`, was too small
@@ -68,12 +234,7 @@ pub fn disable_accept_ra_again(ctx: &Context, bridge: &IfName, old_limit: u32) -
     }
 
     let netlink = &mut ctx.open_host_netlink()?;
-    let is_netpipe_bridge = links::find(netlink, bridge)?
-        .is_some_and(|link| is_created_by_netpipe(&link))
-        || bridge_record::find(ctx, bridge)?
-            .and_then(|record| record.config)
-            .is_some_and(|config| config.ovs);
-    if !is_netpipe_bridge || port::bridge_has_nic_addresses(ctx, bridge)? {
+    if !is_own_bridge(ctx, netlink, bridge)? || port::bridge_has_nic_addresses(ctx, bridge)? {
         return Ok(());
     }
 
@@ -83,6 +244,16 @@ pub fn disable_accept_ra_again(ctx: &Context, bridge: &IfName, old_limit: u32) -
         netlink,
         disable_accept_ra_step(bridge, accept_ra.as_deref()).as_slice(),
     )
+}
+
+/// Returns whether netpipe created the bridge. A Linux bridge's link shows that. An Open vSwitch
+/// bridge's link has no owner mark, so it counts if its options are recorded.
+fn is_own_bridge(ctx: &Context, netlink: &mut NetlinkSocket, bridge: &IfName) -> Result<bool> {
+    if links::find(netlink, bridge)?.is_some_and(|link| is_created_by_netpipe(&link)) {
+        return Ok(true);
+    }
+    let config = bridge_record::find(ctx, bridge)?.and_then(|record| record.config);
+    Ok(config.is_some_and(|config| config.ovs))
 }
 
 /// Fails if `mtu` is too small for IPv6 and `addresses` has an IPv6 address, which the kernel would
@@ -165,163 +336,6 @@ pub(crate) fn clear_bridge_mtu_in_tunnel_records(ctx: &Context, bridge: &IfName)
     Ok(())
 }
 
-impl BridgeAndPortMtus {
-    pub fn read(ctx: &Context, name: &IfName) -> Result<Option<Self>> {
-        let Some((link, ports)) = read_bridge_and_port_links(ctx, name)? else {
-            return Ok(None);
-        };
-        let mut tunnels = ctx.registry()?.tunnels()?;
-        tunnels.retain(|tunnel| tunnel.bridge.as_ref() == Some(name) && !tunnel.removing);
-
-        let configured_mtu = find_configured_mtu(ctx, name, &link, &ports)?;
-
-        Ok(Some(Self {
-            name: name.clone(),
-            link,
-            configured_mtu,
-            ports,
-            tunnels,
-        }))
-    }
-
-    fn is_own_linux_bridge(&self) -> bool {
-        self.link.is_bridge() && is_created_by_netpipe(&self.link)
-    }
-
-    /// Returns the MTU of an attachment for which no MTU was requested: the bridge's configured
-    /// MTU, or else its smallest NIC's, limited by its tunnels' MTUs.
-    pub fn default_attachment_mtu(&self) -> u32 {
-        let nics = self
-            .ports
-            .iter()
-            .filter(|port| !links::has_owner_mark(port));
-        let mut bridge_limit = self
-            .configured_mtu
-            .or_else(|| nics.map(|nic| nic.mtu).min());
-        // If the bridge has no configured MTU and no NIC, a Linux bridge may rise to the MTU of its
-        // tunnels. An Open vSwitch bridge is limited to the default MTU.
-        if bridge_limit.is_none() && !self.link.is_bridge() {
-            bridge_limit = Some(DEFAULT_MTU);
-        }
-
-        let tunnel_mtus = self.tunnels.iter().map(|tunnel| tunnel.mtu);
-        tunnel_mtus.chain(bridge_limit).min().unwrap_or(DEFAULT_MTU)
-    }
-
-    /// Lists the attachments whose MTU has to change, each with its new MTU. `old_limit` is the
-    /// default MTU of attachments before the change.
-    pub fn list_attachments_to_resize(
-        &self,
-        ctx: &Context,
-        old_limit: u32,
-    ) -> Result<Vec<(AttachmentRecord, u32)>> {
-        let limit = self.default_attachment_mtu();
-        let is_foreign = self.link.is_bridge() && !is_created_by_netpipe(&self.link);
-
-        let mut resized = Vec::new();
-        for record in ctx.registry()?.attachments_on_link(&self.name)? {
-            let mtu = attachment_mtu_after_bridge_change(
-                record.own_mtu,
-                record.mtu,
-                record.asked_mtu,
-                old_limit,
-                limit,
-            );
-            // On a bridge that is not netpipe's, raise a port's MTU only if it equals the old
-            // default MTU. The kernel does not report whether an administrator has set the bridge's
-            // MTU explicitly.
-            let may_exceed_bridge = is_foreign && mtu > record.mtu && record.mtu != old_limit;
-            if mtu != record.mtu
-                && !may_exceed_bridge
-                && matches!(record.kind, LinkKind::Bridge | LinkKind::Ovs)
-            {
-                resized.push((record, mtu));
-            }
-        }
-        Ok(resized)
-    }
-
-    /// Updates the MTU of the attachments and router links for whose current MTU `selects_mtu`
-    /// returns true.
-    pub fn update_port_mtus(
-        &self,
-        ctx: &Context,
-        old_limit: u32,
-        selects_mtu: impl Fn(u32) -> bool,
-    ) -> Result<()> {
-        let mut resized = self.list_attachments_to_resize(ctx, old_limit)?;
-        resized.retain(|(record, _)| selects_mtu(record.mtu));
-        for (record, mtu) in resized {
-            match check_attachment_accepts_mtu(&record, mtu) {
-                Ok(()) => set_attachment_mtu(ctx, &record, mtu)?,
-                Err(error) => ctx.warn(format!(
-                    "`{}` of `{}` keeps its MTU of {}: {error}",
-                    record.owner.ifname, record.owner.target, record.mtu
-                )),
-            }
-        }
-
-        run_steps_or_roll_back(
-            ctx,
-            &mut ctx.open_host_netlink()?,
-            &self.plan_router_link_mtus(ctx, selects_mtu)?,
-        )
-    }
-
-    /// Plans the MTU of both ends of each router's link into the bridge. Both ends have the same
-    /// name.
-    fn plan_router_link_mtus(
-        &self,
-        ctx: &Context,
-        selects_mtu: impl Fn(u32) -> bool,
-    ) -> Result<Vec<Step>> {
-        // Never go below the IPv6 minimum, or the gateway would lose its IPv6 address.
-        let mtu = self.default_attachment_mtu().max(IPV6_MIN_MTU);
-        let mut steps = Vec::new();
-        for port in self.ports.iter().filter(|port| selects_mtu(port.mtu)) {
-            if let Some((store, tenant)) = port
-                .alias
-                .as_deref()
-                .and_then(names::parse_router_owner_mark)
-                && store == ctx.store_id()?
-                && let Ok(name) = port.name.parse::<IfName>()
-            {
-                let router = HostOrRouterNetns::Router(names::router_netns_name(&tenant, store));
-                steps.push(Step::new_set_mtu(NetnsSide::Host, &name, mtu, port.mtu));
-                steps.push(router.wrap_step(RouterStep::Add(NetnsConfigObject::Mtu(name, mtu))));
-            }
-        }
-        Ok(steps)
-    }
-
-    /// Returns the shell commands that [`update_bridge_and_port_mtus`] would run.
-    pub fn dry_run_commands(&self, ctx: &Context, old_limit: u32) -> Result<Vec<String>> {
-        let mut commands = Vec::new();
-        for (record, mtu) in self.list_attachments_to_resize(ctx, old_limit)? {
-            let owner = &record.owner;
-            commands.push(format!(
-                "netpipe exec {} ip link set {} mtu {mtu}",
-                owner.target, owner.ifname
-            ));
-            if let Some(name) = record.host_ifname {
-                commands.push(format!("ip link set {name} mtu {mtu}"));
-            }
-        }
-
-        let mut steps =
-            self.plan_router_link_mtus(ctx, |mtu| mtu != self.default_attachment_mtu())?;
-        if self.is_own_linux_bridge() {
-            steps.extend(plan_bridge_mtu(
-                &self.name,
-                self.default_attachment_mtu(),
-                self.link.mtu,
-            ));
-        }
-        commands.extend(steps_to_shell_commands(&steps, ""));
-        Ok(commands)
-    }
-}
-
 /// Returns the MTU that the user has set on a bridge, or `None` if the MTU follows the ports.
 fn find_configured_mtu(
     ctx: &Context,
@@ -371,8 +385,8 @@ fn read_bridge_and_port_links(ctx: &Context, name: &IfName) -> Result<Option<(Li
 }
 
 /// Returns an attachment's MTU after the bridge's limit has changed from `old_limit` to `limit`.
-/// `is_explicit` says whether the user requested the attachment's MTU, and `original_mtu` is its
-/// MTU before netpipe lowered it.
+/// `is_explicit` says whether the user requested the attachment's MTU, and is `None` in the records
+/// of earlier releases. `original_mtu` is the MTU before netpipe lowered it.
 fn attachment_mtu_after_bridge_change(
     is_explicit: Option<bool>,
     current_mtu: u32,
@@ -380,13 +394,20 @@ fn attachment_mtu_after_bridge_change(
     old_limit: u32,
     limit: u32,
 ) -> u32 {
-    match (is_explicit, original_mtu) {
-        (Some(false), _) => limit,
-        (_, Some(original_mtu)) => original_mtu.min(limit),
-        // Earlier releases did not record whether the user requested the MTU. If it equals the old
-        // limit, assume that it was the default, and use the new limit.
-        (None, None) if current_mtu == old_limit => limit,
-        (_, None) => current_mtu,
+    // Without that information, assume that an unchanged MTU equal to the old limit was the default.
+    let looks_like_default = original_mtu.is_none() && current_mtu == old_limit;
+    let follows_bridge = match is_explicit {
+        Some(is_explicit) => !is_explicit,
+        None => looks_like_default,
+    };
+    if follows_bridge {
+        return limit;
+    }
+
+    // An explicit MTU that netpipe had to lower recovers as far as the limit allows.
+    match original_mtu {
+        Some(original_mtu) => original_mtu.min(limit),
+        None => current_mtu,
     }
 }
 
@@ -451,12 +472,15 @@ pub(crate) fn set_attachment_mtu(
     };
 
     let mut open_target = OpenTarget::open(ctx, resolved_target, |_| Vec::new())?;
-    let steps = plan_veth_pair_mtu(&mut open_target, &resized, mtu > record.mtu)?;
+    let is_increase = mtu > record.mtu;
+    let steps = plan_veth_pair_mtu(&mut open_target, &resized, is_increase)?;
     let mut executor = open_target.executor(ctx);
     let outcome = executor
         .run_steps(&steps)
         .and_then(|()| registry.update_attachment(record, &resized));
-    keep_or_roll_back_steps(executor, outcome, || Ok(()))
+    // The record is written last, so a failure leaves nothing to restore in it.
+    let restore_no_record = || Ok(());
+    keep_or_roll_back_steps(executor, outcome, restore_no_record)
 }
 
 fn plan_veth_pair_mtu(

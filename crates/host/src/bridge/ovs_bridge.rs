@@ -1,4 +1,5 @@
-//! Creates, looks up and removes Open vSwitch bridges.
+//! Looks up (`find`), creates (`plan_add`) and removes (`delete`) Open vSwitch bridges.
+//! `AttachmentOvsBridgesSnapshot` answers questions about the bridges of many attachments at once.
 //!
 //! An automatic bridge exists only while attachments or tunnels use it, and a permanent bridge
 //! until it is deleted. The owner mark in a bridge's or port's `external_ids` shows that netpipe
@@ -38,213 +39,6 @@ pub struct OvsBridgeState {
     /// For each port except the bridge's local port: its owner, and whether its kernel link is
     /// missing.
     pub owners: Vec<(OvsPortOwner, bool)>,
-}
-
-/// Plans creating the bridge, or making an automatic bridge permanent. Returns `None` if the bridge
-/// is already permanent.
-fn plan_create_or_make_permanent(
-    ctx: &Context,
-    client: &mut OvsdbClient,
-    existing: Option<&OvsBridgeState>,
-    desired: &DesiredBridgeConfig,
-) -> Result<Option<OvsStep>> {
-    let db = ctx.ovsdb_address();
-    let name = desired.name.clone();
-    if let Some(ovs_state) = existing {
-        check_matches_request(ovs_state, desired)?;
-        let current_mark = ovs_state.bridge.owner_mark().unwrap_or_default();
-        if current_mark == PERMANENT_BRIDGE_OWNER_MARK {
-            return Ok(None);
-        }
-        return Ok(Some(OvsStep::MarkBridge {
-            db,
-            name,
-            mark: PERMANENT_BRIDGE_OWNER_MARK.into(),
-            before: current_mark.to_owned(),
-        }));
-    }
-
-    let query_result = ovsdb::query_bridge_and_datapaths(client, name.as_str())?;
-    let mac = desired.mac;
-    let bridge = ovsdb::OvsBridgeConfig {
-        datapath_type: choose_datapath_type(&query_result, desired.datapath)?,
-        mac: mac.unwrap_or_else(|| linux_bridge::default_mac(ctx, &name)),
-        mtu: desired.mtu,
-        stp: desired.stp,
-        mark: PERMANENT_BRIDGE_OWNER_MARK.into(),
-        name,
-    };
-    Ok(Some(OvsStep::AddBridge { db, bridge }))
-}
-
-/// Plans creating an Open vSwitch bridge. An existing bridge is accepted if it is netpipe's and
-/// matches the request.
-pub(crate) fn plan_add(
-    ctx: &Context,
-    existing: Option<&OvsBridgeState>,
-    desired: &DesiredBridgeConfig,
-) -> Result<Vec<Step>> {
-    let mut client = ctx.connect_ovsdb()?;
-    let name = &desired.name;
-    let bridge_step = plan_create_or_make_permanent(ctx, &mut client, existing, desired)?;
-    let mut steps = Vec::from_iter(bridge_step.map(Step::Ovs));
-
-    let accept_ra = match existing {
-        None => linux_bridge::read_default_accept_ra(),
-        Some(_) => sysctl::get(&format!("net/ipv6/conf/{name}/accept_ra")),
-    };
-    steps.extend(plan::disable_accept_ra_step(name, accept_ra.as_deref()));
-
-    let current_addresses = existing.map_or(&[][..], |ovs_state| &ovs_state.addresses);
-    let link = existing.and_then(|ovs_state| ovs_state.link.as_ref());
-    steps.extend(plan_addresses_and_link_up(
-        desired,
-        current_addresses,
-        link.is_some_and(|link| link.up),
-    ));
-
-    // Add the requested ports that the bridge lacks.
-    let mut netlink = ctx.open_host_netlink()?;
-    for port in &desired.ports {
-        if is_new_port(ctx, &mut netlink, &mut client, name, port)? {
-            let port = ovsdb::OvsPortConfig {
-                bridge: name.clone(),
-                name: port.clone(),
-                kind: None,
-                options: [].into(),
-                vlan: None,
-                protected: false,
-                mark: PORT_OWNER_MARK.into(),
-            };
-            let db = ctx.ovsdb_address();
-            steps.push(Step::Ovs(OvsStep::AddPort { db, port }));
-        }
-    }
-    Ok(steps)
-}
-
-/// Returns whether a link still has to be added to the bridge. Fails if the link is a port of
-/// another device.
-fn is_new_port(
-    ctx: &Context,
-    netlink: &mut NetlinkSocket,
-    client: &mut OvsdbClient,
-    name: &IfName,
-    port: &IfName,
-) -> Result<bool> {
-    match ovsdb::find_port_and_bridge(client, port.as_str())? {
-        Some((bridge, _)) if bridge == name.as_str() => return Ok(false),
-        Some((bridge, _)) => {
-            return Err(Error::conflict(format!(
-                "`{port}` is already a port of the Open vSwitch bridge `{}`",
-                escape_and_truncate(&bridge)
-            ))
-            .with_hint(format!(
-                "remove it from the bridge first: ovs-vsctl del-port {port}"
-            )));
-        }
-        None => {}
-    }
-
-    match links::require_link(netlink, port)?.master {
-        Some(_) => Err(already_enslaved_error(ctx, port)),
-        None => Ok(true),
-    }
-}
-
-/// Fails if the existing bridge is not netpipe's, or contradicts a requested setting.
-fn check_matches_request(existing: &OvsBridgeState, desired: &DesiredBridgeConfig) -> Result<()> {
-    let name = &desired.name;
-    if !is_netpipe_bridge(&existing.bridge) {
-        return Err(Error::conflict(format!(
-            "Open vSwitch bridge `{name}` already exists, and is not managed by netpipe"
-        ))
-        .with_hint("attach to it as it is, or specify another name"));
-    }
-
-    let mut differences = Vec::new();
-    let link = existing.link.as_ref();
-    if let (Some(mtu), Some(link)) = (desired.mtu, link)
-        && mtu != link.mtu
-    {
-        differences.push(format!("its MTU is {}, not {mtu}", link.mtu));
-    }
-    if let Some(mac) = desired.mac
-        && link.is_some_and(|link| link.mac != Some(mac))
-    {
-        differences.push(format!("its MAC is not {mac}"));
-    }
-    if desired.stp && !existing.bridge.stp {
-        differences.push("it is not running the spanning tree protocol".into());
-    }
-
-    if let Some(datapath) = desired.datapath
-        && (datapath == OvsDatapath::Netdev) != existing.bridge.has_userspace_datapath()
-    {
-        return Err(
-            Error::conflict("it exists, and its datapath is of another type").with_hint(format!(
-                "the datapath of a bridge cannot be changed; remove the bridge first: netpipe \
-                 bridge del {name}"
-            )),
-        );
-    }
-
-    reject_differing_options(&differences)
-}
-
-/// Removes an Open vSwitch bridge, and returns whether it or its recorded options existed. The
-/// caller holds the bridge's lock and has checked that no attachment uses the bridge.
-pub fn delete(ctx: &Context, name: &IfName) -> Result<bool> {
-    let Some(ovs_state) = find(ctx, name)? else {
-        return bridge_record::delete(ctx, name);
-    };
-    if !is_netpipe_bridge(&ovs_state.bridge) {
-        return Err(
-            Error::conflict("it is not managed by netpipe, so it was not removed")
-                .with_hint(format!("remove it yourself: ovs-vsctl del-br {name}")),
-        );
-    }
-
-    for (port, (owner, _)) in ovs_state.bridge.ports_except_local().zip(&ovs_state.owners) {
-        reject_port_that_blocks_removal(port, owner)?;
-    }
-
-    let step = Step::Ovs(OvsStep::DelBridge {
-        db: ctx.ovsdb_address(),
-        name: name.clone(),
-        mark: ovs_state.bridge.owner_mark().unwrap_or_default().to_owned(),
-        only_unused: false,
-    });
-    let remove = || run_steps_or_roll_back(ctx, &mut ctx.open_host_netlink()?, &[step]);
-    bridge_record::delete_record_then_bridge(ctx, name, remove)?;
-    Ok(true)
-}
-
-/// Fails if the port is an attachment's, or would be deleted together with its bridge.
-fn reject_port_that_blocks_removal(port: &ovsdb::OvsPortRow, owner: &OvsPortOwner) -> Result<()> {
-    let port_name = escape_and_truncate(&port.name);
-    if matches!(owner, OvsPortOwner::Attachment(..)) {
-        return Err(Error::conflict(format!(
-            "attachments of another state directory use it: port `{port_name}` is {owner}"
-        ))
-        .with_hint("detach them with that --state-dir"));
-    }
-    if port.is_system_port() {
-        return Ok(());
-    }
-
-    let kind = port
-        .first_interface()
-        .map_or("", |interface| &interface.kind);
-    let hint = if port.owner_mark() == Some(TUNNEL_OWNER_MARK) {
-        format!("remove it from the bridge first: netpipe tunnel del {port_name}")
-    } else {
-        format!("remove it from the bridge first: ovs-vsctl del-port {port_name}")
-    };
-    Err(Error::conflict(format!(
-        "its port `{port_name}`, of type {kind}, would be deleted with it"
-    ))
-    .with_hint(hint))
 }
 
 /// Looks up an Open vSwitch bridge. Fails if there is none, but a kernel link has the name.
@@ -298,7 +92,8 @@ pub fn list(ctx: &Context) -> Result<Vec<OvsBridgeState>> {
 }
 
 /// Returns whether Open vSwitch has a bridge with this name. The database decides, because a host
-/// link with the name may be something else.
+/// link with the name may be something else. Unlike `find`, this accepts a host without Open
+/// vSwitch, and a link of another kind.
 pub fn exists(ctx: &Context, name: &IfName) -> Result<bool> {
     if !ctx.has_ovs() {
         return Ok(false);
@@ -314,13 +109,218 @@ pub fn exists(ctx: &Context, name: &IfName) -> Result<bool> {
     Ok(query_result.bridge.is_some())
 }
 
-/// Returns whether a name refers to an Open vSwitch bridge. If no such link exists, the name's
-/// prefix decides. The database is not queried for links of other kinds.
+/// Works like `exists`, but also covers a bridge that has yet to be created: if no link has the
+/// name, a name that starts with `ovs` means Open vSwitch.
 pub fn name_refers_to_ovs(ctx: &Context, name: &IfName) -> Result<bool> {
     match links::find(&mut ctx.open_host_netlink()?, name)? {
         Some(_) => exists(ctx, name),
         None => Ok(has_ovs_prefix(name)),
     }
+}
+
+/// Plans creating an Open vSwitch bridge. An existing bridge is accepted if it is netpipe's and
+/// matches the request.
+pub(crate) fn plan_add(
+    ctx: &Context,
+    existing: Option<&OvsBridgeState>,
+    desired: &DesiredBridgeConfig,
+) -> Result<Vec<Step>> {
+    let mut client = ctx.connect_ovsdb()?;
+    let name = &desired.name;
+    let bridge_step = plan_create_or_make_permanent(ctx, &mut client, existing, desired)?;
+    let mut steps = Vec::from_iter(bridge_step.map(Step::Ovs));
+
+    let accept_ra = match existing {
+        None => linux_bridge::read_default_accept_ra(),
+        Some(_) => sysctl::get(&format!("net/ipv6/conf/{name}/accept_ra")),
+    };
+    steps.extend(plan::disable_accept_ra_step(name, accept_ra.as_deref()));
+
+    let current_addresses = existing.map_or(&[][..], |ovs_state| &ovs_state.addresses);
+    let link = existing.and_then(|ovs_state| ovs_state.link.as_ref());
+    steps.extend(plan_addresses_and_link_up(
+        desired,
+        current_addresses,
+        link.is_some_and(|link| link.up),
+    ));
+
+    // Add the requested ports that the bridge lacks.
+    let mut netlink = ctx.open_host_netlink()?;
+    for port in &desired.ports {
+        if is_port_of_bridge(&mut client, name, port)? {
+            continue;
+        }
+        if links::require_link(&mut netlink, port)?.master.is_some() {
+            return Err(already_enslaved_error(ctx, port));
+        }
+        let port = ovsdb::OvsPortConfig {
+            bridge: name.clone(),
+            name: port.clone(),
+            kind: None,
+            options: [].into(),
+            vlan: None,
+            protected: false,
+            mark: PORT_OWNER_MARK.into(),
+        };
+        let db = ctx.ovsdb_address();
+        steps.push(Step::Ovs(OvsStep::AddPort { db, port }));
+    }
+    Ok(steps)
+}
+
+/// Plans creating the bridge, or making an automatic bridge permanent. Returns `None` if the bridge
+/// is already permanent.
+fn plan_create_or_make_permanent(
+    ctx: &Context,
+    client: &mut OvsdbClient,
+    existing: Option<&OvsBridgeState>,
+    desired: &DesiredBridgeConfig,
+) -> Result<Option<OvsStep>> {
+    let db = ctx.ovsdb_address();
+    let name = desired.name.clone();
+    if let Some(ovs_state) = existing {
+        check_matches_request(ovs_state, desired)?;
+        let current_mark = ovs_state.bridge.owner_mark().unwrap_or_default();
+        if current_mark == PERMANENT_BRIDGE_OWNER_MARK {
+            return Ok(None);
+        }
+        return Ok(Some(OvsStep::MarkBridge {
+            db,
+            name,
+            mark: PERMANENT_BRIDGE_OWNER_MARK.into(),
+            before: current_mark.to_owned(),
+        }));
+    }
+
+    let query_result = ovsdb::query_bridge_and_datapaths(client, name.as_str())?;
+    let mac = desired.mac;
+    let bridge = ovsdb::OvsBridgeConfig {
+        datapath_type: choose_datapath_type(&query_result, desired.datapath)?,
+        mac: mac.unwrap_or_else(|| linux_bridge::default_mac(ctx, &name)),
+        mtu: desired.mtu,
+        stp: desired.stp,
+        mark: PERMANENT_BRIDGE_OWNER_MARK.into(),
+        name,
+    };
+    Ok(Some(OvsStep::AddBridge { db, bridge }))
+}
+
+/// Returns whether a link already is a port of the bridge `name`.
+///
+/// # Errors
+/// Returns a conflict if the link is a port of another Open vSwitch bridge.
+fn is_port_of_bridge(client: &mut OvsdbClient, name: &IfName, port: &IfName) -> Result<bool> {
+    let Some((bridge, _port_row)) = ovsdb::find_port_and_bridge(client, port.as_str())? else {
+        return Ok(false);
+    };
+    if bridge == name.as_str() {
+        return Ok(true);
+    }
+
+    Err(Error::conflict(format!(
+        "`{port}` is already a port of the Open vSwitch bridge `{}`",
+        escape_and_truncate(&bridge)
+    ))
+    .with_hint(format!(
+        "remove it from the bridge first: ovs-vsctl del-port {port}"
+    )))
+}
+
+/// Fails if the existing bridge is not netpipe's, or contradicts a requested setting.
+fn check_matches_request(existing: &OvsBridgeState, desired: &DesiredBridgeConfig) -> Result<()> {
+    let name = &desired.name;
+    if !is_netpipe_bridge(&existing.bridge) {
+        return Err(Error::conflict(format!(
+            "Open vSwitch bridge `{name}` already exists, and is not managed by netpipe"
+        ))
+        .with_hint("attach to it as it is, or specify another name"));
+    }
+
+    let mut differences = Vec::new();
+    let link = existing.link.as_ref();
+    if let (Some(mtu), Some(link)) = (desired.mtu, link)
+        && mtu != link.mtu
+    {
+        differences.push(format!("its MTU is {}, not {mtu}", link.mtu));
+    }
+    if let Some(mac) = desired.mac
+        && link.is_some_and(|link| link.mac != Some(mac))
+    {
+        differences.push(format!("its MAC is not {mac}"));
+    }
+    if desired.stp && !existing.bridge.stp {
+        differences.push("it is not running the spanning tree protocol".into());
+    }
+
+    let wants_userspace_datapath = desired.datapath == Some(OvsDatapath::Netdev);
+    if desired.datapath.is_some()
+        && wants_userspace_datapath != existing.bridge.has_userspace_datapath()
+    {
+        return Err(
+            Error::conflict("it exists, and its datapath is of another type").with_hint(format!(
+                "the datapath of a bridge cannot be changed; remove the bridge first: netpipe \
+                 bridge del {name}"
+            )),
+        );
+    }
+
+    reject_differing_options(&differences)
+}
+
+/// Removes an Open vSwitch bridge, and returns whether it or its recorded options existed. The
+/// caller holds the bridge's lock and has checked that no attachment uses the bridge.
+pub fn delete(ctx: &Context, name: &IfName) -> Result<bool> {
+    let Some(ovs_state) = find(ctx, name)? else {
+        return bridge_record::delete(ctx, name);
+    };
+    if !is_netpipe_bridge(&ovs_state.bridge) {
+        return Err(
+            Error::conflict("it is not managed by netpipe, so it was not removed")
+                .with_hint(format!("remove it yourself: ovs-vsctl del-br {name}")),
+        );
+    }
+
+    let ports = ovs_state.bridge.ports_except_local();
+    for (port, (owner, _is_link_missing)) in ports.zip(&ovs_state.owners) {
+        reject_port_that_blocks_removal(port, owner)?;
+    }
+
+    let step = Step::Ovs(OvsStep::DelBridge {
+        db: ctx.ovsdb_address(),
+        name: name.clone(),
+        mark: ovs_state.bridge.owner_mark().unwrap_or_default().to_owned(),
+        only_unused: false,
+    });
+    let remove = || run_steps_or_roll_back(ctx, &mut ctx.open_host_netlink()?, &[step]);
+    bridge_record::delete_record_then_bridge(ctx, name, remove)?;
+    Ok(true)
+}
+
+/// Fails if the port is an attachment's, or would be deleted together with its bridge.
+fn reject_port_that_blocks_removal(port: &ovsdb::OvsPortRow, owner: &OvsPortOwner) -> Result<()> {
+    let port_name = escape_and_truncate(&port.name);
+    if matches!(owner, OvsPortOwner::Attachment(..)) {
+        return Err(Error::conflict(format!(
+            "attachments of another state directory use it: port `{port_name}` is {owner}"
+        ))
+        .with_hint("detach them with that --state-dir"));
+    }
+    if port.is_system_port() {
+        return Ok(());
+    }
+
+    let kind = port
+        .first_interface()
+        .map_or("", |interface| &interface.kind);
+    let hint = if port.owner_mark() == Some(TUNNEL_OWNER_MARK) {
+        format!("remove it from the bridge first: netpipe tunnel del {port_name}")
+    } else {
+        format!("remove it from the bridge first: ovs-vsctl del-port {port_name}")
+    };
+    Err(Error::conflict(format!(
+        "its port `{port_name}`, of type {kind}, would be deleted with it"
+    ))
+    .with_hint(hint))
 }
 
 pub fn list_all_kernel_link_names(netlink: &mut NetlinkSocket) -> Result<HashSet<String>> {

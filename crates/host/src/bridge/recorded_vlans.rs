@@ -11,7 +11,149 @@ use netpipe_context::Context;
 use netpipe_exec::Executor;
 use netpipe_plan::{Step, VlanStep};
 use netpipe_registry::bridge::{BridgeRecord, RecordedPortVlans};
-use netpipe_spec::{IfName, VlanEdits};
+use netpipe_spec::{IfName, PortVlans, VlanEdits, VlanId};
+use netpipe_sys::link::Link;
+use netpipe_sys::netlink::NetlinkSocket;
+
+/// Gives the bridge's ports their recorded VLANs, which a newly added port lacks. With
+/// `LoopCheck::Probe`, then fails if the bridge has a forwarding loop.
+pub(crate) fn apply_port_vlans_and_probe_for_loop(
+    ctx: &Context,
+    executor: &mut Executor<'_>,
+    bridge: &IfName,
+    loop_check: LoopCheck,
+) -> Result<()> {
+    if let Some(record) = bridge_record::find(ctx, bridge)? {
+        let edits_to_revert = None;
+        executor.run_steps(&plan_port_vlans(ctx, &record, edits_to_revert)?)?;
+    }
+    match loop_check {
+        LoopCheck::Probe => loop_detection::send_probe_and_reject_loop(ctx, bridge),
+        LoopCheck::Skip => Ok(()),
+    }
+}
+
+/// Plans giving the bridge and its ports their recorded VLANs. On a netpipe bridge, also turns VLAN
+/// filtering on if those VLANs need it. `outdated` names a port and the earlier VLAN changes to
+/// revert on it.
+pub(crate) fn plan_port_vlans(
+    ctx: &Context,
+    record: &BridgeRecord,
+    outdated: Option<(&IfName, &VlanEdits)>,
+) -> Result<Vec<Step>> {
+    let mut steps = Vec::new();
+    if record.port_vlans.is_empty() && outdated.is_none() {
+        return Ok(steps);
+    }
+    let Some(bridge) = linux_bridge::find(ctx, &record.name)? else {
+        return Ok(steps);
+    };
+
+    let netlink = &mut ctx.open_host_netlink()?;
+    let default_pvid = bridge.link.default_pvid;
+    let memberships = vlan_filtering::list_vlan_memberships(netlink)?;
+
+    // The bridge's own interface has VLANs too, like a port.
+    let mut needs_filtering = false;
+    let mut ports_without_record = Vec::new();
+    for link in bridge.ports.iter().chain([&bridge.link]) {
+        let Ok(port) = link.name.parse::<IfName>() else {
+            continue;
+        };
+        let is_bridge_itself = link.index == bridge.link.index;
+        let recorded_edits = find_applicable_edits(ctx, record, &port)?;
+        match recorded_edits {
+            Some(edits) => needs_filtering |= !edits.added.is_empty(),
+            None if is_bridge_itself => {}
+            None => ports_without_record.push(link.clone()),
+        }
+
+        let membership = memberships.iter().find(|entry| entry.index == link.index);
+        let before = membership
+            .map(|entry| entry.vlans.clone())
+            .unwrap_or_default();
+        let edits_to_revert = outdated
+            .filter(|(name, _)| **name == port)
+            .map(|(_, edits)| edits);
+        let desired = replace_edits(
+            before.clone(),
+            edits_to_revert,
+            recorded_edits,
+            default_pvid,
+        );
+        if desired != before {
+            steps.push(Step::Vlan(VlanStep::SetPortVlans {
+                port,
+                is_bridge_itself,
+                desired,
+                before,
+            }));
+        }
+    }
+
+    if needs_filtering && bridge.is_owned_by_netpipe() {
+        steps.extend(plan_filtering_or_warn(
+            ctx,
+            netlink,
+            &record.name,
+            &bridge.link,
+            &ports_without_record,
+        ));
+    }
+    Ok(steps)
+}
+
+/// Returns a port's VLANs after reverting `old_edits` and then applying `new_edits`.
+fn replace_edits(
+    mut vlans: PortVlans,
+    old_edits: Option<&VlanEdits>,
+    new_edits: Option<&VlanEdits>,
+    default_pvid: Option<VlanId>,
+) -> PortVlans {
+    if let Some(edits) = old_edits {
+        vlans = edits.reverted_from(vlans, default_pvid);
+    }
+    if let Some(edits) = new_edits {
+        vlans = edits.applied_to(vlans, default_pvid);
+    }
+    vlans
+}
+
+/// Plans turning VLAN filtering on. If that would cut off one of `ports_without_record`, only warns:
+/// failing would keep users from fixing those ports one by one with `vlan add`.
+fn plan_filtering_or_warn(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    name: &IfName,
+    bridge: &Link,
+    ports_without_record: &[Link],
+) -> Vec<Step> {
+    let protocol = None;
+    match vlan_filtering::plan_enable(netlink, name, Some(bridge), ports_without_record, protocol) {
+        Ok(steps) => steps,
+        Err(error) => {
+            ctx.warn_once(format!("VLAN filtering stays off: {error}"));
+            Vec::new()
+        }
+    }
+}
+
+/// Returns the VLAN edits recorded for `port`. Ignores them if a bridged tunnel has taken over the
+/// name of a removed port.
+fn find_applicable_edits<'r>(
+    ctx: &Context,
+    record: &'r BridgeRecord,
+    port: &IfName,
+) -> Result<Option<&'r VlanEdits>> {
+    let Some(recorded) = record.vlans_of_port(port) else {
+        return Ok(None);
+    };
+    let tunnel = ctx.registry()?.tunnel(port)?;
+    if tunnel.is_some_and(|tunnel| tunnel.bridge.is_some()) {
+        return Ok(None);
+    }
+    Ok(Some(&recorded.edits))
+}
 
 /// Returns the bridge's current record, and a copy in which `port` has the given VLAN edits.
 pub(crate) fn bridge_record_with_port_vlan_edits(
@@ -41,120 +183,15 @@ pub(crate) fn bridge_record_with_port_vlan_edits(
     Ok((before, after))
 }
 
-/// Plans giving the bridge and its ports their recorded VLANs. On a netpipe bridge, also turns VLAN
-/// filtering on if those VLANs need it. `outdated` names a port and the earlier VLAN changes to
-/// revert on it.
-pub(crate) fn plan_port_vlans(
-    ctx: &Context,
-    record: &BridgeRecord,
-    outdated: Option<(&IfName, &VlanEdits)>,
-) -> Result<Vec<Step>> {
-    let mut steps = Vec::new();
-    if record.port_vlans.is_empty() && outdated.is_none() {
-        return Ok(steps);
-    }
-    let Some(bridge) = linux_bridge::find(ctx, &record.name)? else {
-        return Ok(steps);
-    };
-
-    let netlink = &mut ctx.open_host_netlink()?;
-    let default_pvid = bridge.link.default_pvid;
-    let memberships = vlan_filtering::list_vlan_memberships(netlink)?;
-    let mut needs_filtering = false;
-    let mut ports_without_record = Vec::new();
-    for link in bridge.ports.iter().chain([&bridge.link]) {
-        let Ok(port) = link.name.parse::<IfName>() else {
-            continue;
-        };
-        let is_bridge_itself = link.index == bridge.link.index;
-
-        let membership = memberships.iter().find(|entry| entry.index == link.index);
-        let before = membership
-            .map(|entry| entry.vlans.clone())
-            .unwrap_or_default();
-        let mut desired = before.clone();
-        if let Some((_, edits)) = outdated.filter(|(name, _)| **name == port) {
-            desired = edits.reverted_from(desired, default_pvid);
-        }
-        if let Some(edits) = find_applicable_edits(ctx, record, &port)? {
-            desired = edits.applied_to(desired, default_pvid);
-            if !edits.added.is_empty() {
-                needs_filtering = true;
-            }
-        } else if !is_bridge_itself {
-            // Collect the ports without recorded VLANs, to check later that enabling VLAN filtering
-            // would not cut them off.
-            ports_without_record.push(link.clone());
-        }
-
-        if desired != before {
-            steps.push(Step::Vlan(VlanStep::SetPortVlans {
-                port,
-                is_bridge_itself,
-                desired,
-                before,
-            }));
-        }
-    }
-
-    if needs_filtering && bridge.is_owned_by_netpipe() {
-        match vlan_filtering::plan_enable(
-            netlink,
-            &record.name,
-            Some(&bridge.link),
-            &ports_without_record,
-            None,
-        ) {
-            Ok(enable_steps) => steps.extend(enable_steps),
-            // If enabling VLAN filtering would cut off ports, only warn. Failing would keep users
-            // from fixing those ports one by one with `vlan add`.
-            Err(error) => ctx.warn_once(format!("VLAN filtering stays off: {error}")),
-        }
-    }
-    Ok(steps)
-}
-
-/// Returns the VLAN edits recorded for `port`. Ignores them if a bridged tunnel has taken over the
-/// name of a removed port.
-fn find_applicable_edits<'r>(
-    ctx: &Context,
-    record: &'r BridgeRecord,
-    port: &IfName,
-) -> Result<Option<&'r VlanEdits>> {
-    let Some(recorded) = record.vlans_of_port(port) else {
-        return Ok(None);
-    };
-    let tunnel = ctx.registry()?.tunnel(port)?;
-    if tunnel.is_some_and(|tunnel| tunnel.bridge.is_some()) {
-        return Ok(None);
-    }
-    Ok(Some(&recorded.edits))
-}
-
-/// Gives the bridge's ports their recorded VLANs, which a newly added port lacks. With
-/// `LoopCheck::Probe`, then fails if the bridge has a forwarding loop.
-pub(crate) fn apply_port_vlans_and_probe_for_loop(
-    ctx: &Context,
-    executor: &mut Executor<'_>,
-    bridge: &IfName,
-    loop_check: LoopCheck,
-) -> Result<()> {
-    if let Some(record) = bridge_record::find(ctx, bridge)? {
-        executor.run_steps(&plan_port_vlans(ctx, &record, None)?)?;
-    }
-    match loop_check {
-        LoopCheck::Probe => loop_detection::send_probe_and_reject_loop(ctx, bridge),
-        LoopCheck::Skip => Ok(()),
-    }
-}
-
 /// Deletes a port's VLANs from the bridge's record.
 pub(crate) fn delete_recorded_vlans_of_port(
     ctx: &Context,
     bridge: &IfName,
     port: &IfName,
 ) -> Result<()> {
-    let (before, after) =
-        bridge_record_with_port_vlan_edits(ctx, bridge, port, VlanEdits::default())?;
-    bridge_record::write_record_then_apply(ctx, before.as_ref(), &after, || Ok(()))
+    // A port without edits is left out of the record.
+    let no_edits = VlanEdits::default();
+    let (before, after) = bridge_record_with_port_vlan_edits(ctx, bridge, port, no_edits)?;
+    let leave_kernel_unchanged = || Ok(());
+    bridge_record::write_record_then_apply(ctx, before.as_ref(), &after, leave_kernel_unchanged)
 }

@@ -1,5 +1,5 @@
-//! Compares bridges with their recorded options, and repairs them. Drift is any difference between
-//! the record and the kernel.
+//! Compares bridges with their recorded options (`find_drift`), and repairs them (`repair_bridge`).
+//! Drift is any difference between the record and the kernel.
 
 use std::net::IpAddr;
 
@@ -32,53 +32,12 @@ struct BridgeRepairPlan {
     unrepairable: Vec<String>,
 }
 
-/// Describes how the kernel's bridge differs from its record.
-pub fn find_drift(ctx: &Context, record: &BridgeRecord) -> Result<Vec<String>> {
-    // The command that is changing the bridge may still be running. Wait for its lock, then read
-    // the record again.
-    if change_steps::is_change_in_progress(record)
-        && let Ok(_link_changes_lock) = ctx.lock_link_changes()
-    {
-        return match bridge_record::find(ctx, &record.name)? {
-            Some(current_record) => describe_drift(ctx, &current_record),
-            None => Ok(Vec::new()),
-        };
-    }
-    describe_drift(ctx, record)
-}
-
-/// Returns one line for each difference between the record and the bridge, without taking a lock.
-fn describe_drift(ctx: &Context, record: &BridgeRecord) -> Result<Vec<String>> {
-    if change_steps::is_change_in_progress(record) {
-        return Ok(vec!["a command that changed it did not finish".into()]);
-    }
-
-    let vlan_steps = recorded_vlans::plan_port_vlans(ctx, record, None)?;
-    let mut problems = plan_repair(ctx, record)?.describe_problems();
-    problems.extend(vlan_steps.iter().map(describe_drift_fixed_by_step));
-    Ok(problems)
-}
-
-/// Returns the shell commands that [`repair_bridge`] would run. For an unfinished change, returns
-/// only the commands that finish the bridge itself.
-pub fn dry_run(ctx: &Context, record: &BridgeRecord) -> Result<Vec<String>> {
-    if let Some(config) = &record.config
-        && config.replaces.is_some()
-    {
-        let steps = change_steps::plan_bridge_reconfiguration(ctx, &record.name, config)?;
-        return Ok(steps_to_shell_commands(&steps, ""));
-    }
-
-    let vlan_steps = recorded_vlans::plan_port_vlans(ctx, record, None)?;
-    let mut steps = plan_repair(ctx, record)?.steps;
-    steps.extend(vlan_steps);
-    Ok(steps_to_shell_commands(&steps, ""))
-}
-
 /// Finishes a killed change of a recorded bridge, and recreates the bridge or its missing parts.
 pub fn repair_bridge(ctx: &Context, name: &IfName) -> Result<()> {
     let _link_changes_lock = ctx.lock_link_changes()?;
     let resumed_change = change_steps::resume_interrupted_change(ctx, name)?;
+    // Complete the resumed change even if part of the bridge, such as an unplugged port, cannot be
+    // restored. That error is reported afterwards.
     let restore_result = restore_bridge_from_record(ctx, name);
     if let Some(config) = resumed_change {
         change_steps::update_attachment_mtus(ctx, name, &config)?;
@@ -88,7 +47,7 @@ pub fn repair_bridge(ctx: &Context, name: &IfName) -> Result<()> {
 }
 
 /// Restores the missing parts of a bridge from its record. Unlike finishing a bridge change, this
-/// takes no target's lock.
+/// locks none of the attached containers.
 pub(super) fn restore_bridge_from_record(ctx: &Context, name: &IfName) -> Result<()> {
     let lock = ctx.lock_bridge(name)?;
     let Some(record) = bridge_record::find(ctx, name)? else {
@@ -108,6 +67,7 @@ pub(super) fn restore_bridge_from_record(ctx: &Context, name: &IfName) -> Result
     drop(lock);
 
     crate::direct_route::enable_forwarding_on_new_link(ctx, name);
+    // The records of the Compose services that created the bridge must name the new link.
     if repair_plan.is_bridge_missing() && record.config.is_some_and(|config| config.compose) {
         bridge_record::point_compose_claims_at_new_link(ctx, name)?;
     }
@@ -135,18 +95,68 @@ pub fn recreate_if_missing(ctx: &Context, name: &IfName) -> Result<bool> {
     Ok(result.is_ok())
 }
 
+/// Describes how the kernel's bridge differs from its record.
+pub fn find_drift(ctx: &Context, record: &BridgeRecord) -> Result<Vec<String>> {
+    // The command that is changing the bridge may still be running. Wait for its lock, then read
+    // the record again.
+    if change_steps::is_change_in_progress(record)
+        && let Ok(_link_changes_lock) = ctx.lock_link_changes()
+    {
+        return match bridge_record::find(ctx, &record.name)? {
+            Some(current_record) => describe_drift(ctx, &current_record),
+            None => Ok(Vec::new()),
+        };
+    }
+    describe_drift(ctx, record)
+}
+
+/// Returns one line for each difference between the record and the bridge, without taking a lock.
+fn describe_drift(ctx: &Context, record: &BridgeRecord) -> Result<Vec<String>> {
+    if change_steps::is_change_in_progress(record) {
+        return Ok(vec!["a command that changed it did not finish".into()]);
+    }
+
+    let vlan_steps = plan_recorded_vlans(ctx, record)?;
+    let mut problems = plan_repair(ctx, record)?.describe_problems();
+    problems.extend(vlan_steps.iter().map(describe_drift_fixed_by_step));
+    Ok(problems)
+}
+
+/// Plans giving the bridge's ports their recorded VLANs.
+fn plan_recorded_vlans(ctx: &Context, record: &BridgeRecord) -> Result<Vec<Step>> {
+    let edits_to_revert = None;
+    recorded_vlans::plan_port_vlans(ctx, record, edits_to_revert)
+}
+
+/// Returns the shell commands that [`repair_bridge`] would run. For an unfinished change, returns
+/// only the commands that finish the bridge itself.
+pub fn dry_run(ctx: &Context, record: &BridgeRecord) -> Result<Vec<String>> {
+    if let Some(config) = &record.config
+        && config.replaces.is_some()
+    {
+        let steps = change_steps::plan_bridge_reconfiguration(ctx, &record.name, config)?;
+        return Ok(steps_to_shell_commands(&steps, bridge::NO_NETNS_PREFIX));
+    }
+
+    let vlan_steps = plan_recorded_vlans(ctx, record)?;
+    let mut steps = plan_repair(ctx, record)?.steps;
+    steps.extend(vlan_steps);
+    Ok(steps_to_shell_commands(&steps, bridge::NO_NETNS_PREFIX))
+}
+
 impl BridgeRepairPlan {
     /// Drops the steps that add addresses which someone else now uses. The rest of the bridge is
     /// still restored.
     fn skip_addresses_in_use(&mut self, ctx: &Context, name: &IfName) -> Result<()> {
         let link = HostLinkId::new(&ctx.host, HostLinkKind::Bridge, name);
+        let future_ports = &[];
         let check_free = |ips: &[IpAddr]| {
             host_link::reclaim_and_check_addresses(
                 ctx,
                 &link,
                 HostLinkIpAssignmentStage::Restoring,
                 ips,
-                &[],
+                future_ports,
             )
         };
 
@@ -180,18 +190,17 @@ impl BridgeRepairPlan {
     }
 
     fn describe_problems(&self) -> Vec<String> {
-        // If the bridge is missing, report only that: the other steps follow from it.
-        let step_count = if self.is_bridge_missing() {
-            1
-        } else {
-            usize::MAX
-        };
-        self.steps
+        let mut problems: Vec<_> = self
+            .steps
             .iter()
-            .take(step_count)
             .map(describe_drift_fixed_by_step)
-            .chain(self.unrepairable.clone())
-            .collect()
+            .collect();
+        // If the bridge is missing, report only the first step: the others follow from it.
+        if self.is_bridge_missing() {
+            problems.truncate(1);
+        }
+        problems.extend_from_slice(&self.unrepairable);
+        problems
     }
 }
 
@@ -204,7 +213,10 @@ fn plan_repair(ctx: &Context, record: &BridgeRecord) -> Result<BridgeRepairPlan>
     require_same_host_netns(ctx, &config.boot_id, config.host_cookie)?;
 
     // Build the request that would create the bridge, without the ports that cannot be added.
-    let (ports, mut unrepairable) = find_restorable_ports(ctx, name, config)?;
+    let RestorablePorts {
+        ports,
+        problems: mut unrepairable,
+    } = find_restorable_ports(ctx, name, config)?;
     let desired = DesiredBridgeConfig {
         name: name.clone(),
         addresses: config.addresses.clone(),
@@ -261,23 +273,31 @@ fn plan_ports_up(ctx: &Context, ports: &[IfName]) -> Result<Vec<Step>> {
     Ok(steps)
 }
 
-/// Returns the recorded ports that can be added to the bridge, and the reasons why the others
-/// cannot. Skips ports that have their own record, which is repaired separately.
+/// The recorded ports of a bridge, divided by whether they can be added to it.
+#[derive(Default)]
+struct RestorablePorts {
+    ports: Vec<IfName>,
+    /// The reasons why the other ports cannot be added.
+    problems: Vec<String>,
+}
+
+/// Checks the bridge's recorded ports. Skips ports that have their own record, which is repaired
+/// separately.
 fn find_restorable_ports(
     ctx: &Context,
     name: &IfName,
     config: &RecordedBridgeConfig,
-) -> Result<(Vec<IfName>, Vec<String>)> {
-    let mut ports = Vec::new();
-    let mut problems = Vec::new();
+) -> Result<RestorablePorts> {
     if config.ports.is_empty() {
-        return Ok((ports, problems));
+        return Ok(RestorablePorts::default());
     }
 
     let nic_records = port::list_nic_port_records_of_bridge(ctx, name)?;
     let mut netlink = ctx.open_host_netlink()?;
     let bridge = links::find(&mut netlink, name)?;
 
+    let mut ports = Vec::new();
+    let mut problems = Vec::new();
     for port in &config.ports {
         if nic_records.iter().any(|record| record.nic == *port) {
             continue;
@@ -296,7 +316,7 @@ fn find_restorable_ports(
             Some(_) => ports.push(port.clone()),
         }
     }
-    Ok((ports, problems))
+    Ok(RestorablePorts { ports, problems })
 }
 
 fn plan_ovs_repair(ctx: &Context, mut desired: DesiredBridgeConfig) -> Result<Vec<Step>> {
@@ -311,65 +331,120 @@ fn plan_ovs_repair(ctx: &Context, mut desired: DesiredBridgeConfig) -> Result<Ve
     ovs_bridge::plan_add(ctx, existing.as_ref(), &desired)
 }
 
-fn plan_linux_repair(ctx: &Context, mut desired: DesiredBridgeConfig) -> Result<Vec<Step>> {
+fn plan_linux_repair(ctx: &Context, desired: DesiredBridgeConfig) -> Result<Vec<Step>> {
     let Some(mut existing) = bridge::find_existing_linux_bridge(ctx, &desired)? else {
-        return plan_linux_bridge_add(ctx, None, &desired);
+        let missing_bridge = None;
+        return plan_linux_bridge_add(ctx, missing_bridge, &desired);
     };
 
     let mut steps = Vec::new();
-    // Clear the port list, so that enabling VLAN filtering is not rejected for cutting off a port.
-    // Recorded filtering isolates tenants, so it must be restored regardless.
+    steps.extend(plan_and_simulate_adoption(
+        ctx,
+        &desired.name,
+        &mut existing.link,
+    )?);
+    steps.extend(plan_stp_repair(&desired, &existing.link));
+    steps.extend(plan_mtu_repair(ctx, &desired, &existing.link)?);
+    steps.extend(plan_mac_repair(ctx, &desired, &existing.link)?);
+
+    // Hide the ports, so that enabling VLAN filtering is not rejected for cutting off a port.
+    // Recorded filtering keeps networks apart, so it must be restored regardless.
     existing.ports.clear();
+    let remaining = without_repaired_settings(desired, &existing.link);
+    // `plan_linux_bridge_add` fails for a foreign bridge, so the steps above never run on one.
+    steps.extend(plan_linux_bridge_add(ctx, Some(&existing), &remaining)?);
+    Ok(steps)
+}
 
-    // Adopt an unmarked bridge that holds a NIC's addresses: the host's network manager creates
-    // that bridge if it runs before netpipe.
-    if existing.link.alias.is_none() && port::bridge_has_nic_addresses(ctx, &desired.name)? {
-        existing.link.alias = Some(PERMANENT_BRIDGE_OWNER_MARK.into());
-        steps.push(Step::new_set_owner_mark(
-            NetnsSide::Host,
-            &desired.name,
-            PERMANENT_BRIDGE_OWNER_MARK.into(),
-        ));
+/// Plans marking an unmarked bridge as netpipe's if it holds a NIC's addresses, and updates `link` to
+/// match. The host's network manager creates such a bridge if it runs before netpipe.
+fn plan_and_simulate_adoption(
+    ctx: &Context,
+    name: &IfName,
+    link: &mut Link,
+) -> Result<Option<Step>> {
+    if link.alias.is_some() || !port::bridge_has_nic_addresses(ctx, name)? {
+        return Ok(None);
     }
 
-    // Restore STP, the MTU and the MAC here, and clear them in `desired`. Otherwise
-    // `plan_linux_bridge_add` would report them as conflicts.
-    let link = &existing.link;
-    if desired.stp && !link.stp {
-        let name = desired.name.clone();
-        steps.push(Step::SetStp { name, on: true });
-    }
-    if let Some(mtu) = compute_expected_mtu(ctx, &desired)?.filter(|mtu| *mtu != link.mtu) {
-        steps.push(Step::new_set_mtu(
+    link.alias = Some(PERMANENT_BRIDGE_OWNER_MARK.into());
+    Ok(Some(Step::new_set_owner_mark(
+        NetnsSide::Host,
+        name,
+        PERMANENT_BRIDGE_OWNER_MARK.into(),
+    )))
+}
+
+fn plan_stp_repair(desired: &DesiredBridgeConfig, link: &Link) -> Option<Step> {
+    (desired.stp && !link.stp).then(|| Step::SetStp {
+        name: desired.name.clone(),
+        on: true,
+    })
+}
+
+fn plan_mtu_repair(
+    ctx: &Context,
+    desired: &DesiredBridgeConfig,
+    link: &Link,
+) -> Result<Option<Step>> {
+    Ok(match compute_expected_mtu(ctx, desired)? {
+        Some(mtu) if mtu != link.mtu => Some(Step::new_set_mtu(
             NetnsSide::Host,
             &desired.name,
             mtu,
             link.mtu,
-        ));
-    }
-    desired.stp = false;
-    desired.mtu = None;
+        )),
+        _ => None,
+    })
+}
 
-    // Restore the MAC only if the bridge has an owner mark. Without a mark, the MAC is what
-    // identifies the bridge as netpipe's.
-    if let Some(alias) = &link.alias {
-        // If no MAC is recorded and the bridge is marked as automatic, expect the default MAC. The
-        // repair of an attachment may have created that bridge in place of the recorded one.
-        let derived_mac = is_auto_bridge_mark(alias).then(|| default_mac(ctx, &desired.name));
-        let expected_mac = desired.mac.or(derived_mac);
-        desired.mac = None;
-        if let (Some(mac), Some(before)) = (expected_mac, link.mac)
-            && mac != before
-            && !port::bridge_has_nic_addresses(ctx, &desired.name)?
-        {
-            let name = desired.name.clone();
-            steps.push(Step::Lan(HostIpConfigStep::SetMac { name, mac, before }));
-        }
-    }
+/// Plans restoring the MAC of a bridge that has an owner mark. Without a mark, the MAC is what
+/// identifies the bridge as netpipe's, so it is left alone.
+fn plan_mac_repair(
+    ctx: &Context,
+    desired: &DesiredBridgeConfig,
+    link: &Link,
+) -> Result<Option<Step>> {
+    let name = &desired.name;
+    let Some(owner_mark) = &link.alias else {
+        return Ok(None);
+    };
+    let mac = match desired.mac {
+        Some(recorded_mac) => recorded_mac,
+        // The repair of an attachment may have created an automatic bridge in place of the recorded
+        // one. That bridge should get the default MAC.
+        None if is_auto_bridge_mark(owner_mark) => default_mac(ctx, name),
+        None => return Ok(None),
+    };
 
-    // `plan_linux_bridge_add` fails for a foreign bridge, so the steps above never run on one.
-    steps.extend(plan_linux_bridge_add(ctx, Some(&existing), &desired)?);
-    Ok(steps)
+    if let Some(before) = link.mac
+        && before != mac
+        && !port::bridge_has_nic_addresses(ctx, name)?
+    {
+        let name = name.clone();
+        return Ok(Some(Step::Lan(HostIpConfigStep::SetMac {
+            name,
+            mac,
+            before,
+        })));
+    }
+    Ok(None)
+}
+
+/// Removes from the request the settings that have their own repair steps. `plan_linux_bridge_add`
+/// would report them as conflicts.
+fn without_repaired_settings(desired: DesiredBridgeConfig, link: &Link) -> DesiredBridgeConfig {
+    let is_recognised_by_mac = link.alias.is_none();
+    DesiredBridgeConfig {
+        stp: false,
+        mtu: None,
+        mac: if is_recognised_by_mac {
+            desired.mac
+        } else {
+            None
+        },
+        ..desired
+    }
 }
 
 /// Returns the MTU that a bridge should have now: the recorded MTU, lowered to that of its tunnels.

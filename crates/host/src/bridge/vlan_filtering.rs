@@ -11,9 +11,11 @@ use netpipe_sys::bridge_vlan::{self, BridgePortWithVlans};
 use netpipe_sys::link::{self, Link};
 use netpipe_sys::netlink::NetlinkSocket;
 
-/// Plans turning VLAN filtering on. Ports that are untagged in the default VLAN, as the kernel sets
-/// them up, keep working. Fails if any other of `ports` is not netpipe's, because it would be cut
-/// off. `link` is `None` for a bridge that has yet to be created.
+/// Plans turning VLAN filtering on. `link` is `None` for a bridge that has yet to be created, and a
+/// `protocol` of `None` keeps the bridge's VLAN protocol.
+///
+/// Fails if filtering would cut off one of `ports`. A port is safe if it is netpipe's, or if it is
+/// untagged in the default VLAN, as the kernel sets ports up.
 pub fn plan_enable(
     netlink: &mut NetlinkSocket,
     name: &IfName,
@@ -97,17 +99,18 @@ pub fn list_vlan_memberships(netlink: &mut NetlinkSocket) -> Result<Vec<BridgePo
     bridge_vlan::list(netlink).or_fail_with(|| "cannot read the VLANs of bridges".into())
 }
 
-/// Checks that VLAN filtering can be enabled for an attachment with VLANs. On a bridge that is not
-/// netpipe's, enabling it requires `allow_foreign` (`--vlan-filtering`).
+/// Checks that VLAN filtering can be enabled for an attachment with VLANs. `has_filtering_option`
+/// says whether the user passed `--vlan-filtering`. A foreign bridge requires that option, and
+/// anything other than a bridge rejects it.
 pub fn check_can_enable(
     netlink: &mut NetlinkSocket,
     attach_point: &AttachPoint,
-    allow_foreign: bool,
+    has_filtering_option: bool,
 ) -> Result<()> {
     let link = match attach_point {
         AttachPoint::Bridge(ExistingOrMissingBridge::Existing(link)) => link,
         AttachPoint::Bridge(ExistingOrMissingBridge::Missing(_)) => return Ok(()),
-        other if allow_foreign => {
+        other if has_filtering_option => {
             let kind = other.kind();
             return Err(Error::usage(format!(
                 "--vlan-filtering applies only to a bridge, and this is a {kind}"
@@ -120,7 +123,7 @@ pub fn check_can_enable(
     if link.vlan_filtering {
         return Ok(());
     }
-    if !allow_foreign && !linux_bridge::is_created_by_netpipe(link) {
+    if !has_filtering_option && !linux_bridge::is_created_by_netpipe(link) {
         let name = &link.name;
         return Err(Error::conflict(format!(
             "`{name}` has VLAN filtering off, and it is not managed by netpipe"
@@ -136,8 +139,9 @@ pub fn check_can_enable(
     Ok(())
 }
 
-/// Returns whether a foreign bridge needs VLAN filtering only because of netpipe's attachments: the
-/// request will turn it on, or an existing attachment did. False for a request without VLANs.
+/// Returns whether the request has VLANs on a foreign bridge whose VLAN filtering is netpipe's
+/// doing. That is so if filtering is still off, because the request will then turn it on, or if an
+/// existing attachment has turned it on.
 pub fn is_enabled_only_for_attachments(
     ctx: &Context,
     request: &AttachRequest,
@@ -188,29 +192,8 @@ pub fn plan_disable_after_detach(
     record: &AttachmentRecord,
     detached: &[AttachmentRecord],
 ) -> Result<Vec<Step>> {
-    if !record.enabled_vlan_filtering {
-        return Ok(Vec::new());
-    }
-
-    // Keep filtering on if another attachment has VLANs on the bridge, or if an unreadable record
-    // may.
-    let attachments = ctx.registry()?.attachments()?;
-    let is_detached = |other: &AttachmentRecord| {
-        detached
-            .iter()
-            .any(|detached_record| detached_record.owner == other.owner)
-    };
-    let remaining = attachments
-        .records
-        .iter()
-        .filter(|other| !is_detached(other));
-    let mut candidates = remaining.chain(find_replacing_or_replaced_record(
-        record,
-        &attachments.records,
-    ));
-    let needs_filtering =
-        |other: &AttachmentRecord| other.vlan.is_some() && other.link == record.link;
-    if !attachments.unreadable.is_empty() || candidates.any(needs_filtering) {
+    if !record.enabled_vlan_filtering || other_attachment_may_need_filtering(ctx, record, detached)?
+    {
         return Ok(Vec::new());
     }
 
@@ -228,12 +211,53 @@ pub fn plan_disable_after_detach(
     Ok(vec![disable_filtering_step(name)])
 }
 
+/// Returns whether an attachment that stays has VLANs on the bridge of `record`, or whether an
+/// unreadable record may.
+fn other_attachment_may_need_filtering(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    detached: &[AttachmentRecord],
+) -> Result<bool> {
+    let attachments = ctx.registry()?.attachments()?;
+    if !attachments.unreadable.is_empty() {
+        return Ok(true);
+    }
+
+    let needs_filtering =
+        |other: &AttachmentRecord| other.vlan.is_some() && other.link == record.link;
+    for other in &attachments.records {
+        let is_detached = detached
+            .iter()
+            .any(|detached_record| detached_record.owner == other.owner);
+        if !is_detached && needs_filtering(other) {
+            return Ok(true);
+        }
+    }
+    Ok(
+        find_replacing_or_replaced_record(record, &attachments.records)
+            .is_some_and(needs_filtering),
+    )
+}
+
 fn disable_filtering_step(bridge: &IfName) -> Step {
     Step::Vlan(VlanStep::SetFiltering {
         bridge: bridge.clone(),
         on: false,
         before: true,
     })
+}
+
+/// While an attachment is being replaced, it has an old and a new record. Given one of them,
+/// returns the other, which stays when `record` is detached.
+fn find_replacing_or_replaced_record<'a>(
+    record: &'a AttachmentRecord,
+    records: &'a [AttachmentRecord],
+) -> Option<&'a AttachmentRecord> {
+    let is_replacement = |other: &&AttachmentRecord| other.replaces.as_deref() == Some(record);
+    records
+        .iter()
+        .find(is_replacement)
+        .or(record.replaces.as_deref())
 }
 
 /// Plans turning off VLAN filtering on a netpipe bridge, if no port or record needs it. The caller
@@ -247,29 +271,34 @@ pub(crate) fn plan_disable_if_unused(ctx: &Context, name: &IfName) -> Result<Opt
         return Ok(None);
     };
 
-    let registry = ctx.registry()?;
-    let mut tunnels = registry.tunnels()?.into_iter();
-    let is_needed = has_non_default_vlans(netlink, &bridge, &[])?
-        || tunnels
-            .any(|tunnel| tunnel.bridge.as_ref() == Some(name) && tunnel.port_vlans().is_some())
-        || bridge_record::find(ctx, name)?.is_some_and(|record| !record.port_vlans.is_empty())
-        || !registry
-            .find_attachments_on_link(name, |attachment| attachment.vlan.is_some())?
-            .is_empty();
-
+    let is_needed = is_filtering_used(ctx, netlink, name, &bridge)?;
     Ok((!is_needed).then(|| disable_filtering_step(name)))
 }
 
-/// Returns the attachment record that remains when `record` is detached during a replacement. That
-/// is the newer record that replaces `record`, or else the older record that `record` was meant to
-/// replace.
-fn find_replacing_or_replaced_record<'a>(
-    record: &'a AttachmentRecord,
-    records: &'a [AttachmentRecord],
-) -> Option<&'a AttachmentRecord> {
-    let is_replacement = |other: &&AttachmentRecord| other.replaces.as_deref() == Some(record);
-    records
+/// Returns whether any port, tunnel or attachment of the bridge has VLANs, live or recorded.
+fn is_filtering_used(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    name: &IfName,
+    bridge: &Link,
+) -> Result<bool> {
+    let registry = ctx.registry()?;
+    let tunnels = registry.tunnels()?;
+    let has_tunnel_with_vlans = tunnels
         .iter()
-        .find(is_replacement)
-        .or(record.replaces.as_deref())
+        .any(|tunnel| tunnel.bridge.as_ref() == Some(name) && tunnel.port_vlans().is_some());
+    let detached = &[];
+    if has_non_default_vlans(netlink, bridge, detached)? || has_tunnel_with_vlans {
+        return Ok(true);
+    }
+
+    let has_recorded_port_vlans =
+        bridge_record::find(ctx, name)?.is_some_and(|record| !record.port_vlans.is_empty());
+    if has_recorded_port_vlans {
+        return Ok(true);
+    }
+
+    let attachments_with_vlans =
+        registry.find_attachments_on_link(name, |attachment| attachment.vlan.is_some())?;
+    Ok(!attachments_with_vlans.is_empty())
 }

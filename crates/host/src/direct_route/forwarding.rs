@@ -1,14 +1,16 @@
-//! Enables IP forwarding for direct routes, and disables it when they are removed.
+//! Enables IP forwarding for direct routes (`plan_enable`), and disables it when they are removed
+//! (`plan_disable`). A direct route leads to the containers of another host.
 //!
-//! The global forwarding sysctl is left to the container engines, except for IPv6 before Linux
-//! 6.17, which has no other switch. Docker sets the policy of FORWARD to DROP only if it finds that
-//! sysctl off (`setupIPv4Forwarding` in moby's bridge driver), and every engine needs the sysctl
-//! for as long as it runs.
+//! There are two methods:
+//! - Per link, for IPv4, and for IPv6 since Linux 6.17. This keeps the host from routing for its
+//!   other networks. netpipe does not change the default for new interfaces. It changes a foreign
+//!   interface (one that it did not create) only if that is a route's uplink (outgoing interface),
+//!   or if it has saved the old value.
+//! - With the global sysctl, for IPv6 on older kernels, which have no other switch.
 //!
-//! So netpipe sets the sysctls of single interfaces, which also keeps the host from routing for its
-//! other networks. netpipe does not change the default for new interfaces. It changes a foreign
-//! interface (one that it did not create) only if that is a route's uplink (outgoing interface), or
-//! if it has saved the old value.
+//! Otherwise the global sysctl is left to the container engines. Docker sets the policy of FORWARD
+//! to DROP only if it finds that sysctl off (`setupIPv4Forwarding` in moby's bridge driver), and
+//! every engine needs the sysctl for as long as it runs.
 
 use std::collections::BTreeSet;
 
@@ -20,6 +22,23 @@ use netpipe_spec::{IfName, Sysctl};
 use netpipe_sys::addr::InterfaceAddress;
 use netpipe_sys::forwarding::{DEFAULT_CONF_INTERFACE, global_sysctl_key, link_sysctl_key};
 use netpipe_sys::link::Link;
+
+const OFF: &str = "0";
+const ON: &str = "1";
+
+/// The value of `accept_ra` with which an interface accepts router advertisements even as a router.
+const ACCEPT_RA_ALWAYS: &str = "2";
+
+/// What a route's saved sysctls say about the global sysctl before the first direct route.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SavedGlobalSysctl {
+    /// The sysctl is not among the saved ones. For IPv4 this means that it was off.
+    NotSaved,
+    /// Someone else had already turned it on.
+    WasOn,
+    /// It was off, and netpipe turned it on because the kernel has no per-link switch.
+    TurnedOnByNetpipe,
+}
 
 /// Plans the forwarding sysctls of one address family from the host's current links and addresses.
 pub struct ForwardingPlanner<'a> {
@@ -48,21 +67,263 @@ impl<'a> RouteUplinkAndSavedSysctls<'a> {
     }
 }
 
-fn set_host_sysctl_step(key: &str, value: &str, before: &str) -> Step {
-    Step::new_set_sysctl(NetnsSide::Host, Sysctl::new(key, value), before)
-}
-
-fn is_linux_or_ovs_bridge(link: &Link) -> bool {
-    link.is_bridge() || link.kind.as_deref() == Some("openvswitch")
-}
-
-/// Returns the key of an interface's IPv6 `forwarding` sysctl. Despite its name, this sysctl only
-/// sets whether the interface acts as a router in neighbour discovery.
-fn link_ipv6_forwarding_sysctl_key(link: &str) -> String {
-    format!("net/ipv6/conf/{link}/forwarding")
-}
-
 impl ForwardingPlanner<'_> {
+    /// Plans making the host forward between a route's uplink and the host's containers.
+    pub fn plan_enable(&self, route: RouteUplinkAndSavedSysctls<'_>) -> Vec<Step> {
+        if self.forwards_on_all_links() {
+            return Vec::new();
+        }
+        if !self.supports_per_link_forwarding() {
+            return self.plan_enable_ipv6_globally();
+        }
+
+        self.links_that_must_forward(route)
+            .into_iter()
+            .map(|name| link_sysctl_key(self.ipv6, name))
+            .filter_map(|key| self.plan_sysctl_change(&key, ON))
+            .collect()
+    }
+
+    /// Plans enabling forwarding on one netpipe link, if the route needs that and it is off.
+    pub fn plan_enable_on_link(
+        &self,
+        route: RouteUplinkAndSavedSysctls<'_>,
+        link: &str,
+    ) -> Option<Step> {
+        if self.forwards_on_all_links() {
+            return None;
+        }
+        if !self.links_that_must_forward(route).contains(link) {
+            return None;
+        }
+        self.plan_sysctl_change(&link_sysctl_key(self.ipv6, link), ON)
+    }
+
+    /// Plans enabling IPv6 forwarding with the global sysctl, the only way before Linux 6.17.
+    ///
+    /// The global sysctl also makes every interface a router. A router ignores router
+    /// advertisements and drops the default routes learned from them, unless `accept_ra` is 2
+    /// (`addrconf_fixup_forwarding` in net/ipv6/addrconf.c). So the steps turn the interfaces back
+    /// into hosts. Docker then finds forwarding off in `default`, and sets its firewall policy
+    /// (`setupIPv6Forwarding`).
+    fn plan_enable_ipv6_globally(&self) -> Vec<Step> {
+        let host_mode_links: Vec<_> = self
+            .sysctl_link_names()
+            .filter(|name| self.sysctl_equals(&link_ipv6_forwarding_sysctl_key(name), OFF))
+            .collect();
+        let accept_ra_keys: Vec<_> = host_mode_links
+            .iter()
+            .filter(|name| **name != DEFAULT_CONF_INTERFACE)
+            .map(|name| format!("net/ipv6/conf/{name}/accept_ra"))
+            .filter(|key| self.sysctl_equals(key, ON))
+            .collect();
+
+        let mut steps = Vec::new();
+        for key in &accept_ra_keys {
+            steps.push(set_host_sysctl_step(key, ACCEPT_RA_ALWAYS, ON));
+        }
+        steps.push(set_host_sysctl_step(global_ipv6_sysctl_key(), ON, OFF));
+        for name in host_mode_links {
+            // Turn the interface's `forwarding` off again. An undo must not make the interface a
+            // router either.
+            let key = link_ipv6_forwarding_sysctl_key(name);
+            let value_after_undo = OFF;
+            steps.push(set_host_sysctl_step(&key, OFF, value_after_undo));
+        }
+        for key in &accept_ra_keys {
+            steps.push(set_host_sysctl_step(key, ON, ACCEPT_RA_ALWAYS));
+        }
+        steps
+    }
+
+    /// Plans disabling forwarding after a route is removed. `others` are the remaining routes,
+    /// whose links keep forwarding.
+    pub fn plan_disable(
+        &self,
+        route: RouteUplinkAndSavedSysctls<'_>,
+        others: &[RouteUplinkAndSavedSysctls<'_>],
+    ) -> Vec<Step> {
+        let saved = route.saved;
+        if self.saved_global_sysctl(saved) == SavedGlobalSysctl::TurnedOnByNetpipe {
+            let is_still_needed = !others.is_empty() || self.is_needed_by_engine();
+            if is_still_needed {
+                return Vec::new();
+            }
+            return self.plan_restore_sysctls(saved);
+        }
+
+        // Leave forwarding on if someone else has since enabled it globally.
+        if !self.are_saved_values_current(saved) && self.is_enabled_globally() {
+            return Vec::new();
+        }
+
+        let mut steps = Vec::new();
+        for name in self.links_no_longer_needed(route, others) {
+            if !self.was_enabled_on_link(saved, name) {
+                steps.extend(self.plan_sysctl_change(&link_sysctl_key(self.ipv6, name), OFF));
+            }
+        }
+        steps
+    }
+
+    /// Returns the links that forwarded for `route`, and that none of the `others` needs.
+    fn links_no_longer_needed<'s>(
+        &'s self,
+        route: RouteUplinkAndSavedSysctls<'s>,
+        others: &[RouteUplinkAndSavedSysctls<'s>],
+    ) -> BTreeSet<&'s str> {
+        let mut names = self.links_that_must_forward(route);
+        // With the last route, include every netpipe link: a link may have lost its address or become
+        // a port since its forwarding was enabled.
+        if others.is_empty() && !self.is_enabled_globally() {
+            let netpipe_links = self.links.iter().filter(|link| self.is_netpipe_link(link));
+            names.extend(netpipe_links.map(|link| link.name.as_str()));
+        }
+
+        for other in others {
+            names = &names - &self.links_that_must_forward(*other);
+        }
+        names
+    }
+
+    /// Returns whether a foreign Linux bridge, such as `docker0` or `podman0`, has an address of
+    /// this family. It is then assumed to be the gateway of a container engine that relies on the
+    /// global forwarding sysctl.
+    fn is_needed_by_engine(&self) -> bool {
+        self.addresses
+            .iter()
+            .filter(|address| !address.link_scope && address.ip.is_ipv6() == self.ipv6)
+            .any(|address| {
+                let link = self.links.iter().find(|link| link.index == address.link);
+                link.is_some_and(|link| link.is_bridge() && !has_owner_mark(link))
+            })
+    }
+
+    /// Plans restoring the saved sysctls. The global sysctl comes first and changes the others, so
+    /// if any value differs, all are written.
+    fn plan_restore_sysctls(&self, saved: &[Sysctl]) -> Vec<Step> {
+        let differs = |setting: &Sysctl| {
+            self.plan_sysctl_change(&setting.key, &setting.value)
+                .is_some()
+        };
+        if !saved.iter().any(differs) {
+            return Vec::new();
+        }
+
+        let mut steps = Vec::new();
+        for setting in saved {
+            if let Some(current) = (self.read_sysctl)(&setting.key) {
+                steps.push(set_host_sysctl_step(&setting.key, &setting.value, &current));
+            }
+        }
+        steps
+    }
+
+    /// Returns the sysctl values to save before the first direct route is added.
+    pub fn sysctls_to_save(&self) -> Vec<Sysctl> {
+        let keys = if self.supports_per_link_forwarding() {
+            self.keys_to_save_per_link()
+        } else {
+            self.keys_to_save_for_global_ipv6()
+        };
+        let read = |key: String| Some(Sysctl::new(&key, (self.read_sysctl)(&key)?));
+        keys.into_iter().filter_map(read).collect()
+    }
+
+    /// Lists the forwarding sysctl of each link, after the global IPv4 sysctl if that is on.
+    fn keys_to_save_per_link(&self) -> Vec<String> {
+        let mut keys = Vec::new();
+        if !self.ipv6 && self.is_enabled_globally() {
+            keys.push(global_sysctl_key(self.ipv6).to_owned());
+        }
+        keys.extend(
+            self.sysctl_link_names()
+                .map(|name| link_sysctl_key(self.ipv6, name)),
+        );
+        keys
+    }
+
+    /// Lists the global IPv6 sysctl, and the `forwarding` sysctls of the interfaces that act as
+    /// routers, which turning the global sysctl off again resets. Empty if it is on already.
+    fn keys_to_save_for_global_ipv6(&self) -> Vec<String> {
+        if self.is_enabled_globally() {
+            return Vec::new();
+        }
+
+        let mut keys = vec![global_ipv6_sysctl_key().to_owned()];
+        let forwarding_keys = self
+            .sysctl_link_names()
+            .map(link_ipv6_forwarding_sysctl_key);
+        keys.extend(forwarding_keys.filter(|key| self.sysctl_equals(key, ON)));
+        keys
+    }
+
+    /// Returns the sysctl values to save for an additional route: the values saved for earlier
+    /// routes, plus the value of an uplink that was created after those routes.
+    pub fn saved_sysctls_with_uplink(
+        &self,
+        earlier_saved: Vec<Sysctl>,
+        uplink: &str,
+    ) -> Vec<Sysctl> {
+        let mut saved = earlier_saved;
+        let is_foreign_uplink = |link: &Link| link.name == uplink && !self.is_netpipe_link(link);
+        if self.links.iter().any(is_foreign_uplink)
+            && self.saved_global_sysctl(&saved) != SavedGlobalSysctl::TurnedOnByNetpipe
+            && self.are_saved_values_current(&saved)
+        {
+            let key = link_sysctl_key(self.ipv6, uplink);
+            if let Some(value) = (self.read_sysctl)(&key) {
+                saved.push(Sysctl::new(&key, value));
+            }
+        }
+
+        // Keep only the first value that was saved for each key.
+        let mut seen_keys = BTreeSet::new();
+        saved.retain(|setting| seen_keys.insert(setting.key.clone()));
+        saved
+    }
+
+    /// Lists the per-link forwarding sysctls that a route needs, each with whether it was off
+    /// before the route.
+    pub fn required_link_sysctls(
+        &self,
+        route: RouteUplinkAndSavedSysctls<'_>,
+    ) -> Vec<(String, bool)> {
+        let was_off =
+            |name| !self.is_enabled_globally() && !self.was_enabled_on_link(route.saved, name);
+        self.links_that_must_forward(route)
+            .into_iter()
+            .map(|name| (link_sysctl_key(self.ipv6, name), was_off(name)))
+            .collect()
+    }
+
+    /// Returns the names of the interfaces that must forward for a route. If the global sysctl is
+    /// on, interfaces that are not netpipe's are left to whoever set that sysctl, except for the
+    /// uplink.
+    fn links_that_must_forward<'s>(
+        &'s self,
+        route: RouteUplinkAndSavedSysctls<'s>,
+    ) -> BTreeSet<&'s str> {
+        let RouteUplinkAndSavedSysctls { uplink, saved } = route;
+        let includes_foreign_links =
+            !self.is_enabled_globally() && self.are_saved_values_current(saved);
+
+        let mut names = BTreeSet::from([uplink]);
+        for link in self.links {
+            let must_forward = if self.is_netpipe_link(link) {
+                self.can_be_gateway_link(link)
+            } else {
+                includes_foreign_links
+                    && self.may_route_for_containers(link, uplink)
+                    && self.saved_link_sysctl(saved, &link.name).is_some()
+            };
+            if must_forward {
+                names.insert(link.name.as_str());
+            }
+        }
+        names
+    }
+
     fn sysctl_equals(&self, key: &str, value: &str) -> bool {
         (self.read_sysctl)(key).as_deref() == Some(value)
     }
@@ -73,7 +334,7 @@ impl ForwardingPlanner<'_> {
     }
 
     fn is_enabled_globally(&self) -> bool {
-        !self.sysctl_equals(global_sysctl_key(self.ipv6), "0")
+        !self.sysctl_equals(global_sysctl_key(self.ipv6), OFF)
     }
 
     fn supports_per_link_forwarding(&self) -> bool {
@@ -91,11 +352,19 @@ impl ForwardingPlanner<'_> {
             .chain([DEFAULT_CONF_INTERFACE])
     }
 
-    fn saved_global_value<'s>(&self, saved: &'s [Sysctl]) -> Option<&'s str> {
-        saved
-            .iter()
-            .find(|setting| setting.key == global_sysctl_key(self.ipv6))
-            .map(|setting| setting.value.as_str())
+    fn saved_global_sysctl(&self, saved: &[Sysctl]) -> SavedGlobalSysctl {
+        let key = global_sysctl_key(self.ipv6);
+        match saved.iter().find(|setting| setting.key == key) {
+            None => SavedGlobalSysctl::NotSaved,
+            Some(setting) if setting.value == OFF => SavedGlobalSysctl::TurnedOnByNetpipe,
+            Some(_) => SavedGlobalSysctl::WasOn,
+        }
+    }
+
+    /// Returns whether the global sysctl makes every link forward, whatever the link's own sysctl
+    /// says. Only the IPv6 sysctl does that.
+    fn forwards_on_all_links(&self) -> bool {
+        self.ipv6 && self.is_enabled_globally()
     }
 
     /// Returns whether the saved per-link values still apply. Changing the global IPv4 sysctl
@@ -105,9 +374,7 @@ impl ForwardingPlanner<'_> {
         if self.ipv6 {
             return true;
         }
-        let was_enabled_globally = self
-            .saved_global_value(saved)
-            .is_some_and(|value| value != "0");
+        let was_enabled_globally = self.saved_global_sysctl(saved) == SavedGlobalSysctl::WasOn;
         self.is_enabled_globally() == was_enabled_globally
     }
 
@@ -160,249 +427,33 @@ impl ForwardingPlanner<'_> {
         is_linux_or_ovs_bridge(vlan_parent.unwrap_or(link))
     }
 
-    /// Returns the names of the interfaces that must forward for a route. If the global sysctl is
-    /// on, interfaces that are not netpipe's are left to whoever set that sysctl, except for the
-    /// uplink.
-    fn links_that_must_forward<'s>(
-        &'s self,
-        route: RouteUplinkAndSavedSysctls<'s>,
-    ) -> BTreeSet<&'s str> {
-        let RouteUplinkAndSavedSysctls { uplink, saved } = route;
-        let includes_foreign_links =
-            !self.is_enabled_globally() && self.are_saved_values_current(saved);
-
-        let mut names = BTreeSet::from([uplink]);
-        for link in self.links {
-            let must_forward = if self.is_netpipe_link(link) {
-                self.can_be_gateway_link(link)
-            } else {
-                includes_foreign_links
-                    && self.may_route_for_containers(link, uplink)
-                    && self.saved_link_sysctl(saved, &link.name).is_some()
-            };
-            if must_forward {
-                names.insert(link.name.as_str());
-            }
-        }
-        names
-    }
-
-    /// Returns the sysctl values to save before the first direct route is added.
-    pub fn sysctls_to_save(&self) -> Vec<Sysctl> {
-        let mut keys = Vec::new();
-        if self.supports_per_link_forwarding() {
-            if !self.ipv6 && self.is_enabled_globally() {
-                keys.push(global_sysctl_key(false).to_owned());
-            }
-            keys.extend(
-                self.sysctl_link_names()
-                    .map(|name| link_sysctl_key(self.ipv6, name)),
-            );
-        } else if !self.is_enabled_globally() {
-            keys.push(global_sysctl_key(true).to_owned());
-            // Save which interfaces act as routers, because turning the global sysctl off again
-            // resets their `forwarding` sysctls.
-            let forwarding_keys = self
-                .sysctl_link_names()
-                .map(link_ipv6_forwarding_sysctl_key);
-            keys.extend(forwarding_keys.filter(|key| self.sysctl_equals(key, "1")));
-        }
-
-        let read = |key: String| Some(Sysctl::new(&key, (self.read_sysctl)(&key)?));
-        keys.into_iter().filter_map(read).collect()
-    }
-
-    /// Returns the sysctl values to save for an additional route: the values saved for earlier
-    /// routes, plus the value of an uplink that was created after those routes.
-    pub fn saved_sysctls_with_uplink(
-        &self,
-        earlier_saved: Vec<Sysctl>,
-        uplink: &str,
-    ) -> Vec<Sysctl> {
-        let mut saved = earlier_saved;
-        let is_foreign_uplink = |link: &Link| link.name == uplink && !self.is_netpipe_link(link);
-        if self.links.iter().any(is_foreign_uplink)
-            && self.saved_global_value(&saved) != Some("0")
-            && self.are_saved_values_current(&saved)
-        {
-            let key = link_sysctl_key(self.ipv6, uplink);
-            if let Some(value) = (self.read_sysctl)(&key) {
-                saved.push(Sysctl::new(&key, value));
-            }
-        }
-
-        // Keep only the first value that was saved for each key.
-        let mut seen_keys = BTreeSet::new();
-        saved.retain(|setting| seen_keys.insert(setting.key.clone()));
-        saved
-    }
-
-    /// Plans enabling forwarding on one netpipe link, if the route needs that and it is off.
-    pub fn plan_enable_on_link(
-        &self,
-        route: RouteUplinkAndSavedSysctls<'_>,
-        link: &str,
-    ) -> Option<Step> {
-        if self.ipv6 && self.is_enabled_globally() {
-            return None;
-        }
-        if !self.links_that_must_forward(route).contains(link) {
-            return None;
-        }
-        self.plan_sysctl_change(&link_sysctl_key(self.ipv6, link), "1")
-    }
-
-    /// Plans making the host forward between a route's uplink and the host's containers.
-    pub fn plan_enable(&self, route: RouteUplinkAndSavedSysctls<'_>) -> Vec<Step> {
-        if self.ipv6 && self.is_enabled_globally() {
-            return Vec::new();
-        }
-        if !self.supports_per_link_forwarding() {
-            return self.plan_enable_ipv6_globally();
-        }
-
-        self.links_that_must_forward(route)
-            .into_iter()
-            .map(|name| link_sysctl_key(self.ipv6, name))
-            .filter_map(|key| self.plan_sysctl_change(&key, "1"))
-            .collect()
-    }
-
-    /// Plans enabling IPv6 forwarding with the global sysctl, the only way before Linux 6.17.
-    ///
-    /// The global sysctl also makes every interface a router. A router ignores router
-    /// advertisements and drops the default routes learned from them, unless `accept_ra` is 2
-    /// (`addrconf_fixup_forwarding` in net/ipv6/addrconf.c). So the steps turn the interfaces back
-    /// into hosts. Docker then finds forwarding off in `default`, and sets its firewall policy
-    /// (`setupIPv6Forwarding`).
-    fn plan_enable_ipv6_globally(&self) -> Vec<Step> {
-        let host_mode_links: Vec<_> = self
-            .sysctl_link_names()
-            .filter(|name| self.sysctl_equals(&link_ipv6_forwarding_sysctl_key(name), "0"))
-            .collect();
-        let accept_ra_keys: Vec<_> = host_mode_links
-            .iter()
-            .filter(|name| **name != DEFAULT_CONF_INTERFACE)
-            .map(|name| format!("net/ipv6/conf/{name}/accept_ra"))
-            .filter(|key| self.sysctl_equals(key, "1"))
-            .collect();
-
-        let mut steps = Vec::new();
-        for key in &accept_ra_keys {
-            steps.push(set_host_sysctl_step(key, "2", "1"));
-        }
-        steps.push(set_host_sysctl_step(global_sysctl_key(true), "1", "0"));
-        for name in host_mode_links {
-            // Turn the interface's `forwarding` off again. Pass 0 as the previous value too, so
-            // that an undo does not make the interface a router.
-            let key = link_ipv6_forwarding_sysctl_key(name);
-            steps.push(set_host_sysctl_step(&key, "0", "0"));
-        }
-        for key in &accept_ra_keys {
-            steps.push(set_host_sysctl_step(key, "1", "2"));
-        }
-        steps
-    }
-
     /// Returns whether the link forwarded before the first direct route. A link without a saved
     /// value is judged by the saved default.
     fn was_enabled_on_link(&self, saved: &[Sysctl], name: &str) -> bool {
         let before = self
             .saved_link_sysctl(saved, name)
             .or(self.saved_link_sysctl(saved, DEFAULT_CONF_INTERFACE));
-        self.are_saved_values_current(saved) && before.is_some_and(|setting| setting.value != "0")
+        self.are_saved_values_current(saved) && before.is_some_and(|setting| setting.value != OFF)
     }
+}
 
-    /// Lists the per-link forwarding sysctls that a route needs, each with whether it was off
-    /// before the route.
-    pub fn required_link_sysctls(
-        &self,
-        route: RouteUplinkAndSavedSysctls<'_>,
-    ) -> Vec<(String, bool)> {
-        let was_off =
-            |name| !self.is_enabled_globally() && !self.was_enabled_on_link(route.saved, name);
-        self.links_that_must_forward(route)
-            .into_iter()
-            .map(|name| (link_sysctl_key(self.ipv6, name), was_off(name)))
-            .collect()
-    }
+fn set_host_sysctl_step(key: &str, value: &str, before: &str) -> Step {
+    Step::new_set_sysctl(NetnsSide::Host, Sysctl::new(key, value), before)
+}
 
-    /// Plans disabling forwarding after a route is removed. `others` are the remaining routes,
-    /// whose links keep forwarding.
-    pub fn plan_disable(
-        &self,
-        route: RouteUplinkAndSavedSysctls<'_>,
-        others: &[RouteUplinkAndSavedSysctls<'_>],
-    ) -> Vec<Step> {
-        let saved = route.saved;
-        // If netpipe turned on the global sysctl, restore it once no route or engine needs it.
-        if self.saved_global_value(saved) == Some("0") {
-            return if others.is_empty() && !self.is_needed_by_engine() {
-                self.plan_restore_sysctls(saved)
-            } else {
-                Vec::new()
-            };
-        }
-        // Leave forwarding on if someone else has since enabled it globally.
-        if !self.are_saved_values_current(saved) && self.is_enabled_globally() {
-            return Vec::new();
-        }
+fn global_ipv6_sysctl_key() -> &'static str {
+    let ipv6 = true;
+    global_sysctl_key(ipv6)
+}
 
-        // Turn off the links that no other route needs, and that did not forward before.
-        let mut names = self.links_that_must_forward(route);
-        if others.is_empty() {
-            // Include every netpipe link: a link may have lost its address or become a port since its
-            // forwarding was enabled.
-            let netpipe_links = self
-                .links
-                .iter()
-                .filter(|link| self.is_netpipe_link(link) && !self.is_enabled_globally());
-            names.extend(netpipe_links.map(|link| link.name.as_str()));
-        }
-        for other in others {
-            names = &names - &self.links_that_must_forward(*other);
-        }
+fn is_linux_or_ovs_bridge(link: &Link) -> bool {
+    link.is_bridge() || link.kind.as_deref() == Some("openvswitch")
+}
 
-        names
-            .into_iter()
-            .filter(|name| !self.was_enabled_on_link(saved, name))
-            .map(|name| link_sysctl_key(self.ipv6, name))
-            .filter_map(|key| self.plan_sysctl_change(&key, "0"))
-            .collect()
-    }
-
-    /// Returns whether a foreign Linux bridge, such as `docker0` or `podman0`, has an address of
-    /// this family. It is then assumed to be the gateway of a container engine that relies on the
-    /// global forwarding sysctl.
-    fn is_needed_by_engine(&self) -> bool {
-        self.addresses
-            .iter()
-            .filter(|address| !address.link_scope && address.ip.is_ipv6() == self.ipv6)
-            .any(|address| {
-                let link = self.links.iter().find(|link| link.index == address.link);
-                link.is_some_and(|link| link.is_bridge() && !has_owner_mark(link))
-            })
-    }
-
-    /// Plans restoring the saved sysctls. The global sysctl comes first and changes the others, so
-    /// if any value differs, all are written.
-    fn plan_restore_sysctls(&self, saved: &[Sysctl]) -> Vec<Step> {
-        let differs = |setting: &Sysctl| {
-            self.plan_sysctl_change(&setting.key, &setting.value)
-                .is_some()
-        };
-        if !saved.iter().any(differs) {
-            return Vec::new();
-        }
-
-        let mut steps = Vec::new();
-        for setting in saved {
-            if let Some(current) = (self.read_sysctl)(&setting.key) {
-                steps.push(set_host_sysctl_step(&setting.key, &setting.value, &current));
-            }
-        }
-        steps
-    }
+/// Returns the key of an interface's IPv6 `forwarding` sysctl. Despite its name, this sysctl only
+/// sets whether the interface acts as a router in neighbour discovery.
+fn link_ipv6_forwarding_sysctl_key(link: &str) -> String {
+    format!("net/ipv6/conf/{link}/forwarding")
 }
 
 #[cfg(test)]
@@ -416,7 +467,8 @@ mod tests {
     };
 
     /// Runs `plan` on a host with two NICs and a bridge, and formats the planned sysctls. All
-    /// sysctls are 0, except those whose keys end with an entry of `enabled`.
+    /// sysctls are 0, except those whose keys end with an entry of `enabled`. The first argument
+    /// says whether to plan IPv6, and whether the kernel has per-link IPv6 forwarding.
     fn format_planned_sysctls(
         (ipv6, is_recent_kernel): (bool, bool),
         enabled: &[&str],

@@ -1,8 +1,11 @@
 //! Direct routes to the containers of other hosts on the LAN. Each host has its own subnet, and a
 //! route to the subnet of every other host.
 //!
+//! Start at `add_route_to_host_subnet` or `delete_route_to_host_subnet`.
+//!
 //! A route's uplink is its outgoing interface. A route is pinned if the user named that interface,
-//! and adopted if the kernel already had the route, which netpipe then never deletes.
+//! and adopted if the kernel already had the route, which netpipe then never deletes. A record's
+//! `saved` has the values that the forwarding sysctls had before the first direct route.
 
 pub mod forwarding;
 mod preconditions;
@@ -52,7 +55,7 @@ pub fn add_route_to_host_subnet(
     request: &DirectRouteRequest,
 ) -> Result<(bool, DirectRouteRecord)> {
     let error_prefix = cannot_route_error_prefix(request);
-    let (changed, record) =
+    let AddOutcome { changed, record } =
         lock_and_add(ctx, request).map_err(|error| error.with_prefix(&error_prefix))?;
 
     if record.firewall {
@@ -68,27 +71,49 @@ fn cannot_route_error_prefix(request: &DirectRouteRequest) -> String {
     format!("cannot route {} via `{}`", request.subnet, request.via)
 }
 
-fn lock_and_add(ctx: &Context, request: &DirectRouteRequest) -> Result<(bool, DirectRouteRecord)> {
+struct AddOutcome {
+    /// Whether anything had to be added.
+    changed: bool,
+    record: DirectRouteRecord,
+}
+
+fn lock_and_add(ctx: &Context, request: &DirectRouteRequest) -> Result<AddOutcome> {
     let _lock = ctx.lock_routes()?;
     let mut netlink = ctx.open_host_netlink()?;
 
     // If the route is already recorded, add only its missing parts.
-    let mut existing = find_record(ctx, request.subnet)?;
-    if let Some(record) = &existing {
-        let recovery = lifecycle::finish_or_undo_interrupted_record(ctx, &mut netlink, record)?;
-        existing = recovery.into_remaining_record();
-    }
-    if let Some(existing) = existing {
+    if let Some(existing) = load_and_recover(ctx, &mut netlink, request.subnet)? {
         check_matches_request(request, &existing)?;
         let steps = plan_add(&existing, &HostRoutingSnapshot::read(ctx, &mut netlink)?)?;
         run_steps_or_roll_back(ctx, &mut netlink, &steps)?;
-        return Ok((!steps.is_empty(), existing));
+        return Ok(AddOutcome {
+            changed: !steps.is_empty(),
+            record: existing,
+        });
     }
 
-    // A record that is still stored here is from an earlier boot.
+    // Recovery may have deleted the record, so read it again. A record that is still stored is from
+    // an earlier boot.
     let previous = find_record(ctx, request.subnet)?;
-    let active_record = record_and_install_route(ctx, &mut netlink, request, previous.as_ref())?;
-    Ok((true, active_record))
+    let record = record_and_install_route(ctx, &mut netlink, request, previous.as_ref())?;
+    Ok(AddOutcome {
+        changed: true,
+        record,
+    })
+}
+
+/// Finishes or undoes an interrupted command for the route. Returns the route's record if it is then
+/// active in this boot.
+fn load_and_recover(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    subnet: IpNetwork,
+) -> Result<Option<DirectRouteRecord>> {
+    let Some(record) = find_record(ctx, subnet)? else {
+        return Ok(None);
+    };
+    let recovery = lifecycle::finish_or_undo_interrupted_record(ctx, netlink, &record)?;
+    Ok(recovery.into_remaining_record())
 }
 
 /// Records and adds a new route, or recreates a route from an earlier boot.
@@ -177,15 +202,45 @@ fn try_enable_forwarding_on_link(ctx: &Context, link: &IfName) -> Result<()> {
     let mut netlink = ctx.open_host_netlink()?;
     let snapshot = HostRoutingSnapshot::read(ctx, &mut netlink)?;
     for record in list_readable_records(ctx)? {
+        if !lifecycle::is_record_active_in_this_boot(ctx, &record)? {
+            continue;
+        }
         let route = RouteUplinkAndSavedSysctls::new(record.dev.as_str(), &record.saved);
         let step = snapshot
             .forwarding_planner(record.subnet)
             .plan_enable_on_link(route, link.as_str());
-        if lifecycle::is_record_active_in_this_boot(ctx, &record)? {
-            run_steps_or_roll_back(ctx, &mut netlink, step.as_slice())?;
-        }
+        run_steps_or_roll_back(ctx, &mut netlink, step.as_slice())?;
     }
     Ok(())
+}
+
+/// Removes a route with its firewall rules and sysctls, and returns whether it existed. Once the
+/// record is marked as being removed, signals are ignored.
+///
+/// # Errors
+/// A step failed. Repeating the command continues the removal.
+pub fn delete_route_to_host_subnet(ctx: &Context, subnet: IpNetwork) -> Result<bool> {
+    with_error_context(&format!("cannot remove the route to {subnet}"), || {
+        let _lock = ctx.lock_routes()?;
+        let Some(record) = find_record(ctx, subnet)? else {
+            return Ok(false);
+        };
+        ctx.interrupt.fail_if_interrupted()?;
+        lifecycle::remove_port_route_or_tunnel(ctx, &mut ctx.open_host_netlink()?, &record)
+            .map(|()| true)
+    })
+}
+
+pub fn dry_run_delete(ctx: &Context, subnet: IpNetwork) -> Result<Vec<String>> {
+    let Some(record) = find_record(ctx, subnet)? else {
+        return Ok(Vec::new());
+    };
+    let steps = plan_delete(
+        ctx,
+        &record,
+        &HostRoutingSnapshot::read(ctx, &mut ctx.open_host_netlink()?)?,
+    )?;
+    Ok(steps_to_shell_commands(&steps, ""))
 }
 
 /// Plans removing whatever is left of a direct route: the route, its firewall rules and its
@@ -220,36 +275,8 @@ fn plan_disable_forwarding(
     record: &DirectRouteRecord,
     snapshot: &HostRoutingSnapshot,
 ) -> Result<Vec<Step>> {
-    // Collect the uplinks and saved sysctls of the remaining routes of this address family.
-    let is_remaining_route = |other: &DirectRouteRecord| {
-        let same_family = other.subnet.is_ipv4() == record.subnet.is_ipv4();
-        // A route from an earlier boot needs no forwarding yet; its repair reads the sysctls again.
-        let is_current_boot = other.lifecycle.is_same_boot_and_netns(&record.lifecycle);
-        other.subnet != record.subnet && same_family && is_current_boot
-    };
-    let uplink_name = |record: &DirectRouteRecord| {
-        let dev = snapshot.egress_dev(record);
-        dev.unwrap_or_else(|_| record.dev.clone()).to_string()
-    };
-    let other_uplinks: Vec<_> = list_records(ctx)?
-        .into_iter()
-        .filter(is_remaining_route)
-        .map(|other| (uplink_name(&other), other.saved))
-        .collect();
-    let others: Vec<_> = other_uplinks
-        .iter()
-        .map(|(dev, saved)| RouteUplinkAndSavedSysctls::new(dev, saved))
-        .collect();
-
-    let forwarding = snapshot.forwarding_planner(record.subnet);
-    let plan_disable_on = |dev: &str| {
-        forwarding.plan_disable(RouteUplinkAndSavedSysctls::new(dev, &record.saved), &others)
-    };
-    // The route may have moved to another uplink since it was added, so handle both uplinks.
-    let mut current_uplink_steps = plan_disable_on(&uplink_name(record));
-    let mut steps = plan_disable_on(record.dev.as_str());
-    current_uplink_steps.retain(|step| !steps.contains(step));
-    steps.extend(current_uplink_steps);
+    let remaining_routes = list_remaining_routes(ctx, record)?;
+    let mut steps = plan_disable_on_uplinks(record, &remaining_routes, snapshot);
 
     // Leave on the sysctls that NAT needs.
     let nat_state = NatUndoState::read(ctx)?.unwrap_or_default();
@@ -264,33 +291,59 @@ fn plan_disable_forwarding(
     Ok(steps)
 }
 
-/// Removes a route with its firewall rules and sysctls, and returns whether it existed. Once the
-/// record is marked as being removed, signals are ignored.
-///
-/// # Errors
-/// A step failed. Repeating the command continues the removal.
-pub fn delete_route_to_host_subnet(ctx: &Context, subnet: IpNetwork) -> Result<bool> {
-    with_error_context(&format!("cannot remove the route to {subnet}"), || {
-        let _lock = ctx.lock_routes()?;
-        let Some(record) = find_record(ctx, subnet)? else {
-            return Ok(false);
-        };
-        ctx.interrupt.fail_if_interrupted()?;
-        lifecycle::remove_port_route_or_tunnel(ctx, &mut ctx.open_host_netlink()?, &record)
-            .map(|()| true)
-    })
+/// Lists the other routes that need forwarding in the address family of `removed`. A route from an
+/// earlier boot needs none yet; its repair reads the sysctls again.
+fn list_remaining_routes(
+    ctx: &Context,
+    removed: &DirectRouteRecord,
+) -> Result<Vec<DirectRouteRecord>> {
+    let mut routes = list_records(ctx)?;
+    routes.retain(|other| {
+        other.subnet != removed.subnet
+            && other.subnet.is_ipv4() == removed.subnet.is_ipv4()
+            && other.lifecycle.is_same_boot_and_netns(&removed.lifecycle)
+    });
+    Ok(routes)
 }
 
-pub fn dry_run_delete(ctx: &Context, subnet: IpNetwork) -> Result<Vec<String>> {
-    let Some(record) = find_record(ctx, subnet)? else {
-        return Ok(Vec::new());
+/// Plans turning off the forwarding that only `removed` needed. The route may have moved to another
+/// uplink since it was added, so this covers the recorded uplink and the current one.
+fn plan_disable_on_uplinks(
+    removed: &DirectRouteRecord,
+    remaining: &[DirectRouteRecord],
+    snapshot: &HostRoutingSnapshot,
+) -> Vec<Step> {
+    let remaining_uplinks: Vec<_> = remaining
+        .iter()
+        .map(|route| current_uplink(route, snapshot))
+        .collect();
+    let mut others = Vec::new();
+    for (route, uplink) in remaining.iter().zip(&remaining_uplinks) {
+        others.push(RouteUplinkAndSavedSysctls::new(
+            uplink.as_str(),
+            &route.saved,
+        ));
+    }
+
+    let forwarding = snapshot.forwarding_planner(removed.subnet);
+    let plan_disable_on = |uplink: &IfName| {
+        forwarding.plan_disable(
+            RouteUplinkAndSavedSysctls::new(uplink.as_str(), &removed.saved),
+            &others,
+        )
     };
-    let steps = plan_delete(
-        ctx,
-        &record,
-        &HostRoutingSnapshot::read(ctx, &mut ctx.open_host_netlink()?)?,
-    )?;
-    Ok(steps_to_shell_commands(&steps, ""))
+    let mut current_uplink_steps = plan_disable_on(&current_uplink(removed, snapshot));
+    let mut steps = plan_disable_on(&removed.dev);
+    current_uplink_steps.retain(|step| !steps.contains(step));
+    steps.extend(current_uplink_steps);
+    steps
+}
+
+/// Returns the interface that the route should use now, or else its recorded interface.
+fn current_uplink(route: &DirectRouteRecord, snapshot: &HostRoutingSnapshot) -> IfName {
+    snapshot
+        .egress_dev(route)
+        .unwrap_or_else(|_| route.dev.clone())
 }
 
 fn find_record(ctx: &Context, subnet: IpNetwork) -> Result<Option<DirectRouteRecord>> {
@@ -331,7 +384,9 @@ impl RecordedPortRouteOrTunnel for DirectRouteRecord {
     fn clean_up_after_rollback(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> FailedSteps {
         match self.plan_deletion(ctx, netlink) {
             Ok(remaining_steps) => {
-                Executor::new(netlink, None, &ctx.interrupt).run_steps_best_effort(&remaining_steps)
+                let target_netns = None;
+                Executor::new(netlink, target_netns, &ctx.interrupt)
+                    .run_steps_best_effort(&remaining_steps)
             }
             Err(_) => FailedSteps::new(),
         }
@@ -370,9 +425,7 @@ pub fn list_forwarding_sysctls(ctx: &Context) -> Result<BTreeMap<String, bool>> 
 
     let snapshot = HostRoutingSnapshot::read(ctx, &mut ctx.open_host_netlink()?)?;
     for route in routes {
-        let dev = snapshot
-            .egress_dev(&route)
-            .unwrap_or_else(|_| route.dev.clone());
+        let dev = current_uplink(&route, &snapshot);
         sysctls.extend(
             snapshot
                 .forwarding_planner(route.subnet)

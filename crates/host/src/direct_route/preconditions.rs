@@ -1,4 +1,8 @@
-//! Reads and checks the prerequisites of a route to another host's containers.
+//! Reads and checks the prerequisites of a route to another host's containers. Start at
+//! `build_route_record`.
+//!
+//! A route is pinned if the user named its outgoing interface, and adopted if the kernel already
+//! had it. A record's `saved` has the forwarding sysctls from before the first such route.
 
 use std::net::IpAddr;
 
@@ -23,6 +27,70 @@ use netpipe_sys::raw_ip_config::{self, RawRoute};
 use netpipe_sys::sysctl;
 
 const RT_TABLE_MAIN: u32 = 254;
+
+/// Validates the request against the host's links and routes, and builds a pending record.
+pub fn build_route_record(
+    ctx: &Context,
+    request: &DirectRouteRequest,
+    snapshot: &HostRoutingSnapshot,
+) -> Result<DirectRouteRecord> {
+    let dev = snapshot.find_next_hop_dev(request.via, request.dev.as_ref())?;
+    let subnet = RuleSubnet::new(request.subnet)?;
+    let rules = if request.firewall {
+        firewall::required_route_accept_rules(subnet)?
+    } else {
+        Vec::new()
+    };
+    let saved = read_sysctls_to_save(ctx, request.subnet, &dev, snapshot)?;
+
+    let mut record = DirectRouteRecord {
+        version: RECORD_VERSION,
+        host: ctx.host.clone(),
+        subnet: request.subnet,
+        via: request.via,
+        dev,
+        pinned: request.dev.is_some(),
+        metric: request.metric,
+        lifecycle: lifecycle::new_pending_lifecycle(ctx)?,
+        adopted: false,
+        // Only earlier releases use this field.
+        settings: Vec::new(),
+        saved,
+        firewall: request.firewall,
+        rules,
+    };
+    snapshot.reject_overlapping_route(&record)?;
+    record.adopted = snapshot.has_identical_route(&record);
+    Ok(record)
+}
+
+/// Returns the sysctl values from before the first direct route of this address family. Removing
+/// the last such route restores them.
+fn read_sysctls_to_save(
+    ctx: &Context,
+    subnet: IpNetwork,
+    dev: &IfName,
+    snapshot: &HostRoutingSnapshot,
+) -> Result<Vec<Sysctl>> {
+    let key = global_sysctl_key(subnet.is_ipv6());
+    if sysctl::get(key).is_none() {
+        return Err(Error::failed(format!("no such sysctl: {key}"))
+            .with_hint("check whether IPv6 is disabled: cat /proc/cmdline"));
+    }
+
+    let boot = ctx.boot_id()?;
+    let mut other_routes = super::list_records(ctx)?;
+    other_routes.retain(|other| {
+        other.subnet.is_ipv4() == subnet.is_ipv4() && other.lifecycle.boot_id == boot
+    });
+
+    let forwarding = snapshot.forwarding_planner(subnet);
+    if other_routes.is_empty() {
+        return Ok(forwarding.sysctls_to_save());
+    }
+    let saved = other_routes.into_iter().flat_map(|other| other.saved);
+    Ok(forwarding.saved_sysctls_with_uplink(saved.collect(), dev.as_str()))
+}
 
 /// The host's links, addresses, routes and recorded bridges at one moment.
 pub struct HostRoutingSnapshot {
@@ -54,9 +122,12 @@ impl HostRoutingSnapshot {
         })
     }
 
+    fn find_link(&self, index: u32) -> Option<&Link> {
+        self.links.iter().find(|link| link.index == index)
+    }
+
     fn link_name(&self, index: u32) -> &str {
-        let link = self.links.iter().find(|link| link.index == index);
-        link.map_or("?", |link| link.name.as_str())
+        self.find_link(index).map_or("?", |link| link.name.as_str())
     }
 
     pub fn forwarding_planner(&self, subnet: IpNetwork) -> ForwardingPlanner<'_> {
@@ -75,7 +146,10 @@ impl HostRoutingSnapshot {
         match self.installed_route_devs(record).into_iter().next() {
             Some(dev) => Ok(dev),
             None if record.pinned => Ok(record.dev.clone()),
-            None => self.find_next_hop_dev(record.via, None),
+            None => {
+                let requested_dev = None;
+                self.find_next_hop_dev(record.via, requested_dev)
+            }
         }
     }
 
@@ -95,42 +169,57 @@ impl HostRoutingSnapshot {
     pub fn find_next_hop_dev(&self, via: IpAddr, dev: Option<&IfName>) -> Result<IfName> {
         self.validate_next_hop(via, dev)?;
 
-        let is_on_requested_dev = |address: &&InterfaceAddress| {
-            dev.is_none_or(|dev| self.link_name(address.link) == dev.as_str())
-        };
-        let candidates: Vec<_> = self
-            .addresses
-            .iter()
-            .filter(is_on_requested_dev)
-            .filter(|address| address.ip.contains(via) && address.ip.prefix() > 0)
-            .collect();
-        let link_of =
-            |address: &InterfaceAddress| self.links.iter().find(|link| link.index == address.link);
-
-        let is_running = |link: &Link| link.up && link.carrier;
-        if let Some(address) = candidates
-            .iter()
-            .find(|address| link_of(address).is_some_and(is_running))
-        {
-            reject_network_or_broadcast(address.ip, via)?;
-            return self.link_name(address.link).parse();
+        let candidates = self.addresses_in_subnet_of(via, dev);
+        for address in &candidates {
+            let is_running = self
+                .find_link(address.link)
+                .is_some_and(|link| link.up && link.carrier);
+            if is_running {
+                reject_network_or_broadcast(address.ip, via)?;
+                return self.link_name(address.link).parse();
+            }
         }
+        Err(self.unreachable_next_hop_error(via, dev, &candidates))
+    }
 
-        // No link can reach the next hop; explain why.
+    /// Lists the host's addresses whose subnet contains `via`, on `dev` if that is given. An address
+    /// with the prefix length 0 would contain every next hop, and does not count.
+    fn addresses_in_subnet_of(&self, via: IpAddr, dev: Option<&IfName>) -> Vec<&InterfaceAddress> {
+        let mut addresses = Vec::new();
+        for address in &self.addresses {
+            let is_on_requested_dev =
+                dev.is_none_or(|dev| self.link_name(address.link) == dev.as_str());
+            if is_on_requested_dev && address.ip.contains(via) && address.ip.prefix() > 0 {
+                addresses.push(address);
+            }
+        }
+        addresses
+    }
+
+    /// Explains why no link reaches `via`. `candidates` are the addresses in its subnet, none of which
+    /// is on a running link.
+    fn unreachable_next_hop_error(
+        &self,
+        via: IpAddr,
+        dev: Option<&IfName>,
+        candidates: &[&InterfaceAddress],
+    ) -> Error {
         if let Some(address) = candidates.first() {
-            if let Some(link) = link_of(address) {
-                require_link_up(link)?;
+            if let Some(link) = self.find_link(address.link)
+                && let Err(link_down_error) = require_link_up(link)
+            {
+                return link_down_error;
             }
             let name = self.link_name(address.link);
             let message = format!("`{via}` is in the subnet of `{name}`, which has no carrier");
-            return Err(Error::conflict(message).with_hint("check its cable or its ports"));
+            return Error::conflict(message).with_hint("check its cable or its ports");
         }
 
-        Err(Error::conflict(match dev {
+        Error::conflict(match dev {
             Some(dev) => format!("`{via}` is outside the subnets of `{dev}`"),
             None => format!("`{via}` is outside the subnets of this host's links"),
         })
-        .with_hint("a direct route needs both hosts on one LAN; across routers use a tunnel"))
+        .with_hint("a direct route needs both hosts on one LAN; across routers use a tunnel")
     }
 
     /// Fails if `via` is this host's own address or an ambiguous link-local one, or if `dev` is
@@ -161,38 +250,51 @@ impl HostRoutingSnapshot {
         require_link_up(link)
     }
 
-    /// Fails if the recorded route overlaps a different unicast route of the main table, other than
-    /// a default route. Returns whether an identical route already exists.
-    pub fn reject_overlapping_route(&self, record: &DirectRouteRecord) -> Result<bool> {
-        let recorded_route = record.to_raw_route();
-        let subnet = record.subnet;
-        let overlaps = |route: &RawRoute| {
-            let other = route.destination;
-            let same_family = other.is_ipv4() == subnet.is_ipv4();
-            let subnets_overlap =
-                other.contains(subnet.network()) || subnet.contains(other.network());
-            route.table == RT_TABLE_MAIN
-                && route.is_unicast()
-                && !route.is_default()
-                && same_family
-                && subnets_overlap
-        };
-
-        let overlapping_routes = self.routes.iter().filter(|(_, route)| overlaps(route));
-        let mut exists = false;
-        for (index, other) in overlapping_routes {
-            let name = self.link_name(*index);
-            if other.is_same(&recorded_route) && (!record.pinned || name == record.dev.as_str()) {
-                exists = true;
-                continue;
+    /// Fails if the recorded route overlaps a different route.
+    fn reject_overlapping_route(&self, record: &DirectRouteRecord) -> Result<()> {
+        for (index, other) in &self.routes {
+            if overlaps(other, record.subnet) && !self.is_recorded_route(record, *index, other) {
+                let name = self.link_name(*index);
+                return Err(Error::conflict(format!(
+                    "it overlaps with the route `{other} dev {name}`"
+                ))
+                .with_hint("remove that one, or specify a subnet that no route leads to"));
             }
-            return Err(Error::conflict(format!(
-                "it overlaps with the route `{other} dev {name}`"
-            ))
-            .with_hint("remove that one, or specify a subnet that no route leads to"));
         }
-        Ok(exists)
+        Ok(())
     }
+
+    /// Returns whether the kernel already has the recorded route.
+    fn has_identical_route(&self, record: &DirectRouteRecord) -> bool {
+        self.routes.iter().any(|(index, route)| {
+            overlaps(route, record.subnet) && self.is_recorded_route(record, *index, route)
+        })
+    }
+
+    /// Returns whether `route`, which leaves through the link `link_index`, equals the recorded route.
+    fn is_recorded_route(
+        &self,
+        record: &DirectRouteRecord,
+        link_index: u32,
+        route: &RawRoute,
+    ) -> bool {
+        let has_allowed_link = !record.pinned || self.link_name(link_index) == record.dev.as_str();
+        route.is_same(&record.to_raw_route()) && has_allowed_link
+    }
+}
+
+/// Returns whether `route` is a unicast route of the main table, other than a default route, whose
+/// destination overlaps `subnet`.
+fn overlaps(route: &RawRoute, subnet: IpNetwork) -> bool {
+    let destination = route.destination;
+    let same_family = destination.is_ipv4() == subnet.is_ipv4();
+    let subnets_overlap =
+        destination.contains(subnet.network()) || subnet.contains(destination.network());
+    route.table == RT_TABLE_MAIN
+        && route.is_unicast()
+        && !route.is_default()
+        && same_family
+        && subnets_overlap
 }
 
 fn require_link_up(link: &Link) -> Result<()> {
@@ -222,66 +324,4 @@ fn reject_network_or_broadcast(subnet: IpNetwork, via: IpAddr) -> Result<()> {
     } else {
         Ok(())
     }
-}
-
-/// Validates the request against the host's links and routes, and builds a pending record.
-pub fn build_route_record(
-    ctx: &Context,
-    request: &DirectRouteRequest,
-    snapshot: &HostRoutingSnapshot,
-) -> Result<DirectRouteRecord> {
-    let dev = snapshot.find_next_hop_dev(request.via, request.dev.as_ref())?;
-    let subnet = RuleSubnet::new(request.subnet)?;
-    let rules = if request.firewall {
-        firewall::required_route_accept_rules(subnet)?
-    } else {
-        Vec::new()
-    };
-    let saved = read_sysctls_to_save(ctx, request.subnet, &dev, snapshot)?;
-
-    let mut record = DirectRouteRecord {
-        version: RECORD_VERSION,
-        host: ctx.host.clone(),
-        subnet: request.subnet,
-        via: request.via,
-        dev,
-        pinned: request.dev.is_some(),
-        metric: request.metric,
-        lifecycle: lifecycle::new_pending_lifecycle(ctx)?,
-        adopted: false,
-        settings: Vec::new(),
-        saved,
-        firewall: request.firewall,
-        rules,
-    };
-    record.adopted = snapshot.reject_overlapping_route(&record)?;
-    Ok(record)
-}
-
-/// Returns the sysctl values from before the first direct route of this address family. Removing
-/// the last such route restores them.
-fn read_sysctls_to_save(
-    ctx: &Context,
-    subnet: IpNetwork,
-    dev: &IfName,
-    snapshot: &HostRoutingSnapshot,
-) -> Result<Vec<Sysctl>> {
-    let key = global_sysctl_key(subnet.is_ipv6());
-    if sysctl::get(key).is_none() {
-        return Err(Error::failed(format!("no such sysctl: {key}"))
-            .with_hint("check whether IPv6 is disabled: cat /proc/cmdline"));
-    }
-
-    let boot = ctx.boot_id()?;
-    let mut other_routes = super::list_records(ctx)?;
-    other_routes.retain(|other| {
-        other.subnet.is_ipv4() == subnet.is_ipv4() && other.lifecycle.boot_id == boot
-    });
-
-    let forwarding = snapshot.forwarding_planner(subnet);
-    if other_routes.is_empty() {
-        return Ok(forwarding.sysctls_to_save());
-    }
-    let saved = other_routes.into_iter().flat_map(|other| other.saved);
-    Ok(forwarding.saved_sysctls_with_uplink(saved.collect(), dev.as_str()))
 }

@@ -1,9 +1,11 @@
-//! Keeps some containers from using DNS servers other than netpipe's. This applies to a container
-//! with an outbound list, which limits where it may connect, and to one whose tenant has an exit, a
-//! fixed address or interface for the tenant's outbound traffic.
+//! Keeps some containers from using DNS servers other than netpipe's: blocks Docker's embedded
+//! server, and hides the other servers in the container's resolv.conf. This works even while
+//! netpipe's server is not running. `must_block_docker_dns` has the rule, and
+//! `sync_docker_dns_block` applies it to one container.
 //!
-//! Blocks Docker's embedded server, and hides the other servers in the container's resolv.conf.
-//! This works even while netpipe's server is not running.
+//! A tenant is an isolated group of networks with its own router, and an attachment's "port" is its
+//! link's end at that router. An outbound list (ACL) limits where a container may connect. An exit
+//! is a fixed address or interface for a tenant's outbound traffic.
 
 use std::io::ErrorKind;
 
@@ -20,9 +22,11 @@ use netpipe_exec::dns::docker_dns_guard::DockerDnsRejectTableState;
 use netpipe_exec::dns::resolv_conf::ResolvConf;
 use netpipe_exec::dry_run;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{NetworkName, NetworkSpec, OutboundList, TenantName};
+use netpipe_spec::{IfName, NetworkName, NetworkSpec, OutboundList, TenantName};
 use netpipe_sys::netns::Netns;
 
+/// Returns whether a container must not reach Docker's DNS server: its outbound list restricts
+/// which names it may look up, or its tenant has an exit.
 fn must_block_docker_dns(record: &AttachmentRecord, network: Option<&NetworkSpec>) -> bool {
     let list = network.and_then(|network| record.effective_outbound_list(network));
     list.is_some_and(|list| list.restricts_dns_lookups())
@@ -46,28 +50,26 @@ pub fn block_docker_dns_for_new_link(
     network: Option<&NetworkSpec>,
     netns: &Netns,
 ) -> Result<()> {
-    let replaced_port = record
-        .replaces
-        .as_ref()
-        .and_then(|replaced| replaced.tenant_port_name());
-    let blocking_port = if must_block_docker_dns(record, network) {
+    let replaced = record.replaces.as_ref();
+    let port_to_release = replaced.and_then(|replaced| replaced.tenant_port_name());
+    let port_to_block = if must_block_docker_dns(record, network) {
         record.tenant_port_name()
     } else {
         None
     };
-    if blocking_port.is_some() || replaced_port.is_some() {
+
+    if port_to_block.is_some() || port_to_release.is_some() {
         docker_dns_guard::update_docker_dns_reject_table(
             netns,
-            replaced_port.as_slice(),
-            blocking_port,
+            port_to_release.as_slice(),
+            port_to_block,
         )?;
     }
     Ok(())
 }
 
-/// Blocks or unblocks Docker's DNS server for an existing attachment. The server must be blocked if
-/// the attachment's outbound access list or its tenant's exit (egress route) needs netpipe's DNS.
-/// Returns whether anything changed.
+/// Blocks or unblocks Docker's DNS server for an existing attachment, as `must_block_docker_dns`
+/// decides. Returns whether anything changed.
 pub fn sync_docker_dns_block(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -77,17 +79,24 @@ pub fn sync_docker_dns_block(
         return Ok(false);
     };
     let is_needed = must_block_docker_dns(record, find_tenant_network(ctx, record)?.as_ref());
-    docker_dns_guard::update_docker_dns_reject_table(netns, &[port], is_needed.then_some(port))
+    set_block_of_port(netns, port, is_needed)
 }
 
 /// Releases the block on Docker's DNS server that a removed link held.
 pub fn release_docker_dns_block_of_link(record: &AttachmentRecord, netns: &Netns) -> Result<()> {
-    match record.tenant_port_name() {
-        Some(port) => {
-            docker_dns_guard::update_docker_dns_reject_table(netns, &[port], None).map(drop)
-        }
-        None => Ok(()),
+    if let Some(port) = record.tenant_port_name() {
+        let is_needed = false;
+        set_block_of_port(netns, port, is_needed)?;
     }
+    Ok(())
+}
+
+/// Makes `port` hold the block on Docker's DNS server, or release it. The block lasts while any port
+/// holds it. Returns whether anything changed.
+fn set_block_of_port(netns: &Netns, port: &IfName, is_needed: bool) -> Result<bool> {
+    let ports_to_release = &[port];
+    let port_to_block = is_needed.then_some(port);
+    docker_dns_guard::update_docker_dns_reject_table(netns, ports_to_release, port_to_block)
 }
 
 /// Compares a namespace's DNS reject table with what a link requires. Returns `None` if they agree,
@@ -107,31 +116,6 @@ pub fn find_docker_dns_block_drift(
 
     let is_needed = must_block_docker_dns(record, find_tenant_network(ctx, record)?.as_ref());
     Ok((!table_state.is_correct_for_link(port, is_needed)).then_some(is_needed))
-}
-
-/// Asks netpipe's DNS server to allow the addresses that it has already resolved for `clients`, for
-/// the domains in the new outbound access list. Otherwise, applying the list would break the
-/// clients' open connections to those domains.
-fn preallow_resolved_ips_of_acl_domains(
-    ctx: &Context,
-    tenant: Option<&TenantName>,
-    clients: Vec<IpNetwork>,
-    list: Option<&OutboundList>,
-) {
-    let (Some(tenant), Some(list)) = (tenant, list) else {
-        return;
-    };
-    let has_domains = list.domains().next().is_some();
-    if !has_domains || dry_run::is_enabled() {
-        return;
-    }
-
-    let request = DnsControlRequest::Prepare {
-        tenant: tenant.clone(),
-        clients,
-        list: list.clone(),
-    };
-    agent::call_dns_server(&ctx.state_dir, &request);
 }
 
 /// Applies a recorded change of an attachment's outbound list: prepares the DNS server, calls
@@ -190,12 +174,36 @@ pub fn apply_network_acl_and_dns_block(
     sync_docker_dns_block_and_resolv_conf(ctx, &records)
 }
 
-/// Updates DNS blocking in a tenant's containers on this host, after the tenant's exit (the fixed
-/// route for its outbound traffic) has changed.
+/// Updates DNS blocking in a tenant's containers on this host, after the tenant's exit has changed.
 pub fn sync_dns_block_after_exit_change(ctx: &Context, tenant: &TenantName) -> Result<()> {
     let mut records = ctx.registry()?.attachments()?.records;
     records.retain(|record| record.tenant.as_ref() == Some(tenant));
     sync_docker_dns_block_and_resolv_conf(ctx, &records)
+}
+
+/// Asks netpipe's DNS server to allow the addresses that it has already resolved for `clients`, for
+/// the domains in the new outbound list. Otherwise, applying the list would break the clients' open
+/// connections to those domains.
+fn preallow_resolved_ips_of_acl_domains(
+    ctx: &Context,
+    tenant: Option<&TenantName>,
+    clients: Vec<IpNetwork>,
+    list: Option<&OutboundList>,
+) {
+    let (Some(tenant), Some(list)) = (tenant, list) else {
+        return;
+    };
+    let has_domains = list.domains().next().is_some();
+    if !has_domains || dry_run::is_enabled() {
+        return;
+    }
+
+    let request = DnsControlRequest::Prepare {
+        tenant: tenant.clone(),
+        clients,
+        list: list.clone(),
+    };
+    agent::call_dns_server(&ctx.state_dir, &request);
 }
 
 fn sync_docker_dns_block_and_resolv_conf(
@@ -224,27 +232,24 @@ fn sync_docker_dns_block_and_resolv_conf(
 }
 
 /// Hides or restores the other nameservers in a resolv.conf that lists netpipe's server. They are
-/// hidden if the target's outbound access lists or exits (egress routes) need netpipe's DNS. musl
-/// queries all servers at once, and netpipe would not learn the addresses in another server's
-/// answer.
+/// hidden if an outbound list or exit of the container needs netpipe's DNS.
+///
+/// Listing netpipe's server first is not enough, because musl queries all servers at once. If
+/// another server answered, netpipe would not learn which addresses to allow.
 pub fn hide_or_show_resolv_conf_servers(ctx: &Context, record: &AttachmentRecord) {
+    // `described_in` is the directory in which the container's engine keeps its state.
     let file = match (&record.described_in, &record.container) {
         (Some(engine_dir), Some(id)) => starting::find_resolv_conf(engine_dir, id),
         _ => record.resolv_conf.clone(),
     };
     let Some(file) = file else { return };
 
-    let needs_only_netpipe = || -> Result<bool> {
-        let attachments = ctx
-            .registry()?
-            .attachments_of_target(&record.owner.target)?;
-        Ok(attachments
-            .iter()
-            .any(|attachment| needs_netpipe_dns(ctx, attachment)))
-    };
     let result = ResolvConf::edit_file(&file, |conf| {
-        if conf.netpipe_server.is_some() {
-            conf.is_only_server = needs_only_netpipe().unwrap_or(conf.is_only_server);
+        // If the store cannot be read, leave the file as it is.
+        if conf.netpipe_server.is_some()
+            && let Ok(is_needed) = target_needs_netpipe_dns(ctx, record)
+        {
+            conf.is_only_server = is_needed;
         }
     });
 
@@ -253,4 +258,14 @@ pub fn hide_or_show_resolv_conf_servers(ctx: &Context, record: &AttachmentRecord
     {
         ctx.warn(format!("cannot change `{}`: {error}", file.display()));
     }
+}
+
+/// Returns whether any attachment of the record's container works only with netpipe's DNS server.
+fn target_needs_netpipe_dns(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
+    let attachments = ctx
+        .registry()?
+        .attachments_of_target(&record.owner.target)?;
+    Ok(attachments
+        .iter()
+        .any(|attachment| needs_netpipe_dns(ctx, attachment)))
 }

@@ -14,50 +14,64 @@ use netpipe_sys::firewall::{NftFamily, NftReadScope, NftTableSnapshot};
 use netpipe_sys::netns::other_netns;
 use netpipe_sys::netns::{self, Netns};
 
-/// The directory of symbolic links that track DNS blocks. Each link is named after a network
-/// namespace's cookie: `COOKIE.net` points to the namespace, and `COOKIE.conf` to its resolv.conf.
+/// The extension of the symbolic link that points to a network namespace.
+const NETNS_EXTENSION: &str = "net";
+
+/// The extension of the symbolic link that points to a resolv.conf.
+const RESOLV_CONF_EXTENSION: &str = "conf";
+
+/// The nftables table of an agent of version 0.4.0 or earlier. The trailing space is part of the name.
+const OLD_AGENT_TABLE: &str = "netpipe-resolver ";
+
+/// Blocks and unblocks the fallback servers, and tracks the blocks in a directory of symbolic links.
+/// Each link is named after a network namespace's cookie: `COOKIE.net` points to the namespace, and
+/// `COOKIE.conf` to its resolv.conf.
 #[derive(Clone)]
-pub struct FallbackDnsBlockSymlinkDir(PathBuf);
+pub struct FallbackDnsBlockSymlinkDir {
+    dir: PathBuf,
+}
 
 impl FallbackDnsBlockSymlinkDir {
     pub fn new(state_dir: &Path) -> Self {
-        Self(agent::per_boot_state_dir_path(state_dir, "dns"))
+        Self {
+            dir: agent::per_boot_state_dir_path(state_dir, "dns"),
+        }
     }
 
     /// Creates the directory, which marks this host as using netpipe's DNS server until
     /// [`Self::unblock_all`].
     pub fn create_state_dir(&self) -> Result<()> {
-        create_private_dir(&self.0).or_file_error("create", &self.0)
+        create_private_dir(&self.dir).or_file_error("create", &self.dir)
     }
 
     /// Returns whether this host is marked as using netpipe's DNS server.
     pub fn is_active(&self) -> bool {
-        self.0.exists()
+        self.dir.exists()
     }
 
     pub fn tracked_netns_cookies(&self) -> Vec<u64> {
-        let entries = fs::read_dir(&self.0).into_iter().flatten().flatten();
+        let entries = fs::read_dir(&self.dir).into_iter().flatten().flatten();
         entries
             .filter_map(|entry| entry.path().file_stem()?.to_str()?.parse().ok())
             .collect()
     }
 
-    fn state_file_path(&self, cookie: u64, kind: &str) -> PathBuf {
-        self.0.join(format!("{cookie}.{kind}"))
+    fn state_file_path(&self, cookie: u64, extension: &str) -> PathBuf {
+        self.dir.join(format!("{cookie}.{extension}"))
     }
 
     /// Records that Docker's DNS server is about to be blocked in a namespace. Returns whether the
     /// symbolic link was written.
     pub fn track_netns(&self, cookie: u64, netns: &Path) -> bool {
-        let temp_path = self.0.join(format!("new-{cookie}"));
+        let temp_path = self.dir.join(format!("new-{cookie}"));
         let _ = symlink(netns, &temp_path);
-        fs::rename(temp_path, self.state_file_path(cookie, "net")).is_ok()
+        fs::rename(temp_path, self.state_file_path(cookie, NETNS_EXTENSION)).is_ok()
     }
 
     /// Runs `work` in a tracked namespace, and returns whether that namespace could still be
     /// entered. An error of `work` is only logged.
     pub fn run_in_netns(&self, cookie: u64, work: fn() -> Result<()>) -> bool {
-        let Ok(tracked_netns) = Netns::open(&self.state_file_path(cookie, "net")) else {
+        let Ok(tracked_netns) = Netns::open(&self.state_file_path(cookie, NETNS_EXTENSION)) else {
             return false;
         };
         // The path may lead to another namespace by now, so compare the cookie.
@@ -75,11 +89,12 @@ impl FallbackDnsBlockSymlinkDir {
     /// Drops a container's queries to Docker's DNS server, so that the container retries until
     /// netpipe's server listens there.
     pub fn block_docker_dns(&self, cookie: u64, netns: &Path) {
-        // Serialise callers: a thread for another network of the same container must not contact
-        // the DNS server before the nftables table is written.
+        // A container with several networks may have several threads here. Each must wait until the
+        // first has written the nftables table, or it would go on to contact the DNS server too
+        // early.
         static BLOCK_MUTEX: std::sync::Mutex<()> = std::sync::Mutex::new(());
         let _guard = lock_ignoring_poison(&BLOCK_MUTEX);
-        let is_already_blocked = self.state_file_path(cookie, "net").is_symlink();
+        let is_already_blocked = self.state_file_path(cookie, NETNS_EXTENSION).is_symlink();
         if is_already_blocked {
             return;
         }
@@ -93,20 +108,10 @@ impl FallbackDnsBlockSymlinkDir {
     /// Blocks Docker's DNS server in every namespace where an agent of version 0.4.0 or earlier
     /// listens. When such an old agent stops, it lets queries fall back to Docker.
     pub fn block_docker_dns_for_upgrade(&self) {
-        let read_cookie_and_table = || {
-            (
-                netns::current_netns_cookie(),
-                NftTableSnapshot::read(NftFamily::Inet, "netpipe-resolver ", NftReadScope::Chains),
-            )
-        };
-
         for path in other_netns::list_netns_paths_except_current() {
-            let read_result =
-                Netns::open(&path).and_then(|netns| netns.run_inside(read_cookie_and_table));
-            let Ok((cookie, Ok(Some(_old_agents_table)))) = read_result else {
-                continue;
-            };
-            if self.create_state_dir().is_ok() {
+            if let Some(cookie) = find_cookie_if_old_agent_listens(&path)
+                && self.create_state_dir().is_ok()
+            {
                 self.block_docker_dns(cookie, &path);
             }
         }
@@ -116,33 +121,39 @@ impl FallbackDnsBlockSymlinkDir {
     /// exists.
     pub fn unblock_docker_dns(&self, cookie: u64) -> bool {
         let is_running = self.run_in_netns(cookie, docker::unblock_embedded_dns);
-        let _ = fs::remove_file(self.state_file_path(cookie, "net"));
+        let _ = fs::remove_file(self.state_file_path(cookie, NETNS_EXTENSION));
         is_running
     }
 
     pub fn are_other_nameservers_hidden(&self, cookie: u64) -> bool {
-        self.state_file_path(cookie, "conf").is_symlink()
+        self.state_file_path(cookie, RESOLV_CONF_EXTENSION)
+            .is_symlink()
     }
 
-    /// Hides the other nameservers in the container's resolv.conf at `file`, if that lists
-    /// netpipe's server and not only Docker's. With `None`, restores them in the tracked file.
+    /// Hides the other nameservers in the container's resolv.conf at `file`. With `None`, restores
+    /// them in the tracked file.
     pub fn set_other_nameservers_hidden(&self, cookie: u64, file: Option<&Path>) {
-        let symlink_path = self.state_file_path(cookie, "conf");
-        if let Some(file) = file {
-            let _ = symlink(file, &symlink_path);
+        match file {
+            Some(file) => self.hide_other_nameservers(cookie, file),
+            None => self.restore_other_nameservers(cookie),
         }
+    }
 
-        let edit = |conf: &mut ResolvConf| {
-            conf.hides_fallback = file.is_some()
-                && conf.netpipe_server.is_some()
-                && !conf.has_only_docker_nameserver();
-        };
-        // Ignore errors: the container may no longer exist, or may have replaced the file.
-        let _ = fs::read_link(&symlink_path).and_then(|file| ResolvConf::edit_file(&file, edit));
+    /// Tracks `file`, and hides its other nameservers if it lists netpipe's server and not only
+    /// Docker's.
+    fn hide_other_nameservers(&self, cookie: u64, file: &Path) {
+        let symlink_path = self.state_file_path(cookie, RESOLV_CONF_EXTENSION);
+        let _ = symlink(file, &symlink_path);
+        edit_tracked_resolv_conf(&symlink_path, |conf| {
+            conf.hides_fallback =
+                conf.netpipe_server.is_some() && !conf.has_only_docker_nameserver();
+        });
+    }
 
-        if file.is_none() {
-            let _ = fs::remove_file(symlink_path);
-        }
+    fn restore_other_nameservers(&self, cookie: u64) {
+        let symlink_path = self.state_file_path(cookie, RESOLV_CONF_EXTENSION);
+        edit_tracked_resolv_conf(&symlink_path, |conf| conf.hides_fallback = false);
+        let _ = fs::remove_file(symlink_path);
     }
 
     /// Restores the engines' DNS servers in all containers. Uses threads, because the kernel waits
@@ -156,13 +167,32 @@ impl FallbackDnsBlockSymlinkDir {
                 scope.spawn(move || {
                     for cookie in chunk {
                         self.unblock_docker_dns(*cookie);
-                        self.set_other_nameservers_hidden(*cookie, None);
+                        self.restore_other_nameservers(*cookie);
                     }
                 });
             }
         });
-        let _ = fs::remove_dir(&self.0);
+        let _ = fs::remove_dir(&self.dir);
     }
+}
+
+/// Edits the resolv.conf to which `symlink_path` points. Ignores errors, because the container may no
+/// longer exist, or may have replaced the file.
+fn edit_tracked_resolv_conf(symlink_path: &Path, edit: fn(&mut ResolvConf)) {
+    if let Ok(file) = fs::read_link(symlink_path) {
+        let _ = ResolvConf::edit_file(&file, edit);
+    }
+}
+
+/// Returns the cookie of the namespace at `netns_path`, if that has an old agent's nftables table.
+fn find_cookie_if_old_agent_listens(netns_path: &Path) -> Option<u64> {
+    let read_cookie_if_table_exists = || {
+        let cookie = netns::current_netns_cookie();
+        let table = NftTableSnapshot::read(NftFamily::Inet, OLD_AGENT_TABLE, NftReadScope::Chains);
+        matches!(table, Ok(Some(_))).then_some(cookie)
+    };
+    let netns = Netns::open(netns_path).ok()?;
+    netns.run_inside(read_cookie_if_table_exists).ok()?
 }
 
 /// Disables netpipe's DNS on this host and unblocks the fallback servers, whether or not netpipe's

@@ -1,4 +1,9 @@
-//! Finds the addresses at which netpipe's DNS server listens, and probes whether it answers there.
+//! Finds the addresses at which netpipe's DNS server listens (`list_listen_addresses`), chooses the
+//! one for an attachment (`find_usable_netpipe_nameserver`), and probes whether it answers there
+//! (`is_netpipe_dns_at`).
+//!
+//! A tenant is an isolated group of networks with its own router. A network is managed if netpipe
+//! provides its gateway.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, UdpSocket};
@@ -28,22 +33,25 @@ const DNS_PORT: u16 = 53;
 /// The largest DNS message over UDP without EDNS (RFC 1035 section 4.2.1).
 const MAX_UDP_MESSAGE_BYTES: usize = 512;
 
-pub fn is_disabled_by_label(labels: &BTreeMap<String, String>) -> bool {
-    labels
-        .get(labels::DNS_LABEL)
-        .is_some_and(|text| labels::parse_bool_label(text) == Some(false))
-}
+/// How long to wait for the answer to a DNS probe. The timeout is short, because a probe delays a
+/// container's start and a local server answers immediately.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(400);
 
-/// Returns whether a bridge's name shows that it belongs to a container engine or libvirt, which
-/// may run its own DNS server there.
-pub fn is_engine_bridge(name: &str) -> bool {
-    let engine_prefixes = ["cni-", "docker", "podman", "virbr"];
-    // Docker names a network's bridge after the network's id.
-    let is_id = |id: &str| id.len() == 12 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
-    engine_prefixes
-        .iter()
-        .any(|prefix| name.starts_with(prefix))
-        || name.strip_prefix("br-").is_some_and(is_id)
+/// How long a starting container waits for netpipe to listen on a newly used bridge or router.
+const LISTEN_START_TIMEOUT: Duration = Duration::from_secs(3);
+
+const LISTEN_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// How often to repeat a container's probe if the server answers only the host.
+const PROBE_RETRIES: usize = 2;
+
+/// Who has answered a probe.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ProbeAnswer {
+    Netpipe,
+    OtherServer,
+    /// No valid answer has arrived.
+    Silence,
 }
 
 /// Lists the bridge addresses at which netpipe's DNS server listens, each with its bridge; tenants'
@@ -83,6 +91,67 @@ pub fn list_listen_addresses(ctx: &Context) -> Result<Vec<(IfName, IpNetwork)>> 
         }
     }
     Ok(servers)
+}
+
+/// Returns whether a bridge's name shows that it belongs to a container engine or libvirt, which
+/// may run its own DNS server there.
+pub fn is_engine_bridge(name: &str) -> bool {
+    let engine_prefixes = ["cni-", "docker", "podman", "virbr"];
+    // Docker names a network's bridge after the network's id.
+    let is_id = |id: &str| id.len() == 12 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
+    engine_prefixes
+        .iter()
+        .any(|prefix| name.starts_with(prefix))
+        || name.strip_prefix("br-").is_some_and(is_id)
+}
+
+/// Returns the address of netpipe's DNS server, if the attachment can reach it now or must use it
+/// once the server runs.
+pub fn find_usable_netpipe_nameserver(ctx: &Context, record: &AttachmentRecord) -> Option<IpAddr> {
+    let server = find_server_ip_for_attachment(ctx, record)?;
+    let wait_timeout = None;
+    let resolved_target = ctx
+        .resolve_target(&record.owner.target, wait_timeout)
+        .ok()?;
+    let answers = probe_from_container(ctx, record, server, &resolved_target.netns);
+    (answers || needs_netpipe_dns(ctx, record)).then_some(server)
+}
+
+/// Returns the address of netpipe's DNS server, if it answers the attachment from inside `netns`.
+pub fn find_server_answering_in_netns(
+    ctx: &Context,
+    record: &AttachmentRecord,
+    netns: &Netns,
+) -> Option<IpAddr> {
+    let server = find_server_ip_for_attachment(ctx, record)?;
+    probe_from_container(ctx, record, server, netns).then_some(server)
+}
+
+/// Returns the address at which netpipe's DNS server would answer an attachment.
+fn find_server_ip_for_attachment(ctx: &Context, record: &AttachmentRecord) -> Option<IpAddr> {
+    match record.tenant {
+        Some(_) => find_attachment_gateway(ctx, record),
+        None => find_server_in_same_subnet(record, &read_bridge_addresses(ctx, &record.link)),
+    }
+}
+
+/// Returns the attachment's gateway in a managed network, preferring IPv4.
+pub fn find_attachment_gateway(ctx: &Context, record: &AttachmentRecord) -> Option<IpAddr> {
+    let network = find_managed_network(ctx, record)?;
+    let with_subnet_prefix = |gateway: &IpAddr| {
+        let subnet = network
+            .subnets
+            .iter()
+            .find(|subnet| subnet.contains(*gateway))?;
+        IpNetwork::new(*gateway, subnet.prefix()).ok()
+    };
+    let mut gateways: Vec<_> = network
+        .gateways
+        .iter()
+        .filter_map(with_subnet_prefix)
+        .collect();
+    gateways.sort_by_key(IpNetwork::is_ipv6);
+    find_server_in_same_subnet(record, &gateways)
 }
 
 /// Returns the addresses of a bridge. Empty if the link is not a bridge or cannot be read.
@@ -136,50 +205,10 @@ pub fn needs_netpipe_dns(ctx: &Context, record: &AttachmentRecord) -> bool {
             .is_some_and(|list| list.needs_netpipe_dns())
 }
 
-/// Returns the attachment's gateway in a managed network, preferring IPv4.
-pub fn find_attachment_gateway(ctx: &Context, record: &AttachmentRecord) -> Option<IpAddr> {
-    let network = find_managed_network(ctx, record)?;
-    let with_subnet_prefix = |gateway: &IpAddr| {
-        let subnet = network
-            .subnets
-            .iter()
-            .find(|subnet| subnet.contains(*gateway))?;
-        IpNetwork::new(*gateway, subnet.prefix()).ok()
-    };
-    let mut gateways: Vec<_> = network
-        .gateways
-        .iter()
-        .filter_map(with_subnet_prefix)
-        .collect();
-    gateways.sort_by_key(IpNetwork::is_ipv6);
-    find_server_in_same_subnet(record, &gateways)
-}
-
-/// Returns the address at which netpipe's DNS server would answer an attachment.
-fn find_server_ip_for_attachment(ctx: &Context, record: &AttachmentRecord) -> Option<IpAddr> {
-    match record.tenant {
-        Some(_) => find_attachment_gateway(ctx, record),
-        None => find_server_in_same_subnet(record, &read_bridge_addresses(ctx, &record.link)),
-    }
-}
-
-/// Returns the address of netpipe's DNS server, if the attachment can reach it now or must use it
-/// once the server runs.
-pub fn find_usable_netpipe_nameserver(ctx: &Context, record: &AttachmentRecord) -> Option<IpAddr> {
-    let server = find_server_ip_for_attachment(ctx, record)?;
-    let resolved_target = ctx.resolve_target(&record.owner.target, None).ok()?;
-    let answers = probe_from_container(ctx, record, server, &resolved_target.netns);
-    (answers || needs_netpipe_dns(ctx, record)).then_some(server)
-}
-
-/// Returns the address of netpipe's DNS server, if it answers the attachment from inside `netns`.
-pub fn find_server_answering_in_netns(
-    ctx: &Context,
-    record: &AttachmentRecord,
-    netns: &Netns,
-) -> Option<IpAddr> {
-    let server = find_server_ip_for_attachment(ctx, record)?;
-    probe_from_container(ctx, record, server, netns).then_some(server)
+pub fn is_disabled_by_label(labels: &BTreeMap<String, String>) -> bool {
+    labels
+        .get(labels::DNS_LABEL)
+        .is_some_and(|text| labels::parse_bool_label(text) == Some(false))
 }
 
 /// Returns whether the container can use netpipe's DNS server at `server`. Waits for a server that
@@ -190,55 +219,69 @@ fn probe_from_container(
     server: IpAddr,
     netns: &Netns,
 ) -> bool {
-    // A firewall or a VLAN may block the container, so query from inside its namespace.
-    let answers_in_container = || {
-        netns
-            .run_inside(|| is_netpipe_dns_at(server))
-            .unwrap_or_default()
-    };
-
     if record.tenant.is_some() {
-        // If netpipe's DNS is enabled, treat it as usable even without an answer. Only netpipe's
-        // own firewall rules lie between a container and its tenant's router, so a silent server is
-        // just slow to start.
-        if answers_in_container() {
-            return true;
-        }
-        let is_dns_enabled = is_dns_enabled_on_host(ctx);
-        if is_dns_enabled {
-            wait_until_responding(ctx, server, answers_in_container);
-        }
-        return is_dns_enabled;
+        return probe_tenant_router(ctx, server, netns);
     }
 
-    // Give the server time to start listening on a bridge that has just come into use.
-    let is_listen_address = || {
-        list_listen_addresses(ctx).is_ok_and(|listen_addresses| {
-            listen_addresses
-                .iter()
-                .any(|(_, address)| address.ip() == server)
-        })
-    };
-    let any_server_answers = || probe_whether_server_is_netpipe(server).is_some();
-    if !any_server_answers() && is_dns_enabled_on_host(ctx) && is_listen_address() {
-        wait_until_responding(ctx, server, any_server_answers);
-    }
-
-    if answers_in_container() {
+    wait_for_listener_on_bridge(ctx, server);
+    if answers_inside(netns, server) {
         return true;
     }
     if !is_netpipe_dns_at(server) {
         return false;
     }
+
     // The server answers the host but not the container. Retry, since a lost ARP request is
     // repeated only after a second.
-    for _ in 0..2 {
-        if answers_in_container() {
+    for _ in 0..PROBE_RETRIES {
+        if answers_inside(netns, server) {
             return true;
         }
     }
+    warn_of_firewall_blocking_dns(ctx, record, server);
+    false
+}
 
-    // The container stays cut off, so report any firewall rule that explains it.
+/// Returns whether netpipe's server answers a query from inside a container's namespace. A firewall
+/// or a VLAN may block the container, but not the host.
+fn answers_inside(netns: &Netns, server: IpAddr) -> bool {
+    netns
+        .run_inside(|| is_netpipe_dns_at(server))
+        .unwrap_or_default()
+}
+
+/// Returns whether a tenant's container can use the server on its router. If netpipe's DNS is
+/// enabled, that is true even without an answer: only netpipe's own firewall rules lie in between,
+/// so a silent server is just slow to start.
+fn probe_tenant_router(ctx: &Context, server: IpAddr, netns: &Netns) -> bool {
+    if answers_inside(netns, server) {
+        return true;
+    }
+    if !is_dns_enabled_on_host(ctx) {
+        return false;
+    }
+    wait_until_responding(ctx, server, || answers_inside(netns, server));
+    true
+}
+
+/// Gives the server time to start listening on a bridge that has just come into use.
+fn wait_for_listener_on_bridge(ctx: &Context, server: IpAddr) {
+    let any_server_answers = || probe_server(server) != ProbeAnswer::Silence;
+    if any_server_answers() || !is_dns_enabled_on_host(ctx) {
+        return;
+    }
+
+    let listen_addresses = list_listen_addresses(ctx).unwrap_or_default();
+    if listen_addresses
+        .iter()
+        .any(|(_bridge, address)| address.ip() == server)
+    {
+        wait_until_responding(ctx, server, any_server_answers);
+    }
+}
+
+/// Reports any firewall rule that explains why the container cannot reach `server`.
+fn warn_of_firewall_blocking_dns(ctx: &Context, record: &AttachmentRecord, server: IpAddr) {
     let addresses = record.static_and_leased_addresses();
     if let Some(client) = addresses
         .iter()
@@ -248,7 +291,6 @@ fn probe_from_container(
             collector.check_dns(record.link.as_str(), client.ip(), server)
         });
     }
-    false
 }
 
 /// Returns whether netpipe's DNS is enabled on this host. This is also true while the server
@@ -258,11 +300,6 @@ pub fn is_dns_enabled_on_host(ctx: &Context) -> bool {
     FallbackDnsBlockSymlinkDir::new(&ctx.state_dir).is_active()
         || (agent::is_old_agent_serving_dns(&ctx.state_dir) && agent_has_dns())
 }
-
-/// How long a starting container waits for netpipe to listen on a newly used bridge or router.
-const LISTEN_START_TIMEOUT: Duration = Duration::from_secs(3);
-
-const LISTEN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 fn wait_until_responding(ctx: &Context, server: IpAddr, responds: impl Fn() -> bool) {
     let timer = ctx
@@ -281,35 +318,43 @@ pub fn build_probe_query() -> Vec<u8> {
     let mut packet = Packet::new_query(PROBE_QUERY_ID);
     let name = Name::new_unchecked(PROBE_QUERY_NAME);
     let kind = QTYPE::TYPE(TYPE::A);
-    let question = simple_dns::Question::new(name, kind, CLASS::IN.into(), false);
+    let wants_unicast_response = false;
+    let question = simple_dns::Question::new(name, kind, CLASS::IN.into(), wants_unicast_response);
     packet.questions.push(question);
     packet.build_bytes_vec().unwrap_or_default()
 }
 
-/// How long to wait for the answer to a DNS probe. The timeout is short, because a probe delays a
-/// container's start and a local server answers immediately.
-const PROBE_TIMEOUT: Duration = Duration::from_millis(400);
-
 /// Returns whether netpipe's DNS server answers at an address.
 pub fn is_netpipe_dns_at(server: IpAddr) -> bool {
-    probe_whether_server_is_netpipe(server) == Some(true)
+    probe_server(server) == ProbeAnswer::Netpipe
 }
 
-/// Returns whether the DNS server at an address is netpipe's, or `None` if no valid answer arrives.
-fn probe_whether_server_is_netpipe(server: IpAddr) -> Option<bool> {
-    let send_query = || {
-        let socket = UdpSocket::bind((default_route_prefix(server).ip(), 0))?;
-        socket.connect((server, DNS_PORT))?;
-        socket.set_read_timeout(Some(PROBE_TIMEOUT))?;
-        socket.send(&build_probe_query())?;
-        let mut answer = [0; MAX_UDP_MESSAGE_BYTES];
-        let length = socket.recv(&mut answer)?;
-        Ok::<_, std::io::Error>(answer[..length].to_vec())
+fn probe_server(server: IpAddr) -> ProbeAnswer {
+    let Ok(answer) = exchange_probe_query(server) else {
+        return ProbeAnswer::Silence;
+    };
+    let Ok(packet) = Packet::parse(&answer) else {
+        return ProbeAnswer::Silence;
     };
 
-    let answer = send_query().ok()?;
-    let packet = Packet::parse(&answer).ok()?;
-    Some(packet.has_flags(PacketFlag::AUTHORITATIVE_ANSWER) && packet.rcode() == RCODE::NoError)
+    if packet.has_flags(PacketFlag::AUTHORITATIVE_ANSWER) && packet.rcode() == RCODE::NoError {
+        ProbeAnswer::Netpipe
+    } else {
+        ProbeAnswer::OtherServer
+    }
+}
+
+/// Sends the probe query to `server`, and returns the raw answer.
+fn exchange_probe_query(server: IpAddr) -> std::io::Result<Vec<u8>> {
+    let unspecified_ip = default_route_prefix(server).ip();
+    let socket = UdpSocket::bind((unspecified_ip, 0))?;
+    socket.connect((server, DNS_PORT))?;
+    socket.set_read_timeout(Some(PROBE_TIMEOUT))?;
+    socket.send(&build_probe_query())?;
+
+    let mut answer = [0; MAX_UDP_MESSAGE_BYTES];
+    let length = socket.recv(&mut answer)?;
+    Ok(answer[..length].to_vec())
 }
 
 #[cfg(test)]
@@ -317,7 +362,7 @@ mod tests {
     use super::is_engine_bridge;
 
     #[test]
-    fn only_dockers_own_bridges_are_left_to_it() {
+    fn engine_bridges_are_recognised_by_name() {
         for name in ["docker0", "br-0a1b2c3d4e5f", "podman1"] {
             assert!(is_engine_bridge(name), "{name}");
         }

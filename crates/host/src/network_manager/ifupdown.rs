@@ -78,10 +78,10 @@ pub fn detect_management(link: &Link) -> LinkManagementState {
 fn read_link_config_per_file(name: &str) -> Vec<(PathBuf, ParsedLinkConfig)> {
     let mut files = vec![PathBuf::from(INTERFACES_FILE)];
     let mut configs = Vec::new();
-    for index in 0..MAX_INCLUDED_FILES {
-        let Some(path) = files.get(index).cloned() else {
-            break;
-        };
+    // `files` grows as includes are found, and `configs` has one entry for each file read so far.
+    while configs.len() < MAX_INCLUDED_FILES
+        && let Some(path) = files.get(configs.len()).cloned()
+    {
         let config = parse_link_from_interfaces_file(&config_files::read_or_empty(&path), name);
         for source in &config.sources {
             let mut included = list_files_matching(&path.with_file_name(source));
@@ -117,17 +117,12 @@ fn parse_link_from_interfaces_file(text: &str, name: &str) -> ParsedLinkConfig {
             ["auto" | "allow-auto" | "allow-hotplug", ref names @ ..] => {
                 parsed.is_started = parsed.is_started || names.contains(&name);
             }
-            // The rest of the line is `FAMILY METHOD`, optionally followed by a template.
             ["iface", iface, ref rest @ ..] => {
                 is_in_link_stanza = iface == name;
-                let assigns_addresses = rest.get(1).is_some_and(|method| *method != "manual");
-                if is_in_link_stanza && assigns_addresses {
-                    parsed.gives_addresses = true;
+                if is_in_link_stanza {
+                    parsed.note_stanza_header(rest);
                 }
-
-                let has_usual_method = matches!(rest, [_, "static" | "dhcp" | "auto" | "manual"]);
-                let is_alias = iface.split_once(':').is_some_and(|(link, _)| link == name);
-                if is_alias || (is_in_link_stanza && !has_usual_method) {
+                if is_alias_of(iface, name) {
                     parsed.has_other_settings = true;
                 }
             }
@@ -140,6 +135,27 @@ fn parse_link_from_interfaces_file(text: &str, name: &str) -> ParsedLinkConfig {
         }
     }
     parsed
+}
+
+/// Returns whether `iface` is an alias of the link `name`, as `eth0:1` is of `eth0`.
+fn is_alias_of(iface: &str, name: &str) -> bool {
+    iface.split_once(':').is_some_and(|(link, _)| link == name)
+}
+
+impl ParsedLinkConfig {
+    /// Takes note of the words after `iface NAME`: a family and a method, optionally followed by a
+    /// template.
+    fn note_stanza_header(&mut self, words: &[&str]) {
+        let method = words.get(1);
+        if method.is_some_and(|method| *method != "manual") {
+            self.gives_addresses = true;
+        }
+
+        let is_plain_header = matches!(words, [_, "static" | "dhcp" | "auto" | "manual"]);
+        if !is_plain_header {
+            self.has_other_settings = true;
+        }
+    }
 }
 
 impl IfupdownLinkFiles {
@@ -174,8 +190,14 @@ impl IfupdownLinkFiles {
             bridge, nic, mac, ..
         } = bridge_config;
 
-        // The stanzas of one link run in file order, so insert the bridge's stanza before all
-        // others.
+        // The stanzas of one link run in file order, so this `sed` script inserts before line 1:
+        //
+        //     auto br0
+        //     iface br0 inet manual
+        //       pre-up (create br0 unless it exists)
+        //       pre-up (make eth0 a port of br0)
+        //     iface eth0 inet manual
+        //       post-up (make eth0 a port of br0)
         let insert_script = format!(
             "1i auto {bridge}\\niface {bridge} inet manual\\n  pre-up test -e \
              /sys/class/net/{bridge} || ip link add {bridge} address {mac} type bridge\\n  \
@@ -186,6 +208,7 @@ impl IfupdownLinkFiles {
         let name = shell_quote(bridge.as_str());
         vec![
             self.format_backup_command(),
+            // The subshell opens here, and closes in the last command.
             format!("(ifdown {}", shell_quote(nic.as_str())),
             self.format_iface_edit_command(nic, &format!("iface {bridge} ")),
             format!(
@@ -199,11 +222,13 @@ impl IfupdownLinkFiles {
     /// Returns the commands that give the NIC a `manual` stanza, and rename its old stanzas so that
     /// they are unused.
     pub(super) fn format_unmanage_commands(&self, nic: &IfName) -> Vec<String> {
-        let unused = format!("iface {nic} inet manual\\niface {nic}-unused ");
+        // This turns `iface eth0 inet dhcp` into the two lines `iface eth0 inet manual` and
+        // `iface eth0-unused inet dhcp`.
+        let replacement = format!("iface {nic} inet manual\\niface {nic}-unused ");
         vec![
             self.format_backup_command(),
             format!("(ifdown {}", shell_quote(nic.as_str())),
-            self.format_iface_edit_command(nic, &unused),
+            self.format_iface_edit_command(nic, &replacement),
             format!("ifup {})", shell_quote(nic.as_str())),
         ]
     }

@@ -23,6 +23,9 @@ const ADDRESSING_KEYS: [&str; 11] = [
 
 /// Returns the netplan ID from which a file was generated, or `None` if netplan did not generate
 /// the file. The ID need not be the link's name.
+///
+/// netplan writes its files below /run, with names such as `10-netplan-ID.network` for
+/// systemd-networkd and `netplan-ID.nmconnection` for NetworkManager.
 pub fn id_from_generated_file(path: &Path) -> Option<&str> {
     let name = path.file_stem()?.to_str()?.trim_start_matches("10-");
     let netplan_id = name.strip_prefix("netplan-")?;
@@ -43,6 +46,7 @@ fn format_ethernet_key(netplan_id: &str) -> String {
     format!("ethernets.{}", netplan_id.replace('.', "\\."))
 }
 
+/// Returns a command such as `netplan set 'ethernets.eth0={dhcp4: null, dhcp6: null, ...}'`.
 fn format_clear_addressing_command(netplan_id: &str) -> String {
     let keys = ADDRESSING_KEYS.map(|key| format!("{key}: null")).join(", ");
     shell_join([
@@ -62,7 +66,8 @@ pub fn format_bridge_setup_commands(
     let path = format!("/etc/netplan/90-netpipe-{bridge}.yaml");
     let lines = [
         "network:".to_owned(),
-        // Repeat the NIC's entry here, because netplan drops an entry that has become empty.
+        // Repeat the NIC's entry as `ethernets: {eth0: {}}`, because netplan drops an entry that
+        // has become empty.
         format!(" ethernets: {{{netplan_id}: {{}}}}"),
         " bridges:".to_owned(),
         format!("  {bridge}:"),
@@ -71,17 +76,20 @@ pub fn format_bridge_setup_commands(
         "   parameters: {stp: false}".to_owned(),
     ];
 
-    let key = shell_join([format_ethernet_key(netplan_id)]);
-    let file = shell_quote(&path);
-    let keys = ADDRESSING_KEYS.join("|");
+    let nic_key = shell_join([format_ethernet_key(netplan_id)]);
+    let quoted_path = shell_quote(&path);
+    let addressing_keys = ADDRESSING_KEYS.join("|");
     vec![
         format!(
-            "{}; chmod 600 {file}",
+            "{}; chmod 600 {quoted_path}",
             config_files::format_write_file_command(&path, lines)
         ),
+        // Append the NIC's addressing keys to the bridge's entry. At each top-level key of the
+        // NIC's YAML, awk sets `own` to whether it is an addressing key. While `own` is set, it
+        // prints the lines, indented to fit.
         format!(
-            "netplan get {key} | awk '/^[a-z]/ {{own = /^({keys}):/}} own {{print \"   \" $0}}' \
-             >>{file}"
+            "netplan get {nic_key} | awk '/^[a-z]/ {{own = /^({addressing_keys}):/}} own {{print \"   \" $0}}' \
+             >>{quoted_path}"
         ),
         format_clear_addressing_command(netplan_id),
         "netplan apply".into(),

@@ -8,20 +8,14 @@ use super::config_files::{self, IniFile, format_write_file_command, shell_quote}
 use super::{
     LinkManagementState, LinkManagerConfig, NetworkManagerAdvice, ProposedManagerBridgeConfig,
 };
+use netpipe_spec::IfName;
 use netpipe_sys::glob;
 use netpipe_sys::link::Link;
 
 const SERVICE_NAME: &str = "systemd-networkd";
 
-/// Returns a path prefix for new `.network` files that sorts before `user_file`, or `None` if no
-/// known prefix does. networkd uses the first file that matches a link, so the user's file need not
-/// change.
-fn path_prefix_sorting_before(user_file: &Path) -> Option<String> {
-    let sorts_first =
-        |prefix: &&str| format!("{prefix}-~").as_str() < config_files::file_name(user_file);
-    let prefix = ["00-netpipe", "0-netpipe"].into_iter().find(sorts_first)?;
-    Some(format!("/etc/systemd/network/{prefix}"))
-}
+/// The section name under which `IniFile` keeps the keys of a file without sections.
+const NO_SECTION: &str = "";
 
 /// The contents of a link's `.network` file and its drop-ins.
 #[derive(Debug, Clone)]
@@ -38,29 +32,37 @@ pub fn detect_management(link: &Link) -> LinkManagementState {
     }
 
     let state = IniFile::read(format!("/run/systemd/netif/links/{}", link.index));
-    let admin_state = state.get("", "ADMIN_STATE");
-    let Some(path) = state.get("", "NETWORK_FILE").map(PathBuf::from) else {
-        return match admin_state {
-            Some("unmanaged") => LinkManagementState::Unmanaged,
-            _ => LinkManagementState::Undecided,
-        };
+    let admin_state = state.get(NO_SECTION, "ADMIN_STATE");
+    if admin_state == Some("unmanaged") {
+        return LinkManagementState::Unmanaged;
+    }
+    let Some(path) = state.get(NO_SECTION, "NETWORK_FILE").map(PathBuf::from) else {
+        return LinkManagementState::Undecided;
     };
 
-    let mut settings = IniFile::read(&path);
-    let drop_ins = state.get("", "NETWORK_FILE_DROPINS").unwrap_or_default();
-    for path in drop_ins.trim_matches('"').split(':') {
-        settings.0.extend(IniFile::read(path).0);
+    let drop_ins = state
+        .get(NO_SECTION, "NETWORK_FILE_DROPINS")
+        .unwrap_or_default();
+    let settings = read_with_drop_ins(&path, drop_ins);
+    if !has_address_config(&settings) {
+        return LinkManagementState::WithoutAddresses;
     }
 
-    match admin_state {
-        Some("unmanaged") => LinkManagementState::Unmanaged,
-        _ if !has_address_config(&settings) => LinkManagementState::WithoutAddresses,
-        _ => LinkManagementState::WithAddresses(LinkManagerConfig::Networkd(NetworkdConfig {
-            path,
-            is_busy: !matches!(admin_state, Some("configured" | "failed")),
-            settings,
-        })),
+    LinkManagementState::WithAddresses(LinkManagerConfig::Networkd(NetworkdConfig {
+        path,
+        is_busy: !matches!(admin_state, Some("configured" | "failed")),
+        settings,
+    }))
+}
+
+/// Reads a `.network` file, followed by the files in `drop_ins`, a quoted list separated by colons.
+fn read_with_drop_ins(path: &Path, drop_ins: &str) -> IniFile {
+    let IniFile(mut entries) = IniFile::read(path);
+    for drop_in in drop_ins.trim_matches('"').split(':') {
+        let IniFile(drop_in_entries) = IniFile::read(drop_in);
+        entries.extend(drop_in_entries);
     }
+    IniFile(entries)
 }
 
 fn is_enabled_value(value: Option<&str>) -> bool {
@@ -70,9 +72,9 @@ fn is_enabled_value(value: Option<&str>) -> bool {
 
 fn has_address_config(settings: &IniFile) -> bool {
     let get = |key| settings.get("Network", key);
-    let is_static = get("Address").or(settings.get("Address", "Address"));
+    let is_static = get("Address").is_some() || settings.get("Address", "Address").is_some();
     let is_dynamic = is_enabled_value(get("DHCP")) || is_enabled_value(get("IPv6AcceptRA"));
-    get("Bridge").is_none() && (is_static.is_some() || is_dynamic)
+    get("Bridge").is_none() && (is_static || is_dynamic)
 }
 
 impl NetworkdConfig {
@@ -89,53 +91,67 @@ impl NetworkdConfig {
             return Vec::new();
         };
 
-        // The bridge gets every section of the NIC's file except `[Match]`. The port keeps only its
-        // MTU.
-        let name = format!("Name={bridge}");
-        let mac = format!("MACAddress={mac}");
-        let copied_settings = self
-            .settings
-            .0
-            .iter()
-            .filter(|entry| entry.section != "Match")
-            .map(|entry| match entry.key.as_str() {
-                "" => format!("[{}]", entry.section),
-                key => format!("{key}={}", entry.value),
-            });
-        let bridge_lines = ["[Match]".to_owned(), name.clone()]
-            .into_iter()
-            .chain(copied_settings);
-
-        let mut port_lines = vec!["[Match]".to_owned(), format!("Name={nic}")];
-        port_lines.extend(["[Network]".to_owned(), format!("Bridge={bridge}")]);
-        if let Some(mtu) = self.settings.get("Link", "MTUBytes") {
-            port_lines.extend(["[Link]".to_owned(), format!("MTUBytes={mtu}")]);
-        }
-
+        let name_line = format!("Name={bridge}");
+        let mac_line = format!("MACAddress={mac}");
+        let netdev_lines = ["[NetDev]", &name_line, "Kind=bridge", &mac_line];
         let network_file = format!("{prefix}-{bridge}.network");
         let mut commands = vec![
+            format_write_file_command(&format!("{prefix}-{bridge}.netdev"), netdev_lines),
             format_write_file_command(
-                &format!("{prefix}-{bridge}.netdev"),
-                ["[NetDev]", &name, "Kind=bridge", &mac],
+                &format!("{prefix}-{nic}.network"),
+                self.port_file_lines(nic, bridge),
             ),
-            format_write_file_command(&format!("{prefix}-{nic}.network"), port_lines),
-            format_write_file_command(&network_file, bridge_lines),
+            format_write_file_command(&network_file, self.bridge_file_lines(bridge)),
         ];
 
-        // Keep the NIC's DHCP client ID: the default depends on the link's name, and a server may
-        // identify the host by it.
-        let client_id_settings =
-            ["IAID", "ClientIdentifier"].map(|key| self.settings.get("DHCPv4", key));
-        if bridge_config.is_leased && client_id_settings == [None, None] {
-            commands.push(format!(
-                r"networkctl status -n0 {} | sed -n 's/.*v4 Client ID: IAID:\(0x[0-9a-f]*\).*/[DHCPv4]\nIAID=\1/p' >>{}",
-                shell_quote(nic.as_str()),
-                shell_quote(&network_file)
-            ));
+        if bridge_config.is_leased && !self.sets_dhcp_client_id() {
+            commands.push(format_keep_client_id_command(nic, &network_file));
         }
         commands.push("networkctl reload".into());
         commands
     }
+
+    /// Returns the bridge's `.network` file: every section of the NIC's file except `[Match]`.
+    fn bridge_file_lines(&self, bridge: &IfName) -> Vec<String> {
+        let mut lines = vec!["[Match]".to_owned(), format!("Name={bridge}")];
+        let IniFile(entries) = &self.settings;
+        for entry in entries.iter().filter(|entry| entry.section != "Match") {
+            let key = &entry.key;
+            let is_section_header = key.is_empty();
+            lines.push(if is_section_header {
+                format!("[{}]", entry.section)
+            } else {
+                format!("{key}={}", entry.value)
+            });
+        }
+        lines
+    }
+
+    /// Returns the NIC's new `.network` file, which keeps only its MTU.
+    fn port_file_lines(&self, nic: &IfName, bridge: &IfName) -> Vec<String> {
+        let mut lines = vec!["[Match]".to_owned(), format!("Name={nic}")];
+        lines.extend(["[Network]".to_owned(), format!("Bridge={bridge}")]);
+        if let Some(mtu) = self.settings.get("Link", "MTUBytes") {
+            lines.extend(["[Link]".to_owned(), format!("MTUBytes={mtu}")]);
+        }
+        lines
+    }
+
+    fn sets_dhcp_client_id(&self) -> bool {
+        ["IAID", "ClientIdentifier"]
+            .into_iter()
+            .any(|key| self.settings.get("DHCPv4", key).is_some())
+    }
+}
+
+/// Returns a command that appends the NIC's current DHCP client ID (IAID) to `network_file`. The
+/// default ID depends on the link's name, and a server may identify the host by it.
+fn format_keep_client_id_command(nic: &IfName, network_file: &str) -> String {
+    format!(
+        r"networkctl status -n0 {} | sed -n 's/.*v4 Client ID: IAID:\(0x[0-9a-f]*\).*/[DHCPv4]\nIAID=\1/p' >>{}",
+        shell_quote(nic.as_str()),
+        shell_quote(network_file)
+    )
 }
 
 /// Returns the commands that make networkd ignore the links whose names match `patterns`, even
@@ -162,6 +178,18 @@ pub fn format_unmanage_commands<'a>(
     };
     let commands = patterns.into_iter().map(write_file_command);
     commands.chain(["networkctl reload".into()]).collect()
+}
+
+/// Returns a path prefix for new `.network` files that sorts before `user_file`, or `None` if no
+/// known prefix does. networkd uses the first file that matches a link, so the user's file need not
+/// change.
+fn path_prefix_sorting_before(user_file: &Path) -> Option<String> {
+    // `~` sorts after any usual character of a link's name, so this tests the last possible file
+    // name.
+    let sorts_first =
+        |prefix: &&str| format!("{prefix}-~").as_str() < config_files::file_name(user_file);
+    let prefix = ["00-netpipe", "0-netpipe"].into_iter().find(sorts_first)?;
+    Some(format!("/etc/systemd/network/{prefix}"))
 }
 
 /// Returns advice if a catch-all `.network` file would make networkd manage netpipe's links without

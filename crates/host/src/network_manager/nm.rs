@@ -23,30 +23,39 @@ pub fn detect_management(link: &Link) -> LinkManagementState {
 
     let state = IniFile::read(format!("/run/NetworkManager/devices/{}", link.index));
     let uuid = state.get("device", "connection-uuid");
-    let is_active =
-        |profile: &NmProfile| uuid.is_some() && profile.connection_setting("uuid") == uuid;
-    // Find a bridge's profile by interface name: the device state names a profile only once it is
-    // active, and a bridge's profile needs a port to become active.
-    let is_bridge_profile = |profile: &NmProfile| {
-        link.is_bridge()
-            && profile.connection_setting("interface-name") == Some(&link.name)
-            && profile.connection_setting("autoconnect") != Some("false")
-            && !profile.is_external()
-    };
-
-    let profiles = read_profiles();
-    let bridge_profile = profiles.iter().find(|profile| is_bridge_profile(profile));
-    match bridge_profile.or_else(|| profiles.iter().find(|profile| is_active(profile))) {
-        None if uuid.is_some() => LinkManagementState::WithAddresses(
-            LinkManagerConfig::NetworkManager(NmProfile::default()),
-        ),
+    match find_profile(link, uuid) {
+        // A profile is active, but is not stored as a keyfile. Assume that it sets addresses.
+        None if uuid.is_some() => {
+            let unknown_profile = NmProfile::default();
+            LinkManagementState::WithAddresses(LinkManagerConfig::NetworkManager(unknown_profile))
+        }
         None => LinkManagementState::Undecided,
         Some(profile) if profile.is_external() => LinkManagementState::Undecided,
         Some(profile) if !profile.configures_addresses() => LinkManagementState::WithoutAddresses,
         Some(profile) => {
-            LinkManagementState::WithAddresses(LinkManagerConfig::NetworkManager(profile.clone()))
+            LinkManagementState::WithAddresses(LinkManagerConfig::NetworkManager(profile))
         }
     }
+}
+
+/// Finds the link's profile among the keyfiles. `active_uuid` is from the link's device state.
+fn find_profile(link: &Link, active_uuid: Option<&str>) -> Option<NmProfile> {
+    let profiles = read_profiles();
+
+    // Find a bridge's profile by interface name: the device state names a profile only once it is
+    // active, and a bridge's profile needs a port to become active.
+    if link.is_bridge()
+        && let Some(profile) = profiles
+            .iter()
+            .find(|profile| profile.autoconnects(&link.name))
+    {
+        return Some(profile.clone());
+    }
+
+    let active_uuid = active_uuid?;
+    profiles
+        .into_iter()
+        .find(|profile| profile.connection_setting("uuid") == Some(active_uuid))
 }
 
 fn read_profiles() -> Vec<NmProfile> {
@@ -68,6 +77,13 @@ fn read_profiles() -> Vec<NmProfile> {
 impl NmProfile {
     fn connection_setting(&self, key: &str) -> Option<&str> {
         self.settings.get("connection", key)
+    }
+
+    /// Returns whether NetworkManager activates this profile by itself on the link `name`.
+    fn autoconnects(&self, name: &str) -> bool {
+        self.connection_setting("interface-name") == Some(name)
+            && self.connection_setting("autoconnect") != Some("false")
+            && !self.is_external()
     }
 
     /// Returns whether the profile only mirrors what another program has configured.
@@ -109,6 +125,8 @@ impl NmProfile {
                     }
                 }
                 "route" | "routes" => {
+                    // `route1=10.1.0.0/16,10.0.0.9` and `route1_options=table=7` become
+                    // `10.1.0.0/16 10.0.0.9 table=7`.
                     let options = self.settings.get(family, &format!("{key}_options"));
                     let route = [value].into_iter().chain(options).collect::<Vec<_>>();
                     push_setting(
@@ -135,46 +153,67 @@ impl NmProfile {
     ) -> Vec<String> {
         let bridge = bridge_config.bridge.as_str();
         let nic = bridge_config.nic.as_str();
+        vec![
+            format_device_conf_command(bridge, nic),
+            "nmcli general reload conf".into(),
+            self.format_add_bridge_profile_command(bridge_config),
+            self.format_add_port_profile_command(bridge, nic),
+            format!("nmcli connection up {}", quoted_profile_name(bridge)),
+        ]
+    }
+
+    fn format_add_bridge_profile_command(
+        &self,
+        bridge_config: &ProposedManagerBridgeConfig<'_>,
+    ) -> String {
         let mut ip_arguments = [self.nmcli_ip_args("ipv4"), self.nmcli_ip_args("ipv6")].concat();
         if let Some(zone) = self.connection_setting("zone") {
             ip_arguments.extend(["connection.zone".into(), zone.into()]);
         }
-        let mtu = self.settings.get("ethernet", "mtu");
-        let mtu = mtu.map(|mtu| format!(" {}", shell_join(["ethernet.mtu", mtu])));
 
-        // Prefix the profile names: NetworkManager already has a generated profile with the
-        // bridge's own name.
-        let [name, port] = [bridge, nic].map(|link| shell_join([format!("netpipe-{link}")]));
+        let profile = quoted_profile_name(bridge_config.bridge.as_str());
+        let quoted_bridge = shell_join([bridge_config.bridge.as_str()]);
         let mac = bridge_config.mac;
-
-        // Without `keep-configuration=no`, NetworkManager treats a bridge that the agent restores
-        // as externally managed, and gives it no address.
-        let lines = [
-            &format!("[device-netpipe-{bridge}]"),
-            &format!("match-device=interface-name:{bridge},interface-name:{nic}"),
-            "keep-configuration=no",
-        ];
-        let file = format!("/etc/NetworkManager/conf.d/netpipe-{bridge}.conf");
-        let write_conf_command = format_write_file_command(&file, lines);
-
-        let bridge = shell_join([bridge]);
-        let nic = shell_join([nic]);
-        let ip_arguments = shell_join(ip_arguments);
-        vec![
-            write_conf_command,
-            "nmcli general reload conf".into(),
-            format!(
-                "nmcli connection add type bridge con-name {name} ifname {bridge} stp no \
-                 bridge.mac-address {mac} connection.autoconnect-slaves yes {ip_arguments}"
-            ),
-            format!(
-                "nmcli connection add type ethernet con-name {port} ifname {nic} master {bridge} \
-                 slave-type bridge connection.autoconnect-priority 999{}",
-                mtu.unwrap_or_default()
-            ),
-            format!("nmcli connection up {name}"),
-        ]
+        let quoted_arguments = shell_join(ip_arguments);
+        format!(
+            "nmcli connection add type bridge con-name {profile} ifname {quoted_bridge} stp no \
+                     bridge.mac-address {mac} connection.autoconnect-slaves yes {quoted_arguments}"
+        )
     }
+
+    /// Returns the command that adds the NIC's port profile. Its priority of 999, the highest, makes it
+    /// win over the NIC's old profile.
+    fn format_add_port_profile_command(&self, bridge: &str, nic: &str) -> String {
+        let mtu_arguments = match self.settings.get("ethernet", "mtu") {
+            Some(mtu) => format!(" {}", shell_join(["ethernet.mtu", mtu])),
+            None => String::new(),
+        };
+        let profile = quoted_profile_name(nic);
+        let quoted_bridge = shell_join([bridge]);
+        let quoted_nic = shell_join([nic]);
+        format!(
+            "nmcli connection add type ethernet con-name {profile} ifname {quoted_nic} master \
+                     {quoted_bridge} slave-type bridge connection.autoconnect-priority 999{mtu_arguments}"
+        )
+    }
+}
+
+/// Returns the name of a link's new profile. It has a prefix, because NetworkManager already has a
+/// generated profile with the bridge's own name.
+fn quoted_profile_name(link: &str) -> String {
+    shell_join([format!("netpipe-{link}")])
+}
+
+/// Returns the command that sets `keep-configuration=no` for both links. Without that, NetworkManager
+/// treats a bridge that netpipe's agent restores as externally managed, and gives it no address.
+fn format_device_conf_command(bridge: &str, nic: &str) -> String {
+    let lines = [
+        &format!("[device-netpipe-{bridge}]"),
+        &format!("match-device=interface-name:{bridge},interface-name:{nic}"),
+        "keep-configuration=no",
+    ];
+    let file = format!("/etc/NetworkManager/conf.d/netpipe-{bridge}.conf");
+    format_write_file_command(&file, lines)
 }
 
 pub fn format_unmanage_commands(nic: &IfName) -> Vec<String> {

@@ -1,4 +1,5 @@
-//! Writes a host's records into another store, and undoes the writes after a failure.
+//! Writes a host's records into another store, the destination (`import_records`), and undoes the
+//! writes after a failure (`ImportUndoLog::undo`).
 
 use std::collections::BTreeMap;
 
@@ -9,15 +10,33 @@ use netpipe_registry::{MAX_CAS_ATTEMPTS, keys, prefix_unchanged_since_guard};
 use netpipe_store::state::MAX_TXN_OPS;
 use netpipe_store::{Compare, KeyValue, Kv, Op, RangeRequest, Revision, Txn, prefix_range_end};
 
-/// Maps each key to its last modification revision and its value.
-type VersionedKeyValues = BTreeMap<Vec<u8>, (Revision, Vec<u8>)>;
+/// The modification revision that the store reports for a key that does not exist.
+const MISSING_KEY_REVISION: Revision = 0;
+
+/// The maximum number of records in one transaction. A record may need a comparison as well as a write.
+const MAX_BATCH_RECORDS: usize = MAX_TXN_OPS / 2;
+
+/// The networks, and the host's keys, as read from the destination.
+struct DestinationSnapshot {
+    values: KeyValueMap,
+    /// The revision at which each key was last modified.
+    mod_revisions: BTreeMap<Vec<u8>, Revision>,
+    /// The store's revision when the networks were read.
+    networks_revision: Revision,
+}
+
+/// A key that an import has changed.
+struct UndoEntry {
+    key: Vec<u8>,
+    /// `None` for a new key.
+    previous_value: Option<Vec<u8>>,
+}
 
 /// The keys that an import has changed, with their previous values.
 #[derive(Default)]
 pub struct ImportUndoLog {
-    /// Each changed key, in the order of the changes, with its previous value. `None` for a new
-    /// key.
-    before: Vec<(Vec<u8>, Option<Vec<u8>>)>,
+    /// The changed keys, in the order of the changes.
+    entries: Vec<UndoEntry>,
     /// For each overwritten record that other hosts also write, the revision of the import's write.
     shared_write_revisions: BTreeMap<Vec<u8>, Revision>,
 }
@@ -25,7 +44,11 @@ pub struct ImportUndoLog {
 impl ImportUndoLog {
     /// Returns whether the import has created at least one key, and has changed no existing key.
     pub fn has_only_new_keys(&self) -> bool {
-        !self.before.is_empty() && self.before.iter().all(|(_, value)| value.is_none())
+        !self.entries.is_empty()
+            && self
+                .entries
+                .iter()
+                .all(|entry| entry.previous_value.is_none())
     }
 
     /// Deletes a key and logs its value, unless the key has changed since it was read.
@@ -36,8 +59,10 @@ impl ImportUndoLog {
         )]);
         let response = kv.txn_unsynced(&unchanged.then([Op::delete(pair.key.clone())]))?;
         if response.succeeded {
-            self.before
-                .push((pair.key.clone(), Some(pair.value.clone())));
+            self.entries.push(UndoEntry {
+                key: pair.key.clone(),
+                previous_value: Some(pair.value.clone()),
+            });
         }
         Ok(())
     }
@@ -48,14 +73,21 @@ impl ImportUndoLog {
         if is_shared && before.is_some() {
             self.shared_write_revisions.insert(key.to_vec(), revision);
         }
-        self.before.push((key.to_vec(), before));
+        self.entries.push(UndoEntry {
+            key: key.to_vec(),
+            previous_value: before,
+        });
     }
 
     /// Restores the logged values, the newest first. Skips a network or shared record that another
     /// host has used or changed since.
     pub fn undo(&self, kv: &dyn Kv) -> Result<()> {
-        for (key, value) in self.before.iter().rev() {
-            let op = match value {
+        for UndoEntry {
+            key,
+            previous_value,
+        } in self.entries.iter().rev()
+        {
+            let op = match previous_value {
                 Some(value) => Op::put(key.clone(), value.clone()),
                 None => Op::delete(key.clone()),
             };
@@ -63,7 +95,7 @@ impl ImportUndoLog {
             let mut guards = Vec::new();
             // Delete a newly imported network only if it has no addresses: another host may use it
             // by now.
-            if value.is_none()
+            if previous_value.is_none()
                 && let Some(name) = keys::parse_network_name(key)
             {
                 let prefix = keys::network_addresses_prefix(&name);
@@ -82,32 +114,6 @@ impl ImportUndoLog {
     }
 }
 
-/// Reads the records of the destination store that [`plan_merge`] needs.
-pub fn read_destination_records(kv: &dyn Kv, host_records: &KeyValueMap) -> Result<KeyValueMap> {
-    let (_, stored) = read_destination_with_revisions(kv, host_records)?;
-    Ok(stored
-        .into_iter()
-        .map(|(key, (_, value))| (key, value))
-        .collect())
-}
-
-/// Reads all networks and the keys in `host_records` from the destination. Also returns the
-/// revision at which the networks were read.
-fn read_destination_with_revisions(
-    kv: &dyn Kv,
-    host_records: &KeyValueMap,
-) -> Result<(Revision, VersionedKeyValues)> {
-    let networks = kv.range(&RangeRequest::for_prefix(keys::networks_prefix()))?;
-    let existing =
-        host_records::get_given_keys_in_batches(kv, &Vec::from_iter(host_records.keys().cloned()))?;
-    let stored = existing
-        .into_iter()
-        .chain(networks.kvs)
-        .map(|pair| (pair.key, (pair.mod_revision, pair.value)))
-        .collect();
-    Ok((networks.revision, stored))
-}
-
 /// Merges the host's records into the store and writes them in batches, networks first. If a
 /// batch's keys or any network have changed since they were read, the merge is repeated.
 /// `destination` describes the store in error messages.
@@ -118,49 +124,68 @@ pub fn import_records(
     destination: &str,
     log: &mut ImportUndoLog,
 ) -> Result<()> {
-    'again: for _ in 0..MAX_CAS_ATTEMPTS {
-        let (mut revision, stored) = read_destination_with_revisions(kv, host_records)?;
-        let stored_values: KeyValueMap = stored
-            .iter()
-            .map(|(key, (_, value))| (key.clone(), value.clone()))
-            .collect();
-        let mut writes =
-            Vec::from_iter(plan_merge(host, host_records, &stored_values, destination)?);
-        writes.sort_by_key(|(key, _)| !key.starts_with(&keys::networks_prefix()));
-
-        let batches =
-            netpipe_store::split_into_txn_batches(&writes, MAX_TXN_OPS / 2, |(_, value)| {
-                value.len()
-            });
-        for batch in batches {
-            let response = kv.txn(&build_batch_txn(batch, &stored, revision))?;
-            if !response.succeeded {
-                continue 'again;
-            }
-
-            revision = response.revision;
-            for (key, _) in batch {
-                log.log_write(key, stored_values.get(key).cloned(), revision);
-            }
+    for _ in 0..MAX_CAS_ATTEMPTS {
+        let stored = read_destination(kv, host_records)?;
+        let writes = plan_merge(host, host_records, &stored.values, destination)?;
+        let is_complete = write_in_batches(kv, writes, &stored, log)?;
+        if is_complete {
+            return Ok(());
         }
-        return Ok(());
     }
     Err(Error::failed("other hosts keep changing the store").with_hint("try again"))
+}
+
+/// Writes and logs `writes`, networks first. Stops and returns false if the store no longer matches
+/// `stored`.
+fn write_in_batches(
+    kv: &dyn Kv,
+    writes: KeyValueMap,
+    stored: &DestinationSnapshot,
+    log: &mut ImportUndoLog,
+) -> Result<bool> {
+    let (network_writes, other_writes): (Vec<_>, Vec<_>) = writes
+        .into_iter()
+        .partition(|(key, _)| key.starts_with(&keys::networks_prefix()));
+    let ordered_writes = Vec::from_iter(network_writes.into_iter().chain(other_writes));
+    let batches =
+        netpipe_store::split_into_txn_batches(&ordered_writes, MAX_BATCH_RECORDS, |(_, value)| {
+            value.len()
+        });
+
+    let mut networks_revision = stored.networks_revision;
+    for batch in batches {
+        let response = kv.txn(&build_batch_txn(batch, stored, networks_revision))?;
+        if !response.succeeded {
+            return Ok(false);
+        }
+
+        // The next batch must not mistake this batch's networks for another host's change.
+        networks_revision = response.revision;
+        for (key, _) in batch {
+            log.log_write(key, stored.values.get(key).cloned(), response.revision);
+        }
+    }
+    Ok(true)
 }
 
 /// Builds the transaction that writes `batch`. It succeeds only if the batch's keys are still as in
 /// `stored`, and no network has changed since `networks_revision`.
 fn build_batch_txn(
     batch: &[(Vec<u8>, Vec<u8>)],
-    stored: &VersionedKeyValues,
+    stored: &DestinationSnapshot,
     networks_revision: Revision,
 ) -> Txn {
     let mut guards = Vec::new();
     for (key, _) in batch {
-        // Do not compare the revisions of index entries: renumbering a tenant may have given them
-        // new keys, which were not read.
+        // Do not compare the revisions of index entries, which only point to records. Their keys
+        // may contain a tenant's number, so if the merge has given the tenant a new number, they
+        // were not read.
         if !keys::is_index_key(key) {
-            let read_revision = stored.get(key).map_or(0, |(revision, _)| *revision);
+            let read_revision = stored
+                .mod_revisions
+                .get(key)
+                .copied()
+                .unwrap_or(MISSING_KEY_REVISION);
             guards.push(Compare::mod_revision_equals(key.clone(), read_revision));
         }
     }
@@ -174,6 +199,31 @@ fn build_batch_txn(
         .cloned()
         .map(|(key, value)| Op::put(key, value));
     Txn::when(guards).then(puts)
+}
+
+/// Reads the records of the destination store that [`plan_merge`] needs.
+pub fn read_destination_records(kv: &dyn Kv, host_records: &KeyValueMap) -> Result<KeyValueMap> {
+    Ok(read_destination(kv, host_records)?.values)
+}
+
+/// Reads all networks, and the keys in `imported`, from the destination.
+fn read_destination(kv: &dyn Kv, imported: &KeyValueMap) -> Result<DestinationSnapshot> {
+    let networks = kv.range(&RangeRequest::for_prefix(keys::networks_prefix()))?;
+    let existing =
+        host_records::get_given_keys_in_batches(kv, &Vec::from_iter(imported.keys().cloned()))?;
+
+    let mut snapshot = DestinationSnapshot {
+        values: KeyValueMap::new(),
+        mod_revisions: BTreeMap::new(),
+        networks_revision: networks.revision,
+    };
+    for pair in existing.into_iter().chain(networks.kvs) {
+        snapshot
+            .mod_revisions
+            .insert(pair.key.clone(), pair.mod_revision);
+        snapshot.values.insert(pair.key, pair.value);
+    }
+    Ok(snapshot)
 }
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
 //! Plans merging a host's records into the records of another store, the destination. Does no I/O.
+//! Start at `plan_merge`.
 //!
 //! Each tenant has a number (`router` in its networks' records), from which the name of its
 //! router's link is derived. A tenant's exit is a fixed address or interface for its outbound
@@ -20,31 +21,6 @@ const MAX_LISTED_CONFLICTS: usize = 20;
 
 type NamedNetworkRecords = Vec<(NetworkName, NetworkRecord)>;
 
-/// Returns whether a key of the host's local store moves with the host. The index of agents, for
-/// example, does not.
-pub fn is_transferable_key(host: &str, key: &[u8]) -> bool {
-    let shared_prefixes = [keys::networks_prefix(), keys::all_addresses_prefix()];
-    shared_prefixes
-        .into_iter()
-        .chain(keys::host_record_prefixes(host))
-        .any(|prefix| key.starts_with(&prefix))
-        && key != keys::tenant_numbers_key()
-        && !key.starts_with(&keys::freed_addresses_prefix())
-        && keys::parse_drained_host(key).is_none_or(|drained| drained == host)
-}
-
-fn decode_networks(pairs: &KeyValueMap) -> NamedNetworkRecords {
-    let decode_pair =
-        |(key, value): (&Vec<u8>, &Vec<u8>)| NetworkRecord::from_key_value(key, value);
-    pairs.iter().filter_map(decode_pair).collect()
-}
-
-/// Returns the first network among these records that has default access lists or an exit.
-pub fn find_network_with_acl_or_exit(pairs: &KeyValueMap) -> Option<NetworkName> {
-    let mut networks = decode_networks(pairs).into_iter();
-    networks.find_map(|(name, record)| record.spec.has_access_lists_or_exit().then_some(name))
-}
-
 /// Returns the key-value pairs to write in order to import `host_records`. `stored` has the
 /// destination's networks and its values for the host's keys. Tenants with the same name are
 /// merged; other tenants may be renumbered.
@@ -59,75 +35,146 @@ pub fn plan_merge(
     stored: &KeyValueMap,
     destination: &str,
 ) -> Result<KeyValueMap> {
-    let mut networks = decode_networks(stored);
-    let mut conflicts = Vec::new();
-    let tenant_numbers = match stored.get_key_value(&keys::tenant_numbers_key()) {
-        Some((key, value)) => decode::<UsedOrRetiredTenantNumbers>(key, value)?,
-        None => UsedOrRetiredTenantNumbers::default(),
+    let mut merge = Merge {
+        host,
+        stored,
+        destination,
+        new_tenant_numbers: BTreeMap::new(),
+        writes: KeyValueMap::new(),
+        conflicts: Vec::new(),
     };
 
     // Merge the networks first, because that decides the tenants' new numbers.
-    let mut renumbered_tenants = BTreeMap::new();
-    for (name, record) in decode_networks(host_records) {
-        let local_number = record.router;
-        match merge_network_into_list(&mut networks, &name, record, &tenant_numbers, destination) {
-            Ok(merged_number) => {
-                if let (Some(old_number), Some(new_number)) = (local_number, merged_number) {
-                    renumbered_tenants.insert(old_number, new_number);
-                }
-            }
-            Err(error) => conflicts.push(format!("network `{name}`: {error}")),
+    merge.merge_networks(decode_networks(host_records))?;
+    for (key, value) in host_records {
+        if !key.starts_with(&keys::networks_prefix()) {
+            merge.merge_other_record(key, value)?;
         }
     }
 
-    let mut writes = plan_network_writes(networks, stored)?;
+    if !merge.conflicts.is_empty() {
+        return Err(merge_conflicts_error(merge.conflicts, destination));
+    }
+    Ok(merge.writes)
+}
 
-    // Merge all other records.
-    for (key, value) in host_records {
-        if key.starts_with(&keys::networks_prefix()) {
-            continue;
+/// The inputs of [`plan_merge`], and its results so far.
+struct Merge<'a> {
+    host: &'a str,
+    stored: &'a KeyValueMap,
+    destination: &'a str,
+    /// Maps each tenant's number on the host to its number in the destination.
+    new_tenant_numbers: BTreeMap<u16, u16>,
+    writes: KeyValueMap,
+    conflicts: Vec<String>,
+}
+
+impl Merge<'_> {
+    /// Merges the host's networks with the destination's, and notes the tenants' new numbers.
+    fn merge_networks(&mut self, host_networks: NamedNetworkRecords) -> Result<()> {
+        let mut networks = decode_networks(self.stored);
+        let tenant_numbers = match self.stored.get_key_value(&keys::tenant_numbers_key()) {
+            Some((key, value)) => decode::<UsedOrRetiredTenantNumbers>(key, value)?,
+            None => UsedOrRetiredTenantNumbers::default(),
+        };
+
+        for (name, record) in host_networks {
+            let local_number = record.router;
+            match merge_network_into_list(
+                &mut networks,
+                &name,
+                record,
+                &tenant_numbers,
+                self.destination,
+            ) {
+                Ok(merged_number) => {
+                    if let Some(old_number) = local_number
+                        && let Some(new_number) = merged_number
+                    {
+                        self.new_tenant_numbers.insert(old_number, new_number);
+                    }
+                }
+                Err(error) => self.conflicts.push(format!("network `{name}`: {error}")),
+            }
         }
-        if !is_transferable_key(host, key) {
+
+        self.writes
+            .extend(plan_network_writes(networks, self.stored)?);
+        Ok(())
+    }
+
+    /// Merges one of the host's records other than a network.
+    fn merge_other_record(&mut self, key: &[u8], value: &[u8]) -> Result<()> {
+        if !is_transferable_key(self.host, key) {
             return Err(Error::usage(format!(
                 "`{}` is not a key of this host",
                 escape_and_truncate(&String::from_utf8_lossy(key))
             )));
         }
 
-        let existing = stored.get(key);
-        if let Some(existing) = existing
-            && key.starts_with(&keys::services_ports_and_drains_prefix())
-        {
-            let merged = services::merge_service_or_ports_record(
-                key,
-                value,
-                existing,
-                destination,
-                &mut conflicts,
-            )?;
-            if merged != *existing {
-                writes.insert(key.clone(), merged);
+        let stored = self.stored;
+        if let Some(existing) = stored.get(key) {
+            if key.starts_with(&keys::services_ports_and_drains_prefix()) {
+                return self.merge_service_record(key, value, existing);
             }
-            continue;
+            let conflict =
+                describe_address_conflict(self.host, key, value, existing, self.destination);
+            self.conflicts.extend(conflict);
         }
 
-        if let Some(existing) = existing
-            && let Some(conflict) =
-                describe_address_conflict(host, key, value, existing, destination)
-        {
-            conflicts.push(conflict);
+        let (new_key, new_value) =
+            renumber::store_entry_with_new_uplink_name(key, value, &self.new_tenant_numbers)?;
+        if stored.get(&new_key) != Some(&new_value) {
+            self.writes.insert(new_key, new_value);
         }
-        let (key, value) =
-            renumber::store_entry_with_new_uplink_name(key, value, &renumbered_tenants)?;
-        if stored.get(&key) != Some(&value) {
-            writes.insert(key, value);
-        }
+        Ok(())
     }
 
-    if !conflicts.is_empty() {
-        return Err(merge_conflicts_error(conflicts, destination));
+    /// Merges a service, or the list of the services' ports, that both stores have.
+    fn merge_service_record(&mut self, key: &[u8], value: &[u8], existing: &[u8]) -> Result<()> {
+        let merged = services::merge_service_or_ports_record(
+            key,
+            value,
+            existing,
+            self.destination,
+            &mut self.conflicts,
+        )?;
+        if merged != existing {
+            self.writes.insert(key.to_vec(), merged);
+        }
+        Ok(())
     }
-    Ok(writes)
+}
+
+/// Returns whether a key of the host's local store moves with the host. The index of agents, for
+/// example, does not.
+pub fn is_transferable_key(host: &str, key: &[u8]) -> bool {
+    let shared_prefixes = [keys::networks_prefix(), keys::all_addresses_prefix()];
+    let mut prefixes = shared_prefixes
+        .into_iter()
+        .chain(keys::host_record_prefixes(host));
+    if !prefixes.any(|prefix| key.starts_with(&prefix)) {
+        return false;
+    }
+
+    // Below these prefixes, some keys are only the store's own bookkeeping: the tenant numbers that
+    // it has handed out, the notices of freed addresses, and the drain markers of other hosts.
+    let is_bookkeeping = key == keys::tenant_numbers_key()
+        || key.starts_with(&keys::freed_addresses_prefix())
+        || keys::parse_drained_host(key).is_some_and(|drained| drained != host);
+    !is_bookkeeping
+}
+
+fn decode_networks(pairs: &KeyValueMap) -> NamedNetworkRecords {
+    let decode_pair =
+        |(key, value): (&Vec<u8>, &Vec<u8>)| NetworkRecord::from_key_value(key, value);
+    pairs.iter().filter_map(decode_pair).collect()
+}
+
+/// Returns the first network among these records that has default access lists or an exit.
+pub fn find_network_with_acl_or_exit(pairs: &KeyValueMap) -> Option<NetworkName> {
+    let mut networks = decode_networks(pairs).into_iter();
+    networks.find_map(|(name, record)| record.spec.has_access_lists_or_exit().then_some(name))
 }
 
 /// Returns the encoded records of the merged `networks` that differ from those in `stored`.
@@ -138,7 +185,7 @@ fn plan_network_writes(
     let mut writes = KeyValueMap::new();
     for index in 0..networks.len() {
         // Choose each network's layer 2 segment number, which a record written by an earlier
-        // release lacks.
+        // release lacks. Each choice must see the earlier ones, so the list is updated in place.
         let (name, record) = &networks[index];
         let segment = allocation::choose_layer2_segment_number(name, &record.spec, &networks);
         let (name, record) = &mut networks[index];
@@ -174,8 +221,9 @@ fn merge_conflicts_error(mut conflicts: Vec<String>, destination: &str) -> Error
 
 /// Merges the users and owners of `record` into `existing`, a network with the same definition.
 fn merge_users_and_owners(existing: &mut NetworkRecord, mut record: NetworkRecord) {
-    // An empty `users` list means that the network was added explicitly. If either list is empty,
-    // leave the merged list empty, so that the network is not removed with its last user.
+    // An empty `users` list means that the network was added explicitly, and is not removed with
+    // its last user. So an empty list in `existing` stays empty. An empty list in `record` empties
+    // the merged list only if a Docker network has declared `existing`.
     if record.users.is_empty() && existing.is_declared_by_docker() {
         existing.users.clear();
     }
@@ -189,8 +237,8 @@ fn merge_users_and_owners(existing: &mut NetworkRecord, mut record: NetworkRecor
         .retain(|entry| !existing.engine_exclusions.contains(entry));
     existing.engine_exclusions.extend(record.engine_exclusions);
 
-    // Keep the network's original definition. Otherwise, containers that an earlier release
-    // attached under that definition would never be updated.
+    // Keep `original`, the settings that the network had before it was changed. Otherwise,
+    // containers that an earlier release attached under those settings would never be updated.
     existing.original = existing.original.take().or(record.original);
 
     if record.sharing.permanent {
@@ -316,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn tenants_of_one_name_become_one_and_others_keep_apart() {
+    fn same_named_tenants_merge_and_others_get_free_numbers() {
         let stored = build_key_values(&[("networks/shop", network_json("acme", 1, "10.1.0.0/24"))]);
         let host_records = build_key_values(&[
             ("networks/blog", network_json("emca", 1, "10.1.0.0/24")),
@@ -343,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_brings_no_number_that_a_removed_tenant_had() {
+    fn the_number_of_a_removed_tenant_is_not_reused() {
         let tenant_numbers = json!({ "version": 1, "spent": [[1, 2]], "cooling": [], "since": 0 });
         let stored = build_key_values(&[("networks/tenants/numbers", tenant_numbers)]);
         let host_records =
@@ -400,7 +448,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_brings_no_key_of_another() {
+    fn keys_that_are_not_the_hosts_are_rejected() {
         for key in ["attachments/h1/web/eth1", "fabric/nodes/h2", "tokens/x"] {
             assert!(
                 plan_merge_into_fabric(

@@ -1,7 +1,10 @@
 //! Merges the services that a host brings into another store, and selects the services that it
 //! takes along when it leaves. Does no I/O.
 //!
-//! A service is a virtual address in a tenant, and its backends are the attachments that serve it.
+//! A service is a virtual address in a tenant (an isolated group of networks), and its backends are
+//! the attachments that serve it. A fabric is a group of hosts that share a store, and its ports
+//! record lists the service ports that are published on every host. A drain marker takes backends
+//! out of use.
 
 use std::collections::BTreeSet;
 
@@ -33,41 +36,73 @@ pub(super) fn merge_service_or_ports_record(
     destination: &str,
     conflicts: &mut Vec<String>,
 ) -> Result<Vec<u8>> {
-    if let Some((tenant, name)) = keys::parse_tenant_and_service_name(key) {
-        let local_service: ServiceRecord = decode(key, local_value)?;
-        let stored_service: ServiceRecord = decode(key, stored)?;
-        if local_service != stored_service {
-            let describe = |service: &ServiceRecord| {
-                format!(
-                    "{} of `{}`",
-                    join_with_commas(&service.addresses),
-                    service.network
-                )
-            };
-            conflicts.push(format!(
-                "service `{name}` of tenant `{tenant}` has {} here, and {} in {destination}; \
-                 remove its backends here, and run `netpipe gc`",
-                describe(&local_service),
-                describe(&stored_service)
-            ));
-        }
-    } else if key == keys::fabric_ports_key() {
+    if let Some(id) = keys::parse_tenant_and_service_name(key) {
+        let local_service = decode(key, local_value)?;
+        let stored_service = decode(key, stored)?;
+        conflicts.extend(describe_service_conflict(
+            &id,
+            &local_service,
+            &stored_service,
+            destination,
+        ));
+        return Ok(stored.to_vec());
+    }
+
+    if key == keys::fabric_ports_key() {
         let mut merged: FabricPortsRecord = decode(key, stored)?;
-        for port in decode::<FabricPortsRecord>(key, local_value)?.ports {
-            let conflict = merged
-                .ports
-                .iter()
-                .find_map(|other| describe_port_conflict(&port, other, destination));
-            if let Some(conflict) = conflict {
-                conflicts.push(conflict);
-            }
-            if !merged.ports.contains(&port) {
-                merged.ports.push(port);
-            }
-        }
+        let local: FabricPortsRecord = decode(key, local_value)?;
+        conflicts.extend(join_ports(&mut merged.ports, local.ports, destination));
         return encode(&merged);
     }
+
+    // Any other key, such as a drain marker, keeps the destination's value.
     Ok(stored.to_vec())
+}
+
+/// Describes the conflict if the two stores define a service differently.
+fn describe_service_conflict(
+    (tenant, name): &ServiceId,
+    local: &ServiceRecord,
+    stored: &ServiceRecord,
+    destination: &str,
+) -> Option<String> {
+    if local == stored {
+        return None;
+    }
+
+    let describe = |service: &ServiceRecord| {
+        format!(
+            "{} of `{}`",
+            join_with_commas(&service.addresses),
+            service.network
+        )
+    };
+    Some(format!(
+        "service `{name}` of tenant `{tenant}` has {} here, and {} in {destination}; \
+             remove its backends here, and run `netpipe gc`",
+        describe(local),
+        describe(stored)
+    ))
+}
+
+/// Adds the `local` ports that `merged` lacks. Returns a description of each conflict.
+fn join_ports(
+    merged: &mut Vec<FabricServicePortRange>,
+    local: Vec<FabricServicePortRange>,
+    destination: &str,
+) -> Vec<String> {
+    let mut conflicts = Vec::new();
+    for port in local {
+        conflicts.extend(
+            merged
+                .iter()
+                .find_map(|other| describe_port_conflict(&port, other, destination)),
+        );
+        if !merged.contains(&port) {
+            merged.push(port);
+        }
+    }
+    conflicts
 }
 
 /// Describes the conflict if two different services publish the same port on every host.
@@ -78,12 +113,13 @@ fn describe_port_conflict(
 ) -> Option<String> {
     let port = local.ports.start().max(other.ports.start());
     let ports_overlap = local.ports.contains(port) && other.ports.contains(port);
-    let [local_service, other_service] = [local, other]
-        .map(|range| format!("service `{}` of tenant `{}`", range.service, range.tenant));
-
-    if !ports_overlap || local.protocol != other.protocol || local_service == other_service {
+    let is_same_service = local.service == other.service && local.tenant == other.tenant;
+    if !ports_overlap || local.protocol != other.protocol || is_same_service {
         return None;
     }
+
+    let [local_service, other_service] = [local, other]
+        .map(|range| format!("service `{}` of tenant `{}`", range.service, range.tenant));
     let protocol = local.protocol;
     Some(format!(
         "port {port}/{protocol}: {local_service} has it here, and {other_service} in {destination}"
@@ -97,44 +133,18 @@ pub(super) fn retain_services_of_leaving_host(
     pairs: &mut KeyValueMap,
     keep_all: bool,
 ) -> Result<Vec<Vec<u8>>> {
-    let local_service_ids: BTreeSet<_> = pairs
-        .iter()
-        .filter_map(|(key, value)| AttachmentRecord::decode_if_backend(key, value))
-        .flat_map(|record| Vec::from_iter(record.service_ids()))
-        .collect();
+    let local_service_ids = list_services_with_backends(pairs);
     let is_kept = |id: &ServiceId| keep_all || local_service_ids.contains(id);
-    let ports = pairs
-        .get(&keys::fabric_ports_key())
-        .and_then(|value| decode::<FabricPortsRecord>(&keys::fabric_ports_key(), value).ok());
-    let services: Vec<_> = pairs
-        .iter()
-        .filter_map(|(key, value)| {
-            let id = keys::parse_tenant_and_service_name(key).filter(is_kept)?;
-            Some((id, decode::<ServiceRecord>(key, value).ok()?))
-        })
-        .collect();
+    let mut services = decode_services(pairs);
+    services.retain(|(id, _)| is_kept(id));
+    let ports_record = decode_fabric_ports(pairs);
 
-    // Remove all services with their ports, drain markers and reservations, and then put back those
-    // that are kept.
-    pairs.retain(|key, value| {
-        let is_service_reservation = keys::parse_network_and_ip(key).is_some()
-            && decode::<AddressRecord>(key, value)
-                .is_ok_and(|address| address.service_name().is_some());
-        !is_service_reservation && !key.starts_with(&keys::services_ports_and_drains_prefix())
-    });
-
-    // Recreate each service's address reservations: the local copy of a store has the services, but
-    // not their reservations.
-    for ((tenant, name), record) in &services {
-        pairs.insert(keys::service_key(tenant, name), encode(record)?);
-        let reservation = encode(&AddressRecord::new_service_reservation(name))?;
-        for ip in &record.addresses {
-            let entry = pairs.entry(keys::address_key(&record.network, *ip));
-            entry.or_insert_with(|| reservation.clone());
-        }
+    // Remove everything, and then put back what is kept.
+    remove_all_service_data(pairs);
+    for (id, record) in &services {
+        insert_service(pairs, id, record)?;
     }
-
-    if let Some(mut ports_record) = ports {
+    if let Some(mut ports_record) = ports_record {
         ports_record
             .ports
             .retain(|port| is_kept(&(port.tenant.clone(), port.service.clone())));
@@ -143,10 +153,66 @@ pub(super) fn retain_services_of_leaving_host(
         }
     }
 
-    let networks = services
+    let network_keys = services
         .iter()
         .map(|(_, service)| keys::network_key(&service.network));
-    Ok(networks.collect())
+    Ok(network_keys.collect())
+}
+
+/// Returns the services of which an attachment in `pairs` is a backend.
+fn list_services_with_backends(pairs: &KeyValueMap) -> BTreeSet<ServiceId> {
+    let mut ids = BTreeSet::new();
+    for (key, value) in pairs {
+        if let Some(backend) = AttachmentRecord::decode_if_backend(key, value) {
+            ids.extend(backend.service_ids());
+        }
+    }
+    ids
+}
+
+/// Returns the readable services in `pairs`.
+fn decode_services(pairs: &KeyValueMap) -> Vec<(ServiceId, ServiceRecord)> {
+    let mut services = Vec::new();
+    for (key, value) in pairs {
+        if let Some(id) = keys::parse_tenant_and_service_name(key)
+            && let Ok(record) = decode::<ServiceRecord>(key, value)
+        {
+            services.push((id, record));
+        }
+    }
+    services
+}
+
+fn decode_fabric_ports(pairs: &KeyValueMap) -> Option<FabricPortsRecord> {
+    let key = keys::fabric_ports_key();
+    decode(&key, pairs.get(&key)?).ok()
+}
+
+/// Removes all services, with their ports, drain markers and address reservations.
+fn remove_all_service_data(pairs: &mut KeyValueMap) {
+    pairs.retain(|key, value| {
+        let is_service_reservation = keys::parse_network_and_ip(key).is_some()
+            && decode::<AddressRecord>(key, value)
+                .is_ok_and(|address| address.service_name().is_some());
+        !is_service_reservation && !key.starts_with(&keys::services_ports_and_drains_prefix())
+    });
+}
+
+/// Inserts a service, and recreates its address reservations: the local copy of a store has the
+/// services, but not their reservations.
+fn insert_service(
+    pairs: &mut KeyValueMap,
+    (tenant, name): &ServiceId,
+    record: &ServiceRecord,
+) -> Result<()> {
+    pairs.insert(keys::service_key(tenant, name), encode(record)?);
+
+    let reservation = encode(&AddressRecord::new_service_reservation(name))?;
+    for ip in &record.addresses {
+        let entry = pairs.entry(keys::address_key(&record.network, *ip));
+        entry.or_insert_with(|| reservation.clone());
+    }
+    Ok(())
 }
 
 #[cfg(test)]

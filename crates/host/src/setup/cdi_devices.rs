@@ -1,5 +1,11 @@
 //! Writes the CDI (Container Device Interface) devices with which containers request networks, and
-//! Podman's hook for annotations. Podman's networks are updated together with the devices.
+//! Podman's hook for annotations. Podman's networks are updated together with the devices. Start at
+//! `sync_cdi_and_podman_networks`.
+//!
+//! The devices are in one CDI file, which CDI calls a spec. `netpipe setup` writes it below a root
+//! directory: normally `/`, but possibly the root of another system. A symbolic link in the state
+//! directory points to the file, and so saves which root was set up. The state directory also has a
+//! backup (copy) of the file.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -24,13 +30,177 @@ const LABEL_DEVICE_NAME: &str = "label";
 
 /// The name of the backup of the CDI file in the state directory. A repair reads the hook's command
 /// from it.
-const CDI_SPEC_COPY_FILE: &str = "devices.json";
+const CDI_SPEC_BACKUP_FILE: &str = "devices.json";
 
-fn build_hook_json(program: &Path, network: Option<&str>, options: &[String]) -> Value {
-    let mut arguments = vec!["netpipe", "hook"];
-    arguments.extend(network);
-    arguments.extend(options.iter().map(String::as_str));
-    json!({ "path": program, "args": arguments, "timeout": HOOK_TIMEOUT_SECS })
+/// Updates the CDI devices and Podman's networks to match the current networks, if this host is set
+/// up.
+pub fn sync_cdi_and_podman_networks(ctx: &Context) -> Result<()> {
+    if spec_path_under_saved_setup_root(ctx).is_none() {
+        return Ok(());
+    }
+
+    let _lock = lock_spec_file(ctx)?;
+    // Check again under the lock: `setup --undo` may have run in the meantime.
+    let Some(path) = spec_path_under_saved_setup_root(ctx) else {
+        return Ok(());
+    };
+
+    if let Some(text) = render_spec_if_outdated(ctx, &path)? {
+        write_atomically(&path, &text)?;
+    }
+
+    let podman = find_podman_network_dirs(ctx);
+    let hook_command = read_hook_command(ctx, read_if_exists(&path)?.as_deref())?;
+    if let Some(podman) = podman
+        && let Some(hook_command) = hook_command
+    {
+        podman.sync_network_files(ctx, &hook_command.program)?;
+    }
+    Ok(())
+}
+
+/// Works like `sync_cdi_and_podman_networks`, but a failure is only a warning.
+pub fn sync_cdi_and_podman_networks_or_warn(ctx: &Context) {
+    if let Err(error) = sync_cdi_and_podman_networks(ctx) {
+        ctx.warn(format!(
+            "the CDI devices were not updated: {error}; see `netpipe setup`"
+        ));
+    }
+}
+
+/// Lists the Podman network files that need to be written or removed.
+pub fn list_out_of_sync_podman_network_files(ctx: &Context) -> Result<Vec<PathBuf>> {
+    let Some(podman) = find_podman_network_dirs(ctx) else {
+        return Ok(Vec::new());
+    };
+    let changes = podman.plan_network_file_changes(ctx)?;
+    Ok(changes.into_iter().map(|(path, _)| path).collect())
+}
+
+/// Returns the text that the CDI file should have, or `None` if the file is up to date or the
+/// hook's command is unknown. The hook's program and options stay as they were set up. On a host
+/// set up by an earlier release, they can only be read from the file itself.
+pub fn render_spec_if_outdated(ctx: &Context, path: &Path) -> Result<Option<String>> {
+    let current_text = read_if_exists(path)?;
+    let Some(HookCommand { program, options }) = read_hook_command(ctx, current_text.as_deref())?
+    else {
+        return Ok(None);
+    };
+
+    let networks = ctx.registry()?.networks()?.into_iter();
+    let desired_text = render_cdi_spec(&program, &options, networks.map(|(name, _)| name));
+    Ok((current_text.as_ref() != Some(&desired_text)).then_some(desired_text))
+}
+
+/// The command that a CDI device runs when its container starts.
+struct HookCommand {
+    program: PathBuf,
+    options: Vec<String>,
+}
+
+/// Reads the hook's command from the backup of the CDI file, or else from `current_text`, the file's
+/// text.
+fn read_hook_command(ctx: &Context, current_text: Option<&str>) -> Result<Option<HookCommand>> {
+    let backup_text = read_if_exists(&backup_path(ctx))?;
+    for text in [backup_text.as_deref(), current_text].into_iter().flatten() {
+        if let Some((program, options)) = parse_hook_command_in_cdi_spec(text) {
+            return Ok(Some(HookCommand { program, options }));
+        }
+    }
+    Ok(None)
+}
+
+/// Points the symbolic link in the state directory at the CDI file and refreshes the backup, or
+/// removes both if the linked file no longer exists. A CDI file written for another system's root
+/// does not replace this host's.
+pub(super) fn update_spec_symlink_and_copy(ctx: &Context, paths: &SetupPaths) -> Result<()> {
+    let symlink_path = spec_symlink_path(&ctx.state_dir);
+    let spec_path = paths.cdi_spec_file();
+    let is_linked = fs::read_link(&symlink_path).is_ok_and(|path| path == spec_path);
+    let spec_text = read_if_exists(&spec_path)?;
+
+    if is_linked {
+        return match spec_text {
+            Some(text) => write_backup(ctx, &text),
+            None => remove_symlink_and_backup(ctx),
+        };
+    }
+
+    let Some(text) = spec_text else {
+        return Ok(());
+    };
+    let may_take_over_symlink = paths.is_host || !symlink_path.exists();
+    if may_take_over_symlink {
+        write_backup(ctx, &text)?;
+        netpipe_base::file::replace_symlink(&symlink_path, spec_path)?;
+    }
+    Ok(())
+}
+
+fn backup_path(ctx: &Context) -> PathBuf {
+    ctx.state_dir.join(CDI_SPEC_BACKUP_FILE)
+}
+
+fn write_backup(ctx: &Context, text: &str) -> Result<()> {
+    ensure_state_dir(&ctx.state_dir)?;
+    write_atomically(&backup_path(ctx), text)
+}
+
+fn remove_symlink_and_backup(ctx: &Context) -> Result<()> {
+    remove_if_exists(&spec_symlink_path(&ctx.state_dir))?;
+    remove_if_exists(&backup_path(ctx))?;
+    Ok(())
+}
+
+/// Creates the backup of the CDI file on a host that was set up by an earlier release.
+pub fn ensure_spec_backup_in_state_dir(ctx: &Context) -> Result<()> {
+    let backup = backup_path(ctx);
+    let Some(path) = spec_path_under_saved_setup_root(ctx) else {
+        return Ok(());
+    };
+    if backup.exists() {
+        return Ok(());
+    }
+
+    let _lock = lock_spec_file(ctx)?;
+    match read_if_exists(&path)? {
+        Some(text) if parse_hook_command_in_cdi_spec(&text).is_some() && !backup.exists() => {
+            write_atomically(&backup, &text)
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Returns the networks that have a device in the CDI file at `path`.
+pub(super) fn read_networks_in_spec(path: &Path) -> Vec<NetworkName> {
+    let text = fs::read_to_string(path).unwrap_or_default();
+    let file: Value = serde_json::from_str(&text).unwrap_or_default();
+    // Skip the first device: it is for containers that configure their links with labels, and names
+    // no network.
+    let devices = file["devices"].as_array().into_iter().flatten().skip(1);
+    devices
+        .filter_map(|device| device["name"].as_str()?.parse().ok())
+        .collect()
+}
+
+pub fn spec_symlink_path(state_dir: &Path) -> PathBuf {
+    state_dir.join(CDI_SPEC_SYMLINK)
+}
+
+/// Returns the path of the CDI file that this host keeps up to date. A file that was set up under
+/// another system's root counts only while that root exists.
+pub fn spec_path_under_saved_setup_root(ctx: &Context) -> Option<PathBuf> {
+    read_saved_setup_root(&ctx.state_dir).map(|root| SetupPaths::under_root(&root).cdi_spec_file())
+}
+
+/// Returns Podman's directories under the root that this host was set up for, if it was set up.
+pub fn find_podman_network_dirs(ctx: &Context) -> Option<PodmanNetworkDirs> {
+    read_saved_setup_root(&ctx.state_dir).map(|root| PodmanNetworkDirs::detect_under_root(&root))
+}
+
+/// Locks the CDI file. Two concurrent writers would each leave out the other's new network.
+pub fn lock_spec_file(ctx: &Context) -> Result<FileLock> {
+    lock::acquire_exclusive(&ctx.state_dir, "devices", "all", &ctx.interrupt)
 }
 
 /// Renders the CDI file, with a device for each network whose name is a valid device name.
@@ -93,6 +263,13 @@ pub fn warn_if_network_name_invalid_for_cdi(ctx: &Context, name: &NetworkName) {
     ));
 }
 
+fn build_hook_json(program: &Path, network: Option<&str>, options: &[String]) -> Value {
+    let mut arguments = vec!["netpipe", "hook"];
+    arguments.extend(network);
+    arguments.extend(options.iter().map(String::as_str));
+    json!({ "path": program, "args": arguments, "timeout": HOOK_TIMEOUT_SECS })
+}
+
 pub(super) fn render_podman_annotation_hook_json(program: &Path, options: &[String]) -> String {
     let file = json!({
         "version": "1.0.0",
@@ -101,156 +278,6 @@ pub(super) fn render_podman_annotation_hook_json(program: &Path, options: &[Stri
         "stages": ["createRuntime"],
     });
     format!("{file:#}\n")
-}
-
-pub fn spec_symlink_path(state_dir: &Path) -> PathBuf {
-    state_dir.join(CDI_SPEC_SYMLINK)
-}
-
-/// Returns the path of the CDI file that this host keeps up to date. A file that was set up under
-/// another system's root counts only while that root exists.
-pub fn spec_path_under_saved_setup_root(ctx: &Context) -> Option<PathBuf> {
-    read_saved_setup_root(&ctx.state_dir).map(|root| SetupPaths::under_root(&root).cdi_spec_file())
-}
-
-/// Returns Podman's directories under the root that this host was set up for, if it was set up.
-pub fn find_podman_network_dirs(ctx: &Context) -> Option<PodmanNetworkDirs> {
-    read_saved_setup_root(&ctx.state_dir).map(|root| PodmanNetworkDirs::detect_under_root(&root))
-}
-
-/// Locks the CDI file. Two concurrent writers would each leave out the other's new network.
-pub fn lock_spec_file(ctx: &Context) -> Result<FileLock> {
-    lock::acquire_exclusive(&ctx.state_dir, "devices", "all", &ctx.interrupt)
-}
-
-/// Points the symbolic link in the state directory at the CDI file and refreshes the backup, or
-/// removes both if the linked file no longer exists. A CDI file written for another system's root
-/// does not replace this host's.
-pub(super) fn update_spec_symlink_and_copy(ctx: &Context, paths: &SetupPaths) -> Result<()> {
-    let symlink_path = spec_symlink_path(&ctx.state_dir);
-    let spec_path = paths.cdi_spec_file();
-    let is_linked = fs::read_link(&symlink_path).is_ok_and(|path| path == spec_path);
-
-    let Some(text) = read_if_exists(&spec_path)? else {
-        if is_linked {
-            remove_if_exists(&symlink_path)?;
-            remove_if_exists(&ctx.state_dir.join(CDI_SPEC_COPY_FILE))?;
-        }
-        return Ok(());
-    };
-    if !is_linked && !paths.is_host && symlink_path.exists() {
-        return Ok(());
-    }
-
-    ensure_state_dir(&ctx.state_dir)?;
-    write_atomically(&ctx.state_dir.join(CDI_SPEC_COPY_FILE), &text)?;
-    if is_linked {
-        return Ok(());
-    }
-    netpipe_base::file::replace_symlink(&symlink_path, spec_path)
-}
-
-/// Updates the CDI devices and Podman's networks to match the current networks, if this host is set
-/// up. A failure is only a warning.
-pub fn sync_cdi_and_podman_networks_or_warn(ctx: &Context) {
-    if let Err(error) = sync_cdi_and_podman_networks(ctx) {
-        ctx.warn(format!(
-            "the CDI devices were not updated: {error}; see `netpipe setup`"
-        ));
-    }
-}
-
-/// Returns the networks that have a device in the CDI file at `path`.
-pub(super) fn read_networks_in_spec(path: &Path) -> Vec<NetworkName> {
-    let text = fs::read_to_string(path).unwrap_or_default();
-    let file: Value = serde_json::from_str(&text).unwrap_or_default();
-    // Skip the first device: it is for containers that configure their links with labels, and names
-    // no network.
-    let devices = file["devices"].as_array().into_iter().flatten().skip(1);
-    devices
-        .filter_map(|device| device["name"].as_str()?.parse().ok())
-        .collect()
-}
-
-/// Returns the text that the CDI file should have, or `None` if the file is up to date or the
-/// hook's command is unknown. The hook's program and options stay as they were set up. On a host
-/// set up by an earlier release, they can only be read from the file itself.
-pub fn render_spec_if_outdated(ctx: &Context, path: &Path) -> Result<Option<String>> {
-    let current_text = read_if_exists(path)?;
-    let Some((program, options)) = read_hook_command(ctx, current_text.as_deref())? else {
-        return Ok(None);
-    };
-
-    let networks = ctx.registry()?.networks()?.into_iter();
-    let desired_text = render_cdi_spec(&program, &options, networks.map(|(name, _)| name));
-    Ok((current_text.as_ref() != Some(&desired_text)).then_some(desired_text))
-}
-
-/// Returns the hook's program and options from the backup of the CDI file, or else from
-/// `current_text`, the file's text.
-fn read_hook_command(
-    ctx: &Context,
-    current_text: Option<&str>,
-) -> Result<Option<(PathBuf, Vec<String>)>> {
-    let copy = read_if_exists(&ctx.state_dir.join(CDI_SPEC_COPY_FILE))?;
-    Ok(copy
-        .as_deref()
-        .into_iter()
-        .chain(current_text)
-        .find_map(parse_hook_command_in_cdi_spec))
-}
-
-/// Lists the Podman network files that need to be written or removed.
-pub fn list_out_of_sync_podman_network_files(ctx: &Context) -> Result<Vec<PathBuf>> {
-    let Some(podman) = find_podman_network_dirs(ctx) else {
-        return Ok(Vec::new());
-    };
-    let changes = podman.plan_network_file_changes(ctx)?;
-    Ok(changes.into_iter().map(|(path, _)| path).collect())
-}
-
-/// Updates the CDI devices and Podman's networks to match the current networks, if this host is set
-/// up.
-pub fn sync_cdi_and_podman_networks(ctx: &Context) -> Result<()> {
-    if spec_path_under_saved_setup_root(ctx).is_none() {
-        return Ok(());
-    }
-
-    let _lock = lock_spec_file(ctx)?;
-    // Check again under the lock: `setup --undo` may have run in the meantime.
-    let Some(path) = spec_path_under_saved_setup_root(ctx) else {
-        return Ok(());
-    };
-
-    if let Some(text) = render_spec_if_outdated(ctx, &path)? {
-        write_atomically(&path, &text)?;
-    }
-
-    let podman = find_podman_network_dirs(ctx);
-    let hook_command = read_hook_command(ctx, read_if_exists(&path)?.as_deref())?;
-    if let (Some(podman), Some((program, _options))) = (podman, hook_command) {
-        podman.sync_network_files(ctx, &program)?;
-    }
-    Ok(())
-}
-
-/// Creates the backup of the CDI file on a host that was set up by an earlier release.
-pub fn ensure_spec_backup_in_state_dir(ctx: &Context) -> Result<()> {
-    let copy = ctx.state_dir.join(CDI_SPEC_COPY_FILE);
-    let Some(path) = spec_path_under_saved_setup_root(ctx) else {
-        return Ok(());
-    };
-    if copy.exists() {
-        return Ok(());
-    }
-
-    let _lock = lock_spec_file(ctx)?;
-    match read_if_exists(&path)? {
-        Some(text) if parse_hook_command_in_cdi_spec(&text).is_some() && !copy.exists() => {
-            write_atomically(&copy, &text)
-        }
-        _ => Ok(()),
-    }
 }
 
 #[cfg(test)]

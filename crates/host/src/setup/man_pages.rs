@@ -45,6 +45,33 @@ pub fn is_installed_by_package(paths: &SetupPaths) -> bool {
 }
 
 impl ManPagesAndCompletions {
+    /// Writes these manual pages and completion scripts, and removes any others that netpipe
+    /// installed. Returns one step for all pages together, and one for each script that exists or
+    /// should exist.
+    pub fn install(&self, paths: &SetupPaths, dry_run: bool) -> Result<Vec<SetupFileStep>> {
+        let mut steps = Vec::new();
+        let directory = paths.root.join(MAN_PAGES_DIR);
+        if let Some(change) = self.install_pages(&directory, dry_run)? {
+            steps.push(SetupFileStep::new(directory, change));
+        }
+
+        for (_shell, path) in SHELL_COMPLETION_PATHS {
+            let script = self
+                .scripts
+                .iter()
+                .find(|(script_path, _)| *script_path == path);
+            let path = paths.root.join(path);
+            let change = match script {
+                Some((_, text)) => Some(write_own_file(&path, text, COMPLETION_ENV_VAR, dry_run)?),
+                None => remove_own_file(&path, COMPLETION_ENV_VAR, dry_run)?,
+            };
+            if let Some(change) = change {
+                steps.push(SetupFileStep::new(path, change));
+            }
+        }
+        Ok(steps)
+    }
+
     /// Writes the manual pages into `directory`, and removes netpipe's other pages there. Returns
     /// the most significant kind of change, or `None` if netpipe has no pages to report.
     fn install_pages(
@@ -61,19 +88,22 @@ impl ManPagesAndCompletions {
 
         let mut changes = Vec::new();
         for (name, text) in &self.pages {
-            let path = directory.join(name);
-            changes.push(write_or_remove_file(
-                &path,
-                Some(text),
+            changes.push(write_own_file(
+                &directory.join(name),
+                text,
                 MAN_PAGE_TITLE,
                 dry_run,
             )?);
         }
         for name in stale_pages {
-            let path = directory.join(name);
-            changes.push(write_or_remove_file(&path, None, MAN_PAGE_TITLE, dry_run)?);
+            changes.extend(remove_own_file(
+                &directory.join(name),
+                MAN_PAGE_TITLE,
+                dry_run,
+            )?);
         }
 
+        // `Kept` is not listed, so pages that are not netpipe's go unreported.
         let by_significance = [
             SetupFileChangeKind::Written,
             SetupFileChangeKind::Removed,
@@ -81,80 +111,67 @@ impl ManPagesAndCompletions {
         ];
         Ok(by_significance
             .into_iter()
-            .find(|kind| changes.contains(&Some(*kind))))
-    }
-
-    /// Writes these manual pages and completion scripts, and removes any others that netpipe
-    /// installed. Returns one step for all pages together, and one for each script that exists or
-    /// should exist.
-    pub fn install(&self, paths: &SetupPaths, dry_run: bool) -> Result<Vec<SetupFileStep>> {
-        let mut steps = Vec::new();
-        let directory = paths.root.join(MAN_PAGES_DIR);
-        if let Some(change) = self.install_pages(&directory, dry_run)? {
-            steps.push(SetupFileStep::new(directory, change));
-        }
-
-        for (_, path) in SHELL_COMPLETION_PATHS {
-            let script = self
-                .scripts
-                .iter()
-                .find(|(script_path, _)| *script_path == path);
-            let path = paths.root.join(path);
-            let change = write_or_remove_file(
-                &path,
-                script.map(|(_, text)| text),
-                COMPLETION_ENV_VAR,
-                dry_run,
-            )?;
-            if let Some(change) = change {
-                steps.push(SetupFileStep::new(path, change));
-            }
-        }
-        Ok(steps)
+            .find(|kind| changes.contains(kind)))
     }
 }
 
-/// Writes `text` to a file, or removes the file if `text` is `None`. Returns `None` if there is
-/// nothing to remove.
-///
-/// Keeps what may not be netpipe's: a non-empty file that lacks `mark`, a symbolic link, or an
-/// unreadable file. Nothing is synced: there are many files, and the next `setup` rewrites any that
-/// a power failure has emptied.
-fn write_or_remove_file(
+/// What is at the path of a file that netpipe installs.
+enum ExistingFile {
+    Missing,
+    /// netpipe's file, or an empty file, with its text.
+    Own(String),
+    /// Something that may not be netpipe's: a file that lacks netpipe's mark, a symbolic link, or an
+    /// unreadable file.
+    Foreign,
+}
+
+impl ExistingFile {
+    /// Examines `path`. `mark` is the text by which netpipe recognises its file.
+    fn read(path: &Path, mark: &str) -> Self {
+        if path.is_symlink() {
+            return Self::Foreign;
+        }
+        match read_if_exists(path) {
+            Ok(None) => Self::Missing,
+            Ok(Some(text)) if text.is_empty() || text.contains(mark) => Self::Own(text),
+            Ok(Some(_)) | Err(_) => Self::Foreign,
+        }
+    }
+}
+
+/// Writes `text` to a file, unless a foreign file is in the way. Nothing is synced: there are many
+/// files, and the next `setup` rewrites any that a power failure has emptied.
+fn write_own_file(
     path: &Path,
-    text: Option<&String>,
+    text: &str,
     mark: &str,
     dry_run: bool,
-) -> Result<Option<SetupFileChangeKind>> {
-    let kept = text.is_some().then_some(SetupFileChangeKind::Kept);
-    let Ok(current_text) = read_if_exists(path) else {
-        return Ok(kept);
-    };
-    let lacks_mark = current_text
-        .as_ref()
-        .is_some_and(|current| !current.is_empty() && !current.contains(mark));
-    if path.is_symlink() || lacks_mark {
-        return Ok(kept);
+) -> Result<SetupFileChangeKind> {
+    match ExistingFile::read(path, mark) {
+        ExistingFile::Foreign => return Ok(SetupFileChangeKind::Kept),
+        ExistingFile::Own(current_text) if current_text == text => {
+            return Ok(SetupFileChangeKind::Unchanged);
+        }
+        ExistingFile::Own(_) | ExistingFile::Missing => {}
     }
 
-    let Some(text) = text else {
-        if current_text.is_none() {
-            return Ok(None);
-        }
-        if !dry_run {
-            remove_if_exists(path)?;
-        }
-        return Ok(Some(SetupFileChangeKind::Removed));
-    };
-
-    if current_text.as_ref() == Some(text) {
-        return Ok(Some(SetupFileChangeKind::Unchanged));
-    }
     if !dry_run {
         write_public_file(path, text)
             .or_fail_with(|| format!("cannot write `{}`", path.display()))?;
     }
-    Ok(Some(SetupFileChangeKind::Written))
+    Ok(SetupFileChangeKind::Written)
+}
+
+/// Removes a file if it is netpipe's. Returns `None` if there is nothing to remove.
+fn remove_own_file(path: &Path, mark: &str, dry_run: bool) -> Result<Option<SetupFileChangeKind>> {
+    if !matches!(ExistingFile::read(path, mark), ExistingFile::Own(_)) {
+        return Ok(None);
+    }
+
+    if !dry_run {
+        remove_if_exists(path)?;
+    }
+    Ok(Some(SetupFileChangeKind::Removed))
 }
 
 /// Writes a file that everyone may read. Removes the file if it cannot be written completely.

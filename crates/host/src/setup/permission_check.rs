@@ -3,7 +3,7 @@
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use super::SetupPaths;
 use netpipe_context::settings_file::SettingsFile;
@@ -13,6 +13,74 @@ pub struct InsecureFileWarning {
     pub fix: String,
 }
 
+/// Finds the secrets that other users can read, and the programs and directories that they can
+/// write.
+pub fn find_readable_keys_and_writable_paths(
+    settings: &SettingsFile,
+    paths: &SetupPaths,
+    program: &Path,
+) -> Vec<InsecureFileWarning> {
+    let mut warnings = Vec::new();
+    for path in list_secret_files(settings) {
+        if non_root_has_permission(path, libc::S_IROTH) {
+            warnings.push(InsecureFileWarning {
+                problem: format!("other users can read the secret `{}`", path.display()),
+                fix: format!("chmod go-rwx {}", path.display()),
+            });
+        }
+    }
+
+    for path in list_paths_trusted_by_root(settings, paths, program) {
+        if non_root_has_permission(&path, libc::S_IWOTH) {
+            warnings.push(InsecureFileWarning {
+                problem: format!(
+                    "other users can write `{}`, and so become root",
+                    path.display()
+                ),
+                fix: format!("chmod go-w {}", path.display()),
+            });
+        }
+    }
+    warnings
+}
+
+/// Lists the key and password files for connecting to a remote store, and the key files of this
+/// host's own member of a store cluster.
+fn list_secret_files(settings: &SettingsFile) -> Vec<&Path> {
+    let client = &settings.options.remote;
+    let client_files = client.kv_key.iter().chain(&client.kv_password_file);
+    let mut files: Vec<&Path> = client_files.map(AsRef::as_ref).collect();
+
+    for (option, value) in settings.member.iter().flatten() {
+        if option.ends_with("key-file") {
+            files.push(Path::new(value));
+        }
+    }
+    files
+}
+
+/// Lists the directories and files whose contents decide what runs as root.
+fn list_paths_trusted_by_root(
+    settings: &SettingsFile,
+    paths: &SetupPaths,
+    program: &Path,
+) -> Vec<PathBuf> {
+    // All unit files share one directory, so the unit's name does not matter.
+    let any_unit_file = paths.unit_file("any");
+    let installed_files = [
+        paths.cdi_spec_file(),
+        paths.oci_hook_file(),
+        any_unit_file,
+        settings.path.clone(),
+        program.to_owned(),
+    ];
+
+    let directories = installed_files.iter().filter_map(|file| file.parent());
+    let mut trusted: Vec<PathBuf> = directories.map(Path::to_path_buf).collect();
+    trusted.extend([program.to_owned(), settings.path.clone()]);
+    trusted
+}
+
 /// Returns whether a file's mode gives a permission to others, or to a group other than root's. The
 /// file's owner is not examined. `other_bit` is that permission's mode bit for "others".
 fn non_root_has_permission(path: &Path, other_bit: u32) -> bool {
@@ -20,66 +88,14 @@ fn non_root_has_permission(path: &Path, other_bit: u32) -> bool {
         return false;
     };
     let mode = metadata.mode();
-    // A sticky directory is safe: nobody can replace another user's file in it.
+    // A path with the sticky bit counts as safe. In such a directory, nobody can replace another
+    // user's file.
     if mode & libc::S_ISVTX != 0 {
         return false;
     }
 
+    // In a mode, the group's three permission bits are just above those for others.
     let group_bit = other_bit << 3;
     let is_root_group = metadata.gid() == 0;
     mode & other_bit != 0 || (mode & group_bit != 0 && !is_root_group)
-}
-
-/// Finds the secrets that other users can read, and the programs and directories that they can
-/// write.
-pub fn find_readable_keys_and_writable_paths(
-    file: &SettingsFile,
-    paths: &SetupPaths,
-    program: &Path,
-) -> Vec<InsecureFileWarning> {
-    let remote = &file.options.remote;
-    let member_key_files = file
-        .member
-        .iter()
-        .flatten()
-        .filter(|(key, _)| key.ends_with("key-file"))
-        .map(|(_, path)| Path::new(path));
-    let secret_paths = remote
-        .kv_key
-        .iter()
-        .chain(&remote.kv_password_file)
-        .map(AsRef::as_ref)
-        .chain(member_key_files);
-    let readable_secrets = secret_paths
-        .filter(|path| non_root_has_permission(path, libc::S_IROTH))
-        .map(|path| InsecureFileWarning {
-            problem: format!("other users can read the secret `{}`", path.display()),
-            fix: format!("chmod go-rwx {}", path.display()),
-        });
-
-    // Check whether other users can write the program, the settings file, or the directories that
-    // hold the program and `files`. The unit name `any` is a placeholder, used only to get the
-    // directory of the unit files.
-    let files = [
-        paths.cdi_spec_file(),
-        paths.oci_hook_file(),
-        paths.unit_file("any"),
-        file.path.clone(),
-    ];
-    let writable_paths = files
-        .iter()
-        .map(AsRef::as_ref)
-        .chain([program])
-        .filter_map(Path::parent)
-        .chain([program, &file.path])
-        .filter(|path| non_root_has_permission(path, libc::S_IWOTH))
-        .map(|path| InsecureFileWarning {
-            problem: format!(
-                "other users can write `{}`, and so become root",
-                path.display()
-            ),
-            fix: format!("chmod go-w {}", path.display()),
-        });
-
-    readable_secrets.chain(writable_paths).collect()
 }

@@ -1,4 +1,5 @@
-//! Plans the changes of `setup` and `setup --undo`, and applies them all or nothing.
+//! Plans the changes of `setup` (`SetupPlan::new`) and `setup --undo` (`plan_undo`), and applies
+//! them all or nothing (`run`).
 //!
 //! The embedded store is the host's local database of records. A member is a `kv serve` server,
 //! which can take that store over and share it with other hosts.
@@ -33,8 +34,8 @@ pub struct SetupPlan {
     pub steps: Vec<SetupFileStep>,
     pub paths: SetupPaths,
     is_undo: bool,
-    /// Whether the host runs a server of the built-in store (`kv serve`). Always true for an undo,
-    /// so that the server's unit is stopped too.
+    /// Whether the host runs a member. Always true for an undo, so that the member's unit is
+    /// stopped too.
     pub has_member: bool,
     /// Whether the store is reachable and has networks, for which Podman may need files.
     pub has_networks: bool,
@@ -69,23 +70,12 @@ impl SetupPlan {
         paths: SetupPaths,
         interrupt: Interrupt,
     ) -> Result<Self> {
-        // Merge the command line into the saved settings.
         let file = SettingsFile::load_from_root(&paths.root)?;
-        let docker_config_engine = engine_socket::find_custom_socket_in_docker_config()
-            .map(|socket| format!("unix://{}", socket.display()));
-        let mut options = cli_options
-            .with_defaults_from(&file.options)
-            .with_absolute_paths()?;
-        options.engine = cli_options
-            .engine
-            .clone()
-            .or(docker_config_engine)
-            .or(file.options.engine.clone());
-        options.remote.require_password_in_file()?;
+        let mut options = merge_options(cli_options, &file)?;
 
-        // Open the store, and plan moving the records if the host changes stores.
         let dropped = list_dropped_store_settings(cli_options, &options, &file.options)?;
-        let (ctx, former) = open_new_and_former_stores(&mut options, &file, &paths, interrupt)?;
+        let OpenedStores { ctx, former } =
+            open_new_and_former_stores(&mut options, &file, &paths, interrupt)?;
         if !dropped.is_empty() {
             ctx.warn(format!(
                 "settings of the former store are dropped: {}",
@@ -93,6 +83,7 @@ impl SetupPlan {
             ));
         }
 
+        // Find out which networks the store will have, including those that move there with the host.
         let has_member = member.is_some() || file.member.is_some();
         let is_known_store = has_member || options.remote.is_same_store(&file.options.remote);
         let mut networks = list_networks_for_cdi(&ctx, &paths, is_known_store)?;
@@ -105,63 +96,19 @@ impl SetupPlan {
         }
         let has_networks = !networks.is_empty() && !ctx.records.is_offline();
 
-        // Under another root, pass `--state-dir` to the hooks, because they find the settings
-        // through the state directory.
-        let hook_options: Vec<String> = match &options.state_dir {
-            Some(dir) if !paths.is_host => vec!["--state-dir".into(), dir.display().to_string()],
-            _ => Vec::new(),
-        };
         let program = runc_wrapper::current_exe_path()?;
         let text = settings::render_settings_file(&file, &options, member)?;
-        let new_settings = SettingsFile::parse(file.path.clone(), text.clone())?;
-
-        // Plan the files.
-        let mut steps = vec![
-            if file.text.as_ref() == Some(&text) {
-                SetupFileStep::new(file.path.clone(), SetupFileChangeKind::Unchanged)
-            } else {
-                SetupFileStep::plan_write(file.path.clone(), text)?
-            },
-            SetupFileStep::plan_write(
-                paths.cdi_spec_file(),
-                cdi_devices::render_cdi_spec(&program, &hook_options, networks),
-            )?,
-            SetupFileStep::plan_write(
-                paths.oci_hook_file(),
-                cdi_devices::render_podman_annotation_hook_json(&program, &hook_options),
-            )?,
-        ];
-        steps.extend(units::plan_unit_file_writes(
-            &paths,
-            &program,
-            &hook_options,
-        )?);
-        steps.extend(compose_sidecar::plan_install(
+        let new_file = SettingsFile::parse(file.path.clone(), text.clone())?;
+        let mut steps = vec![plan_settings_file(&file, text)?];
+        steps.extend(plan_integration_files(
             &ctx,
             &options,
             &paths,
-            program.as_ref(),
+            &program,
+            networks,
+            adds_runtime,
         )?);
-        steps.extend(docker_plugin_stub::plan_removal(&paths));
-
-        if let Some(step) = plan_docker_runtime(&paths, &program, &hook_options, adds_runtime)? {
-            steps.push(step);
-        }
-
-        for warning in
-            permission_check::find_readable_keys_and_writable_paths(&new_settings, &paths, &program)
-        {
-            ctx.warn(format!("{}: {}", warning.problem, warning.fix));
-        }
-
-        // Restart the units whose settings change.
-        let mut units_to_restart = Vec::new();
-        if options.name_value_pairs() != file.options.name_value_pairs() {
-            units_to_restart.extend([BOOT_UNIT, AGENT_UNIT]);
-        }
-        if new_settings.member != file.member || options.state_dir != file.options.state_dir {
-            units_to_restart.push(MEMBER_UNIT);
-        }
+        warn_of_insecure_files(&ctx, &new_file, &paths, &program);
 
         Ok(Self {
             ctx,
@@ -170,7 +117,7 @@ impl SetupPlan {
             is_undo: false,
             has_member,
             has_networks,
-            units_to_restart,
+            units_to_restart: list_units_with_changed_settings(&file, &options, &new_file),
             store_move,
         })
     }
@@ -196,46 +143,18 @@ impl SetupPlan {
         };
         let ctx = settings.build_context(StoreAccessMode::Claim, interrupt)?;
 
-        // Plan removing the files.
-        let path = paths.root.join(settings_file::SETTINGS_FILE);
-        let is_blank =
-            |text: Option<String>| text.is_none_or(|text| settings::has_only_header(&text));
         let mut steps = vec![
-            if read_if_exists(&path).is_ok_and(is_blank) {
-                SetupFileStep::plan_remove(path)
-            } else {
-                SetupFileStep::new(path, SetupFileChangeKind::Kept)
-            },
+            plan_settings_file_removal(&paths),
             SetupFileStep::plan_remove(paths.cdi_spec_file()),
             SetupFileStep::plan_remove(paths.oci_hook_file()),
         ];
-
-        let podman = PodmanNetworkDirs::detect_under_root(&paths.root);
-        // Keep the plugin's link while netpipe networks remain: Podman cannot stop a container
-        // without its network's plugin.
-        if let Some(link) = podman.plugin_symlink_path()
-            && link.is_symlink()
-            && podman.read_netpipe_networks().is_empty()
-        {
-            steps.push(SetupFileStep::plan_remove(link));
-        }
-
+        steps.extend(plan_podman_plugin_removal(&paths));
         steps.extend(units::plan_unit_file_removal(&paths)?);
         steps.extend(compose_sidecar::plan_removal(&paths));
         steps.extend(docker_plugin_stub::plan_write_if_docker_networks_remain(
             &ctx, &paths,
         )?);
-
-        let daemon_json = paths.docker_daemon_json();
-        if let Some(text) = read_if_exists(&daemon_json)? {
-            let without_runtime = docker_daemon_json::render_without_runtime(&text)
-                .map_err(|error| add_fix_file_hint(error, &daemon_json))?;
-            steps.push(if without_runtime == text {
-                SetupFileStep::new(daemon_json, SetupFileChangeKind::Unchanged)
-            } else {
-                SetupFileStep::plan_write(daemon_json, without_runtime)?
-            });
-        }
+        steps.extend(plan_docker_runtime_removal(&paths)?);
 
         Ok(Self {
             ctx,
@@ -305,29 +224,31 @@ impl SetupPlan {
             None => self.run_steps(use_systemd, had_dns)?,
         };
 
-        // Stop the DNS server after an undo that leaves no agent, or start it again if it was in
-        // use and has stopped.
         if self.is_undo && agent::running_pid(state_dir).is_none() {
-            self.stop_dns_server(false);
-        } else if use_systemd
-            && had_dns
-            && fallbacks.is_active()
-            && agent::dns_server_pid(state_dir).is_none()
-        {
-            let _ = systemd::run_systemctl(&["start"], &[DNS_UNIT]);
+            // No agent is left that would stop the DNS server.
+            self.stop_dns_server();
+        } else if use_systemd && had_dns {
+            let has_dns_server_stopped =
+                fallbacks.is_active() && agent::dns_server_pid(state_dir).is_none();
+            if has_dns_server_stopped {
+                let _ = systemd::run_systemctl(&["start"], &[DNS_UNIT]);
+            }
         }
         Ok(units)
     }
 
-    /// Stops netpipe's DNS server, and with `stops_unit` its systemd unit too. Call this before
-    /// systemd is reloaded without the unit's file: after that, systemd would never close the
-    /// server's sockets.
-    fn stop_dns_server(&self, stops_unit: bool) {
+    /// Stops netpipe's DNS server, unless the plan is for another system's root.
+    fn stop_dns_server(&self) {
         if self.paths.is_host {
             fallback::stop_dns_and_unblock_fallbacks(&self.ctx.state_dir);
-            if stops_unit {
-                let _ = systemd::run_systemctl(&["stop"], &[DNS_UNIT]);
-            }
+        }
+    }
+
+    /// Stops the DNS server's systemd unit. Call this before systemd is reloaded without the unit's
+    /// file: after that, systemd would never close the server's sockets.
+    fn stop_dns_unit(&self) {
+        if self.paths.is_host {
+            let _ = systemd::run_systemctl(&["stop"], &[DNS_UNIT]);
         }
     }
 
@@ -388,7 +309,8 @@ impl SetupPlan {
 
         if self.is_undo {
             systemd::stop_and_disable_units(units)?;
-            self.stop_dns_server(true);
+            self.stop_dns_server();
+            self.stop_dns_unit();
             self.write_files()?;
             systemd::daemon_reload()
         } else {
@@ -399,22 +321,30 @@ impl SetupPlan {
 
     fn clean_up_after_success(&self, use_systemd: bool) {
         if use_systemd && !self.has_member && !is_taken_over_by_member(&self.ctx.state_dir) {
-            // Disable the unused unit of the built-in store's server. Otherwise the server would
-            // take over the store again at the next boot, with default options.
+            // Disable the member's unused unit. Otherwise the member would take over the embedded
+            // store again at the next boot, with default options.
             if let Err(error) = systemd::disable_if_stopped(MEMBER_UNIT) {
                 self.ctx.warn(error.to_string());
             }
         }
 
-        // Remove the directories that the changes have left empty.
-        if self
+        self.remove_emptied_dirs();
+        if !self.is_undo && self.has_networks {
+            cdi_devices::sync_cdi_and_podman_networks_or_warn(&self.ctx);
+        }
+    }
+
+    /// Removes the directories that the changes have left empty. Removing one that still has files,
+    /// such as keys or settings, fails as intended.
+    fn remove_emptied_dirs(&self) {
+        let changes_docker_plugin = self
             .changing_steps()
-            .any(|step| step.path.ends_with("plugins/netpipe.json"))
-        {
+            .any(|step| step.path.ends_with("plugins/netpipe.json"));
+        if changes_docker_plugin {
             let _ = fs::remove_dir(self.paths.root.join("etc/docker/plugins"));
         }
+
         if self.is_undo {
-            // Removing the directory fails, as intended, if it still has keys or settings.
             let _ = fs::remove_dir(self.paths.root.join("etc/netpipe"));
             for drop_in in [
                 self.paths.podman_scopes_drop_in(),
@@ -422,8 +352,6 @@ impl SetupPlan {
             ] {
                 let _ = drop_in.parent().map(fs::remove_dir);
             }
-        } else if self.has_networks {
-            cdi_devices::sync_cdi_and_podman_networks_or_warn(&self.ctx);
         }
     }
 
@@ -431,7 +359,10 @@ impl SetupPlan {
     fn roll_back(&self, before: &StateBeforeSetup, units: &[UnitStatus], use_systemd: bool) {
         systemd::undo_start_and_enable(units);
         if !before.had_dns {
-            self.stop_dns_server(use_systemd);
+            self.stop_dns_server();
+            if use_systemd {
+                self.stop_dns_unit();
+            }
         }
         if !before.had_member && is_taken_over_by_member(&self.ctx.state_dir) {
             self.reclaim_embedded_store();
@@ -520,6 +451,128 @@ impl SetupPlan {
     }
 }
 
+/// Returns the saved options, overridden by the command line. The container engine comes from the
+/// command line, or else from Docker's configuration, or else from the saved options.
+fn merge_options(
+    cli_options: &HostGlobalOptions,
+    file: &SettingsFile,
+) -> Result<HostGlobalOptions> {
+    let docker_config_engine = engine_socket::find_custom_socket_in_docker_config()
+        .map(|socket| format!("unix://{}", socket.display()));
+    let mut options = cli_options
+        .with_defaults_from(&file.options)
+        .with_absolute_paths()?;
+    options.engine = cli_options
+        .engine
+        .clone()
+        .or(docker_config_engine)
+        .or(file.options.engine.clone());
+    options.remote.require_password_in_file()?;
+    Ok(options)
+}
+
+fn plan_settings_file(file: &SettingsFile, new_text: String) -> Result<SetupFileStep> {
+    let path = file.path.clone();
+    if file.text.as_ref() == Some(&new_text) {
+        return Ok(SetupFileStep::new(path, SetupFileChangeKind::Unchanged));
+    }
+    SetupFileStep::plan_write(path, new_text)
+}
+
+/// Plans the files through which systemd, Docker, Podman and Compose run `program`.
+fn plan_integration_files(
+    ctx: &Context,
+    options: &HostGlobalOptions,
+    paths: &SetupPaths,
+    program: &Path,
+    networks: Vec<NetworkName>,
+    adds_runtime: bool,
+) -> Result<Vec<SetupFileStep>> {
+    // Under another root, pass `--state-dir` to the hooks, because they find the settings through
+    // the state directory.
+    let hook_options: Vec<String> = match &options.state_dir {
+        Some(dir) if !paths.is_host => vec!["--state-dir".into(), dir.display().to_string()],
+        _ => Vec::new(),
+    };
+
+    let cdi_spec = cdi_devices::render_cdi_spec(program, &hook_options, networks);
+    let podman_hook = cdi_devices::render_podman_annotation_hook_json(program, &hook_options);
+    let mut steps = vec![
+        SetupFileStep::plan_write(paths.cdi_spec_file(), cdi_spec)?,
+        SetupFileStep::plan_write(paths.oci_hook_file(), podman_hook)?,
+    ];
+    steps.extend(units::plan_unit_file_writes(paths, program, &hook_options)?);
+    steps.extend(compose_sidecar::plan_install(ctx, options, paths, program)?);
+    steps.extend(docker_plugin_stub::plan_removal(paths));
+    steps.extend(plan_docker_runtime(
+        paths,
+        program,
+        &hook_options,
+        adds_runtime,
+    )?);
+    Ok(steps)
+}
+
+fn warn_of_insecure_files(ctx: &Context, file: &SettingsFile, paths: &SetupPaths, program: &Path) {
+    for warning in permission_check::find_readable_keys_and_writable_paths(file, paths, program) {
+        ctx.warn(format!("{}: {}", warning.problem, warning.fix));
+    }
+}
+
+/// Lists the units that must restart to pick up `new_options` and the member table of `new_file`.
+fn list_units_with_changed_settings(
+    old_file: &SettingsFile,
+    new_options: &HostGlobalOptions,
+    new_file: &SettingsFile,
+) -> Vec<&'static str> {
+    let mut units = Vec::new();
+    if new_options.name_value_pairs() != old_file.options.name_value_pairs() {
+        units.extend([BOOT_UNIT, AGENT_UNIT]);
+    }
+    if new_file.member != old_file.member || new_options.state_dir != old_file.options.state_dir {
+        units.push(MEMBER_UNIT);
+    }
+    units
+}
+
+/// Plans removing the settings file, unless it has settings or cannot be read.
+fn plan_settings_file_removal(paths: &SetupPaths) -> SetupFileStep {
+    let path = paths.root.join(settings_file::SETTINGS_FILE);
+    let is_blank = |text: Option<String>| text.is_none_or(|text| settings::has_only_header(&text));
+    if read_if_exists(&path).is_ok_and(is_blank) {
+        SetupFileStep::plan_remove(path)
+    } else {
+        SetupFileStep::new(path, SetupFileChangeKind::Kept)
+    }
+}
+
+/// Plans removing the link to netpipe's Podman plugin, unless netpipe networks remain: Podman cannot
+/// stop a container without its network's plugin.
+fn plan_podman_plugin_removal(paths: &SetupPaths) -> Option<SetupFileStep> {
+    let podman = PodmanNetworkDirs::detect_under_root(&paths.root);
+    let link = podman.plugin_symlink_path()?;
+    let is_removable = link.is_symlink() && podman.read_netpipe_networks().is_empty();
+    is_removable.then(|| SetupFileStep::plan_remove(link))
+}
+
+/// Plans removing netpipe's runtime from Docker's daemon.json. Returns `None` if that file is missing.
+fn plan_docker_runtime_removal(paths: &SetupPaths) -> Result<Option<SetupFileStep>> {
+    let path = paths.docker_daemon_json();
+    let Some(text) = read_if_exists(&path)? else {
+        return Ok(None);
+    };
+
+    let without_runtime = docker_daemon_json::render_without_runtime(&text)
+        .map_err(|error| add_fix_file_hint(error, &path))?;
+    if without_runtime == text {
+        return Ok(Some(SetupFileStep::new(
+            path,
+            SetupFileChangeKind::Unchanged,
+        )));
+    }
+    SetupFileStep::plan_write(path, without_runtime).map(Some)
+}
+
 /// Plans writing netpipe's runtime to Docker's daemon.json, if the user requests that or the file
 /// already has the runtime.
 fn plan_docker_runtime(
@@ -567,14 +620,20 @@ fn list_dropped_store_settings(
     new: &HostGlobalOptions,
     old: &HostGlobalOptions,
 ) -> Result<Vec<&'static str>> {
-    let dropped: Vec<_> = new
+    if new.remote.is_same_store(&old.remote) {
+        return Ok(Vec::new());
+    }
+
+    let mut dropped = Vec::new();
+    let pairs = new
         .name_value_pairs()
         .into_iter()
-        .zip(old.name_value_pairs())
-        .filter(|((_, new), (_, old))| new.is_none() && old.is_some())
-        .map(|((key, _), _)| key)
-        .filter(|key| key.starts_with("kv-") && !new.remote.is_same_store(&old.remote))
-        .collect();
+        .zip(old.name_value_pairs());
+    for ((key, new_value), (_, old_value)) in pairs {
+        if key.starts_with("kv-") && old_value.is_some() && new_value.is_none() {
+            dropped.push(key);
+        }
+    }
 
     let is_prefix_explicit =
         cli_options.remote.kv_prefix.is_some() || cli_options.remote.is_embedded();
@@ -590,44 +649,57 @@ fn list_dropped_store_settings(
     }
 }
 
-/// Returns a context for the host's new store, and a second context for its former store if that
-/// differs. Adds the host's name to `options` if the name must be saved.
+/// The stores that a setup deals with.
+struct OpenedStores {
+    /// A context for the store that the host will use.
+    ctx: Context,
+    /// A context for the store that the host has used so far, if that differs.
+    former: Option<Context>,
+}
+
+/// Opens the host's new and former stores. Adds the host's name to `options` if the settings file
+/// must save it.
 fn open_new_and_former_stores(
     options: &mut HostGlobalOptions,
     file: &SettingsFile,
     paths: &SetupPaths,
     interrupt: Interrupt,
-) -> Result<(Context, Option<Context>)> {
-    let mut ctx = options
-        .to_settings_with_fabric()?
-        .build_context(StoreAccessMode::Report, interrupt.clone())?;
+) -> Result<OpenedStores> {
+    let mut ctx = build_context(options, interrupt.clone())?;
     ctx.require_supported_kernel()?;
     // A system image is used by many hosts, so it gets neither this host's name nor its records.
     if !paths.is_host && options.state_dir.is_none() {
-        return Ok((ctx, None));
+        return Ok(OpenedStores { ctx, former: None });
     }
 
     // Keep the host name that records and links already have, even if the kernel's host name
-    // changes later.
+    // changes later. The context must then be built again, with that name.
     let former = open_former_store(&ctx, options, file);
     if options.host_name.is_none()
         && let Some(former) = &former
-        && former
-            .records
-            .kv()
-            .and_then(host::list_host_names)
-            .is_ok_and(|names| names.contains(&former.host))
+        && store_knows_host(former)
     {
         options.host_name = Some(former.host.clone());
-        ctx = options
-            .to_settings_with_fabric()?
-            .build_context(StoreAccessMode::Report, interrupt)?;
+        ctx = build_context(options, interrupt)?;
     }
 
+    // If the store does not save the host's name by itself, the settings file must.
     if !ctx.records.config().saves_host_name {
         options.host_name = Some(ctx.host.clone());
     }
-    Ok((ctx, former))
+    Ok(OpenedStores { ctx, former })
+}
+
+fn build_context(options: &HostGlobalOptions, interrupt: Interrupt) -> Result<Context> {
+    options
+        .to_settings_with_fabric()?
+        .build_context(StoreAccessMode::Report, interrupt)
+}
+
+/// Returns whether the store of `ctx` can be read, and lists the host of `ctx`.
+fn store_knows_host(ctx: &Context) -> bool {
+    let host_names = ctx.records.kv().and_then(host::list_host_names);
+    host_names.is_ok_and(|names| names.contains(&ctx.host))
 }
 
 fn add_fix_file_hint(error: Error, path: &Path) -> Error {
@@ -642,28 +714,40 @@ pub fn ensure_settings_file_and_cdi_symlink(
     cli_options: &HostGlobalOptions,
 ) -> Result<()> {
     let file = cli_options.read_settings_file()?;
-    let paths = SetupPaths::under_root(&settings_file::resolve_setup_root(
-        cli_options.custom_state_dir(),
-    ));
+    if file.text.is_some() {
+        ensure_cdi_symlink(ctx, cli_options)
+    } else {
+        write_missing_settings_file(ctx, &file)
+    }
+}
+
+/// Links the state directory to the CDI file, if that file exists and the link does not.
+fn ensure_cdi_symlink(ctx: &Context, cli_options: &HostGlobalOptions) -> Result<()> {
+    let root = settings_file::resolve_setup_root(cli_options.custom_state_dir());
+    let paths = SetupPaths::under_root(&root);
     let has_spec_symlink = cdi_devices::spec_symlink_path(&ctx.state_dir).is_symlink();
-    if file.text.is_some() && !has_spec_symlink && paths.cdi_spec_file().exists() {
-        let _lock = cdi_devices::lock_spec_file(ctx)?;
-        return cdi_devices::update_spec_symlink_and_copy(ctx, &paths);
+    if has_spec_symlink || !paths.cdi_spec_file().exists() {
+        return Ok(());
     }
 
-    // Do not write a settings file if one exists, or if there are no options to save. In the latter
-    // case, the file may only be missing because an editor is replacing it.
-    if file.text.is_some() || file.option_sources.keys().all(|key| key == "state-dir") {
+    let _lock = cdi_devices::lock_spec_file(ctx)?;
+    cdi_devices::update_spec_symlink_and_copy(ctx, &paths)
+}
+
+/// Saves the options of a host that has no settings file.
+fn write_missing_settings_file(ctx: &Context, file: &SettingsFile) -> Result<()> {
+    // Without options to save, the file may only be missing because an editor is replacing it.
+    if file.option_sources.keys().all(|key| key == "state-dir") {
         return Ok(());
     }
 
     let _lock = cdi_devices::lock_spec_file(ctx)?;
     if file.path.exists() {
-        Ok(())
-    } else {
-        write_atomically(
-            &file.path,
-            settings::render_settings_file(&file, &file.options, None)?,
-        )
+        return Ok(());
     }
+    let member = None;
+    write_atomically(
+        &file.path,
+        settings::render_settings_file(file, &file.options, member)?,
+    )
 }

@@ -21,34 +21,19 @@ pub const HOOK_TIMEOUT_SECS: u32 = 60;
 /// The prefix of runtime arguments that are passed to the hook.
 pub const HOOK_OPTION_PREFIX: &str = "--netpipe-hook=";
 
-/// The environment variable that tells the hook not to fail for a container without netpipe's
-/// labels. Its value is the container's ID. Docker also uses the runtime for things that are not
-/// containers, such as its plugins.
+/// The environment variable that tells the hook not to fail. It is set, to the container's ID, if
+/// the container has none of netpipe's labels and so has not asked for netpipe. That also covers
+/// Docker's plugins, which use the same runtime but are not containers.
 pub const HOOK_IGNORE_ERRORS_ENV_VAR: &str = "NETPIPE_HOOK_UNASKED";
 
 /// Adds the hook if a container is being created, then executes runc. Returns only on failure.
 pub fn add_hook_and_exec_runc(arguments: &[OsString]) -> Error {
-    let mut options = Vec::new();
-    let mut runc_arguments = Vec::new();
-    for argument in arguments {
-        match argument
-            .to_str()
-            .and_then(|text| text.strip_prefix(HOOK_OPTION_PREFIX))
-        {
-            Some(option) => options.push(option.to_owned()),
-            None => runc_arguments.push(argument.clone()),
-        }
-    }
-
-    // A failure to add the hook is fatal only for a container that has netpipe's labels.
-    if let (Some(bundle), Some(id)) = (parse_bundle_dir(&runc_arguments), runc_arguments.last()) {
-        let id = id.to_string_lossy();
-        let unlabelled_id = (!starting::has_netpipe_labels(&bundle, &id)).then_some(&*id);
-        match add_hook_to_bundle(&bundle.join("config.json"), &options, unlabelled_id) {
-            Err(error) if unlabelled_id.is_none() => return error,
-            Err(error) => syslog::send_warning(&error.to_string()),
-            Ok(()) => {}
-        }
+    let WrapperArguments {
+        hook_options,
+        runc_arguments,
+    } = WrapperArguments::parse(arguments);
+    if let Err(error) = add_hook_if_creating(&runc_arguments, &hook_options) {
+        return error;
     }
 
     let runtime = std::env::var_os("NETPIPE_RUNTIME").unwrap_or_else(|| DEFAULT_RUNTIME.into());
@@ -57,6 +42,49 @@ pub fn add_hook_and_exec_runc(arguments: &[OsString]) -> Error {
     Error::failed(format!("cannot run `{name}`"))
         .with_cause(error)
         .with_hint("install runc, or name the runtime in NETPIPE_RUNTIME")
+}
+
+/// The wrapper's arguments, divided between the hook and runc.
+#[derive(Default)]
+struct WrapperArguments {
+    hook_options: Vec<String>,
+    runc_arguments: Vec<OsString>,
+}
+
+impl WrapperArguments {
+    fn parse(arguments: &[OsString]) -> Self {
+        let mut parsed = Self::default();
+        for argument in arguments {
+            let hook_option = argument
+                .to_str()
+                .and_then(|text| text.strip_prefix(HOOK_OPTION_PREFIX));
+            match hook_option {
+                Some(option) => parsed.hook_options.push(option.to_owned()),
+                None => parsed.runc_arguments.push(argument.clone()),
+            }
+        }
+        parsed
+    }
+}
+
+/// Adds the hook if the runc command creates a container. A failure is an error only if the container
+/// has netpipe's labels, and is otherwise logged.
+fn add_hook_if_creating(runc_arguments: &[OsString], hook_options: &[String]) -> Result<()> {
+    let (Some(bundle), Some(id)) = (parse_bundle_dir(runc_arguments), runc_arguments.last()) else {
+        return Ok(());
+    };
+    let id = id.to_string_lossy();
+    let has_labels = starting::has_netpipe_labels(&bundle, &id);
+
+    let unlabelled_id = if has_labels { None } else { Some(&*id) };
+    let result = add_hook_to_bundle(&bundle.join("config.json"), hook_options, unlabelled_id);
+    if has_labels {
+        return result;
+    }
+    if let Err(error) = result {
+        syslog::send_warning(&error.to_string());
+    }
+    Ok(())
 }
 
 /// Returns the bundle directory if the runc command line creates a container.
@@ -92,7 +120,8 @@ fn add_hook_to_bundle(
         serde_json::from_slice(&text).or_fail_with(error_message)?;
 
     let hook = build_hook_json(&current_exe_path()?, options, unlabelled_id);
-    let stages = bundle.entry("hooks").or_insert(Value::Null);
+    // `hooks` may be missing, or may be something other than an object, such as `null`.
+    let stages = bundle.entry("hooks").or_insert_with(|| json!({}));
     if !stages.is_object() {
         *stages = json!({});
     }

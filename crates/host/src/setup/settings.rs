@@ -14,6 +14,9 @@ const HEADER_COMMENT: &str = "\
 # before them. A running agent follows a change; `netpipe doctor` shows what counts.
 ";
 
+const RETENTION_KEY: &str = "auto-compaction-retention";
+const DEFAULT_RETENTION: &str = "1h";
+
 /// Returns the settings file's text with `options` applied, and with its member table replaced by
 /// `member` if that is given.
 pub(super) fn render_settings_file(
@@ -22,44 +25,71 @@ pub(super) fn render_settings_file(
     member: Option<&KvServeSettings>,
 ) -> Result<String> {
     let old_text = file.text.as_deref().unwrap_or(HEADER_COMMENT);
-    let member = member
-        .map(|member| with_default_compaction_retention(member.clone(), file.member.as_ref()));
-    let member = member
-        .as_ref()
-        .filter(|member| file.member.as_ref() != Some(member));
-
-    // Find the settings that change. If there are none, keep the text exactly as it is.
-    let old_pairs = match file.text {
-        Some(_) => file.options.name_value_pairs(),
-        None => HostGlobalOptions::default().name_value_pairs(),
-    };
-    let pairs = options.name_value_pairs().into_iter().zip(old_pairs);
-    let changes: Vec<_> = pairs.filter(|(new, old)| new != old).collect();
-    if changes.is_empty() && member.is_none() {
+    let changed_member = find_changed_member(file, member);
+    let changed_options = list_changed_options(file, options);
+    if changed_options.is_empty() && changed_member.is_none() {
         return Ok(old_text.to_owned());
     }
 
-    let unix_text =
-        old_text.replace("\r\n", "\n") + if old_text.ends_with('\n') { "" } else { "\n" };
+    let unix_text = with_unix_line_endings(old_text);
     // Split off the leading comment: it is about the whole file, and must not be removed with the
     // first setting.
     let (head, body) = split_leading_comment(&unix_text);
     let document = body.parse::<DocumentMut>();
     let mut document = document.or_fail_with(|| "cannot write the settings".into())?;
 
-    for ((key, value), _) in changes {
+    for (key, value) in changed_options {
         set_or_remove_toml_key(document.as_table_mut(), key, value.as_ref());
     }
-    if let Some(member) = member {
-        document.insert(MEMBER_TOML_TABLE, Item::Table(build_member_table(member)));
+    if let Some(member) = changed_member {
+        document.insert(MEMBER_TOML_TABLE, Item::Table(build_member_table(&member)));
     }
+    Ok(with_line_endings_of(old_text, format!("{head}{document}")))
+}
 
-    let text = format!("{head}{document}");
-    Ok(if old_text.contains("\r\n") {
-        text.replace('\n', "\r\n")
+/// Returns the member table to write, or `None` if none is requested or the file already has it.
+fn find_changed_member(
+    file: &SettingsFile,
+    requested: Option<&KvServeSettings>,
+) -> Option<KvServeSettings> {
+    let saved = file.member.as_ref();
+    let member = with_default_compaction_retention(requested?.clone(), saved);
+    (saved != Some(&member)).then_some(member)
+}
+
+/// Returns the key and the new value of each option that differs from the file. A value of `None`
+/// removes the option.
+fn list_changed_options(
+    file: &SettingsFile,
+    options: &HostGlobalOptions,
+) -> Vec<(&'static str, Option<Value>)> {
+    let old_options = match file.text {
+        Some(_) => file.options.name_value_pairs(),
+        None => HostGlobalOptions::default().name_value_pairs(),
+    };
+
+    let mut changed = Vec::new();
+    for (new, old) in options.name_value_pairs().into_iter().zip(old_options) {
+        if new != old {
+            changed.push(new);
+        }
+    }
+    changed
+}
+
+/// Returns `text` with each line, including the last, ending in a plain newline.
+fn with_unix_line_endings(text: &str) -> String {
+    let missing_newline = if text.ends_with('\n') { "" } else { "\n" };
+    text.replace("\r\n", "\n") + missing_newline
+}
+
+/// Gives `unix_text` DOS line endings if `model` has them.
+fn with_line_endings_of(model: &str, unix_text: String) -> String {
+    if model.contains("\r\n") {
+        unix_text.replace('\n', "\r\n")
     } else {
-        text
-    })
+        unix_text
+    }
 }
 
 /// Splits `text` after its leading comment lines and blank lines.
@@ -77,7 +107,10 @@ fn build_member_table(member: &KvServeSettings) -> toml_edit::Table {
     let mut table = toml_edit::Table::new();
     table.decor_mut().set_prefix("\n");
     for (key, text) in member {
-        let value = text.parse().map_or(text.as_str().into(), Value::Bool);
+        let value = match text.parse::<bool>() {
+            Ok(flag) => Value::Bool(flag),
+            Err(_) => Value::from(text.as_str()),
+        };
         set_or_remove_toml_key(&mut table, key, Some(&value));
     }
     table
@@ -90,32 +123,37 @@ fn with_default_compaction_retention(
     mut member: KvServeSettings,
     former: Option<&KvServeSettings>,
 ) -> KvServeSettings {
-    const RETENTION_KEY: &str = "auto-compaction-retention";
-    const DEFAULT_RETENTION: &str = "1h";
-
-    let counts_revisions = member
-        .get("auto-compaction-mode")
-        .is_some_and(|mode| mode == "revision");
-    let is_configured = counts_revisions
-        || member.contains_key(RETENTION_KEY)
-        || member.contains_key("config-file");
-    let has_default = |former: &KvServeSettings| {
-        former
-            .get(RETENTION_KEY)
-            .is_some_and(|retention| retention == DEFAULT_RETENTION)
-    };
-    let has_data = member
-        .get("data-dir")
-        .is_some_and(|data_dir| std::path::Path::new(data_dir).join("member.json").exists());
-
-    let gets_default = match former {
-        Some(former) => has_default(former),
-        None => !has_data,
-    };
-    if !is_configured && gets_default {
+    if !may_configure_retention(&member) && should_get_default_retention(&member, former) {
         member.insert(RETENTION_KEY, DEFAULT_RETENTION.into());
     }
     member
+}
+
+/// Returns whether the settings decide the retention themselves: directly, through a configuration
+/// file, or by counting revisions instead of time.
+fn may_configure_retention(member: &KvServeSettings) -> bool {
+    let counts_revisions = member
+        .get("auto-compaction-mode")
+        .is_some_and(|mode| mode == "revision");
+    counts_revisions || member.contains_key(RETENTION_KEY) || member.contains_key("config-file")
+}
+
+/// Returns whether the server is new, or already had the default retention in its `former` settings.
+fn should_get_default_retention(
+    member: &KvServeSettings,
+    former: Option<&KvServeSettings>,
+) -> bool {
+    if let Some(former) = former {
+        return former
+            .get(RETENTION_KEY)
+            .is_some_and(|retention| retention == DEFAULT_RETENTION);
+    }
+
+    // A server that has run before has left `member.json` in its data directory.
+    let Some(data_dir) = member.get("data-dir") else {
+        return true;
+    };
+    !std::path::Path::new(data_dir).join("member.json").exists()
 }
 
 fn set_or_remove_toml_key(table: &mut dyn TableLike, key: &str, value: Option<&Value>) {

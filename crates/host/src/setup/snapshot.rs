@@ -13,10 +13,31 @@ use super::{SetupPaths, cdi_devices, compose_sidecar, docker_plugin_stub};
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::settings_file;
 
+/// A file as it was before the setup.
+struct SavedFile {
+    path: PathBuf,
+    /// `None` if the file did not exist.
+    contents: Option<Vec<u8>>,
+}
+
+impl SavedFile {
+    fn has_changed(&self) -> bool {
+        // A dangling symbolic link cannot be read, and so looks like a file that is still missing.
+        let is_new_symlink = self.contents.is_none() && self.path.is_symlink();
+        fs::read(&self.path).ok() != self.contents || is_new_symlink
+    }
+
+    fn restore(&self) -> Result<()> {
+        match &self.contents {
+            Some(bytes) => write_atomically(&self.path, bytes),
+            None => remove_if_exists(&self.path),
+        }
+    }
+}
+
 pub struct SetupRollbackSnapshot {
     paths: SetupPaths,
-    /// Each file's path and contents. The contents are `None` if the file did not exist.
-    files: Vec<(PathBuf, Option<Vec<u8>>)>,
+    files: Vec<SavedFile>,
     /// The directories that did not exist, the deepest first.
     missing_dirs: Vec<PathBuf>,
     units: Vec<UnitStatus>,
@@ -42,7 +63,7 @@ impl SetupRollbackSnapshot {
             } else {
                 None
             };
-            files.push((path, contents));
+            files.push(SavedFile { path, contents });
         }
 
         let mut units = Vec::new();
@@ -59,53 +80,60 @@ impl SetupRollbackSnapshot {
         })
     }
 
-    /// Stops the units that were not running, calls `restore_programs`, restores the files, and
-    /// restarts the units whose files or programs have changed. Runs every step even if one fails.
+    /// Stops the units that were not running, calls `restore_programs` to put back the executables
+    /// that the caller has replaced, restores the files, and restarts the units whose files or
+    /// programs have changed. Runs every step even if one fails, and returns the first error.
     pub fn restore(&self, restore_programs: impl FnOnce() -> Result<()>) -> Result<()> {
         // Handle one unit at a time: systemctl rejects a whole list if one unit in it has no file.
-        for unit in self.units.chunks(1).rev() {
-            systemd::undo_start_and_enable(unit);
+        for unit in self.units.iter().rev() {
+            systemd::undo_start_and_enable(std::slice::from_ref(unit));
         }
 
         let mut outcome = restore_programs();
-        // Installing an empty set removes netpipe's manual pages and completions. The saved ones
-        // are restored below.
-        let _ = ManPagesAndCompletions::default().install(&self.paths, false);
+        self.remove_man_pages_and_completions();
 
-        let mut changed_paths = Vec::new();
-        for (path, contents) in &self.files {
-            let is_new_symlink = contents.is_none() && path.is_symlink();
-            if fs::read(path).ok() == *contents && !is_new_symlink {
-                continue;
+        let mut restored_paths = Vec::new();
+        for file in &self.files {
+            if file.has_changed() {
+                restored_paths.push(file.path.as_path());
+                outcome = outcome.and(file.restore());
             }
-
-            changed_paths.push(path);
-            let result = match contents {
-                Some(bytes) => write_atomically(path, bytes),
-                None => remove_if_exists(path),
-            };
-            outcome = outcome.and(result);
         }
-
         for directory in &self.missing_dirs {
             let _ = fs::remove_dir(directory);
         }
+
+        outcome.and(self.restore_units(&restored_paths))
+    }
+
+    /// Removes all of netpipe's manual pages and completions, by installing an empty set. The saved
+    /// ones come back with the other files.
+    fn remove_man_pages_and_completions(&self) {
+        let dry_run = false;
+        let _ = ManPagesAndCompletions::default().install(&self.paths, dry_run);
+    }
+
+    /// Gives the units their saved states. Restarts those that are outdated or stopped, or whose file
+    /// is among `restored_paths`.
+    fn restore_units(&self, restored_paths: &[&Path]) -> Result<()> {
         if self.units.is_empty() {
-            return outcome;
+            return Ok(());
         }
 
-        // Restart the units that are outdated or stopped, or whose files were restored.
-        let current_units = self
-            .units
-            .iter()
-            .filter_map(|unit| UnitStatus::query(unit.name).ok());
-        let outdated =
-            Vec::from_iter(current_units.filter(|unit| unit.is_outdated || !unit.is_active()));
+        let mut outdated_or_stopped = Vec::new();
+        for unit in &self.units {
+            if let Ok(current) = UnitStatus::query(unit.name)
+                && (current.is_outdated || !current.is_active())
+            {
+                outdated_or_stopped.push(current);
+            }
+        }
+
         let needs_restart = |name: &str| {
-            outdated.iter().any(|unit| unit.name == name)
-                || changed_paths.iter().any(|path| path.ends_with(name))
+            outdated_or_stopped.iter().any(|unit| unit.name == name)
+                || restored_paths.iter().any(|path| path.ends_with(name))
         };
-        outcome.and(systemd::restore_unit_states(&self.units, needs_restart))
+        systemd::restore_unit_states(&self.units, needs_restart)
     }
 }
 

@@ -1,11 +1,14 @@
-//! Moves the host's records to the new store when `setup` changes the store.
+//! Moves the host's records to the new store when `setup` changes the store. Start at
+//! `StoreMove::plan` and `StoreMove::run`.
 //!
 //! The records are written before the settings, so a crash leaves the host on a store that has all
 //! its records. The former store keeps its copies, because its other hosts must not allocate
 //! addresses that are still in use.
 //!
 //! A store is either embedded in one host, or shared. For a shared store, the host also keeps a
-//! local copy to read during an outage, and a journal of its own writes.
+//! local copy to read during an outage (the store is then "offline"), and a journal of its own
+//! writes. A member is a `kv serve` server on this host, which can take over the embedded store and
+//! share it. A context's `records` is its handle on a store.
 
 use std::collections::BTreeSet;
 
@@ -31,10 +34,278 @@ pub(super) struct StoreMove {
     /// A context for the store that the host is leaving.
     former: Context,
     /// The records to write to the new store.
-    records: KeyValueMap,
-    /// The stale records that the host left in the new store when it moved out of that store
-    /// earlier, followed by the key that marks that departure.
+    moving_records: KeyValueMap,
+    /// Set if the host is returning to a store that it left earlier.
+    earlier_departure: Option<EarlierDeparture>,
+}
+
+/// What a host left behind in a store when it moved out.
+struct EarlierDeparture {
     stale_records: Vec<KeyValue>,
+    /// The key that marks the host as moved.
+    marker: KeyValue,
+}
+
+impl StoreMove {
+    /// Plans the move and checks that the new store can take the records, without changing
+    /// anything. Returns `None` if there is nothing to move, or, with a warning, if the former
+    /// store cannot be read.
+    pub fn plan(
+        ctx: &Context,
+        former: Context,
+        file: &SettingsFile,
+        member: Option<&KvServeSettings>,
+    ) -> Result<Option<Self>> {
+        if let Err(error) = former.records.kv() {
+            warn_of_unreadable_store(ctx, &error);
+            return Ok(None);
+        }
+        let moving_records = read_records_to_move(&former)?;
+
+        let new_store = match NewStore::open(ctx, &former.host) {
+            Err(error) if error.kind() == ErrorKind::Unreachable => {
+                if moving_records.is_empty()
+                    || local_kv_server_will_have_records(&former, file, member)
+                {
+                    return Ok(None);
+                }
+                return Err(unreachable_store_error(error, member));
+            }
+            opened => opened?,
+        };
+        let kv = new_store.kv;
+        let earlier_departure = find_earlier_departure(ctx, kv)?;
+        let knows_host = new_store.knows_host(&former.host)?;
+
+        if earlier_departure.is_none() {
+            // The new store may be the former store at another address. If that store was restored
+            // from a backup, the host's journal supplies the missing records.
+            let are_both_shared = ctx.records.is_shared() && former.records.is_shared();
+            let is_same_store =
+                are_both_shared && knows_host && new_store.has_same_last_write(&former)?;
+            if is_same_store || moving_records.is_empty() {
+                return Ok(None);
+            }
+        }
+
+        let store_move = Self {
+            former,
+            moving_records,
+            earlier_departure,
+        };
+        store_move
+            .check_no_conflicts(ctx, kv)
+            .map_err(|error| error.with_hint("nothing was changed"))?;
+        store_move.warn_of_unmoved_records(ctx)?;
+        store_move.warn_of_reappearing_records(ctx, kv)?;
+
+        // Discard the warning that the new store lacks the host's changes: the move fixes that.
+        ctx.records.take_warnings();
+        Ok(Some(store_move))
+    }
+
+    /// Returns the keys to delete from the new store: the stale records, and then the marker of the
+    /// host's earlier departure.
+    fn leftovers(&self) -> impl Iterator<Item = &KeyValue> {
+        self.earlier_departure
+            .iter()
+            .flat_map(|departure| departure.stale_records.iter().chain([&departure.marker]))
+    }
+
+    /// Fails if the host's name or records do not fit into the new store, `kv`.
+    fn check_no_conflicts(&self, ctx: &Context, kv: &dyn Kv) -> Result<()> {
+        self.reject_changed_host_name(ctx)?;
+        reject_host_name_of_other_machine(ctx, kv)?;
+
+        let mut stored = KeyValueMap::new();
+        if ctx.records.store_exists() {
+            stored = read_destination_records(kv, &self.moving_records)?;
+        }
+        for pair in self.leftovers() {
+            stored.remove(&pair.key);
+        }
+        plan_merge(&ctx.host, &self.moving_records, &stored, NEW_STORE_LABEL).map(drop)
+    }
+
+    /// Fails if the former store has this host's records under another name than the new one.
+    fn reject_changed_host_name(&self, ctx: &Context) -> Result<()> {
+        let mut own_names = host::list_host_names(self.former.records.kv()?)?;
+        // Every name in an embedded store is this host's, but a shared store has other hosts too.
+        if self.former.records.is_shared() {
+            own_names.retain(|name| *name == self.former.host);
+        }
+
+        if !own_names.contains(&ctx.host)
+            && let Some(name) = own_names.first()
+        {
+            let name = escape_and_truncate(name);
+            return Err(Error::conflict(format!(
+                "this host's records have the name `{name}`, not `{}`",
+                ctx.host
+            ))
+            .with_hint(format!("pass --host-name {name}")));
+        }
+        Ok(())
+    }
+
+    fn warn_of_unmoved_records(&self, ctx: &Context) -> Result<()> {
+        if self.former.records.is_offline() {
+            ctx.warn(
+                "the former store does not respond, and its local copy lacks the addresses of \
+                 `ip reserve`: reserve them again"
+                    .into(),
+            );
+        }
+
+        let mut unmoved_networks = Vec::new();
+        for (name, _) in self.former.registry()?.network_record_results()? {
+            let key = keys::network_key(&name);
+            if !self.moving_records.contains_key(&key) && ctx.records.kv()?.get(&key)?.is_none() {
+                unmoved_networks.push(name);
+            }
+        }
+        if !unmoved_networks.is_empty() {
+            ctx.warn(format!(
+                "networks in which this host has no address stay with the other hosts of the \
+                 former store: {}",
+                join_with_commas(&unmoved_networks)
+            ));
+        }
+        Ok(())
+    }
+
+    /// Warns about networks and reservations that the new store still has from before this host
+    /// left it. They belong to all users of a shared store, so they reappear even if the host has
+    /// deleted them since.
+    fn warn_of_reappearing_records(&self, ctx: &Context, kv: &dyn Kv) -> Result<()> {
+        if !ctx.records.is_shared() {
+            return Ok(());
+        }
+        let Some(departure) = &self.earlier_departure else {
+            return Ok(());
+        };
+
+        let mut pairs = kv.get_prefix(&keys::networks_prefix())?;
+        pairs.extend(kv.get_prefix(&keys::all_addresses_prefix())?);
+        pairs.retain(|pair| {
+            pair.create_revision < departure.marker.mod_revision
+                && !self.moving_records.contains_key(&pair.key)
+        });
+
+        let reappearing = Vec::from_iter(pairs.iter().filter_map(describe_network_or_reservation));
+        if !reappearing.is_empty() {
+            ctx.warn(format!(
+                "the new store still has these from before this host left it: {}; remove unwanted \
+                 ones with `netpipe network del` and `netpipe ip release`",
+                join_with_commas(&reappearing)
+            ));
+        }
+        Ok(())
+    }
+
+    pub fn count_records_to_move(&self) -> usize {
+        self.moving_records
+            .keys()
+            .filter(|key| !keys::is_index_key(key))
+            .count()
+    }
+
+    /// Changes a list of the new store's networks into the list that the store will have after the
+    /// move.
+    pub fn adjust_network_name_list(&self, networks: &mut Vec<NetworkName>) {
+        networks.retain(|name| {
+            self.leftovers()
+                .all(|pair| pair.key != keys::network_key(name))
+        });
+        networks.extend(
+            self.moving_records
+                .keys()
+                .filter_map(|key| keys::parse_network_name(key)),
+        );
+        networks.sort();
+        networks.dedup();
+    }
+
+    /// Writes the records to the new store, then calls `switch_settings`. On failure, removes the
+    /// records again.
+    pub fn run<T>(&self, ctx: &Context, switch_settings: impl FnOnce() -> Result<T>) -> Result<T> {
+        let kv = &*open_store_bypassing_journal(ctx)?;
+        let mut log = ImportUndoLog::default();
+        let result = self
+            .write_records(ctx, kv, &mut log)
+            .map_err(|error| error.with_hint("the host keeps its former store"))
+            .and_then(|()| switch_settings());
+        let value = result.map_err(|error| self.undo_after_error(kv, &log, error))?;
+
+        if let Err(error) = self.leave_former_store(ctx, kv) {
+            ctx.warn(format!(
+                "the last changes in the former store may be missing: {error}; see \
+                         `netpipe check`"
+            ));
+        }
+        Ok(value)
+    }
+
+    /// Reverts the writes in `log`. Returns `error`, with a hint if that fails too.
+    fn undo_after_error(&self, kv: &dyn Kv, log: &ImportUndoLog, error: Error) -> Error {
+        // Discard the local copy too: an agent that started meanwhile may have made a copy of the
+        // new store.
+        let undo_result = log
+            .undo(kv)
+            .and_then(|()| discard_journal_and_local_copy(&self.former));
+        match undo_result {
+            Ok(()) => error,
+            Err(undo_error) => error.with_hint(format!(
+                "the new store keeps some of this host's records: {undo_error}"
+            )),
+        }
+    }
+
+    fn write_records(&self, ctx: &Context, kv: &dyn Kv, log: &mut ImportUndoLog) -> Result<()> {
+        for pair in self.leftovers() {
+            log.delete_key(kv, pair)?;
+        }
+        import_records(kv, &ctx.host, &self.moving_records, NEW_STORE_LABEL, log)?;
+        fault_injection::inject_if_due("the import")?;
+        ctx.interrupt.fail_if_interrupted()?;
+
+        ctx.records.truncate_journal();
+        Ok(())
+    }
+
+    /// Imports the records written during the move, marks the host as moved in the former store,
+    /// and discards the journal.
+    fn leave_former_store(&self, ctx: &Context, kv: &dyn Kv) -> Result<()> {
+        // Skip the former embedded store if a `kv serve` server has just started and taken it over.
+        let is_taken_over =
+            !self.former.records.is_shared() && is_taken_over_by_member(&ctx.state_dir);
+        if !is_taken_over && !self.former.records.is_offline() {
+            // Import the records of containers that started during the move. Include the networks
+            // again, so that these records get the right number if their tenant was renumbered.
+            let mut late_records = read_records_to_move(&self.former)?;
+            if late_records != self.moving_records {
+                late_records.retain(|key, value| {
+                    keys::parse_network_name(key).is_some()
+                        || self.moving_records.get(key) != Some(value)
+                });
+                import_records(
+                    kv,
+                    &ctx.host,
+                    &late_records,
+                    NEW_STORE_LABEL,
+                    &mut ImportUndoLog::default(),
+                )?;
+            }
+
+            let put_moved_marker = Op::put(
+                keys::host_moved_to_other_store_key(&self.former.host),
+                ctx.store_id()?.to_string(),
+            );
+            open_store_bypassing_journal(&self.former)?
+                .txn(&Txn::unconditional([put_moved_marker]))?;
+        }
+        discard_journal_and_local_copy(ctx)
+    }
 }
 
 /// Returns a context for the store in the saved settings, if that store exists and differs from the
@@ -70,20 +341,23 @@ pub(super) fn open_former_store(
         }
     };
 
-    let is_same_store = match (
-        former.records.shared_store_config(),
-        ctx.records.shared_store_config(),
-    ) {
-        (Some(old), Some(new)) => old.is_same_store(new),
-        // The settings name a shared store for the first time. It is not a new store if the host
-        // has already been using it through `--kv`.
-        (None, Some(_)) => {
-            ctx.records.open_local_copy().is_some()
-                && former.records.check_embedded_store_allowed().is_err()
-        }
-        (old, None) => old.is_none(),
+    (!uses_same_store(&former, ctx) && former.records.store_exists()).then_some(former)
+}
+
+/// Returns whether the old and the new settings refer to the same store.
+fn uses_same_store(former: &Context, ctx: &Context) -> bool {
+    let Some(new) = ctx.records.shared_store_config() else {
+        // The new store is the embedded one.
+        return former.records.shared_store_config().is_none();
     };
-    (!is_same_store && former.records.store_exists()).then_some(former)
+    if let Some(old) = former.records.shared_store_config() {
+        return old.is_same_store(new);
+    }
+
+    // The settings name a shared store for the first time. The host may have been using it through
+    // `--kv`. It then has a local copy of that store, and netpipe refuses the embedded store.
+    ctx.records.open_local_copy().is_some()
+        && former.records.check_embedded_store_allowed().is_err()
 }
 
 fn warn_of_unreadable_store(ctx: &Context, error: &Error) {
@@ -104,282 +378,60 @@ fn unreachable_store_error(error: Error, member: Option<&KvServeSettings>) -> Er
     error
 }
 
-/// Opens the store of `ctx`, and reads the key that marks the last write of `host`. Fails if only
-/// the store's local copy is available.
-fn open_new_store_and_read_last_write<'c>(
-    ctx: &'c Context,
-    host: &str,
-) -> Result<(&'c dyn Kv, Option<KeyValue>)> {
-    let kv = ctx.records.kv()?;
-    if let Some(error) = ctx.records.outage_error() {
-        return Err(error);
-    }
-    let last_write = kv.get(&keys::host_last_write_key(host))?;
-    Ok((kv, last_write))
+/// The store to which the host moves.
+struct NewStore<'a> {
+    kv: &'a dyn Kv,
+    /// The key that marks the host's last write there, if it has ever written there.
+    last_write: Option<KeyValue>,
 }
 
-/// Reads the key that marks the host's last write to the store of `ctx`.
-fn read_last_write(ctx: &Context) -> Result<Option<KeyValue>> {
-    let key = keys::host_last_write_key(&ctx.host);
-    Ok(ctx.records.kv()?.get(&key)?)
+impl<'a> NewStore<'a> {
+    /// Opens the store of `ctx`. Fails if only its local copy is available.
+    fn open(ctx: &'a Context, host: &str) -> Result<Self> {
+        let kv = ctx.records.kv()?;
+        if let Some(error) = ctx.records.outage_error() {
+            return Err(error);
+        }
+        let last_write = kv.get(&keys::host_last_write_key(host))?;
+        Ok(Self { kv, last_write })
+    }
+
+    /// Returns whether `host` has used this store. A failed move also leaves a last-write key, but
+    /// does not register the machine ID, so that is checked too if the machine has one.
+    fn knows_host(&self, host: &str) -> Result<bool> {
+        if self.last_write.is_none() {
+            return Ok(false);
+        }
+        if boot::hashed_machine_id().is_none() {
+            return Ok(true);
+        }
+        Ok(self.kv.get(&keys::host_machine_id_key(host))?.is_some())
+    }
+
+    /// Returns whether the host's last write here is also its last write to the former store. That is
+    /// assumed if the former store is offline.
+    fn has_same_last_write(&self, former: &Context) -> Result<bool> {
+        if former.records.is_offline() {
+            return Ok(true);
+        }
+        let key = keys::host_last_write_key(&former.host);
+        Ok(former.records.kv()?.get(&key)? == self.last_write)
+    }
 }
 
-impl StoreMove {
-    /// Plans the move and checks that the new store can take the records, without changing
-    /// anything. Returns `None` if there is nothing to move, or, with a warning, if the former
-    /// store cannot be read.
-    pub fn plan(
-        ctx: &Context,
-        former: Context,
-        file: &SettingsFile,
-        member: Option<&KvServeSettings>,
-    ) -> Result<Option<Self>> {
-        if let Err(error) = former.records.kv() {
-            warn_of_unreadable_store(ctx, &error);
-            return Ok(None);
-        }
-        let records = read_records_to_move(&former)?;
-
-        let (kv, last_write) = match open_new_store_and_read_last_write(ctx, &former.host) {
-            Err(error) if error.kind() == ErrorKind::Unreachable => {
-                if records.is_empty() || local_kv_server_will_have_records(&former, file, member) {
-                    return Ok(None);
-                }
-                return Err(unreachable_store_error(error, member));
-            }
-            opened => opened?,
-        };
-        let stale_records = find_stale_records_from_when_host_left(ctx, kv)?;
-
-        // A failed move also leaves a last-write key in the new store, so check for the host's
-        // machine ID too, which a failed move does not register.
-        let knows_host = last_write.is_some()
-            && (boot::hashed_machine_id().is_none()
-                || kv.get(&keys::host_machine_id_key(&former.host))?.is_some());
-
-        // Move nothing if the new store is the former store at another address. If that store was
-        // restored from a backup, the host's journal supplies the missing records.
-        let are_both_shared = ctx.records.is_shared() && former.records.is_shared();
-        let is_same_store = stale_records.is_empty()
-            && are_both_shared
-            && knows_host
-            && (former.records.is_offline() || read_last_write(&former)? == last_write);
-        let has_nothing_to_move = records.is_empty() && stale_records.is_empty();
-        if is_same_store || has_nothing_to_move {
-            return Ok(None);
-        }
-
-        let store_move = Self {
-            former,
-            records,
-            stale_records,
-        };
-        store_move
-            .check_no_conflicts(ctx, kv)
-            .map_err(|error| error.with_hint("nothing was changed"))?;
-        store_move.warn_of_unmoved_records(ctx)?;
-        store_move.warn_of_reappearing_records(ctx, kv)?;
-
-        // Discard the warning that the new store lacks the host's changes: the move fixes that.
-        ctx.records.take_warnings();
-        Ok(Some(store_move))
-    }
-
-    /// Fails if the records have another host name, another machine has the name in the new store,
-    /// or the records conflict with that store's.
-    fn check_no_conflicts(&self, ctx: &Context, kv: &dyn Kv) -> Result<()> {
-        let mut names = host::list_host_names(self.former.records.kv()?)?;
-        names.retain(|name| *name == self.former.host || !self.former.records.is_shared());
-        if !names.contains(&ctx.host)
-            && let Some(name) = names.first()
-        {
-            let name = escape_and_truncate(name);
-            return Err(Error::conflict(format!(
-                "this host's records have the name `{name}`, not `{}`",
-                ctx.host
-            ))
-            .with_hint(format!("pass --host-name {name}")));
-        }
-
-        if let Some(remote) = ctx.records.shared_store_config() {
-            // This fails if another machine has claimed the host name.
-            StoredHostRegistration::read(kv, &ctx.host)?.is_claimed_by(&HostNameClaimant {
-                host: &ctx.host,
-                machine: boot::hashed_machine_id(),
-                boot: ctx.boot_id()?,
-                prefix: &remote.prefix,
-            })?;
-        }
-
-        let mut stored = KeyValueMap::new();
-        if ctx.records.store_exists() {
-            stored = read_destination_records(kv, &self.records)?;
-        }
-        for pair in &self.stale_records {
-            stored.remove(&pair.key);
-        }
-        plan_merge(&ctx.host, &self.records, &stored, NEW_STORE_LABEL).map(drop)
-    }
-
-    fn warn_of_unmoved_records(&self, ctx: &Context) -> Result<()> {
-        if self.former.records.is_offline() {
-            ctx.warn(
-                "the former store does not respond, and its local copy lacks the addresses of \
-                 `ip reserve`: reserve them again"
-                    .into(),
-            );
-        }
-
-        let mut unmoved_networks = Vec::new();
-        for (name, _) in self.former.registry()?.network_record_results()? {
-            let key = keys::network_key(&name);
-            if !self.records.contains_key(&key) && ctx.records.kv()?.get(&key)?.is_none() {
-                unmoved_networks.push(name);
-            }
-        }
-        if !unmoved_networks.is_empty() {
-            ctx.warn(format!(
-                "networks in which this host has no address stay with the other hosts of the \
-                 former store: {}",
-                join_with_commas(&unmoved_networks)
-            ));
-        }
-        Ok(())
-    }
-
-    /// Warns about networks and reservations that the new store still has from before this host
-    /// left it. They belong to all users of a shared store, so they reappear even if the host has
-    /// deleted them since.
-    fn warn_of_reappearing_records(&self, ctx: &Context, kv: &dyn Kv) -> Result<()> {
-        if !ctx.records.is_shared() {
-            return Ok(());
-        }
-        // The last stale record is the key that marks the host's departure.
-        let Some(departure) = self.stale_records.last() else {
-            return Ok(());
-        };
-
-        let mut pairs = kv.get_prefix(&keys::networks_prefix())?;
-        pairs.extend(kv.get_prefix(&keys::all_addresses_prefix())?);
-        pairs.retain(|pair| {
-            pair.create_revision < departure.mod_revision && !self.records.contains_key(&pair.key)
-        });
-
-        let reappearing = Vec::from_iter(pairs.iter().filter_map(describe_network_or_reservation));
-        if !reappearing.is_empty() {
-            ctx.warn(format!(
-                "the new store still has these from before this host left it: {}; remove unwanted \
-                 ones with `netpipe network del` and `netpipe ip release`",
-                join_with_commas(&reappearing)
-            ));
-        }
-        Ok(())
-    }
-
-    pub fn count_records_to_move(&self) -> usize {
-        self.records
-            .keys()
-            .filter(|key| !keys::is_index_key(key))
-            .count()
-    }
-
-    /// Changes a list of the new store's networks into the list that the store will have after the
-    /// move.
-    pub fn adjust_network_name_list(&self, networks: &mut Vec<NetworkName>) {
-        networks.retain(|name| {
-            self.stale_records
-                .iter()
-                .all(|pair| pair.key != keys::network_key(name))
-        });
-        networks.extend(
-            self.records
-                .keys()
-                .filter_map(|key| keys::parse_network_name(key)),
-        );
-        networks.sort();
-        networks.dedup();
-    }
-
-    /// Writes the records to the new store, then calls `switch_settings`. On failure, removes the
-    /// records again.
-    pub fn run<T>(&self, ctx: &Context, switch_settings: impl FnOnce() -> Result<T>) -> Result<T> {
-        let kv = &*open_store_bypassing_journal(ctx)?;
-        let mut log = ImportUndoLog::default();
-        let write_result = self.write_records(ctx, kv, &mut log);
-
-        let error = match write_result
-            .map_err(|error| error.with_hint("the host keeps its former store"))
-            .and_then(|()| switch_settings())
-        {
-            Ok(value) => {
-                if let Err(error) = self.leave_former_store(ctx, kv) {
-                    ctx.warn(format!(
-                        "the last changes in the former store may be missing: {error}; see \
-                         `netpipe check`"
-                    ));
-                }
-                return Ok(value);
-            }
-            Err(error) => error,
-        };
-
-        // Discard the local copy too: an agent that started meanwhile may have made a copy of the
-        // new store.
-        let undo_result = log
-            .undo(kv)
-            .and_then(|()| discard_journal_and_local_copy(&self.former));
-        Err(match undo_result {
-            Ok(()) => error,
-            Err(undo_error) => error.with_hint(format!(
-                "the new store keeps some of this host's records: {undo_error}"
-            )),
-        })
-    }
-
-    fn write_records(&self, ctx: &Context, kv: &dyn Kv, log: &mut ImportUndoLog) -> Result<()> {
-        for pair in &self.stale_records {
-            log.delete_key(kv, pair)?;
-        }
-        import_records(kv, &ctx.host, &self.records, NEW_STORE_LABEL, log)?;
-        fault_injection::inject_if_due("the import")?;
-        ctx.interrupt.fail_if_interrupted()?;
-
-        ctx.records.truncate_journal();
-        Ok(())
-    }
-
-    /// Imports the records written during the move, marks the host as moved in the former store,
-    /// and discards the journal.
-    fn leave_former_store(&self, ctx: &Context, kv: &dyn Kv) -> Result<()> {
-        // Skip the former embedded store if a `kv serve` server has just started and taken it over.
-        let is_taken_over =
-            !self.former.records.is_shared() && is_taken_over_by_member(&ctx.state_dir);
-        if !is_taken_over && !self.former.records.is_offline() {
-            // Import the records of containers that started during the move. Include the networks
-            // again, so that these records get the right number if their tenant was renumbered.
-            let mut late_records = read_records_to_move(&self.former)?;
-            if late_records != self.records {
-                late_records.retain(|key, value| {
-                    keys::parse_network_name(key).is_some() || self.records.get(key) != Some(value)
-                });
-                import_records(
-                    kv,
-                    &ctx.host,
-                    &late_records,
-                    NEW_STORE_LABEL,
-                    &mut ImportUndoLog::default(),
-                )?;
-            }
-
-            let put_moved_marker = Op::put(
-                keys::host_moved_to_other_store_key(&self.former.host),
-                ctx.store_id()?.to_string(),
-            );
-            open_store_bypassing_journal(&self.former)?
-                .txn(&Txn::unconditional([put_moved_marker]))?;
-        }
-        discard_journal_and_local_copy(ctx)
-    }
+/// Fails if the new store, `kv`, is shared and another machine has claimed this host's name there.
+fn reject_host_name_of_other_machine(ctx: &Context, kv: &dyn Kv) -> Result<()> {
+    let Some(remote) = ctx.records.shared_store_config() else {
+        return Ok(());
+    };
+    // An unclaimed name is as good as a name that this machine has claimed, so only the error matters.
+    StoredHostRegistration::read(kv, &ctx.host)?.is_claimed_by(&HostNameClaimant {
+        host: &ctx.host,
+        machine: boot::hashed_machine_id(),
+        boot: ctx.boot_id()?,
+        prefix: &remote.prefix,
+    })?;
+    Ok(())
 }
 
 /// Describes a record that is a network or a manual reservation. Returns `None` for other records.
@@ -390,6 +442,7 @@ fn describe_network_or_reservation(pair: &KeyValue) -> Option<String> {
 
     let (network, ip) = keys::parse_network_and_ip(&pair.key)?;
     let record: AddressRecord = decode(&pair.key, &pair.value).ok()?;
+    // An entry with `actual_network` only mirrors an address that belongs to another network.
     let is_reservation = record.owner_host().is_none()
         && record.actual_network.is_none()
         && record.service_name().is_none();
@@ -406,9 +459,10 @@ fn discard_journal_and_local_copy(ctx: &Context) -> Result<()> {
     Ok(())
 }
 
-/// Returns whether the host's records will reach this host's `kv serve` server without being
-/// copied. That is so if the server already has them, or if it will either take over the embedded
-/// store or refuse to start.
+/// Returns whether the host's records will reach this host's member without being copied. If the
+/// former store is shared, that is so if the member already serves it. Otherwise it is so for a
+/// member without its own `data-dir`, which either takes over the embedded store or refuses to
+/// start.
 fn local_kv_server_will_have_records(
     former: &Context,
     file: &SettingsFile,
@@ -455,20 +509,21 @@ fn read_records_to_move(former: &Context) -> Result<KeyValueMap> {
     Ok(records)
 }
 
-/// Finds the records that the host left behind when it moved out of this store, followed by the key
-/// that marks the move. Returns nothing if that key is missing: the host's records there are then
-/// still valid, for example after the host lost its settings.
-fn find_stale_records_from_when_host_left(ctx: &Context, kv: &dyn Kv) -> Result<Vec<KeyValue>> {
+/// Finds what the host left behind when it moved out of the store `kv`. Returns `None` if no key marks
+/// such a move: the host's records there are then still valid, for example after the host lost its
+/// settings.
+fn find_earlier_departure(ctx: &Context, kv: &dyn Kv) -> Result<Option<EarlierDeparture>> {
     let local_store_id = ctx.store_id()?.to_string();
     let Some(moved_marker) = kv
         .get(&keys::host_moved_to_other_store_key(&ctx.host))?
         .filter(|pair| pair.value == local_store_id.as_bytes())
     else {
-        return Ok(Vec::new());
+        return Ok(None);
     };
 
     let mut stale_records = kv.get_prefix(&keys::all_addresses_prefix())?;
     if ctx.records.is_shared() {
+        // Leave an address that has a second owner (`rival`), who may still use it.
         let is_owned_by_host = |address_record: AddressRecord| {
             address_record.owner_host() == Some(&ctx.host) && address_record.rival.is_none()
         };
@@ -481,6 +536,8 @@ fn find_stale_records_from_when_host_left(ctx: &Context, kv: &dyn Kv) -> Result<
     }
 
     stale_records.retain(|pair| pair.mod_revision < moved_marker.mod_revision);
-    stale_records.push(moved_marker);
-    Ok(stale_records)
+    Ok(Some(EarlierDeparture {
+        stale_records,
+        marker: moved_marker,
+    }))
 }

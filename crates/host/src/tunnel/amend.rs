@@ -1,5 +1,9 @@
-//! Changes the peers and the VLANs of an existing tunnel. A peer is a remote host of the tunnel,
-//! and a mesh is a tunnel with one link for each peer.
+//! Changes the peers, the VLANs or the MTU of an existing tunnel. Start at
+//! `lock_and_change_peers_or_vlans`.
+//!
+//! A peer is a remote host of the tunnel, and a mesh is a tunnel with one link for each peer.
+//! Guards are the firewall rules that `write_guards` derives from the records before a new link can
+//! carry a packet.
 
 use super::{
     TunnelAddOutcome, key_conflict, lock_bridge_if_any, mtu, ovs_tunnel, port_mtu, reconcile,
@@ -15,6 +19,40 @@ use netpipe_plan::{Step, TunnelStep, tunnel as plan};
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{IfName, TunnelSpec, VlanEdits};
 
+/// Locks a tunnel and applies the change that `plan_change` derives from the tunnel's record.
+pub fn lock_and_change_peers_or_vlans(
+    ctx: &Context,
+    name: &IfName,
+    write_guards: WriteFirewallGuardsFn,
+    plan_change: impl FnOnce(&TunnelRecord) -> Result<PeerAndVlanChange>,
+) -> Result<TunnelAddOutcome> {
+    let unlocked_record = ctx.registry()?.tunnel(name)?;
+    if let Some(bridge) = unlocked_record.and_then(|record| record.bridge) {
+        repair::recreate_if_missing(ctx, &bridge)?;
+    }
+
+    let outcome = {
+        let _tunnel_lock = ctx.lock_tunnel(name)?;
+        ovs_tunnel::adopt_if_unrecorded(ctx, name)?;
+        let record =
+            reconcile::load_and_recover(ctx, name)?.ok_or_else(|| tunnel_not_found_error(name))?;
+        if record.replaces.is_some() {
+            return Err(
+                Error::conflict(format!("a command that changed `{name}` did not finish"))
+                    .with_hint("`netpipe check --repair` finishes it"),
+            );
+        }
+
+        let _bridge_lock = lock_bridge_if_any(ctx, record.bridge.as_ref())?;
+        plan_change(&record)?.apply(ctx, write_guards)?
+    };
+
+    if outcome.record.asked_mtu.is_some() {
+        port_mtu::lower_attachment_mtus(ctx, &outcome.record);
+    }
+    Ok(outcome)
+}
+
 /// Returns a copy of the record with the request's additional peers and VLANs.
 pub fn with_requested_peers_and_vlans(record: &TunnelRecord, spec: &TunnelSpec) -> TunnelRecord {
     let mut after = record.clone();
@@ -24,24 +62,47 @@ pub fn with_requested_peers_and_vlans(record: &TunnelRecord, spec: &TunnelSpec) 
         }
     }
 
-    // An Open vSwitch port without a VLAN list already carries every VLAN tagged, so adding only
-    // tagged VLANs changes nothing.
-    let already_carries_vlans = record.ovs
-        && !record.vlans.no_default
-        && !spec.vlans.no_default
-        && spec.vlans.added.untagged.is_empty();
-    if !already_carries_vlans {
+    if !ovs_port_already_carries(record, &spec.vlans) {
         after.vlans = record.vlans.merged_with(&spec.vlans);
     }
     after
 }
 
-/// A validated change to the peers or VLANs of a tunnel.
+/// Returns whether the tunnel is an Open vSwitch port that already carries the `requested` VLANs.
+/// A port without a VLAN list carries every VLAN tagged, so adding tagged VLANs changes nothing.
+fn ovs_port_already_carries(record: &TunnelRecord, requested: &VlanEdits) -> bool {
+    // `no_default` takes a port out of the bridge's default VLAN, as a `--trunk` list does.
+    let has_vlan_list = record.vlans.no_default;
+    let adds_only_tagged_vlans = !requested.no_default && requested.added.untagged.is_empty();
+    record.ovs && !has_vlan_list && adds_only_tagged_vlans
+}
+
+/// The steps of a change, divided at the moment when the new record is stored.
+struct PhasedSteps {
+    /// The steps that run before the record is stored.
+    peer_removals: Vec<Step>,
+    /// The steps that run after the record is stored.
+    remaining: Vec<Step>,
+}
+
+impl PhasedSteps {
+    fn is_empty(&self) -> bool {
+        self.peer_removals.is_empty() && self.remaining.is_empty()
+    }
+
+    /// Returns whether a step deletes a peer or a link.
+    fn has_deletions(&self) -> bool {
+        let deletes_link = |step: &Step| matches!(step, Step::Tunnel(TunnelStep::Del { .. }));
+        !self.peer_removals.is_empty() || self.remaining.iter().any(deletes_link)
+    }
+}
+
+/// A validated change to the peers, VLANs or MTU of a tunnel.
 pub struct PeerAndVlanChange {
     /// The record as it is stored now.
-    before: TunnelRecord,
-    /// The old state against which removals are planned: the recorded peers and VLANs, plus any
-    /// unrecorded ones that the command removes.
+    stored: TunnelRecord,
+    /// The state against which removals are planned. It starts as a copy of `stored`. To remove a
+    /// peer or VLAN that only the kernel has, the caller adds it here.
     pub outdated: TunnelRecord,
     /// The record that the change stores.
     after: TunnelRecord,
@@ -59,7 +120,7 @@ impl PeerAndVlanChange {
         )?);
 
         Ok(Self {
-            before: before.clone(),
+            stored: before.clone(),
             outdated: before.clone(),
             after: reconcile::record_with_current_boot_and_local_ip(ctx, netlink, &after)?,
             warnings,
@@ -68,13 +129,22 @@ impl PeerAndVlanChange {
 
     /// Plans the change. The steps that remove peers come first.
     pub fn plan_steps(&self, ctx: &Context) -> Result<Vec<Step>> {
-        let other_steps = reconcile::plan_converge_to_record(
+        let steps = self.plan_phases(ctx)?;
+        Ok([steps.peer_removals, steps.remaining].concat())
+    }
+
+    /// Plans the change, and keeps the steps that remove peers apart from the others.
+    fn plan_phases(&self, ctx: &Context) -> Result<PhasedSteps> {
+        let remaining = reconcile::plan_converge_to_record(
             ctx,
             &mut ctx.open_host_netlink()?,
             &self.outdated,
             &self.after,
         )?;
-        Ok([self.plan_peer_removals(ctx), other_steps].concat())
+        Ok(PhasedSteps {
+            peer_removals: self.plan_peer_removals(ctx),
+            remaining,
+        })
     }
 
     /// Plans deleting each removed peer's link in a mesh, or else its VXLAN flood entry.
@@ -119,44 +189,44 @@ impl PeerAndVlanChange {
         ctx: &Context,
         write_guards: WriteFirewallGuardsFn,
     ) -> Result<TunnelAddOutcome> {
-        let before = &self.before;
-        let after = &self.after;
+        let Self { stored, after, .. } = &self;
         let registry = ctx.registry()?;
+        let steps = self.plan_phases(ctx)?;
 
-        let steps = self.plan_steps(ctx)?;
-        let (removals, other_steps) = steps.split_at(self.plan_peer_removals(ctx).len());
-
-        // Remove peers, store the new record, and then run the remaining steps.
         let mut netlink = ctx.open_host_netlink()?;
-        let mut executor = Executor::new(&mut netlink, None, &ctx.interrupt);
-        let mut is_record_updated = false;
-        let result = executor.run_steps(removals).and_then(|()| {
-            if before != after {
-                registry.update_record(before, after)?;
-                is_record_updated = true;
-                fault_injection::inject_if_due("the record")?;
-            }
-            write_guards(ctx)?;
-            executor.run_steps(other_steps)?;
-            self.reject_new_loop(ctx)
-        });
+        let target_netns = None;
+        let mut executor = Executor::new(&mut netlink, target_netns, &ctx.interrupt);
 
-        // The executor cannot roll back a deletion, so a rollback must recreate what was deleted.
-        let is_deletion = |step: &Step| matches!(step, Step::Tunnel(TunnelStep::Del { .. }));
-        let has_deletions = !removals.is_empty() || other_steps.iter().any(is_deletion);
+        // First phase: remove the peers and store the new record.
+        let changes_record = stored != after;
+        let mut result = executor.run_steps(&steps.peer_removals);
+        if result.is_ok() && changes_record {
+            result = registry.update_record(stored, after);
+        }
+        let is_record_updated = result.is_ok() && changes_record;
+
+        // Second phase: everything that needs the new record.
+        if is_record_updated {
+            result = fault_injection::inject_if_due("the record");
+        }
+        if result.is_ok() {
+            result = self.run_second_phase(ctx, &mut executor, &steps.remaining, write_guards);
+        }
+
         let restore = || {
             if is_record_updated {
-                registry.update_record(after, before)?;
+                registry.update_record(after, stored)?;
             }
-            if has_deletions {
-                recreate_links_and_peers(ctx, before)?;
+            // The executor cannot roll back a deletion, so recreate what was deleted.
+            if steps.has_deletions() {
+                recreate_links_and_peers(ctx, stored)?;
             }
             Ok(())
         };
         keep_or_roll_back_steps(executor, result, restore)
             .map_err(|error| key_conflict::add_key_used_in_other_netns_hint(ctx, after, error))?;
 
-        let changed = !steps.is_empty() || before.peers != after.peers;
+        let changed = !steps.is_empty() || stored.peers != after.peers;
         for warning in self.warnings {
             ctx.warn(warning);
         }
@@ -166,11 +236,24 @@ impl PeerAndVlanChange {
         })
     }
 
+    /// Writes the firewall guards, runs `steps`, and checks that they have created no loop.
+    fn run_second_phase(
+        &self,
+        ctx: &Context,
+        executor: &mut Executor<'_>,
+        steps: &[Step],
+        write_guards: WriteFirewallGuardsFn,
+    ) -> Result<()> {
+        write_guards(ctx)?;
+        executor.run_steps(steps)?;
+        self.reject_new_loop(ctx)
+    }
+
     /// Fails if an added peer or VLAN has created a loop through the tunnel's bridge.
     fn reject_new_loop(&self, ctx: &Context) -> Result<()> {
-        let Self { before, after, .. } = self;
-        let adds_peer = after.remotes().any(|host| !before.has_remote(host));
-        let old_vlans = before.vlans.added.all_vlans();
+        let Self { stored, after, .. } = self;
+        let adds_peer = after.remotes().any(|host| !stored.has_remote(host));
+        let old_vlans = stored.vlans.added.all_vlans();
         let adds_vlan = !after.vlans.added.all_vlans().is_subset(&old_vlans);
 
         if let Some(bridge) = &after.bridge
@@ -186,46 +269,15 @@ impl PeerAndVlanChange {
 fn recreate_links_and_peers(ctx: &Context, record: &TunnelRecord) -> Result<()> {
     let uninterruptible_ctx = &ctx.to_uninterruptible();
     let netlink = &mut ctx.open_host_netlink()?;
-    let steps = reconcile::plan_converge_to_record(uninterruptible_ctx, netlink, record, record)?;
+    // With equal old and new records, the plan only adds what is missing.
+    let old_record = record;
+    let steps =
+        reconcile::plan_converge_to_record(uninterruptible_ctx, netlink, old_record, record)?;
     run_steps_or_roll_back(uninterruptible_ctx, netlink, &steps)
 }
 
 /// A callback that writes no firewall rules, for a change that keeps the tunnel's endpoints.
 pub(crate) const NO_FIREWALL_GUARD_UPDATE: WriteFirewallGuardsFn = |_| Ok(());
-
-/// Locks a tunnel and applies the change that `plan_change` derives from the tunnel's record.
-pub fn lock_and_change_peers_or_vlans(
-    ctx: &Context,
-    name: &IfName,
-    write_guards: WriteFirewallGuardsFn,
-    plan_change: impl FnOnce(&TunnelRecord) -> Result<PeerAndVlanChange>,
-) -> Result<TunnelAddOutcome> {
-    let unlocked_record = ctx.registry()?.tunnel(name)?;
-    if let Some(bridge) = unlocked_record.and_then(|record| record.bridge) {
-        repair::recreate_if_missing(ctx, &bridge)?;
-    }
-
-    let outcome = {
-        let _tunnel_lock = ctx.lock_tunnel(name)?;
-        ovs_tunnel::adopt_if_unrecorded(ctx, name)?;
-        let record =
-            reconcile::load_and_recover(ctx, name)?.ok_or_else(|| tunnel_not_found_error(name))?;
-        if record.replaces.is_some() {
-            return Err(
-                Error::conflict(format!("a command that changed `{name}` did not finish"))
-                    .with_hint("`netpipe check --repair` finishes it"),
-            );
-        }
-
-        let _bridge_lock = lock_bridge_if_any(ctx, record.bridge.as_ref())?;
-        plan_change(&record)?.apply(ctx, write_guards)?
-    };
-
-    if outcome.record.asked_mtu.is_some() {
-        port_mtu::lower_attachment_mtus(ctx, &outcome.record);
-    }
-    Ok(outcome)
-}
 
 /// If `port` is a recorded tunnel that was added to `bridge` as an ordinary port, lowers the
 /// tunnel's MTU if the tags of `vlans` need the room.

@@ -1,5 +1,5 @@
-//! Builds a tunnel record from a request and the host's state, and compares a repeated request with
-//! the stored record.
+//! Builds a tunnel record from a request and the host's state (`reclaim_ips_and_plan_tunnel`), and
+//! compares a repeated request with the stored record (`check_matches_request`).
 //!
 //! The underlay is the network that carries the tunnel's encapsulated packets.
 
@@ -19,7 +19,7 @@ use netpipe_plan::{Step, tunnel as plan};
 use netpipe_registry::keyed_record::KeyedRecord as _;
 use netpipe_registry::record::RecordState;
 use netpipe_registry::tunnel::TunnelRecord;
-use netpipe_spec::{IfName, Mac, TunnelSpec};
+use netpipe_spec::{IfName, Mac, TunnelEncapParams, TunnelSpec};
 use netpipe_sys::firewall::{self, IpFamily, RuleSubnet};
 use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
@@ -33,36 +33,19 @@ pub struct TunnelDraft {
     pub warnings: Vec<String>,
 }
 
-/// Fails if a link has the requested name, or if the kernel reserves the name for a fallback
-/// device.
-fn reject_name_in_use(ctx: &Context, netlink: &mut NetlinkSocket, spec: &TunnelSpec) -> Result<()> {
-    let existing_link = links::find(netlink, &spec.name)?;
-
-    // The first GRE tunnel loads the kernel module, which then creates its fallback devices and
-    // takes their names.
-    let is_reserved = tunnel::is_fallback_device(spec.name.as_str())
-        && match &existing_link {
-            Some(link) => link.alias.is_none(),
-            None => {
-                spec.kind.is_gre() && kernel_module::find_unloaded_for_link_kind("gre").is_some()
-            }
-        };
-    if is_reserved {
-        return Err(Error::conflict(format!(
-            "the name `{}` is reserved by the kernel",
-            spec.name
-        ))
-        .with_hint("specify another name, such as tun1"));
+/// Returns whether the requested name belongs to a fallback device, such as `gre0`, which the kernel
+/// creates by itself. `existing_link` is the link that has the name now.
+fn is_name_reserved(spec: &TunnelSpec, existing_link: Option<&Link>) -> bool {
+    if !tunnel::is_fallback_device(spec.name.as_str()) {
+        return false;
     }
 
-    let Some(existing_link) = existing_link else {
-        return Ok(());
-    };
-    if key_conflict::is_tunnel_mark_of_this_host(ctx, existing_link.alias.as_deref())? {
-        return Err(Error::conflict("it exists, but has lost its record")
-            .with_hint("`netpipe gc` removes it"));
+    match existing_link {
+        // netpipe gives its own links an alias, and the kernel does not.
+        Some(link) => link.alias.is_none(),
+        // The first GRE tunnel loads the kernel module, which then creates its fallback devices.
+        None => spec.kind.is_gre() && kernel_module::find_unloaded_for_link_kind("gre").is_some(),
     }
-    Err(underlay::foreign_link_error(&existing_link))
 }
 
 /// Builds the record and steps for a new tunnel, and releases its IP addresses from stale records.
@@ -91,7 +74,8 @@ pub fn reclaim_ips_and_plan_tunnel(
     let mut record = build_pending_record(ctx, spec, ovs, underlay_interface.local)?;
 
     // Validate the record and complete its MTU settings.
-    let mut warnings = validate::check_peers_and_vlans(ctx, netlink, None, &record)?;
+    let previous_record = None;
+    let mut warnings = validate::check_peers_and_vlans(ctx, netlink, previous_record, &record)?;
     warnings.extend(mtu::choose_for_new_tunnel(
         ctx,
         netlink,
@@ -109,27 +93,62 @@ pub fn reclaim_ips_and_plan_tunnel(
         HostLinkIpAssignmentStage::Planned,
     )?;
 
-    // Plan the links from scratch: none of them exists yet.
-    let kernel_state = TunnelKernelState {
-        bridge,
-        accept_ra: linux_bridge::read_default_accept_ra(),
-        ..TunnelKernelState::default()
-    };
-    let steps = if ovs {
-        ovs_tunnel::plan_create_or_update_ports(ctx, &record, &record, existing_policy)?
-    } else {
-        plan::converge_all_links_steps(
-            &record,
-            &record,
-            &vec![kernel_state; record.per_link_records().len()],
-        )
-    };
+    let steps = plan_new_links(ctx, &record, bridge, existing_policy)?;
 
     Ok(TunnelDraft {
         record,
         steps,
         warnings,
     })
+}
+
+/// Fails if a link has the requested name, or if the kernel reserves the name for a fallback
+/// device.
+fn reject_name_in_use(ctx: &Context, netlink: &mut NetlinkSocket, spec: &TunnelSpec) -> Result<()> {
+    let existing_link = links::find(netlink, &spec.name)?;
+
+    if is_name_reserved(spec, existing_link.as_ref()) {
+        return Err(Error::conflict(format!(
+            "the name `{}` is reserved by the kernel",
+            spec.name
+        ))
+        .with_hint("specify another name, such as tun1"));
+    }
+
+    let Some(existing_link) = existing_link else {
+        return Ok(());
+    };
+    if key_conflict::is_tunnel_mark_of_this_host(ctx, existing_link.alias.as_deref())? {
+        return Err(Error::conflict("it exists, but has lost its record")
+            .with_hint("`netpipe gc` removes it"));
+    }
+    Err(underlay::foreign_link_error(&existing_link))
+}
+
+/// Plans creating all links or ports of a tunnel. `bridge` is its Linux bridge, if that exists.
+fn plan_new_links(
+    ctx: &Context,
+    record: &TunnelRecord,
+    bridge: Option<Link>,
+    existing_policy: ExistingTunnelPolicy,
+) -> Result<Vec<Step>> {
+    let missing_link_state = TunnelKernelState {
+        bridge,
+        accept_ra: linux_bridge::read_default_accept_ra(),
+        ..TunnelKernelState::default()
+    };
+    // With equal old and new records, the plan removes nothing.
+    let old_record = record;
+
+    if record.ovs {
+        return ovs_tunnel::plan_create_or_update_ports(ctx, old_record, record, existing_policy);
+    }
+    let link_states = vec![missing_link_state; record.per_link_records().len()];
+    Ok(plan::converge_all_links_steps(
+        old_record,
+        record,
+        &link_states,
+    ))
 }
 
 /// Builds the record of a requested tunnel, without its MTU. `local` is the address from which the
@@ -255,30 +274,13 @@ pub fn check_matches_request(record: &TunnelRecord, spec: &TunnelSpec) -> Result
     Err(error)
 }
 
-/// Returns a sentence about `setting` if its current and requested values are displayed
-/// differently.
-fn describe_difference<T: ToString>(
-    setting: &str,
-    current: Option<T>,
-    requested: Option<T>,
-) -> Option<String> {
-    let format_value =
-        |value: Option<T>| value.map_or_else(|| "none".into(), |value| value.to_string());
-    let current: String = format_value(current);
-    let requested: String = format_value(requested);
-    (current != requested).then(|| format!("its {setting} is {current}, not {requested}"))
-}
-
 /// Returns a copy of the record with the requested options, for comparison with the stored record.
 /// Covers only the options that a repeated `tunnel add` cannot change.
 fn record_with_requested_options(record: &TunnelRecord, spec: &TunnelSpec) -> TunnelRecord {
     let mut requested = TunnelRecord {
         encap: spec.encap(spec.local.or(record.encap.local)),
         dev: spec.dev.clone().or_else(|| record.dev.clone()),
-        mtu: spec
-            .mtu
-            .filter(|mtu| Some(mtu.0) != record.asked_mtu)
-            .map_or(record.mtu, |mtu| mtu.0),
+        mtu: mtu_to_compare(record, spec),
         bridge: spec.bridge.clone(),
         vlan: spec.vlan,
         addresses: spec.addresses.iter().map(|address| address.ip).collect(),
@@ -286,21 +288,41 @@ fn record_with_requested_options(record: &TunnelRecord, spec: &TunnelSpec) -> Tu
         ..record.clone()
     };
 
-    // The requested remote does not contradict the record if it is any of the tunnel's recorded
-    // peers.
-    let is_recorded_remote =
-        |host| Some(host) == record.encap.remote || record.is_mesh() && record.has_remote(host);
-    if spec.remotes().any(is_recorded_remote) {
+    if requests_recorded_remote(record, spec) {
         requested.encap.remote = record.encap.remote;
     }
-
-    // More VLANs can be added to a trunk, but the VLAN of untagged frames (PVID) cannot change.
-    if spec.vlans.no_default
-        && (!record.vlans.no_default || spec.vlans.added.pvid != record.vlans.added.pvid)
-    {
+    if requests_other_trunk(record, spec) {
         requested.vlans = spec.vlans.clone();
     }
     requested
+}
+
+/// Returns the requested MTU. Returns the recorded MTU instead if the request has none, or repeats
+/// the original MTU (`asked_mtu`) that netpipe has lowered since.
+fn mtu_to_compare(record: &TunnelRecord, spec: &TunnelSpec) -> u32 {
+    let requested_mtu = spec.mtu.map(|mtu| mtu.0);
+    match requested_mtu {
+        Some(mtu) if record.asked_mtu != Some(mtu) => mtu,
+        _ => record.mtu,
+    }
+}
+
+/// Returns whether the request names the recorded remote end. In a tunnel with one link per peer (a
+/// mesh), any recorded peer counts.
+fn requests_recorded_remote(record: &TunnelRecord, spec: &TunnelSpec) -> bool {
+    spec.remotes().any(|host| {
+        Some(host) == record.encap.remote || (record.is_mesh() && record.has_remote(host))
+    })
+}
+
+/// Returns whether the request asks for a trunk that the tunnel cannot become. More VLANs can be
+/// added to a trunk, but the VLAN of untagged frames (PVID) cannot change.
+fn requests_other_trunk(record: &TunnelRecord, spec: &TunnelSpec) -> bool {
+    // `--trunk` sets `no_default`, which takes the port out of the bridge's default VLAN.
+    let requests_trunk = spec.vlans.no_default;
+    let is_trunk_with_same_pvid =
+        record.vlans.no_default && spec.vlans.added.pvid == record.vlans.added.pvid;
+    requests_trunk && !is_trunk_with_same_pvid
 }
 
 /// Returns one sentence for each setting that differs between the records. Additional peers are not
@@ -309,16 +331,17 @@ pub(super) fn describe_differing_tunnel_options(
     record: &TunnelRecord,
     requested_record: &TunnelRecord,
 ) -> Vec<String> {
-    let format_list = |networks: &[IpNetwork]| {
-        let mut texts: Vec<String> = networks.iter().map(ToString::to_string).collect();
-        texts.sort();
-        Some(texts.join(",")).filter(|text| !text.is_empty())
-    };
-    let format_on_off = |enabled: bool| Some(if enabled { "on" } else { "off" });
+    let mut differences = describe_encap_differences(&record.encap, &requested_record.encap);
+    differences.extend(describe_link_differences(record, requested_record));
+    differences
+}
 
-    let (old, new) = (&record.encap, &requested_record.encap);
+/// Returns one sentence for each encapsulation parameter that differs.
+fn describe_encap_differences(old: &TunnelEncapParams, new: &TunnelEncapParams) -> Vec<String> {
+    let format_on_off = |enabled: bool| Some(if enabled { "on" } else { "off" });
     let id_label = if old.kind.is_gre() { "key" } else { "VNI" };
-    let encap_differences = [
+
+    let differences = [
         describe_difference(
             "kind",
             Some(old.to_kernel_form().kind),
@@ -336,9 +359,18 @@ pub(super) fn describe_differing_tunnel_options(
             format_on_off(new.learning),
         ),
     ];
+    differences.into_iter().flatten().collect()
+}
 
-    let (old, new) = (record, requested_record);
-    let link_differences = [
+/// Returns one sentence for each setting of the tunnel's link that differs.
+fn describe_link_differences(old: &TunnelRecord, new: &TunnelRecord) -> Vec<String> {
+    let format_list = |networks: &[IpNetwork]| {
+        let mut texts: Vec<String> = networks.iter().map(ToString::to_string).collect();
+        texts.sort();
+        Some(texts.join(",")).filter(|text| !text.is_empty())
+    };
+
+    let differences = [
         describe_difference("device", old.dev.as_ref(), new.dev.as_ref()),
         describe_difference("MTU", Some(old.mtu), Some(new.mtu)),
         describe_difference("bridge", old.bridge.as_ref(), new.bridge.as_ref()),
@@ -355,10 +387,19 @@ pub(super) fn describe_differing_tunnel_options(
             format_list(&new.routes),
         ),
     ];
+    differences.into_iter().flatten().collect()
+}
 
-    encap_differences
-        .into_iter()
-        .chain(link_differences)
-        .flatten()
-        .collect()
+/// Returns a sentence about `setting` if its current and requested values are displayed
+/// differently.
+fn describe_difference<T: ToString>(
+    setting: &str,
+    current: Option<T>,
+    requested: Option<T>,
+) -> Option<String> {
+    let format_value =
+        |value: Option<T>| value.map_or_else(|| "none".into(), |value| value.to_string());
+    let current: String = format_value(current);
+    let requested: String = format_value(requested);
+    (current != requested).then(|| format!("its {setting} is {current}, not {requested}"))
 }

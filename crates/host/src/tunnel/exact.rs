@@ -1,4 +1,9 @@
-//! Implements `tunnel add --exact`, which gives a tunnel exactly the requested options.
+//! Implements `tunnel add --exact`, which gives a tunnel exactly the requested options. Start at
+//! `create_or_reconfigure_tunnel`.
+//!
+//! A record also has values that netpipe chose: `chosen_local` is the local address if the user
+//! gave no `--local`, and `asked_mtu` is the original MTU if netpipe had to lower it. A topology is
+//! a declared set of objects that `netpipe apply` creates and owns.
 //!
 //! A mesh is a tunnel with one link for each peer (remote host). The link of the first peer has the
 //! tunnel's name, so a change of the first peer can require renaming links.
@@ -6,8 +11,8 @@
 use std::net::IpAddr;
 
 use super::{
-    ExistingTunnelPolicy, TunnelAddOutcome, amend, draft, link_changes, mtu, port_mtu, reconcile,
-    transition, validate_spec_and_detect_ovs,
+    ExistingTunnelPolicy, NO_NETNS_PREFIX, TunnelAddOutcome, ValidatedRequest, amend, draft,
+    link_changes, mtu, normalise_and_validate, port_mtu, reconcile, transition,
 };
 use crate::bridge::mtu::BridgeAndPortMtus;
 use crate::bridge::{self, repair};
@@ -16,7 +21,7 @@ use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_context::messages::{steps_to_shell_commands, with_error_context};
 use netpipe_registry::tunnel::TunnelRecord;
-use netpipe_spec::{TunnelSpec, VlanEdits};
+use netpipe_spec::{IfName, TunnelSpec, VlanEdits};
 
 /// A validated change that gives an existing tunnel exactly the requested options.
 #[derive(Debug)]
@@ -28,6 +33,44 @@ pub struct CheckedTunnelUpdate {
     pub reasons: Vec<String>,
 }
 
+impl CheckedTunnelUpdate {
+    /// Returns the shell commands that the change would run, and prints its warnings.
+    pub fn dry_run_commands(&self, ctx: &Context, before: &TunnelRecord) -> Result<Vec<String>> {
+        let after = &self.after;
+        for warning in &self.warnings {
+            ctx.warn_once(warning.clone());
+        }
+
+        let mut commands = steps_to_shell_commands(
+            &link_changes::plan_links_from_old_to_new_record(ctx, before, after)?,
+            NO_NETNS_PREFIX,
+        );
+
+        // Add the MTU changes of the bridges and their ports, as if the tunnel had already changed.
+        for bridge in transition::list_bridges_with_mtu_change(before, after) {
+            let Some(mut bridge_mtus) = BridgeAndPortMtus::read(ctx, bridge)? else {
+                continue;
+            };
+            bridge_mtus
+                .tunnels
+                .retain(|tunnel| tunnel.name != after.name);
+            if after.bridge.as_ref() == Some(bridge) {
+                bridge_mtus.tunnels.push(after.clone());
+            }
+
+            let mut mtu_commands = bridge_mtus.dry_run_commands(ctx, before.mtu)?;
+            mtu_commands.retain(|command| !commands.contains(command));
+            commands.extend(mtu_commands);
+        }
+
+        commands.extend(steps_to_shell_commands(
+            &link_changes::plan_unused_bridge_deletion(ctx, before, after)?,
+            NO_NETNS_PREFIX,
+        ));
+        Ok(commands)
+    }
+}
+
 /// Creates a tunnel, or atomically changes it to have exactly the requested options. The caller
 /// must hold no lock.
 pub fn create_or_reconfigure_tunnel(
@@ -35,8 +78,8 @@ pub fn create_or_reconfigure_tunnel(
     request: &TunnelSpec,
     write_guards: WriteFirewallGuardsFn,
 ) -> Result<TunnelAddOutcome> {
-    let (spec, ovs) = &validate_spec_and_detect_ovs(ctx, request)?;
-    if !ovs && ctx.registry()?.tunnel(&spec.name)?.is_none() {
+    let ValidatedRequest { spec, is_ovs } = &normalise_and_validate(ctx, request)?;
+    if !is_ovs && ctx.registry()?.tunnel(&spec.name)?.is_none() {
         return super::add(ctx, request, write_guards);
     }
 
@@ -44,25 +87,17 @@ pub fn create_or_reconfigure_tunnel(
         repair::recreate_if_missing(ctx, bridge)?;
     }
 
-    // Change the tunnel if its options differ from the request.
-    let mut warnings = Vec::new();
-    let mut may_lower_bridge_mtu = false;
-    let build_new_record = |before: &TunnelRecord| {
-        let Some(change) = build_new_record_if_options_differ(ctx, before, request)? else {
-            return Ok(None);
-        };
-        warnings = change.warnings;
-        may_lower_bridge_mtu =
-            change.after.mtu < before.mtu || change.after.bridge != before.bridge;
-        Ok(Some(change.after))
-    };
-
     let error_prefix = format!("cannot change tunnel `{}`", spec.name);
-    let changed_record = with_error_context(&error_prefix, || {
-        transition::change_tunnel(ctx, &spec.name, write_guards, build_new_record)
+    let update = with_error_context(&error_prefix, || {
+        update_if_options_differ(ctx, &spec.name, request, write_guards)
     })?;
     // The options already match, or the tunnel does not exist: a plain `add` handles both cases.
-    let Some(record) = changed_record else {
+    let Some(AppliedUpdate {
+        record,
+        warnings,
+        may_lower_bridge_mtu,
+    }) = update
+    else {
         return super::add(ctx, request, write_guards);
     };
 
@@ -81,6 +116,42 @@ pub fn create_or_reconfigure_tunnel(
     })
 }
 
+/// A change that has been made to a tunnel.
+struct AppliedUpdate {
+    record: TunnelRecord,
+    warnings: Vec<String>,
+    /// Whether the tunnel got a lower MTU or another bridge.
+    may_lower_bridge_mtu: bool,
+}
+
+/// Gives the tunnel `name` the requested options. Returns `None` if it already has them, or does
+/// not exist.
+fn update_if_options_differ(
+    ctx: &Context,
+    name: &IfName,
+    request: &TunnelSpec,
+    write_guards: WriteFirewallGuardsFn,
+) -> Result<Option<AppliedUpdate>> {
+    // The old record is known only inside the callback, which runs under the tunnel's lock.
+    let mut warnings = Vec::new();
+    let mut may_lower_bridge_mtu = false;
+    let changed_record = transition::change_tunnel(ctx, name, write_guards, |before| {
+        let Some(update) = build_new_record_if_options_differ(ctx, before, request)? else {
+            return Ok(None);
+        };
+        warnings = update.warnings;
+        may_lower_bridge_mtu =
+            update.after.mtu < before.mtu || update.after.bridge != before.bridge;
+        Ok(Some(update.after))
+    })?;
+
+    Ok(changed_record.map(|record| AppliedUpdate {
+        record,
+        warnings,
+        may_lower_bridge_mtu,
+    }))
+}
+
 /// Plans [`create_or_reconfigure_tunnel`] for a recorded tunnel. Returns `None` if the tunnel
 /// already has exactly the requested options.
 pub fn build_new_record_if_options_differ(
@@ -88,14 +159,9 @@ pub fn build_new_record_if_options_differ(
     before: &TunnelRecord,
     request: &TunnelSpec,
 ) -> Result<Option<CheckedTunnelUpdate>> {
-    let (mut spec, ovs) = validate_spec_and_detect_ovs(ctx, request)?;
+    let ValidatedRequest { mut spec, is_ovs } = normalise_and_validate(ctx, request)?;
     let contradicts_record = draft::check_matches_request(before, &spec).is_err();
-
-    // A request without VLAN options keeps the VLANs that `vlan add` gave the tunnel.
-    let has_vlan_options = !spec.vlans.is_empty() || spec.vlan.is_some();
-    if !has_vlan_options && !before.vlans.no_default && spec.bridge == before.bridge {
-        spec.vlans = before.vlans.clone();
-    }
+    keep_separately_added_vlans(before, &mut spec);
 
     // Build the record that a new tunnel would get, to compare it with the existing record.
     let netlink = &mut ctx.open_host_netlink()?;
@@ -103,7 +169,7 @@ pub fn build_new_record_if_options_differ(
         &super::context_with_tunnel_ovs_db(ctx, before),
         netlink,
         &spec,
-        ovs,
+        is_ovs,
         ExistingTunnelPolicy::Ignore,
     );
     // Planning fails without a route to the peers. Ignore a failure if the tunnel would not
@@ -118,18 +184,7 @@ pub fn build_new_record_if_options_differ(
     if reasons.is_empty() {
         return Ok(None);
     }
-
-    // Reject a new MTU that is too small for the bridge's IPv6 addresses.
-    if let Some(name) = &after.bridge
-        && !after.ovs
-        && transition::list_bridges_with_mtu_change(before, &after).contains(name)
-    {
-        bridge::mtu::check_mtu_allows_ipv6(
-            name,
-            &bridge::addresses::list_current(ctx, name)?,
-            after.mtu,
-        )?;
-    }
+    check_bridge_mtu_allows_ipv6(ctx, before, &after)?;
 
     // If a topology redefines a tunnel with contradicting options, that topology becomes the owner.
     if contradicts_record && let Some(topology) = ctx.origin.topology_name() {
@@ -141,6 +196,32 @@ pub fn build_new_record_if_options_differ(
         warnings: tunnel_draft.warnings,
         reasons,
     }))
+}
+
+/// Copies into a request without VLAN options the VLANs that `vlan add` gave the tunnel.
+fn keep_separately_added_vlans(before: &TunnelRecord, spec: &mut TunnelSpec) {
+    let has_vlan_options = !spec.vlans.is_empty() || spec.vlan.is_some();
+    let is_trunk = before.vlans.no_default;
+    if !has_vlan_options && !is_trunk && spec.bridge == before.bridge {
+        spec.vlans = before.vlans.clone();
+    }
+}
+
+/// Fails if the change gives the tunnel's Linux bridge an MTU that is too small for its IPv6
+/// addresses.
+fn check_bridge_mtu_allows_ipv6(
+    ctx: &Context,
+    before: &TunnelRecord,
+    after: &TunnelRecord,
+) -> Result<()> {
+    if let Some(name) = &after.bridge
+        && !after.ovs
+        && transition::list_bridges_with_mtu_change(before, after).contains(name)
+    {
+        let addresses = bridge::addresses::list_current(ctx, name)?;
+        bridge::mtu::check_mtu_allows_ipv6(name, &addresses, after.mtu)?;
+    }
+    Ok(())
 }
 
 /// Returns whether the request lists exactly the recorded peers and VLANs, and does not omit a
@@ -164,35 +245,49 @@ fn merge_old_record_into_requested(before: &TunnelRecord, requested: TunnelRecor
         after.bridge_mtu = before.bridge_mtu.filter(|mtu| *mtu > after.mtu);
     }
 
-    // Keep the local address that netpipe chose earlier, because the remaining peers still send to
-    // it.
-    let kept_peer_count = before
-        .remotes()
-        .filter(|host| after.has_remote(*host))
-        .count();
+    // The order matters: the MAC depends on the local address, and the MTU on the local address and
+    // the first peer.
+    keep_chosen_local_address(before, &mut after);
+    keep_mac(before, &mut after);
+    keep_peer_order(before, &mut after);
+    keep_lowered_mtu(before, &mut after);
+    after
+}
+
+/// Keeps the local address that netpipe chose earlier, if a remaining peer still sends to it.
+fn keep_chosen_local_address(before: &TunnelRecord, after: &mut TunnelRecord) {
+    let keeps_a_peer = before.remotes().any(|host| after.has_remote(host));
     let was_and_is_chosen = before.chosen_local.is_some() && after.chosen_local.is_some();
-    if kept_peer_count > 0 && was_and_is_chosen && after.dev == before.dev {
+    if keeps_a_peer && was_and_is_chosen && after.dev == before.dev {
         after.chosen_local = before.chosen_local;
         after.encap.local = before.encap.local;
     }
+}
+
+/// Keeps the MAC, if the tunnel still needs a MAC and its local address stays the same.
+fn keep_mac(before: &TunnelRecord, after: &mut TunnelRecord) {
     if after.encap.local == before.encap.local && after.mac.is_some() {
         after.mac = before.mac.or(after.mac);
     }
+}
 
-    // Keep the recorded order of the peers, so that a different order alone does not count as a
-    // change.
-    let has_same_peers =
-        kept_peer_count == before.remotes().count() && kept_peer_count == after.remotes().count();
-    if has_same_peers && before.encap.remote.is_some() == after.encap.remote.is_some() {
+/// Keeps the recorded order of the peers, so that a different order alone does not count as a
+/// change. If the peers differ and links cannot be renamed, picks an order that avoids renames.
+fn keep_peer_order(before: &TunnelRecord, after: &mut TunnelRecord) {
+    let had_remote_end = before.encap.remote.is_some();
+    let has_remote_end = after.encap.remote.is_some();
+    if has_same_peers(before, after) && had_remote_end == has_remote_end {
         after.encap.remote = before.encap.remote;
         after.peers.clone_from(&before.peers);
-    } else if after.is_mesh() && !link_changes::can_rename_links_while_up(&after) {
-        reorder_peers_to_avoid_renames(before, &mut after);
+    } else if after.is_mesh() && !link_changes::can_rename_links_while_up(after) {
+        reorder_peers_to_avoid_renames(before, after);
     }
+}
 
-    // netpipe may have lowered the requested MTU, for example to make room for a VLAN tag. Keep the
-    // lowered MTU if the peers, VLANs, bridge and encapsulation all stay the same.
-    let has_same_mtu_inputs = has_same_peers
+/// Keeps an MTU that netpipe lowered, for example to make room for a VLAN tag, if the peers, VLANs,
+/// bridge and encapsulation all stay the same.
+fn keep_lowered_mtu(before: &TunnelRecord, after: &mut TunnelRecord) {
+    let has_same_mtu_inputs = has_same_peers(before, after)
         && after.vlans == before.vlans
         && after.bridge == before.bridge
         && after.encap == before.encap;
@@ -201,7 +296,15 @@ fn merge_old_record_into_requested(before: &TunnelRecord, requested: TunnelRecor
         after.asked_mtu = before.asked_mtu;
         after.fragments = before.fragments;
     }
-    after
+}
+
+/// Returns whether the records have the same peers, in any order.
+fn has_same_peers(before: &TunnelRecord, after: &TunnelRecord) -> bool {
+    let kept_count = before
+        .remotes()
+        .filter(|host| after.has_remote(*host))
+        .count();
+    kept_count == before.remotes().count() && kept_count == after.remotes().count()
 }
 
 /// Reorders the peers of `after`, a tunnel with one link per peer, so that if possible no link has
@@ -264,60 +367,28 @@ fn describe_changes(before: &TunnelRecord, after: &TunnelRecord) -> Vec<String> 
     reasons
 }
 
-impl CheckedTunnelUpdate {
-    /// Returns the shell commands that the change would run, and prints its warnings.
-    pub fn dry_run_commands(&self, ctx: &Context, before: &TunnelRecord) -> Result<Vec<String>> {
-        let after = &self.after;
-        for warning in &self.warnings {
-            ctx.warn_once(warning.clone());
-        }
-
-        // The steps run on the host, so no command prefix (`""`) is needed to enter a namespace.
-        let mut commands = steps_to_shell_commands(
-            &link_changes::plan_links_from_old_to_new_record(ctx, before, after)?,
-            "",
-        );
-
-        // Add the MTU changes of the bridges and their ports, as if the tunnel had already changed.
-        for bridge in transition::list_bridges_with_mtu_change(before, after) {
-            let Some(mut bridge_mtus) = BridgeAndPortMtus::read(ctx, bridge)? else {
-                continue;
-            };
-            bridge_mtus
-                .tunnels
-                .retain(|tunnel| tunnel.name != after.name);
-            if after.bridge.as_ref() == Some(bridge) {
-                bridge_mtus.tunnels.push(after.clone());
-            }
-
-            let mut mtu_commands = bridge_mtus.dry_run_commands(ctx, before.mtu)?;
-            mtu_commands.retain(|command| !commands.contains(command));
-            commands.extend(mtu_commands);
-        }
-
-        commands.extend(steps_to_shell_commands(
-            &link_changes::plan_unused_bridge_deletion(ctx, before, after)?,
-            "",
-        ));
-        Ok(commands)
-    }
-}
-
 /// Warns about the options that a tunnel keeps although `tunnel add` omitted them. Only `--exact`
 /// removes omitted options.
 pub fn warn_of_kept_options(ctx: &Context, record: &TunnelRecord, spec: &TunnelSpec) -> Result<()> {
     let mut kept = list_omitted_options_that_stay(record, spec);
-    if spec.mtu.is_none()
-        && record.asked_mtu.is_none()
-        && let Some(path) = mtu::find_lowest_mtu_path(&mut ctx.open_host_netlink()?, record)
-        && record.encap.remote.is_some()
-        && record.mtu < mtu::max_unfragmented_mtu(record, &path)
-    {
+    if spec.mtu.is_none() && has_low_mtu_by_choice(ctx, record)? {
         kept.push(format!("the MTU {}", record.mtu));
     }
 
     bridge::warn_that_omitted_settings_stay(ctx, &format!("tunnel `{}`", record.name), &kept);
     Ok(())
+}
+
+/// Returns whether the tunnel's MTU is lower than the path to its peers allows, although netpipe has
+/// not lowered it. Such an MTU presumably comes from an earlier `--mtu`.
+fn has_low_mtu_by_choice(ctx: &Context, record: &TunnelRecord) -> Result<bool> {
+    if record.asked_mtu.is_some() {
+        return Ok(false);
+    }
+    let Some(path) = mtu::find_lowest_mtu_path(&mut ctx.open_host_netlink()?, record) else {
+        return Ok(false);
+    };
+    Ok(record.encap.remote.is_some() && record.mtu < mtu::max_unfragmented_mtu(record, &path))
 }
 
 /// Describes the recorded peers, VLANs, local address and device that the request omits, and that a
@@ -329,12 +400,14 @@ fn list_omitted_options_that_stay(record: &TunnelRecord, spec: &TunnelSpec) -> V
     let mut kept = Vec::from_iter(omitted_peers.map(|host| format!("the peer {host}")));
 
     let VlanEdits {
-        mut added,
-        no_default,
+        added: mut omitted_vlans,
+        no_default: is_trunk,
     } = record.vlans.clone();
-    added.remove(&spec.vlans.added.all_vlans());
-    if !added.is_empty() && (no_default || !spec.vlans.is_empty()) {
-        kept.push(format!("the VLANs {}", added.all_vlans()));
+    omitted_vlans.remove(&spec.vlans.added.all_vlans());
+    // Even `--exact` keeps what `vlan add` added, unless the tunnel is a trunk or VLANs are requested.
+    let exact_would_remove_vlans = is_trunk || !spec.vlans.is_empty();
+    if !omitted_vlans.is_empty() && exact_would_remove_vlans {
+        kept.push(format!("the VLANs {}", omitted_vlans.all_vlans()));
     }
 
     if spec.local.is_none()

@@ -1,5 +1,5 @@
-//! Plans changing a tunnel's links from an old record to a new one. The kernel may be in any state
-//! between the two records.
+//! Plans changing a tunnel's links from an old record (`before`) to a new one (`after`). The kernel
+//! may be in any state between the two. Start at `plan_links_from_old_to_new_record`.
 //!
 //! A mesh is a tunnel with one link or Open vSwitch port for each peer (remote host). The first
 //! link has the tunnel's name. A peer is promoted when it becomes the first peer.
@@ -16,6 +16,7 @@ use netpipe_plan::{OvsStep, Step, TunnelStep, tunnel as plan};
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{IfName, TunnelEncapParams, TunnelKind};
 use netpipe_sys::boot;
+use netpipe_sys::tunnel::KernelTunnel;
 
 /// A link of the old or the new tunnel record, with its state in the kernel.
 struct TunnelLinkState {
@@ -24,8 +25,16 @@ struct TunnelLinkState {
 }
 
 impl TunnelLinkState {
+    /// Returns the address to which the link sends. `None` if it has none, or does not exist.
     fn remote(&self) -> Option<IpAddr> {
         self.kernel_state.tunnel.as_ref()?.encap.remote
+    }
+
+    /// Returns the index of the link in `desired_links` that sends to the same address.
+    fn position_in(&self, desired_links: &[TunnelRecord]) -> Option<usize> {
+        desired_links
+            .iter()
+            .position(|desired| desired.encap.remote == self.remote())
     }
 }
 
@@ -38,6 +47,90 @@ struct PlannedDeletions {
     recreates_links: bool,
     /// Whether the peer of a deleted Open vSwitch port becomes the tunnel's first peer.
     has_promoted_peer: bool,
+}
+
+/// Plans all steps that turn the links or ports of `before` into those of `after`.
+pub(super) fn plan_links_from_old_to_new_record(
+    ctx: &Context,
+    before: &TunnelRecord,
+    after: &TunnelRecord,
+) -> Result<Vec<Step>> {
+    let PlannedDeletions {
+        mut steps,
+        recreates_links,
+        has_promoted_peer,
+    } = plan_ovs_related_deletions(ctx, before, after)?;
+
+    // Create or update the new ports or links.
+    if after.ovs {
+        let existing_policy = ExistingTunnelPolicy::ignore_if(recreates_links);
+        steps.extend(ovs_tunnel::plan_create_or_update_ports(
+            ctx,
+            before,
+            after,
+            existing_policy,
+        )?);
+    } else {
+        steps.extend(plan_kernel_links(ctx, before, after)?);
+    }
+
+    if has_promoted_peer && let Some(local) = find_local_ip_for_takeover(ctx, before, after)? {
+        plan_ovs_port_taking_over_peer(&mut steps, &after.name, local);
+    }
+    Ok(steps)
+}
+
+/// Plans deleting the ports or links that cannot stay, if either record uses Open vSwitch.
+fn plan_ovs_related_deletions(
+    ctx: &Context,
+    before: &TunnelRecord,
+    after: &TunnelRecord,
+) -> Result<PlannedDeletions> {
+    if before.ovs {
+        plan_old_port_deletions(ctx, before, after)
+    } else if after.ovs {
+        plan_old_kernel_link_deletions(ctx, before)
+    } else {
+        Ok(PlannedDeletions::default())
+    }
+}
+
+/// Reads the tunnel's kernel links, and plans making them match `after`.
+fn plan_kernel_links(
+    ctx: &Context,
+    before: &TunnelRecord,
+    after: &TunnelRecord,
+) -> Result<Vec<Step>> {
+    let mut link_states = read_old_and_new_link_states(ctx, before, after)?;
+
+    let mut steps = Vec::new();
+    if !can_rename_links_while_up(after)
+        && let Some(takeover) = plan_gre_link_taking_over_peer(before, after, &mut link_states)
+    {
+        steps.extend(takeover);
+    }
+    steps.extend(plan_kernel_tunnel_link_changes(before, after, link_states));
+    Ok(steps)
+}
+
+/// Returns the local address from which the first Open vSwitch port reaches its promoted peer.
+/// Returns `None` if the peer is unreachable, or if the change adds or drops `--local`.
+fn find_local_ip_for_takeover(
+    ctx: &Context,
+    before: &TunnelRecord,
+    after: &TunnelRecord,
+) -> Result<Option<IpAddr>> {
+    let Some(remote) = after.encap.remote else {
+        return Ok(None);
+    };
+    // A record has `chosen_local` if the user gave no `--local`.
+    let toggles_local_option = before.chosen_local.is_some() != after.chosen_local.is_some();
+    if toggles_local_option {
+        return Ok(None);
+    }
+
+    let path = underlay::resolve_for_tunnel_peer(&mut ctx.open_host_netlink()?, after, remote);
+    Ok(path.ok().and_then(|path| path.local))
 }
 
 /// Plans deleting the old Open vSwitch ports that `after` lacks, or has in another bridge.
@@ -89,57 +182,6 @@ fn plan_old_kernel_link_deletions(
         recreates_links: kernel_states.iter().any(|state| state.tunnel.is_some()),
         has_promoted_peer: false,
     })
-}
-
-/// Plans all steps that turn the links or ports of `before` into those of `after`.
-pub(super) fn plan_links_from_old_to_new_record(
-    ctx: &Context,
-    before: &TunnelRecord,
-    after: &TunnelRecord,
-) -> Result<Vec<Step>> {
-    // If Open vSwitch is involved, first delete the ports or links that cannot stay.
-    let PlannedDeletions {
-        mut steps,
-        recreates_links,
-        has_promoted_peer,
-    } = if before.ovs {
-        plan_old_port_deletions(ctx, before, after)?
-    } else if after.ovs {
-        plan_old_kernel_link_deletions(ctx, before)?
-    } else {
-        PlannedDeletions::default()
-    };
-
-    // Create or update the new ports or links.
-    if after.ovs {
-        let existing_policy = ExistingTunnelPolicy::ignore_if(recreates_links);
-        steps.extend(ovs_tunnel::plan_create_or_update_ports(
-            ctx,
-            before,
-            after,
-            existing_policy,
-        )?);
-    } else {
-        let mut link_states = read_old_and_new_link_states(ctx, before, after)?;
-        if !can_rename_links_while_up(after) {
-            let handover = plan_gre_link_taking_over_peer(before, after, &mut link_states);
-            steps.extend(handover.into_iter().flatten());
-        }
-        steps.extend(plan_kernel_tunnel_link_changes(before, after, link_states));
-    }
-
-    // If another peer becomes the first peer, point the first Open vSwitch port at it before
-    // deleting that peer's old port.
-    if has_promoted_peer
-        && let Some(remote) = after.encap.remote
-        && before.chosen_local.is_some() == after.chosen_local.is_some()
-        && let Ok(path) =
-            underlay::resolve_for_tunnel_peer(&mut ctx.open_host_netlink()?, after, remote)
-        && let Some(local) = path.local
-    {
-        plan_ovs_port_taking_over_peer(&mut steps, &after.name, local);
-    }
-    Ok(steps)
 }
 
 /// Prepends a step that points `first_port` at its new peer before that peer's old port is deleted.
@@ -235,23 +277,33 @@ fn is_link_reusable(
         return false;
     };
 
-    let encap_with_new_remote = TunnelEncapParams {
-        remote: after.encap.remote,
-        ..kernel_tunnel.encap.clone()
-    };
-    let has_same_encap = encap_with_new_remote.to_kernel_form() == after.encap.to_kernel_form()
-        && kernel_tunnel.encap.is_over_ipv6() == after.encap.is_over_ipv6()
-        && kernel_tunnel.fragments == after.fragments;
+    let has_same_encap = has_same_encap_except_remote(kernel_tunnel, after);
 
     // Reuse a GRE link only if it already has the right underlay device. A command that was killed
     // while pointing the link at another peer may have left the wrong device.
     let has_usable_device = kernel_tunnel.dev == kernel_state.dev
         || (before.dev == after.dev && !after.encap.kind.is_gre());
 
-    // The link's `vlans` are set only if it is a port of the desired bridge.
-    let is_in_desired_bridge = kernel_state.vlans.is_some()
+    let has_usable_bridge = before.bridge == after.bridge
+        || is_port_of_desired_bridge(kernel_state)
         || (after.bridge.is_none() && kernel_tunnel.link.master.is_none());
-    has_same_encap && has_usable_device && (before.bridge == after.bridge || is_in_desired_bridge)
+    has_same_encap && has_usable_device && has_usable_bridge
+}
+
+/// Returns whether a link encapsulates its packets as `after` requires, whatever its remote address.
+fn has_same_encap_except_remote(kernel_tunnel: &KernelTunnel, after: &TunnelRecord) -> bool {
+    let encap_with_new_remote = TunnelEncapParams {
+        remote: after.encap.remote,
+        ..kernel_tunnel.encap.clone()
+    };
+    encap_with_new_remote.to_kernel_form() == after.encap.to_kernel_form()
+        && kernel_tunnel.encap.is_over_ipv6() == after.encap.is_over_ipv6()
+        && kernel_tunnel.fragments == after.fragments
+}
+
+/// Returns whether a link is a port of the new record's bridge. Only such a link has `vlans` set.
+fn is_port_of_desired_bridge(kernel_state: &TunnelKernelState) -> bool {
+    kernel_state.vlans.is_some()
 }
 
 /// Returns whether the tunnel's links can be renamed while they are up.
@@ -261,27 +313,31 @@ pub(super) fn can_rename_links_while_up(record: &TunnelRecord) -> bool {
 
 /// Handles removing the first peer of a GRE tunnel that has one link per peer. Plans pointing the
 /// first link at a remaining peer, and then deleting that peer's own link. Updates `link_states` to
-/// the state after these steps.
+/// the state after these steps. Returns `None`, and changes nothing, in any other case.
 fn plan_gre_link_taking_over_peer(
     before: &TunnelRecord,
     after: &TunnelRecord,
     link_states: &mut [TunnelLinkState],
 ) -> Option<[Step; 2]> {
+    if !after.encap.kind.is_gre() || after.encap.local.is_none() {
+        return None;
+    }
+
     let remote = after.encap.remote?;
     let (first, others) = link_states.split_first_mut()?;
+    let old_first_peer = first.remote()?;
+    if after.has_remote(old_first_peer) {
+        return None;
+    }
+
     let promoted = others
         .iter_mut()
         .find(|link| link.remote() == Some(remote))?;
-
     let is_usable = |link: &TunnelLinkState| {
-        link.kernel_state.vlans.is_some() && is_link_reusable(before, after, &link.kernel_state)
+        is_port_of_desired_bridge(&link.kernel_state)
+            && is_link_reusable(before, after, &link.kernel_state)
     };
-    if !after.encap.kind.is_gre()
-        || after.encap.local.is_none()
-        || after.has_remote(first.remote()?)
-        || !is_usable(first)
-        || !is_usable(promoted)
-    {
+    if !is_usable(first) || !is_usable(promoted) {
         return None;
     }
 
@@ -308,62 +364,71 @@ fn plan_kernel_tunnel_link_changes(
     mut existing_links: Vec<TunnelLinkState>,
 ) -> Vec<Step> {
     let desired_links = after.per_link_records();
-    // The state that each desired link will have after the steps planned so far.
-    let mut planned_states =
-        Vec::from_iter(existing_links.iter().take(desired_links.len()).map(|link| {
-            TunnelKernelState {
-                tunnel: None,
-                ..link.kernel_state.clone()
-            }
-        }));
+    // The state that each desired link will have after the steps planned so far. A desired link
+    // counts as missing until an existing link is assigned to it.
+    let mut planned_states = Vec::new();
+    for link in existing_links.iter().take(desired_links.len()) {
+        planned_states.push(TunnelKernelState {
+            tunnel: None,
+            ..link.kernel_state.clone()
+        });
+    }
 
     existing_links.retain(|link| link.kernel_state.tunnel.is_some());
-    let has_first_remote = existing_links
+    let first_peer_has_link = existing_links
         .iter()
         .any(|link| link.remote() == after.encap.remote);
 
-    // Delete the links that cannot stay. Afterwards, rename the others or change their remote
-    // address.
-    let find_desired_index = |link: &TunnelLinkState| {
-        desired_links
-            .iter()
-            .position(|desired| desired.encap.remote == link.remote())
-    };
-    let mut steps = Vec::new();
-    let mut in_place_steps = Vec::new();
+    let mut deletions = Vec::new();
+    let mut in_place_changes = Vec::new();
     for mut link in existing_links {
         if !is_link_reusable(before, after, &link.kernel_state) {
-            steps.push(plan::delete_link_step(&link.record));
+            deletions.push(plan::delete_link_step(&link.record));
             continue;
         }
 
-        let is_spare_first_link =
-            link.record.name == after.name && find_desired_index(&link).is_none();
-        if is_spare_first_link && !has_first_remote {
-            in_place_steps.extend(plan_remote_address_change(&mut link.kernel_state, after));
+        // If the first link's peer leaves and the new first peer needs a link, reuse the first link.
+        let is_first_link = link.record.name == after.name;
+        let loses_its_peer = link.position_in(&desired_links).is_none();
+        if is_first_link && loses_its_peer && !first_peer_has_link {
+            in_place_changes.extend(plan_and_simulate_remote_change(
+                &mut link.kernel_state,
+                after,
+            ));
         }
 
-        match find_desired_index(&link) {
-            Some(index) => {
-                in_place_steps.extend(plan_mesh_link_rename(&mut link, &desired_links[index]));
-                planned_states[index] = link.kernel_state;
-            }
-            None => steps.push(plan::delete_link_step(&link.record)),
-        }
+        // Look the link up again, because its simulated remote address may have changed.
+        let Some(index) = link.position_in(&desired_links) else {
+            deletions.push(plan::delete_link_step(&link.record));
+            continue;
+        };
+        in_place_changes.extend(plan_and_simulate_rename(&mut link, &desired_links[index]));
+        planned_states[index] = link.kernel_state;
     }
-    steps.extend(in_place_steps);
 
-    // If the former first peer stays as an additional peer, treat its VXLAN flood entry as missing,
-    // so that it is added again. A killed change may have left only a temporary duplicate of the
-    // entry, which looks like a regular entry.
-    if has_first_remote && let Some(first_link_state) = planned_states.first_mut() {
+    if first_peer_has_link && let Some(first_link_state) = planned_states.first_mut() {
+        forget_flood_entry_of_demoted_peer(before, after, first_link_state);
+    }
+
+    let configuration = plan_link_configuration(before, after, &planned_states);
+    [deletions, in_place_changes, configuration].concat()
+}
+
+/// If the former first peer stays as an additional peer, treats its VXLAN flood entry as missing, so
+/// that it is added again. A killed change may have left only a temporary duplicate of the entry,
+/// which looks like a regular entry.
+fn forget_flood_entry_of_demoted_peer(
+    before: &TunnelRecord,
+    after: &TunnelRecord,
+    first_link_state: &mut TunnelKernelState,
+) {
+    if let Some(former_first_peer) = before.encap.remote
+        && after.peers.contains(&former_first_peer)
+    {
         first_link_state
             .peers
-            .retain(|host| Some(*host) != before.encap.remote || !after.peers.contains(host));
+            .retain(|host| *host != former_first_peer);
     }
-
-    steps.extend(plan_link_configuration(before, after, &planned_states));
-    steps
 }
 
 /// Plans creating the missing links, and updating the peers, routes and addresses. `states` has
@@ -425,7 +490,7 @@ fn plan_peer_and_route_removals(
 
 /// Plans changing a link's remote address in place, and updates `kernel_state` to match. Returns
 /// `None` if the link must be recreated instead, as for a multicast group.
-fn plan_remote_address_change(
+fn plan_and_simulate_remote_change(
     kernel_state: &mut TunnelKernelState,
     after: &TunnelRecord,
 ) -> Option<Step> {
@@ -453,7 +518,7 @@ fn plan_remote_address_change(
 
 /// Plans giving a per-peer link the name, alias and MAC of `desired`, and updates the alias and MAC
 /// in `link` to match. Returns `None` if the link is missing or already has that name.
-fn plan_mesh_link_rename(link: &mut TunnelLinkState, desired: &TunnelRecord) -> Option<Step> {
+fn plan_and_simulate_rename(link: &mut TunnelLinkState, desired: &TunnelRecord) -> Option<Step> {
     let kernel_link = &mut link.kernel_state.tunnel.as_mut()?.link;
     if link.record.name == desired.name {
         return None;
@@ -531,8 +596,8 @@ mod tests {
             .collect()
     }
 
-    /// Returns the names of the planned tunnel steps, given that the kernel currently has the peers
-    /// in `present`.
+    /// Returns the names of the planned tunnel steps. The lists hold the last bytes of the peers'
+    /// addresses: in the old record, in the kernel, and in the new record.
     fn list_steps(kind: &str, before: &[u8], present: &[u8], after: &[u8]) -> Vec<String> {
         let [before, present, after] =
             [before, present, after].map(|hosts| build_record(kind, hosts));
@@ -554,8 +619,11 @@ mod tests {
     }
 
     #[test]
-    fn a_resumed_change_does_not_trust_the_former_first_peers_entry() {
-        assert_eq!(list_steps("vxlan", &[2], &[3, 2], &[3, 2]), ["AddPeer"]);
+    fn a_resumed_change_adds_the_former_first_peer_again() {
+        let before = &[2];
+        let in_kernel = &[3, 2];
+        let after = &[3, 2];
+        assert_eq!(list_steps("vxlan", before, in_kernel, after), ["AddPeer"]);
     }
 
     #[test]

@@ -1,8 +1,15 @@
 //! Creates, removes and lists tunnels between hosts. Each tunnel has a record in the store, so that
 //! a repair can recreate the tunnel after a reboot.
 //!
+//! Start at `add`, `delete` or `list_recorded_and_foreign`.
+//!
 //! A peer is a remote host of a tunnel. A mesh is a tunnel that needs one link or Open vSwitch port
 //! for each of its peers; a kernel VXLAN tunnel reaches all its peers with one link.
+//!
+//! netpipe labels its links and ports with an owner mark. A tunnel with this host's mark but no
+//! record is "unrecorded", and a tunnel without the mark is "foreign". An attachment is an
+//! interface that netpipe gave to a container or namespace, its target. Guards are the firewall
+//! rules that `write_guards` derives from the records before a new link can carry a packet.
 
 pub mod amend;
 mod draft;
@@ -37,6 +44,9 @@ use netpipe_sys::lock::FileLock;
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::tunnel::{self, KernelTunnel};
 use ovs_tunnel::OvsTunnelPort;
+
+/// The shell command prefix for steps that run on the host, and so enter no namespace.
+const NO_NETNS_PREFIX: &str = "";
 
 /// How planning treats a tunnel or link that already has the requested name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -89,38 +99,6 @@ impl TunnelListEntry {
     }
 }
 
-/// Returns the validated request, and whether its bridge is an Open vSwitch bridge.
-fn validate_spec_and_detect_ovs(ctx: &Context, spec: &TunnelSpec) -> Result<(TunnelSpec, bool)> {
-    let mut spec = spec.clone();
-    spec.bridge = spec
-        .bridge
-        .map(|name| ctx.canonical_link_name(&name))
-        .transpose()?;
-
-    let is_ovs = match &spec.bridge {
-        Some(bridge) => ovs_bridge::name_refers_to_ovs(ctx, bridge)?,
-        None => false,
-    };
-
-    // The `gre` port type of Open vSwitch carries Ethernet frames, like the kernel's `gretap`.
-    if is_ovs && spec.kind == TunnelKind::Gre {
-        spec.kind = TunnelKind::Gretap;
-    }
-
-    let spec = spec.validated()?;
-    if is_ovs {
-        with_error_context(&cannot_add_tunnel_error_prefix(&spec), || {
-            ovs_tunnel::reject_unsupported_options(&spec)
-        })?;
-    }
-
-    Ok((spec, is_ovs))
-}
-
-fn cannot_add_tunnel_error_prefix(spec: &TunnelSpec) -> String {
-    format!("cannot add tunnel `{}`", spec.name)
-}
-
 /// Creates a tunnel. If the tunnel exists, adds the links, peers and VLANs that it lacks.
 ///
 /// # Errors
@@ -131,7 +109,7 @@ pub fn add(
     spec: &TunnelSpec,
     write_guards: WriteFirewallGuardsFn,
 ) -> Result<TunnelAddOutcome> {
-    let (spec, is_ovs) = &validate_spec_and_detect_ovs(ctx, spec)?;
+    let ValidatedRequest { spec, is_ovs } = &normalise_and_validate(ctx, spec)?;
     transition::await_or_finish_pending_change(ctx, &spec.name, write_guards)?;
     if let Some(bridge_name) = &spec.bridge {
         bridge::repair::recreate_if_missing(ctx, bridge_name)?;
@@ -145,6 +123,64 @@ pub fn add(
     crate::direct_route::enable_forwarding_on_new_link(ctx, &spec.name);
     warn_of_firewall_and_networkd(ctx, spec, &outcome.record);
     Ok(outcome)
+}
+
+/// Creates the tunnel, or extends the existing one, under the locks of the tunnel and its bridge.
+fn lock_and_add(
+    ctx: &Context,
+    spec: &TunnelSpec,
+    is_ovs: bool,
+    write_guards: WriteFirewallGuardsFn,
+) -> Result<TunnelAddOutcome> {
+    let _tunnel_lock = ctx.lock_tunnel(&spec.name)?;
+    if is_ovs {
+        ovs_tunnel::adopt_if_unrecorded(ctx, &spec.name)?;
+    }
+    let existing_record = reconcile::load_and_recover(ctx, &spec.name)?;
+    let _bridge_lock = lock_bridge_if_any(ctx, spec.bridge.as_ref())?;
+    let mut netlink = ctx.open_host_netlink()?;
+
+    // If the tunnel exists, add only the peers and VLANs that it lacks.
+    if let Some(record) = existing_record {
+        draft::check_matches_request(&record, spec)?;
+        let after = amend::with_requested_peers_and_vlans(&record, spec);
+        let amendment = amend::PeerAndVlanChange::new(ctx, &record, after)?;
+        return amendment.apply(ctx, write_guards);
+    }
+
+    // Otherwise, plan and create a new tunnel.
+    let tunnel_draft = draft::reclaim_ips_and_plan_tunnel(
+        ctx,
+        &mut netlink,
+        spec,
+        is_ovs,
+        ExistingTunnelPolicy::Respect,
+    )?;
+    let previous_record = None;
+    let record = lifecycle::install_with_firewall_guards(
+        ctx,
+        &mut netlink,
+        previous_record,
+        &tunnel_draft.record,
+        &tunnel_draft.steps,
+        write_guards,
+    )
+    .map_err(|error| {
+        key_conflict::add_key_used_in_other_netns_hint(ctx, &tunnel_draft.record, error)
+    })?;
+
+    // Forget any VLANs that were recorded for an earlier bridge port of this name.
+    if let Some(bridge_name) = &record.bridge {
+        bridge::recorded_vlans::delete_recorded_vlans_of_port(ctx, bridge_name, &record.name)?;
+    }
+
+    for warning in tunnel_draft.warnings {
+        ctx.warn(warning);
+    }
+    Ok(TunnelAddOutcome {
+        record,
+        changed: true,
+    })
 }
 
 /// Warns about firewall rules and systemd-networkd files that would interfere with the tunnel.
@@ -176,70 +212,13 @@ fn warn_of_firewall_and_networkd(ctx: &Context, spec: &TunnelSpec, record: &Tunn
     });
 }
 
-/// Creates the tunnel, or extends the existing one, under the locks of the tunnel and its bridge.
-fn lock_and_add(
-    ctx: &Context,
-    spec: &TunnelSpec,
-    is_ovs: bool,
-    write_guards: WriteFirewallGuardsFn,
-) -> Result<TunnelAddOutcome> {
-    let _tunnel_lock = ctx.lock_tunnel(&spec.name)?;
-    if is_ovs {
-        ovs_tunnel::adopt_if_unrecorded(ctx, &spec.name)?;
-    }
-    let existing_record = reconcile::load_and_recover(ctx, &spec.name)?;
-    let _bridge_lock = lock_bridge_if_any(ctx, spec.bridge.as_ref())?;
-    let mut netlink = ctx.open_host_netlink()?;
-
-    // If the tunnel exists, add only the peers and VLANs that it lacks.
-    if let Some(record) = existing_record {
-        draft::check_matches_request(&record, spec)?;
-        let after = amend::with_requested_peers_and_vlans(&record, spec);
-        let amendment = amend::PeerAndVlanChange::new(ctx, &record, after)?;
-        return amendment.apply(ctx, write_guards);
-    }
-
-    // Otherwise, plan and create a new tunnel. `None` means that it has no previous record.
-    let tunnel_draft = draft::reclaim_ips_and_plan_tunnel(
-        ctx,
-        &mut netlink,
-        spec,
-        is_ovs,
-        ExistingTunnelPolicy::Respect,
-    )?;
-    let record = lifecycle::install_with_firewall_guards(
-        ctx,
-        &mut netlink,
-        None,
-        &tunnel_draft.record,
-        &tunnel_draft.steps,
-        write_guards,
-    )
-    .map_err(|error| {
-        key_conflict::add_key_used_in_other_netns_hint(ctx, &tunnel_draft.record, error)
-    })?;
-
-    // Forget any VLANs that were recorded for an earlier bridge port of this name.
-    if let Some(bridge_name) = &record.bridge {
-        bridge::recorded_vlans::delete_recorded_vlans_of_port(ctx, bridge_name, &record.name)?;
-    }
-
-    for warning in tunnel_draft.warnings {
-        ctx.warn(warning);
-    }
-    Ok(TunnelAddOutcome {
-        record,
-        changed: true,
-    })
-}
-
 /// Returns the shell commands that [`add`] would run.
 pub fn dry_run_add(
     ctx: &Context,
     spec: &TunnelSpec,
     existing_policy: ExistingTunnelPolicy,
 ) -> Result<Vec<String>> {
-    let (spec, is_ovs) = &validate_spec_and_detect_ovs(ctx, spec)?;
+    let ValidatedRequest { spec, is_ovs } = &normalise_and_validate(ctx, spec)?;
 
     plan_to_shell_commands(&cannot_add_tunnel_error_prefix(spec), || {
         let existing_record = if *is_ovs {
@@ -269,21 +248,49 @@ pub fn dry_run_add(
     })
 }
 
-/// Lists this host's recorded tunnels, plus the tunnels from [`ovs_tunnel::list_unrecorded`] if
-/// Open vSwitch is reachable.
-pub fn list_recorded_and_unrecorded_ovs(ctx: &Context) -> Result<Vec<TunnelRecord>> {
-    let unrecorded = ovs_tunnel::list_unrecorded(ctx).unwrap_or_default();
-    Ok([ctx.registry()?.tunnels()?, unrecorded].concat())
+/// A tunnel request whose options have been checked against each other and the kind of bridge.
+struct ValidatedRequest {
+    spec: TunnelSpec,
+    /// Whether the tunnel's bridge is an Open vSwitch bridge.
+    is_ovs: bool,
 }
 
-/// Finds a tunnel by name among this host's recorded tunnels and unrecorded Open vSwitch tunnels.
-pub fn find(ctx: &Context, name: &IfName) -> Result<Option<TunnelRecord>> {
-    match ctx.registry()?.tunnel(name)? {
-        None => Ok(ovs_tunnel::list_unrecorded(ctx)?
-            .into_iter()
-            .find(|record| record.name == *name)),
-        recorded => Ok(recorded),
+/// Validates a request, after replacing the bridge's name with its canonical name and, for Open
+/// vSwitch, the kind `gre` with `gretap`.
+fn normalise_and_validate(ctx: &Context, spec: &TunnelSpec) -> Result<ValidatedRequest> {
+    let mut spec = spec.clone();
+    spec.bridge = spec
+        .bridge
+        .map(|name| ctx.canonical_link_name(&name))
+        .transpose()?;
+
+    let is_ovs = match &spec.bridge {
+        Some(bridge) => ovs_bridge::name_refers_to_ovs(ctx, bridge)?,
+        None => false,
+    };
+
+    // The `gre` port type of Open vSwitch carries Ethernet frames, like the kernel's `gretap`.
+    if is_ovs && spec.kind == TunnelKind::Gre {
+        spec.kind = TunnelKind::Gretap;
     }
+
+    let spec = spec.validated()?;
+    if is_ovs {
+        with_error_context(&cannot_add_tunnel_error_prefix(&spec), || {
+            ovs_tunnel::reject_unsupported_options(&spec)
+        })?;
+    }
+
+    Ok(ValidatedRequest { spec, is_ovs })
+}
+
+fn cannot_add_tunnel_error_prefix(spec: &TunnelSpec) -> String {
+    format!("cannot add tunnel `{}`", spec.name)
+}
+
+/// Returns the error that [`add`] would report because the request contradicts the record.
+pub fn find_request_mismatch(record: &TunnelRecord, spec: &TunnelSpec) -> Option<Error> {
+    draft::check_matches_request(record, spec).err()
 }
 
 /// Fails if a request without VLANs names an existing trunk tunnel that has no native (untagged)
@@ -303,49 +310,6 @@ pub fn reject_tagged_only_trunk(ctx: &Context, spec: &TunnelSpec) -> Result<()> 
     }
 }
 
-/// Fails if `name` is a secondary link of a tunnel that has one link per peer (a mesh). Such a link
-/// may be changed only by a command that names the whole tunnel.
-pub(crate) fn reject_mesh_peer_link(ctx: &Context, name: &IfName) -> Result<()> {
-    let tunnels = ctx.registry()?.tunnels()?;
-    let mesh_record = tunnels
-        .into_iter()
-        .find(|record| record.name != *name && record.has_link(name.as_str()));
-    let Some(TunnelRecord { name: mesh, .. }) = mesh_record else {
-        return Ok(());
-    };
-
-    Err(
-        Error::conflict(format!("`{name}` is a part of the tunnel `{mesh}`")).with_hint(format!(
-            "specify `{mesh}`; for its hosts, see `netpipe tunnel peer list {mesh}`"
-        )),
-    )
-}
-
-/// Resumes the work of a killed command. Finishes a pending change of the tunnel, or raises the
-/// attachments' MTUs if the tunnel is being removed.
-///
-/// Call this before locking the tunnel: it locks the attachments' targets, and those locks must be
-/// taken first.
-pub fn resume_interrupted_command(
-    ctx: &Context,
-    record: &TunnelRecord,
-    write_guards: WriteFirewallGuardsFn,
-) -> Result<()> {
-    if record.removing {
-        lifecycle::reject_record_of_other_netns(ctx, record)?;
-        port_mtu::raise_attachment_mtus(ctx, record);
-    }
-    if record.replaces.is_some() {
-        transition::await_or_finish_pending_change(ctx, &record.name, write_guards)?;
-    }
-    Ok(())
-}
-
-/// Returns the error that [`add`] would report because the request contradicts the record.
-pub fn find_request_mismatch(record: &TunnelRecord, spec: &TunnelSpec) -> Option<Error> {
-    draft::check_matches_request(record, spec).err()
-}
-
 /// Removes a tunnel that netpipe created, and returns whether it existed.
 ///
 /// # Errors
@@ -361,19 +325,45 @@ pub fn delete(ctx: &Context, name: &IfName) -> Result<bool> {
 
         let netlink = &mut ctx.open_host_netlink()?;
         let _tunnel_lock = ctx.lock_tunnel(name)?;
-        // A repair may have finished the removal meanwhile.
-        let current_record = ctx.registry()?.tunnel(name)?;
-        if let Some(record) = current_record
-            && record.removing
-        {
-            lifecycle::remove_port_route_or_tunnel(ctx, netlink, &record)?;
-        }
+        finish_marked_removal(ctx, netlink, name)?;
 
         if let Some(bridge) = &record.bridge {
             restore_bridge_after_removal(ctx, netlink, bridge, &record)?;
         }
         Ok(true)
     })
+}
+
+/// Stores the tunnel's record in the life cycle stage "leaving", which sets its `removing` flag,
+/// and returns it. Returns `None` if there is no such tunnel.
+fn mark_for_removal(ctx: &Context, name: &IfName) -> Result<Option<TunnelRecord>> {
+    let _tunnel_lock = ctx.lock_tunnel(name)?;
+    if ctx.registry()?.tunnel(name)?.is_none() {
+        reject_foreign_tunnel(ctx, name)?;
+        ovs_tunnel::adopt_if_unrecorded(ctx, name)?;
+    }
+
+    let Some(record) = ctx.registry()?.tunnel(name)? else {
+        return Ok(None);
+    };
+    lifecycle::reject_record_of_other_netns(ctx, &record)?;
+
+    let _bridge_lock = lock_bridge_if_any(ctx, record.bridge.as_ref())?;
+    let marked_record = record.with_lifecycle(record.lifecycle().to_leaving());
+    ctx.registry()?.update_record(&record, &marked_record)?;
+    Ok(Some(marked_record))
+}
+
+/// Removes the links and the record of a tunnel that is marked for removal, unless a repair has
+/// done so meanwhile. The caller holds the tunnel's lock.
+fn finish_marked_removal(ctx: &Context, netlink: &mut NetlinkSocket, name: &IfName) -> Result<()> {
+    let current_record = ctx.registry()?.tunnel(name)?;
+    if let Some(record) = current_record
+        && record.removing
+    {
+        lifecycle::remove_port_route_or_tunnel(ctx, netlink, &record)?;
+    }
+    Ok(())
 }
 
 /// Undoes a removed tunnel's effect on its bridge's MTU. Also deletes the record of an
@@ -395,26 +385,6 @@ fn restore_bridge_after_removal(
     Ok(())
 }
 
-/// Marks the tunnel's record as being removed, and returns it. Returns `None` if there is no such
-/// tunnel.
-fn mark_for_removal(ctx: &Context, name: &IfName) -> Result<Option<TunnelRecord>> {
-    let _tunnel_lock = ctx.lock_tunnel(name)?;
-    if ctx.registry()?.tunnel(name)?.is_none() {
-        reject_foreign_tunnel(ctx, name)?;
-        ovs_tunnel::adopt_if_unrecorded(ctx, name)?;
-    }
-
-    let Some(record) = ctx.registry()?.tunnel(name)? else {
-        return Ok(None);
-    };
-    lifecycle::reject_record_of_other_netns(ctx, &record)?;
-
-    let _bridge_lock = lock_bridge_if_any(ctx, record.bridge.as_ref())?;
-    let marked_record = record.with_lifecycle(record.lifecycle().to_leaving());
-    ctx.registry()?.update_record(&record, &marked_record)?;
-    Ok(Some(marked_record))
-}
-
 /// Returns the shell commands that would remove the tunnel's links. Empty if there is no such
 /// tunnel.
 pub fn dry_run_delete(ctx: &Context, name: &IfName) -> Result<Vec<String>> {
@@ -423,8 +393,7 @@ pub fn dry_run_delete(ctx: &Context, name: &IfName) -> Result<Vec<String>> {
         return Ok(Vec::new());
     };
     let steps = reconcile::plan_teardown_of_old_and_new_links(ctx, &record)?;
-    // The steps run on the host, so no command prefix (`""`) is needed to enter a namespace.
-    Ok(steps_to_shell_commands(&steps, ""))
+    Ok(steps_to_shell_commands(&steps, NO_NETNS_PREFIX))
 }
 
 /// Fails if `name`, which has no record, is a tunnel that `tunnel del` must not remove.
@@ -538,6 +507,61 @@ pub fn require_recorded_or_foreign_tunnel(ctx: &Context, name: &IfName) -> Resul
     entry.ok_or_else(|| {
         Error::not_found(format!("no such tunnel: {name}")).with_hint("see `netpipe tunnel list`")
     })
+}
+
+/// Lists this host's recorded tunnels, plus the tunnels from [`ovs_tunnel::list_unrecorded`] if
+/// Open vSwitch is reachable.
+pub fn list_recorded_and_unrecorded_ovs(ctx: &Context) -> Result<Vec<TunnelRecord>> {
+    let unrecorded = ovs_tunnel::list_unrecorded(ctx).unwrap_or_default();
+    Ok([ctx.registry()?.tunnels()?, unrecorded].concat())
+}
+
+/// Finds a tunnel by name among this host's recorded tunnels and unrecorded Open vSwitch tunnels.
+pub fn find(ctx: &Context, name: &IfName) -> Result<Option<TunnelRecord>> {
+    match ctx.registry()?.tunnel(name)? {
+        None => Ok(ovs_tunnel::list_unrecorded(ctx)?
+            .into_iter()
+            .find(|record| record.name == *name)),
+        recorded => Ok(recorded),
+    }
+}
+
+/// Fails if `name` is a secondary link of a tunnel that has one link per peer (a mesh). Such a link
+/// may be changed only by a command that names the whole tunnel.
+pub(crate) fn reject_mesh_peer_link(ctx: &Context, name: &IfName) -> Result<()> {
+    let tunnels = ctx.registry()?.tunnels()?;
+    let mesh_record = tunnels
+        .into_iter()
+        .find(|record| record.name != *name && record.has_link(name.as_str()));
+    let Some(TunnelRecord { name: mesh, .. }) = mesh_record else {
+        return Ok(());
+    };
+
+    Err(
+        Error::conflict(format!("`{name}` is a part of the tunnel `{mesh}`")).with_hint(format!(
+            "specify `{mesh}`; for its hosts, see `netpipe tunnel peer list {mesh}`"
+        )),
+    )
+}
+
+/// Resumes the work of a killed command. Finishes a pending change of the tunnel, or raises the
+/// attachments' MTUs if the tunnel is being removed.
+///
+/// Call this before locking the tunnel: it locks the attachments' targets, and those locks must be
+/// taken first.
+pub fn resume_interrupted_command(
+    ctx: &Context,
+    record: &TunnelRecord,
+    write_guards: WriteFirewallGuardsFn,
+) -> Result<()> {
+    if record.removing {
+        lifecycle::reject_record_of_other_netns(ctx, record)?;
+        port_mtu::raise_attachment_mtus(ctx, record);
+    }
+    if record.replaces.is_some() {
+        transition::await_or_finish_pending_change(ctx, &record.name, write_guards)?;
+    }
+    Ok(())
 }
 
 fn lock_bridge_if_any(ctx: &Context, bridge: Option<&IfName>) -> Result<Option<FileLock>> {

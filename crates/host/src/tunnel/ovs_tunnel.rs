@@ -1,4 +1,5 @@
-//! Plans and lists the tunnels that are ports of an Open vSwitch bridge.
+//! Plans and lists the tunnels that are ports of an Open vSwitch bridge. Planning comes first, from
+//! `plan_create_or_update_ports` on. `list` and the adoption of ports without a record follow.
 //!
 //! A mesh is a tunnel with one port for each peer (remote host). An owner mark is the text by which
 //! netpipe recognises the ports and bridges that it created.
@@ -56,17 +57,6 @@ pub struct OvsTunnelPort {
     pub error: Option<String>,
 }
 
-/// Lists the tunnel ports in the Open vSwitch database that have the name of one of the record's
-/// links.
-pub(super) fn list_ports_of_tunnel(
-    ctx: &Context,
-    record: &TunnelRecord,
-) -> Result<Vec<OvsTunnelPort>> {
-    let mut ports = list(&context_with_tunnel_ovs_db(ctx, record))?;
-    ports.retain(|port| record.has_link(&port.name));
-    Ok(ports)
-}
-
 /// Plans creating or updating the tunnel's Open vSwitch ports, as
 /// `plan::tunnel::converge_all_links_steps` does for kernel links.
 pub(super) fn plan_create_or_update_ports(
@@ -75,26 +65,25 @@ pub(super) fn plan_create_or_update_ports(
     record: &TunnelRecord,
     existing_policy: ExistingTunnelPolicy,
 ) -> Result<Vec<Step>> {
-    let Some(name) = &record.bridge else {
+    let Some(bridge_name) = &record.bridge else {
         return Ok(Vec::new());
     };
     let ctx = &context_with_tunnel_ovs_db(ctx, record);
-    let bridge = resolve_ovs_bridge_by_name(ctx, name)?;
+    let bridge = resolve_ovs_bridge_by_name(ctx, bridge_name)?;
 
     let mut steps = plan_missing_bridge(ctx, &bridge)?;
     steps.extend(plan_finishing_auto_bridge(ctx, &bridge)?);
 
-    // Look up the existing port of each link.
-    let respects_existing = existing_policy == ExistingTunnelPolicy::Respect;
     let tunnel_links = record.per_link_records();
     let mut client = ctx.connect_ovsdb()?;
     let mut existing_ports = Vec::new();
     for link in &tunnel_links {
-        let existing_port = ovsdb::find_port_and_bridge(&mut client, link.name.as_str())?;
-        existing_ports.push(if respects_existing {
-            existing_port
-        } else {
-            None
+        let found = ovsdb::find_port_and_bridge(&mut client, link.name.as_str())?;
+        existing_ports.push(match existing_policy {
+            ExistingTunnelPolicy::Respect => {
+                found.map(|(bridge, row)| ExistingPort { bridge, row })
+            }
+            ExistingTunnelPolicy::Ignore => None,
         });
     }
 
@@ -103,43 +92,104 @@ pub(super) fn plan_create_or_update_ports(
     let sibling_vlan = existing_ports
         .iter()
         .flatten()
-        .find_map(|(_, port_row)| port_row.access_or_trunk_vlan());
+        .find_map(|port| port.row.access_or_trunk_vlan());
 
-    // Add each missing port, and update each existing port that differs.
+    let planner = PortPlanner {
+        old_record,
+        record,
+        bridge_name,
+        bridge: &bridge,
+    };
     for (link, existing_port) in tunnel_links.iter().zip(existing_ports) {
-        let db = bridge.db.clone();
-        let mut port = build_port_config(link, name);
-        // If the tunnel has one port per peer, mark the ports `protected`. Such ports do not
-        // forward to each other, which prevents loops.
-        port.protected = record.is_mesh();
-
-        let Some((existing_bridge, port_row)) = existing_port else {
-            let same_named_link = links::find(&mut ctx.open_host_netlink()?, &link.name)?;
-            if respects_existing && let Some(foreign_link) = same_named_link {
-                return Err(underlay::foreign_link_error(&foreign_link));
-            }
-            port.vlan = desired_port_vlan(old_record, record, sibling_vlan.clone());
-            steps.push(Step::Ovs(OvsStep::AddPort { db, port }));
-            continue;
-        };
-        if existing_bridge != name.as_str() || port_row.owner_mark() != Some(TUNNEL_OWNER_MARK) {
-            return Err(port_name_in_use_error(&existing_bridge, &port_row));
-        }
-
-        port.vlan = desired_port_vlan(old_record, record, port_row.access_or_trunk_vlan());
-        // Keep an existing `protected` flag, unless netpipe set it because the old tunnel had one
-        // port per peer.
-        if port_row.protected && !old_record.is_mesh() {
-            port.protected = true;
-        }
-        keep_existing_options(&mut port, &port_row, link.encap.kind);
-        let before = Box::new(with_current_settings(&port, &port_row));
-        let port = Box::new(port);
-        if port != before {
-            steps.push(Step::Ovs(OvsStep::SetPort { db, port, before }));
+        if let Some(existing_port) = existing_port {
+            steps.extend(planner.plan_update(link, &existing_port)?);
+        } else {
+            reject_link_with_port_name(ctx, &link.name, existing_policy)?;
+            steps.push(planner.plan_addition(link, sibling_vlan.clone()));
         }
     }
     Ok(steps)
+}
+
+/// A port in the database that has the name of one of the tunnel's links.
+struct ExistingPort {
+    bridge: String,
+    row: OvsPortRow,
+}
+
+/// Plans the individual ports of a tunnel that changes from `old_record` to `record`.
+struct PortPlanner<'a> {
+    old_record: &'a TunnelRecord,
+    record: &'a TunnelRecord,
+    bridge_name: &'a IfName,
+    bridge: &'a OvsBridge,
+}
+
+impl PortPlanner<'_> {
+    /// Plans adding the port of `link`. `sibling_vlan` is the VLAN mode of the tunnel's other ports.
+    fn plan_addition(&self, link: &TunnelRecord, sibling_vlan: Option<PortVlanMode>) -> Step {
+        Step::Ovs(OvsStep::AddPort {
+            db: self.bridge.db.clone(),
+            port: self.desired_config(link, sibling_vlan),
+        })
+    }
+
+    /// Plans updating the port of `link`, or returns `None` if it already matches. Fails if
+    /// `existing` is not a port of this tunnel.
+    fn plan_update(&self, link: &TunnelRecord, existing: &ExistingPort) -> Result<Option<Step>> {
+        let row = &existing.row;
+        if existing.bridge != self.bridge_name.as_str()
+            || row.owner_mark() != Some(TUNNEL_OWNER_MARK)
+        {
+            return Err(port_name_in_use_error(&existing.bridge, row));
+        }
+
+        let mut port = self.desired_config(link, row.access_or_trunk_vlan());
+        // Keep an existing `protected` flag, unless netpipe set it because the old tunnel was a mesh.
+        if row.protected && !self.old_record.is_mesh() {
+            port.protected = true;
+        }
+        keep_existing_options(&mut port, row, link.encap.kind);
+
+        let before = with_current_settings(&port, row);
+        if port == before {
+            return Ok(None);
+        }
+        Ok(Some(Step::Ovs(OvsStep::SetPort {
+            db: self.bridge.db.clone(),
+            port: Box::new(port),
+            before: Box::new(before),
+        })))
+    }
+
+    /// Returns the configuration that the port of `link` should have, given its current VLAN mode.
+    fn desired_config(
+        &self,
+        link: &TunnelRecord,
+        current_mode: Option<PortVlanMode>,
+    ) -> OvsPortConfig {
+        OvsPortConfig {
+            vlan: desired_port_vlan(self.old_record, self.record, current_mode),
+            // Protected ports do not forward to each other, which prevents loops in a mesh.
+            protected: self.record.is_mesh(),
+            ..build_port_config(link, self.bridge_name)
+        }
+    }
+}
+
+/// Fails if a link of the host has the name of a new port, unless the policy ignores such a link.
+fn reject_link_with_port_name(
+    ctx: &Context,
+    name: &IfName,
+    existing_policy: ExistingTunnelPolicy,
+) -> Result<()> {
+    let same_named_link = links::find(&mut ctx.open_host_netlink()?, name)?;
+    if existing_policy == ExistingTunnelPolicy::Respect
+        && let Some(foreign_link) = same_named_link
+    {
+        return Err(underlay::foreign_link_error(&foreign_link));
+    }
+    Ok(())
 }
 
 /// Plans creating the bridge if the database does not have it.
@@ -150,14 +200,35 @@ fn plan_missing_bridge(ctx: &Context, bridge: &OvsBridge) -> Result<Vec<Step>> {
 
     let store = Some(ctx.store_id()?);
     let mac = linux_bridge::default_mac(ctx, &bridge.name);
+    let mtu = None;
     let accept_ra = linux_bridge::read_default_accept_ra();
     Ok(plan::create_bridge_steps(
         bridge,
         store,
         mac,
-        None,
+        mtu,
         accept_ra.as_deref(),
     ))
+}
+
+/// Plans disabling `accept_ra` on an automatically created bridge and setting it up, if a killed
+/// command left the bridge down.
+fn plan_finishing_auto_bridge(ctx: &Context, bridge: &OvsBridge) -> Result<Vec<Step>> {
+    let auto_bridge_mark = auto_bridge_owner_mark(Some(ctx.store_id()?));
+    let (Some(bridge_row), Some(link)) = (&bridge.row, &bridge.link) else {
+        return Ok(Vec::new());
+    };
+    if bridge_row.owner_mark() != Some(&auto_bridge_mark) || link.up {
+        return Ok(Vec::new());
+    }
+
+    let name = &bridge.name;
+    let accept_ra = sysctl::get(&format!("net/ipv6/conf/{name}/accept_ra"));
+    let mut steps: Vec<_> = disable_accept_ra_step(name, accept_ra.as_deref())
+        .into_iter()
+        .collect();
+    steps.push(Step::new_link_up(NetnsSide::Host, name));
+    Ok(steps)
 }
 
 /// Copies into `port` the existing interface options that netpipe does not manage. Also copies the
@@ -195,71 +266,37 @@ fn desired_port_vlan(
     record: &TunnelRecord,
     current_mode: Option<PortVlanMode>,
 ) -> Option<PortVlanMode> {
-    let current_mode = if old_record.vlan.is_none() {
-        current_mode
-    } else {
-        None
-    };
-    if record.vlans.is_empty() {
-        return match record.vlan {
-            Some(vlan) => Some(PortVlanMode::Access(vlan)),
-            None if old_record.vlans.is_empty() => current_mode,
-            None => None,
-        };
-    }
+    // A record's `vlan` is its access VLAN, and its `vlans` are the VLANs of a trunk.
+    let was_access_port = old_record.vlan.is_some();
+    let inherited_mode = if was_access_port { None } else { current_mode };
 
-    let current_vlans = current_mode
-        .as_ref()
-        .map(PortVlans::from)
-        .unwrap_or_default();
-    let unrecorded_vlans = old_record.vlans.reverted_from(current_vlans, None);
-    let merged_trunk = record.vlans.applied_to(unrecorded_vlans, None).as_trunk();
-    merged_trunk
-        .or_else(|| record.vlans.as_trunk())
-        .map(PortVlanMode::Trunk)
+    if !record.vlans.is_empty() {
+        return desired_trunk(old_record, record, inherited_mode.as_ref());
+    }
+    if let Some(access_vlan) = record.vlan {
+        return Some(PortVlanMode::Access(access_vlan));
+    }
+    let was_trunk = !old_record.vlans.is_empty();
+    if was_trunk { None } else { inherited_mode }
 }
 
-/// Plans disabling `accept_ra` on an automatically created bridge and setting it up, if a killed
-/// command left the bridge down.
-fn plan_finishing_auto_bridge(ctx: &Context, bridge: &OvsBridge) -> Result<Vec<Step>> {
-    let auto_bridge_mark = auto_bridge_owner_mark(Some(ctx.store_id()?));
-    let (Some(bridge_row), Some(link)) = (&bridge.row, &bridge.link) else {
-        return Ok(Vec::new());
-    };
-    if bridge_row.owner_mark() != Some(&auto_bridge_mark) || link.up {
-        return Ok(Vec::new());
-    }
+/// Returns a trunk with the VLANs of `record`, plus those of `current_mode` that `old_record` did not
+/// add. If no trunk can express that mixture, returns the trunk that `record` alone describes.
+fn desired_trunk(
+    old_record: &TunnelRecord,
+    record: &TunnelRecord,
+    current_mode: Option<&PortVlanMode>,
+) -> Option<PortVlanMode> {
+    // Unlike a Linux bridge, Open vSwitch puts new ports in no default VLAN.
+    let default_pvid = None;
+    let current_vlans = current_mode.map(PortVlans::from).unwrap_or_default();
+    let unrecorded_vlans = old_record.vlans.reverted_from(current_vlans, default_pvid);
+    let merged_vlans = record.vlans.applied_to(unrecorded_vlans, default_pvid);
 
-    let name = &bridge.name;
-    let accept_ra = sysctl::get(&format!("net/ipv6/conf/{name}/accept_ra"));
-    let mut steps: Vec<_> = disable_accept_ra_step(name, accept_ra.as_deref())
-        .into_iter()
-        .collect();
-    steps.push(Step::new_link_up(NetnsSide::Host, name));
-    Ok(steps)
-}
-
-/// Fails if the request has options that only kernel tunnels support, or has no remote.
-pub(super) fn reject_unsupported_options(spec: &TunnelSpec) -> Result<()> {
-    let (problem, hint) = match spec {
-        TunnelSpec { remote: None, .. } => ("needs --remote", "specify the other host's address"),
-        TunnelSpec { dev: Some(_), .. } => (
-            "takes no --dev",
-            "the kernel's route to the remote selects it; see `ip route get`",
-        ),
-        TunnelSpec { mtu: Some(_), .. } => (
-            "has no MTU of its own",
-            "pass --mtu to `netpipe attach` instead, if the derived MTU is too large",
-        ),
-        TunnelSpec {
-            learning: false, ..
-        } => (
-            "does not learn MACs, so --no-learning has no effect",
-            "omit it",
-        ),
-        _ => return Ok(()),
-    };
-    Err(Error::usage(format!("an Open vSwitch tunnel {problem}")).with_hint(hint))
+    let trunk = merged_vlans
+        .as_trunk()
+        .or_else(|| record.vlans.as_trunk())?;
+    Some(PortVlanMode::Trunk(trunk))
 }
 
 pub(super) fn resolve_ovs_bridge_by_name(ctx: &Context, name: &IfName) -> Result<OvsBridge> {
@@ -416,56 +453,27 @@ pub(super) fn reject_foreign_port(ctx: &Context, name: &IfName) -> Result<()> {
     Ok(())
 }
 
-/// Returns synthesised records for Open vSwitch tunnels that have netpipe's owner mark but no
-/// record. Releases up to 0.4.0 created such tunnels.
-pub fn list_unrecorded(ctx: &Context) -> Result<Vec<TunnelRecord>> {
-    let recorded = ctx.registry()?.tunnels()?;
-    let mut records = Vec::new();
-    for mut port in list(ctx)? {
-        let is_unrecorded = port.owned
-            && !recorded
-                .iter()
-                .flat_map(TunnelRecord::current_and_replaced)
-                .any(|record| record.has_link(&port.name));
-        if !is_unrecorded {
-            continue;
-        }
-        let Ok(name) = port.name.parse() else {
-            continue;
-        };
-
-        port.encap.learning = port.encap.kind == TunnelKind::Vxlan;
-        let mut record = TunnelRecord {
-            ovs: true,
-            ovs_db: ctx.ovs_db.clone(),
-            bridge: port.bridge.parse().ok(),
-            vlan: port.vlan,
-            mtu: port.mtu.unwrap_or(u16::MAX.into()),
-            // Releases up to 0.4.0 stored the topology in a bridge record named after the tunnel.
-            topology: bridge_record::find(ctx, &name)?
-                .and_then(|stored_bridge| stored_bridge.topology),
-            ..build_minimal_record(ctx, &name, port.encap)?
-        };
-
-        if record.encap.local.is_none() {
-            let path = mtu::find_lowest_mtu_path(&mut ctx.open_host_netlink()?, &record);
-            record.chosen_local = path.and_then(|path| path.local);
-            record.encap.local = record.chosen_local;
-        }
-        records.push(record);
-    }
-    Ok(records)
-}
-
-/// Stores a record for the tunnel if [`list_unrecorded`] reports it.
-pub fn adopt_if_unrecorded(ctx: &Context, name: &IfName) -> Result<()> {
-    if ctx.registry()?.tunnel(name)?.is_none()
-        && let Some(record) = super::find(ctx, name)?
-    {
-        ctx.registry()?.insert_record(&record)?;
-        bridge_record::delete(ctx, name)?;
-    }
-    Ok(())
+/// Fails if the request has options that only kernel tunnels support, or has no remote.
+pub(super) fn reject_unsupported_options(spec: &TunnelSpec) -> Result<()> {
+    let (problem, hint) = match spec {
+        TunnelSpec { remote: None, .. } => ("needs --remote", "specify the other host's address"),
+        TunnelSpec { dev: Some(_), .. } => (
+            "takes no --dev",
+            "the kernel's route to the remote selects it; see `ip route get`",
+        ),
+        TunnelSpec { mtu: Some(_), .. } => (
+            "has no MTU of its own",
+            "pass --mtu to `netpipe attach` instead, if the derived MTU is too large",
+        ),
+        TunnelSpec {
+            learning: false, ..
+        } => (
+            "does not learn MACs, so --no-learning has no effect",
+            "omit it",
+        ),
+        _ => return Ok(()),
+    };
+    Err(Error::usage(format!("an Open vSwitch tunnel {problem}")).with_hint(hint))
 }
 
 /// Lists the tunnel ports of all Open vSwitch bridges, whoever created them. Empty if the host has
@@ -505,6 +513,17 @@ pub fn list(ctx: &Context) -> Result<Vec<OvsTunnelPort>> {
     Ok(ports)
 }
 
+/// Lists the tunnel ports in the Open vSwitch database that have the name of one of the record's
+/// links.
+pub(super) fn list_ports_of_tunnel(
+    ctx: &Context,
+    record: &TunnelRecord,
+) -> Result<Vec<OvsTunnelPort>> {
+    let mut ports = list(&context_with_tunnel_ovs_db(ctx, record))?;
+    ports.retain(|port| record.has_link(&port.name));
+    Ok(ports)
+}
+
 fn parse_encap_options(kind: TunnelKind, options: &BTreeMap<String, String>) -> TunnelEncapParams {
     let parse_ip = |key: &str| options.get(key)?.parse::<IpAddr>().ok();
     let parse_number =
@@ -527,4 +546,67 @@ fn parse_encap_options(kind: TunnelKind, options: &BTreeMap<String, String>) -> 
             .or(kind.default_udp_port()),
         learning: true,
     }
+}
+
+/// Returns synthesised records for Open vSwitch tunnels that have netpipe's owner mark but no
+/// record. Releases up to 0.4.0 created such tunnels.
+pub fn list_unrecorded(ctx: &Context) -> Result<Vec<TunnelRecord>> {
+    let recorded = ctx.registry()?.tunnels()?;
+    let mut records = Vec::new();
+    for port in list(ctx)? {
+        let is_unrecorded = port.owned
+            && !recorded
+                .iter()
+                .flat_map(TunnelRecord::current_and_replaced)
+                .any(|record| record.has_link(&port.name));
+        if !is_unrecorded {
+            continue;
+        }
+        let Ok(name) = port.name.parse() else {
+            continue;
+        };
+        records.push(build_record_from_port(ctx, &name, port)?);
+    }
+    Ok(records)
+}
+
+/// Builds the record that describes the existing port `name`.
+fn build_record_from_port(
+    ctx: &Context,
+    name: &IfName,
+    mut port: OvsTunnelPort,
+) -> Result<TunnelRecord> {
+    // The port has no option for learning, so derive the record's setting from the kind.
+    port.encap.learning = port.encap.kind == TunnelKind::Vxlan;
+    let unlimited_mtu = u32::from(u16::MAX);
+    let mut record = TunnelRecord {
+        ovs: true,
+        ovs_db: ctx.ovs_db.clone(),
+        bridge: port.bridge.parse().ok(),
+        vlan: port.vlan,
+        mtu: port.mtu.unwrap_or(unlimited_mtu),
+        // Releases up to 0.4.0 stored the topology in a bridge record named after the tunnel.
+        topology: bridge_record::find(ctx, name)?.and_then(|stored_bridge| stored_bridge.topology),
+        ..build_minimal_record(ctx, name, port.encap)?
+    };
+
+    // A port without `local_ip` sends from the address that the route to its peer selects. Record
+    // that address as netpipe's choice, as for a tunnel without `--local`.
+    if record.encap.local.is_none() {
+        let path = mtu::find_lowest_mtu_path(&mut ctx.open_host_netlink()?, &record);
+        record.chosen_local = path.and_then(|path| path.local);
+        record.encap.local = record.chosen_local;
+    }
+    Ok(record)
+}
+
+/// Stores a record for the tunnel if [`list_unrecorded`] reports it.
+pub fn adopt_if_unrecorded(ctx: &Context, name: &IfName) -> Result<()> {
+    if ctx.registry()?.tunnel(name)?.is_none()
+        && let Some(record) = super::find(ctx, name)?
+    {
+        ctx.registry()?.insert_record(&record)?;
+        bridge_record::delete(ctx, name)?;
+    }
+    Ok(())
 }

@@ -1,5 +1,8 @@
 //! Adds, removes and lists a tunnel's peers: the remote hosts that each get a copy of flooded
 //! frames.
+//!
+//! `write_guards` writes the firewall rules that are derived from the records, before a new link
+//! can carry a packet.
 
 use std::net::IpAddr;
 
@@ -31,30 +34,31 @@ pub struct TunnelPeer {
 pub fn add(
     ctx: &Context,
     name: &IfName,
-    host: IpAddr,
+    peer_ip: IpAddr,
     write_guards: WriteFirewallGuardsFn,
 ) -> Result<bool> {
-    with_error_context(&format!("cannot add the peer {host} to `{name}`"), || {
-        check_tunnel_endpoint("the peer", host, "specify another host's address")?;
-        transition::await_or_finish_pending_change(ctx, name, write_guards)?;
+    with_error_context(
+        &format!("cannot add the peer {peer_ip} to `{name}`"),
+        || {
+            check_tunnel_endpoint("the peer", peer_ip, "specify another host's address")?;
+            transition::await_or_finish_pending_change(ctx, name, write_guards)?;
 
-        let outcome = amend::lock_and_change_peers_or_vlans(ctx, name, write_guards, |record| {
-            record
-                .encap
-                .kind
-                .check_supports_peers(record.bridge.is_some())?;
-            let mut after = record.clone();
-            if !record.has_remote(host) {
-                after.peers.push(host);
-            }
-            PeerAndVlanChange::new(ctx, record, after)
-        })?;
+            let outcome =
+                amend::lock_and_change_peers_or_vlans(ctx, name, write_guards, |record| {
+                    check_supports_peers(record)?;
+                    let mut after = record.clone();
+                    if !record.has_remote(peer_ip) {
+                        after.peers.push(peer_ip);
+                    }
+                    PeerAndVlanChange::new(ctx, record, after)
+                })?;
 
-        crate::firewall_check::warn_of_blocking_rules(ctx, |collector| {
-            collector.check_tunnel(name.as_str(), &outcome.record.encap, &[host])
-        });
-        Ok(outcome.changed)
-    })
+            crate::firewall_check::warn_of_blocking_rules(ctx, |collector| {
+                collector.check_tunnel(name.as_str(), &outcome.record.encap, &[peer_ip])
+            });
+            Ok(outcome.changed)
+        },
+    )
 }
 
 /// Removes a peer, and returns whether it existed.
@@ -68,51 +72,66 @@ pub fn delete(
     host: IpAddr,
     write_guards: WriteFirewallGuardsFn,
 ) -> Result<bool> {
-    let error_prefix = format!("cannot remove the peer {host} of `{name}`");
+    with_error_context(
+        &format!("cannot remove the peer {host} of `{name}`"),
+        || {
+            let promoted = transition::change_tunnel(ctx, name, write_guards, |record| {
+                Ok(with_next_peer_as_remote(record, host))
+            })?;
+            if promoted.is_some() {
+                return Ok(true);
+            }
+            remove_additional_peer(ctx, name, host, write_guards)
+        },
+    )
+}
 
-    // If `host` is the tunnel's `--remote` and there are more peers, the next peer replaces it.
-    let promote_next_peer = |record: &TunnelRecord| {
-        if record.encap.remote != Some(host) || record.peers.is_empty() || host.is_multicast() {
-            return Ok(None);
-        }
-        let mut after = record.clone();
-        after.encap.remote = Some(after.peers.remove(0));
-        Ok(Some(after))
-    };
-    let promoted = with_error_context(&error_prefix, || {
-        transition::change_tunnel(ctx, name, write_guards, promote_next_peer)
-    })?;
-    if promoted.is_some() {
-        return Ok(true);
+/// Returns the record in which the next peer has replaced `leaving_ip` as the `--remote`. Returns
+/// `None` if `leaving_ip` is not the `--remote`, or if there is no other peer.
+fn with_next_peer_as_remote(record: &TunnelRecord, leaving_ip: IpAddr) -> Option<TunnelRecord> {
+    let is_remote = record.encap.remote == Some(leaving_ip) && !leaving_ip.is_multicast();
+    if !is_remote || record.peers.is_empty() {
+        return None;
     }
 
-    // Otherwise, remove an additional peer, even if only the kernel has it.
+    let mut after = record.clone();
+    after.encap.remote = Some(after.peers.remove(0));
+    Some(after)
+}
+
+/// Removes a peer other than the `--remote`, even if only the kernel has it. Returns whether the
+/// peer existed.
+fn remove_additional_peer(
+    ctx: &Context,
+    name: &IfName,
+    peer_ip: IpAddr,
+    write_guards: WriteFirewallGuardsFn,
+) -> Result<bool> {
     let mut existed = false;
-    let plan_removal = |record: &TunnelRecord| {
-        let is_live = read_live_peers(ctx, record)?.contains(&host);
-        let is_recorded = record.has_remote(host);
+    amend::lock_and_change_peers_or_vlans(ctx, name, write_guards, |record| {
+        let is_live = read_live_peers(ctx, record)?.contains(&peer_ip);
+        let is_recorded = record.has_remote(peer_ip);
         existed = is_live || is_recorded;
+        if record.encap.remote == Some(peer_ip) {
+            return Err(cannot_remove_remote_error(name));
+        }
 
         let mut after = record.clone();
-        after.peers.retain(|peer| *peer != host);
-        if record.encap.remote == Some(host) {
-            return Err(Error::conflict("it is the --remote of the tunnel")
-                .with_hint(
-                    "to replace it, repeat `netpipe tunnel add` with another --remote and --exact",
-                )
-                .with_hint(format!("or remove the tunnel: netpipe tunnel del {name}")));
-        }
-
-        let mut amendment = PeerAndVlanChange::new(ctx, record, after)?;
+        after.peers.retain(|peer| *peer != peer_ip);
+        let mut change = PeerAndVlanChange::new(ctx, record, after)?;
+        // The change removes the peers that `outdated` has and `after` lacks.
         if is_live && !is_recorded {
-            amendment.outdated.peers.push(host);
+            change.outdated.peers.push(peer_ip);
         }
-        Ok(amendment)
-    };
-    with_error_context(&error_prefix, || {
-        amend::lock_and_change_peers_or_vlans(ctx, name, write_guards, plan_removal)
+        Ok(change)
     })?;
     Ok(existed)
+}
+
+fn cannot_remove_remote_error(name: &IfName) -> Error {
+    Error::conflict("it is the --remote of the tunnel")
+        .with_hint("to replace it, repeat `netpipe tunnel add` with another --remote and --exact")
+        .with_hint(format!("or remove the tunnel: netpipe tunnel del {name}"))
 }
 
 /// Lists the tunnel's recorded peers, followed by the live peers that are not recorded.
@@ -140,29 +159,19 @@ pub struct PeerRemovalCommandLine {
     pub command: String,
 }
 
-/// Returns the commands with which the other hosts remove `host` from their tunnels, or delete a
-/// tunnel that has no other peer. `host` is identified by the local addresses of its own tunnels
-/// and by `fabric_address`.
+/// Returns the commands with which the other hosts remove the host named `departed_host` from their
+/// tunnels, or delete a tunnel that has no other peer. `fabric_address` is that host's address in
+/// the fabric, the group of hosts that netpipe has joined with tunnels and a shared store.
 pub fn format_peer_removals_for_other_hosts(
     ctx: &Context,
-    host: &str,
+    departed_host: &str,
     fabric_address: Option<IpAddr>,
 ) -> Result<Vec<PeerRemovalCommandLine>> {
     let tunnels = ctx.registry()?.tunnels_of_all_hosts()?;
-    let (host_tunnels, other_tunnels): (Vec<_>, Vec<_>) =
-        tunnels.into_iter().partition(|tunnel| tunnel.host == host);
-
-    let local_addresses = host_tunnels
-        .iter()
-        .flat_map(|tunnel| [tunnel.encap.local, tunnel.chosen_local]);
-    let mut addresses = Vec::from_iter(local_addresses.chain([fabric_address]).flatten());
-    // Skip an address from which another host's tunnel now sends, for example because that host has
-    // replaced `host`.
-    addresses.retain(|ip| {
-        other_tunnels
-            .iter()
-            .all(|tunnel| tunnel.encap.local != Some(*ip))
-    });
+    let (host_tunnels, other_tunnels): (Vec<_>, Vec<_>) = tunnels
+        .into_iter()
+        .partition(|tunnel| tunnel.host == departed_host);
+    let addresses = list_departed_addresses(&host_tunnels, &other_tunnels, fabric_address);
 
     let mut removals = Vec::new();
     for tunnel in &other_tunnels {
@@ -188,12 +197,39 @@ pub fn format_peer_removals_for_other_hosts(
     Ok(removals)
 }
 
+/// Returns the addresses of a departed host: the local ends of its tunnels, and `fabric_address`.
+fn list_departed_addresses(
+    host_tunnels: &[TunnelRecord],
+    other_tunnels: &[TunnelRecord],
+    fabric_address: Option<IpAddr>,
+) -> Vec<IpAddr> {
+    let mut addresses = Vec::new();
+    for tunnel in host_tunnels {
+        addresses.extend(tunnel.encap.local);
+        // The address that netpipe chose at first may differ from the current local end.
+        addresses.extend(tunnel.chosen_local);
+    }
+    addresses.extend(fabric_address);
+
+    // Skip an address from which another host's tunnel now sends, for example because that host has
+    // replaced the departed host.
+    addresses.retain(|ip| {
+        other_tunnels
+            .iter()
+            .all(|tunnel| tunnel.encap.local != Some(*ip))
+    });
+    addresses
+}
+
+/// Fails if the tunnel cannot have several peers, which needs VXLAN or a bridge.
+fn check_supports_peers(record: &TunnelRecord) -> Result<()> {
+    let has_bridge = record.bridge.is_some();
+    record.encap.kind.check_supports_peers(has_bridge)
+}
+
 /// Returns the hosts that the kernel or Open vSwitch currently sends the tunnel's traffic to.
 fn read_live_peers(ctx: &Context, record: &TunnelRecord) -> Result<Vec<IpAddr>> {
-    record
-        .encap
-        .kind
-        .check_supports_peers(record.bridge.is_some())?;
+    check_supports_peers(record)?;
 
     if record.ovs {
         let ports = ovs_tunnel::list_ports_of_tunnel(ctx, record)?.into_iter();

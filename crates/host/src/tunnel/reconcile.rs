@@ -1,5 +1,7 @@
-//! Detects and repairs differences (drift) between tunnel records and the kernel, for
-//! `check --repair` and `gc`.
+//! Compares tunnel records with the kernel, for `check --repair` and `gc`. The file has four parts,
+//! in this order: describing the differences (`find_drift`), repair and crash recovery (the
+//! `RecordedPortRouteOrTunnel` implementation), teardown, and links that have lost their record
+//! (`list_unrecorded`).
 //!
 //! An owner mark is the link alias by which netpipe recognises its own links. A mesh is a tunnel
 //! with one link for each peer (remote host).
@@ -25,6 +27,7 @@ use netpipe_registry::lifecycle::RecordLifecycle;
 use netpipe_registry::record::decode;
 use netpipe_registry::tunnel::{TunnelRecord, peer_link_name};
 use netpipe_spec::{IfName, VlanEdits};
+use netpipe_sys::link::Link;
 use netpipe_sys::lock::FileLock;
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::tunnel::{self, KernelTunnel};
@@ -54,13 +57,29 @@ pub(super) fn plan_converge_to_record(
     }
 }
 
+/// Plans creating whatever the host lacks of `record`.
+fn plan_missing_parts(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    record: &TunnelRecord,
+) -> Result<Vec<Step>> {
+    // With equal old and new records, the plan removes nothing.
+    let old_record = record;
+    plan_converge_to_record(ctx, netlink, old_record, record)
+}
+
+/// Returns whether a command is changing the tunnel, or was killed while changing it.
+fn has_pending_change(record: &TunnelRecord) -> bool {
+    record.replaces.is_some()
+}
+
 /// Describes how the kernel differs from the record, based on the steps that a repair would run.
 pub fn find_drift(ctx: &Context, record: &TunnelRecord) -> Result<Vec<String>> {
     lifecycle::reject_record_of_other_netns(ctx, record)?;
 
     // The command that is changing the tunnel may still be running. Wait for its lock, then read
     // the record again.
-    if record.replaces.is_some()
+    if has_pending_change(record)
         && let Ok(_link_changes_lock) = ctx.lock_link_changes()
     {
         return match ctx.registry()?.tunnel(&record.name)? {
@@ -73,7 +92,7 @@ pub fn find_drift(ctx: &Context, record: &TunnelRecord) -> Result<Vec<String>> {
 
 /// Returns one line for each difference between the record and the host, without taking a lock.
 fn describe_drift(ctx: &Context, record: &TunnelRecord) -> Result<Vec<String>> {
-    if record.replaces.is_some() {
+    if has_pending_change(record) {
         return Ok(vec!["a command that changed it did not finish".into()]);
     }
 
@@ -81,16 +100,7 @@ fn describe_drift(ctx: &Context, record: &TunnelRecord) -> Result<Vec<String>> {
     let name = &record.name;
     let mut lines = describe_broken_links(ctx, &mut netlink, record)?;
     if lines.is_empty() {
-        let route_steps =
-            address_drift::plan_missing_subnet_routes(&mut netlink, name, &record.addresses)?;
-        let mut steps = plan_converge_to_record(ctx, &mut netlink, record, record)?;
-        steps.retain(|step| !matches!(step, Step::Lan(HostIpConfigStep::SetAdmin { .. })));
-        lines.extend(
-            steps
-                .iter()
-                .chain(&route_steps)
-                .map(describe_drift_fixed_by_step),
-        );
+        lines = describe_missing_settings(ctx, &mut netlink, record)?;
     }
 
     lines.extend(address_drift::describe_dad_failures(
@@ -109,6 +119,25 @@ fn describe_drift(ctx: &Context, record: &TunnelRecord) -> Result<Vec<String>> {
         SourceAddressStatus::Lost(local) => lines.push(format_lost_local_address(local)),
     }
     Ok(lines)
+}
+
+/// Returns one line for each step that a repair would run on the tunnel's existing links.
+fn describe_missing_settings(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    record: &TunnelRecord,
+) -> Result<Vec<String>> {
+    let route_steps =
+        address_drift::plan_missing_subnet_routes(netlink, &record.name, &record.addresses)?;
+    let mut steps = plan_missing_parts(ctx, netlink, record)?;
+    // `SetAdmin` only keeps a link down while it joins its bridge, so it stands for no difference.
+    steps.retain(|step| !matches!(step, Step::Lan(HostIpConfigStep::SetAdmin { .. })));
+
+    Ok(steps
+        .iter()
+        .chain(&route_steps)
+        .map(describe_drift_fixed_by_step)
+        .collect())
 }
 
 /// Describes the kernel links that are missing or have other endpoints. For an Open vSwitch tunnel,
@@ -140,166 +169,8 @@ fn describe_broken_links(
     Ok(lines)
 }
 
-/// Returns whether a kernel link is one of the per-peer links of the tunnel named `mesh`.
-fn is_mesh_peer_link(kernel_tunnel: &KernelTunnel, mesh: &str) -> bool {
-    kernel_tunnel
-        .encap
-        .remote
-        .is_some_and(|peer| peer_link_name(mesh, peer) == kernel_tunnel.link.name)
-}
-
 fn format_lost_local_address(local: IpAddr) -> String {
     format!("it sends from {local}, which is not an address of this host")
-}
-
-/// Lists the names of the kernel tunnel links that have this host's owner mark but no record, not
-/// even an unreadable record.
-pub fn list_unrecorded(ctx: &Context) -> Result<Vec<String>> {
-    let records = ctx.registry()?.tunnel_record_results()?.into_iter();
-    let unreadable_names: Vec<_> = records
-        .filter_map(|result| result.err())
-        .map(|(name, _error)| name)
-        .collect();
-    let kernel_tunnels = tunnel::list(&mut ctx.open_host_netlink()?);
-
-    let mut names = Vec::new();
-    for kernel_tunnel in kernel_tunnels.or_fail_with(|| "cannot list tunnels".into())? {
-        let owns_link = |name: &String| {
-            *name == kernel_tunnel.link.name || is_mesh_peer_link(&kernel_tunnel, name)
-        };
-        if !unreadable_names.iter().any(owns_link)
-            && key_conflict::is_own_unrecorded_tunnel(ctx, &kernel_tunnel)?
-        {
-            names.push(kernel_tunnel.link.name);
-        }
-    }
-    Ok(names)
-}
-
-/// Deletes the tunnel link if it has netpipe's owner mark and still no record. Returns whether the
-/// link was deleted.
-pub fn delete_own_unrecorded_tunnel(ctx: &Context, name: &IfName) -> Result<bool> {
-    let _lock = ctx.lock_tunnel(name)?;
-    let mut netlink = ctx.open_host_netlink()?;
-    let Some(kernel_tunnel) = find_own_unrecorded_tunnel(ctx, &mut netlink, name)? else {
-        return Ok(false);
-    };
-
-    let step = Step::Tunnel(TunnelStep::Del {
-        name: name.clone(),
-        mark: kernel_tunnel.link.alias,
-        group: 0,
-    });
-    let failures = Executor::new(&mut netlink, None, &ctx.interrupt).run_steps_best_effort(&[step]);
-    first_failed_step_error(failures)?;
-    Ok(true)
-}
-
-/// Returns the tunnel link `name` if it has netpipe's owner mark but no record.
-fn find_own_unrecorded_tunnel(
-    ctx: &Context,
-    netlink: &mut NetlinkSocket,
-    name: &IfName,
-) -> Result<Option<KernelTunnel>> {
-    let kernel_tunnel =
-        tunnel::find(netlink, name.as_str()).or_fail_with(|| format_lookup_error(name))?;
-    let Some(kernel_tunnel) = kernel_tunnel else {
-        return Ok(None);
-    };
-
-    let is_unrecorded = key_conflict::is_own_unrecorded_tunnel(ctx, &kernel_tunnel)?;
-    Ok(is_unrecorded.then_some(kernel_tunnel))
-}
-
-fn format_lookup_error(name: &IfName) -> String {
-    format!("cannot look up the link `{name}`")
-}
-
-/// Stores a record for a tunnel that has this host's owner mark but no record. Uses the copy in the
-/// host's journal if there is one, and otherwise builds the record from the kernel's state. Does
-/// nothing for any other link, including a tunnel's additional per-peer links.
-pub fn adopt_unrecorded(ctx: &Context, name: &IfName) -> Result<()> {
-    let _lock = ctx.lock_tunnel(name)?;
-    let mut netlink = ctx.open_host_netlink()?;
-    let Some(kernel_tunnel) = find_own_unrecorded_tunnel(ctx, &mut netlink, name)? else {
-        return Ok(());
-    };
-
-    let tunnels = tunnel::list(&mut netlink).or_fail_with(|| format_lookup_error(name))?;
-    if tunnels
-        .iter()
-        .any(|mesh| is_mesh_peer_link(&kernel_tunnel, &mesh.link.name))
-    {
-        // This is an additional per-peer link of a tunnel. It is recorded together with that
-        // tunnel's first link.
-        return Ok(());
-    }
-
-    let key = keys::tunnel_key(&ctx.host, name);
-    if let Some(value) = ctx.records.journal_records().get(&key) {
-        return ctx
-            .registry()?
-            .insert_record(&decode::<TunnelRecord>(&key, value)?);
-    }
-
-    insert_record_from_kernel_state(ctx, &mut netlink, name, kernel_tunnel, &tunnels)
-}
-
-/// Stores a record that describes `kernel_tunnel` as it is, except for its routes. `tunnels` has
-/// all tunnel links of the host, including the per-peer links of a mesh.
-fn insert_record_from_kernel_state(
-    ctx: &Context,
-    netlink: &mut NetlinkSocket,
-    name: &IfName,
-    kernel_tunnel: KernelTunnel,
-    tunnels: &[KernelTunnel],
-) -> Result<()> {
-    let host_links = links::list(netlink)?;
-    let link_name_by_index = |index: Option<u32>| -> Option<IfName> {
-        let link = host_links.iter().find(|link| Some(link.index) == index)?;
-        link.name.parse().ok()
-    };
-
-    let mut addresses = links::list_addresses(netlink)?;
-    addresses.retain(|address| {
-        address.link == kernel_tunnel.link.index && !address.link_scope && !address.temporary
-    });
-
-    // Collect the additional peers: the other VXLAN flood destinations, or the remotes of the
-    // tunnel's per-peer links.
-    let mut peers = fdb::list_flood_remotes(netlink, kernel_tunnel.link.index).unwrap_or_default();
-    peers.retain(|peer| Some(*peer) != kernel_tunnel.encap.remote && !peer.is_multicast());
-    let mesh_links = tunnels
-        .iter()
-        .filter(|other| is_mesh_peer_link(other, name.as_str()));
-    peers.extend(mesh_links.filter_map(|other| other.encap.remote));
-
-    // Record the link's VLANs if it is a port of a bridge that filters VLANs.
-    let mut vlans = VlanEdits::default();
-    if let Some(bridge) = host_links
-        .iter()
-        .find(|link| Some(link.index) == kernel_tunnel.link.master && link.vlan_filtering)
-    {
-        let port_vlans = bridge_vlan::get_port_vlans(netlink, kernel_tunnel.link.index)
-            .or_fail_with(|| format_lookup_error(name))?;
-        vlans = vlans.updated_for_vlan_command(
-            &port_vlans.all_vlans(),
-            &port_vlans,
-            bridge.default_pvid,
-        );
-    }
-
-    ctx.registry()?.insert_record(&TunnelRecord {
-        dev: link_name_by_index(kernel_tunnel.dev),
-        mac: kernel_tunnel.link.mac,
-        mtu: kernel_tunnel.link.mtu,
-        fragments: kernel_tunnel.fragments,
-        bridge: link_name_by_index(kernel_tunnel.link.master),
-        vlans,
-        addresses: addresses.iter().map(|address| address.ip).collect(),
-        peers,
-        ..build_minimal_record(ctx, name, kernel_tunnel.encap)?
-    })
 }
 
 impl RecordedPortRouteOrTunnel for TunnelRecord {
@@ -360,7 +231,7 @@ impl RecordedPortRouteOrTunnel for TunnelRecord {
         {
             record.encap.local = Some(to);
         }
-        plan_converge_to_record(ctx, netlink, &record, &record)
+        plan_missing_parts(ctx, netlink, &record)
     }
 
     fn plan_deletion(&self, ctx: &Context, _netlink: &mut NetlinkSocket) -> Result<Vec<Step>> {
@@ -368,14 +239,14 @@ impl RecordedPortRouteOrTunnel for TunnelRecord {
     }
 
     fn repair(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<()> {
-        let _bridge_lock = self.lock_for_removal(ctx)?;
+        let _bridge_lock = lock_bridge_if_any(ctx, self.bridge.as_ref())?;
         let record = record_with_current_boot_and_local_ip(ctx, netlink, self)?;
         if record != *self {
             ctx.registry()?.update_record(self, &record)?;
         }
 
         // Recreate the links, and then the subnet routes of their addresses.
-        let steps = plan_converge_to_record(ctx, netlink, &record, &record)?;
+        let steps = plan_missing_parts(ctx, netlink, &record)?;
         run_steps_or_roll_back(ctx, netlink, &steps)
             .map_err(|error| key_conflict::add_key_used_in_other_netns_hint(ctx, &record, error))?;
         if let Some(problem) = describe_broken_links(ctx, netlink, &record)?.pop() {
@@ -403,7 +274,9 @@ impl RecordedPortRouteOrTunnel for TunnelRecord {
         ctx: &Context,
         _netlink: &mut NetlinkSocket,
     ) -> Result<Option<&'static str>> {
-        lifecycle::reject_record_of_other_netns(ctx, self).map(|()| None)
+        // `gc` never removes an active tunnel, but it reports a record of another namespace.
+        lifecycle::reject_record_of_other_netns(ctx, self)?;
+        Ok(None)
     }
 
     fn delete_record(&self, ctx: &Context) -> Result<()> {
@@ -424,9 +297,9 @@ pub fn load_and_recover(ctx: &Context, name: &IfName) -> Result<Option<TunnelRec
     )
 }
 
-/// Returns a copy of the record with the current boot ID. If the host's source address has changed,
-/// the copy has the new one as its local address. It also holds the bridge's original MTU, if that
-/// is larger than the tunnel's.
+/// Returns a copy of the record in which the facts about the host are up to date: the boot ID, the
+/// cookie that identifies the host's network namespace, the local address if the host's source
+/// address has changed, and the bridge's original MTU if that is larger than the tunnel's.
 pub(super) fn record_with_current_boot_and_local_ip(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
@@ -487,4 +360,186 @@ pub(super) fn plan_teardown(ctx: &Context, record: &TunnelRecord) -> Result<Vec<
         None => false,
     };
     Ok(plan::delete_links_and_bridge_steps(record, is_bridge_used))
+}
+
+/// Lists the names of the kernel tunnel links that have this host's owner mark but no record, not
+/// even an unreadable record.
+pub fn list_unrecorded(ctx: &Context) -> Result<Vec<String>> {
+    let records = ctx.registry()?.tunnel_record_results()?.into_iter();
+    let unreadable_names: Vec<_> = records
+        .filter_map(|result| result.err())
+        .map(|(name, _error)| name)
+        .collect();
+    let kernel_tunnels = tunnel::list(&mut ctx.open_host_netlink()?);
+
+    let mut names = Vec::new();
+    for kernel_tunnel in kernel_tunnels.or_fail_with(|| "cannot list tunnels".into())? {
+        let owns_link = |name: &String| {
+            *name == kernel_tunnel.link.name || is_mesh_peer_link(&kernel_tunnel, name)
+        };
+        if !unreadable_names.iter().any(owns_link)
+            && key_conflict::is_own_unrecorded_tunnel(ctx, &kernel_tunnel)?
+        {
+            names.push(kernel_tunnel.link.name);
+        }
+    }
+    Ok(names)
+}
+
+/// Returns whether a kernel link is one of the per-peer links of the tunnel named `mesh`.
+fn is_mesh_peer_link(kernel_tunnel: &KernelTunnel, mesh: &str) -> bool {
+    kernel_tunnel
+        .encap
+        .remote
+        .is_some_and(|peer| peer_link_name(mesh, peer) == kernel_tunnel.link.name)
+}
+
+fn format_lookup_error(name: &IfName) -> String {
+    format!("cannot look up the link `{name}`")
+}
+
+/// Deletes the tunnel link if it has netpipe's owner mark and still no record. Returns whether the
+/// link was deleted.
+pub fn delete_own_unrecorded_tunnel(ctx: &Context, name: &IfName) -> Result<bool> {
+    let _lock = ctx.lock_tunnel(name)?;
+    let mut netlink = ctx.open_host_netlink()?;
+    let Some(kernel_tunnel) = find_own_unrecorded_tunnel(ctx, &mut netlink, name)? else {
+        return Ok(false);
+    };
+
+    let step = Step::Tunnel(TunnelStep::Del {
+        name: name.clone(),
+        mark: kernel_tunnel.link.alias,
+        // Group 0 matches no link, so only the mark identifies the link.
+        group: 0,
+    });
+    let target_netns = None;
+    let failures =
+        Executor::new(&mut netlink, target_netns, &ctx.interrupt).run_steps_best_effort(&[step]);
+    first_failed_step_error(failures)?;
+    Ok(true)
+}
+
+/// Returns the tunnel link `name` if it has netpipe's owner mark but no record.
+fn find_own_unrecorded_tunnel(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    name: &IfName,
+) -> Result<Option<KernelTunnel>> {
+    let kernel_tunnel =
+        tunnel::find(netlink, name.as_str()).or_fail_with(|| format_lookup_error(name))?;
+    let Some(kernel_tunnel) = kernel_tunnel else {
+        return Ok(None);
+    };
+
+    let is_unrecorded = key_conflict::is_own_unrecorded_tunnel(ctx, &kernel_tunnel)?;
+    Ok(is_unrecorded.then_some(kernel_tunnel))
+}
+
+/// Stores a record for a tunnel that has this host's owner mark but no record. Uses the copy in the
+/// host's journal (the records as this host last wrote them during this boot) if there is one, and
+/// otherwise builds the record from the kernel's state. Does nothing for any other link, including
+/// a tunnel's additional per-peer links.
+pub fn adopt_unrecorded(ctx: &Context, name: &IfName) -> Result<()> {
+    let _lock = ctx.lock_tunnel(name)?;
+    let mut netlink = ctx.open_host_netlink()?;
+    let Some(kernel_tunnel) = find_own_unrecorded_tunnel(ctx, &mut netlink, name)? else {
+        return Ok(());
+    };
+
+    let tunnels = tunnel::list(&mut netlink).or_fail_with(|| format_lookup_error(name))?;
+    if tunnels
+        .iter()
+        .any(|mesh| is_mesh_peer_link(&kernel_tunnel, &mesh.link.name))
+    {
+        // This is an additional per-peer link of a tunnel. It is recorded together with that
+        // tunnel's first link.
+        return Ok(());
+    }
+
+    let key = keys::tunnel_key(&ctx.host, name);
+    if let Some(value) = ctx.records.journal_records().get(&key) {
+        return ctx
+            .registry()?
+            .insert_record(&decode::<TunnelRecord>(&key, value)?);
+    }
+
+    insert_record_from_kernel_state(ctx, &mut netlink, name, kernel_tunnel, &tunnels)
+}
+
+/// Stores a record that describes `kernel_tunnel` as it is, except for its routes. `tunnels` has
+/// all tunnel links of the host, including the per-peer links of a mesh.
+fn insert_record_from_kernel_state(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    name: &IfName,
+    kernel_tunnel: KernelTunnel,
+    tunnels: &[KernelTunnel],
+) -> Result<()> {
+    let host_links = links::list(netlink)?;
+    let link_name_by_index = |index: Option<u32>| -> Option<IfName> {
+        let link = host_links.iter().find(|link| Some(link.index) == index)?;
+        link.name.parse().ok()
+    };
+
+    let mut addresses = links::list_addresses(netlink)?;
+    addresses.retain(|address| {
+        address.link == kernel_tunnel.link.index && !address.link_scope && !address.temporary
+    });
+
+    let peers = read_additional_peers(netlink, name, &kernel_tunnel, tunnels);
+    let vlans = read_bridge_port_vlans(netlink, name, &kernel_tunnel.link, &host_links)?;
+
+    ctx.registry()?.insert_record(&TunnelRecord {
+        dev: link_name_by_index(kernel_tunnel.dev),
+        mac: kernel_tunnel.link.mac,
+        mtu: kernel_tunnel.link.mtu,
+        fragments: kernel_tunnel.fragments,
+        bridge: link_name_by_index(kernel_tunnel.link.master),
+        vlans,
+        addresses: addresses.iter().map(|address| address.ip).collect(),
+        peers,
+        ..build_minimal_record(ctx, name, kernel_tunnel.encap)?
+    })
+}
+
+/// Returns a tunnel's peers besides its remote: the other VXLAN flood destinations, or the remotes
+/// of its per-peer links among `tunnels`.
+fn read_additional_peers(
+    netlink: &mut NetlinkSocket,
+    name: &IfName,
+    kernel_tunnel: &KernelTunnel,
+    tunnels: &[KernelTunnel],
+) -> Vec<IpAddr> {
+    let mut peers = fdb::list_flood_remotes(netlink, kernel_tunnel.link.index).unwrap_or_default();
+    peers.retain(|peer| Some(*peer) != kernel_tunnel.encap.remote && !peer.is_multicast());
+
+    for other in tunnels {
+        if is_mesh_peer_link(other, name.as_str()) {
+            peers.extend(other.encap.remote);
+        }
+    }
+    peers
+}
+
+/// Returns the edits that give a new bridge port the current VLANs of `port`. Empty unless `port` is
+/// in a bridge that filters VLANs.
+fn read_bridge_port_vlans(
+    netlink: &mut NetlinkSocket,
+    name: &IfName,
+    port: &Link,
+    host_links: &[Link],
+) -> Result<VlanEdits> {
+    let filtering_bridge = host_links
+        .iter()
+        .find(|link| Some(link.index) == port.master && link.vlan_filtering);
+    let Some(bridge) = filtering_bridge else {
+        return Ok(VlanEdits::default());
+    };
+
+    // Record the VLANs as if one `vlan` command had named them all.
+    let current = bridge_vlan::get_port_vlans(netlink, port.index)
+        .or_fail_with(|| format_lookup_error(name))?;
+    let named_vlans = current.all_vlans();
+    Ok(VlanEdits::default().updated_for_vlan_command(&named_vlans, &current, bridge.default_pvid))
 }

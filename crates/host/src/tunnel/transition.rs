@@ -1,8 +1,12 @@
 //! Changes a tunnel from one record to another, all or nothing.
 //!
-//! The new record is written first, and embeds the old record until the links and attachments have
-//! been updated. A repair can therefore finish a killed change, and a failed change is undone by
-//! the same code with the records swapped.
+//! Start at `change_tunnel`. The new record is written first, and embeds the old record in its
+//! field `replaces` until the links and attachments have been updated. A repair can therefore
+//! finish a killed change, and a failed change is undone by the same code with the records swapped.
+//!
+//! Locks are taken in this order: the lock on link changes, the tunnel's lock, the bridges' locks.
+//! The attachments' targets (their containers) must be locked before the tunnel, so the tunnel's
+//! lock is released while the attachments are updated.
 
 use std::collections::BTreeSet;
 
@@ -165,18 +169,17 @@ impl TunnelTransition<'_> {
     /// Carries out the change, and restores the old tunnel if that fails. Releases the tunnel's
     /// `lock` before updating the attachments' MTUs, because their targets must be locked first.
     fn finish_or_undo(self, lock: FileLock) -> Result<()> {
-        let outcome =
-            fault_injection::inject_if_due("the record").and_then(|()| self.change_links());
-        drop(lock);
-        let Err(error) = outcome.and_then(|()| self.update_mtus_and_commit()) else {
+        let Err(error) = self.finish(lock) else {
             return Ok(());
         };
 
+        // If a signal has interrupted a resumed change, leave the change to the next repair.
         if self.mode == TransitionMode::Resumed {
             self.ctx.interrupt.fail_if_interrupted()?;
         }
 
         let error = key_conflict::add_key_used_in_other_netns_hint(self.ctx, self.after, error);
+        // The signal that may have caused the failure must not interrupt the undo too.
         self.ctx.interrupt.clear_received_signal();
         Err(match self.undo() {
             Ok(()) => error.with_hint("the previous tunnel has been restored"),
@@ -186,6 +189,16 @@ impl TunnelTransition<'_> {
                 ))
                 .with_hint("run `netpipe check --repair`"),
         })
+    }
+
+    /// Changes the links under the tunnel's `lock`, and then updates the MTUs and commits the record.
+    fn finish(self, lock: FileLock) -> Result<()> {
+        // Tests can inject a fault here, just after the pending record has been written.
+        fault_injection::inject_if_due("the record")?;
+        self.change_links()?;
+        drop(lock);
+
+        self.update_mtus_and_commit()
     }
 
     /// Restores the old tunnel by running the change in reverse.
@@ -213,7 +226,7 @@ impl TunnelTransition<'_> {
             .iter()
             .chain(&self.after.bridge)
             .collect();
-        let (locks, _) = self
+        let (locks, _links) = self
             .ctx
             .lock_links(&mut self.ctx.open_host_netlink()?, &names)?;
         Ok(locks)
@@ -232,40 +245,57 @@ impl TunnelTransition<'_> {
 
     /// Turns the links of `before` into those of `after`. The caller holds the tunnel's lock.
     fn change_links(self) -> Result<()> {
-        let Self {
-            ctx, before, after, ..
-        } = self;
+        let Self { ctx, after, .. } = self;
 
         if let Some(bridge) = &after.bridge {
             repair::recreate_if_missing(ctx, bridge)?;
         }
         let _bridge_locks = self.lock_bridges()?;
 
-        // The firewall rules that `write_guards` writes cover both the old and the new record, so
-        // an undo need not rewrite them.
+        // An undo restores addresses that the tunnel already had, and the firewall rules that the
+        // change wrote cover both records.
         if self.mode != TransitionMode::Undo {
-            if before.addresses != after.addresses {
-                host_link::free_stale_claims_and_check_link_ips(
-                    ctx,
-                    &after.host_addresses(),
-                    HostLinkIpAssignmentStage::Recorded,
-                )?;
-            }
+            self.check_new_addresses()?;
             (self.write_guards)(ctx)?;
         }
 
+        let steps = self.plan_link_steps()?;
+
+        let mut netlink = ctx.open_host_netlink()?;
+        let target_netns = None;
+        let mut executor = Executor::new(&mut netlink, target_netns, &ctx.interrupt);
+        let outcome = self.run_steps_and_finish_links(&mut executor, &steps);
+        // The pending record stays after a failure, because the undo or a repair needs it.
+        let keep_record = || Ok(());
+        keep_or_roll_back_steps(executor, outcome, keep_record)
+    }
+
+    /// Fails if the tunnel's addresses change, and one of the new ones is in use.
+    fn check_new_addresses(self) -> Result<()> {
+        if self.before.addresses == self.after.addresses {
+            return Ok(());
+        }
+        host_link::free_stale_claims_and_check_link_ips(
+            self.ctx,
+            &self.after.host_addresses(),
+            HostLinkIpAssignmentStage::Recorded,
+        )
+    }
+
+    /// Plans the steps that change the links.
+    fn plan_link_steps(self) -> Result<Vec<Step>> {
+        let Self {
+            ctx, before, after, ..
+        } = self;
         let mut steps = link_changes::plan_links_from_old_to_new_record(ctx, before, after)?;
+        // A command that was killed while removing addresses may have left `promote_secondaries` on.
         if self.mode == TransitionMode::Resumed && !after.ovs {
             steps.extend(addresses::plan_promote_secondaries_reset(
                 &after.name,
                 &before.addresses,
             ));
         }
-
-        let mut netlink = ctx.open_host_netlink()?;
-        let mut executor = Executor::new(&mut netlink, None, &ctx.interrupt);
-        let outcome = self.run_steps_and_finish_links(&mut executor, &steps);
-        keep_or_roll_back_steps(executor, outcome, || Ok(()))
+        Ok(steps)
     }
 
     /// Runs `steps`. Then sets the VLANs of a bridge port, or restores the routes of any other tunnel.
@@ -323,17 +353,7 @@ impl TunnelTransition<'_> {
         } = self;
 
         if let Some(bridge) = &before.bridge {
-            let mut steps = Vec::new();
-            let requested_filtering =
-                bridge_record::find(ctx, bridge)?.and_then(|record| record.config?.vlans);
-            if before.port_vlans().is_some() && requested_filtering.is_none() {
-                steps.extend(vlan_filtering::plan_disable_if_unused(ctx, bridge)?);
-            }
-            steps.extend(link_changes::plan_unused_bridge_deletion(
-                ctx, before, after,
-            )?);
-            run_steps_or_roll_back(ctx, &mut ctx.open_host_netlink()?, &steps)?;
-            bridge_record::delete_if_auto_bridge_gone(ctx, bridge)?;
+            self.clean_up_old_bridge(bridge)?;
         }
 
         if let Some(bridge) = &after.bridge {
@@ -342,6 +362,27 @@ impl TunnelTransition<'_> {
         for bridge in list_bridges_with_mtu_change(before, after) {
             mtu::clear_bridge_mtu_in_tunnel_records(ctx, bridge)?;
         }
+        Ok(())
+    }
+
+    /// Turns off VLAN filtering that only the old tunnel needed, and deletes the bridge if it was
+    /// created automatically and is now unused.
+    fn clean_up_old_bridge(self, bridge: &IfName) -> Result<()> {
+        let Self {
+            ctx, before, after, ..
+        } = self;
+        let recorded_config = bridge_record::find(ctx, bridge)?.and_then(|record| record.config);
+        let is_filtering_configured = recorded_config.is_some_and(|config| config.vlans.is_some());
+
+        let mut steps = Vec::new();
+        if before.port_vlans().is_some() && !is_filtering_configured {
+            steps.extend(vlan_filtering::plan_disable_if_unused(ctx, bridge)?);
+        }
+        steps.extend(link_changes::plan_unused_bridge_deletion(
+            ctx, before, after,
+        )?);
+        run_steps_or_roll_back(ctx, &mut ctx.open_host_netlink()?, &steps)?;
+        bridge_record::delete_if_auto_bridge_gone(ctx, bridge)?;
         Ok(())
     }
 }

@@ -12,6 +12,7 @@ use netpipe_context::Context;
 use netpipe_lookup::underlay;
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{BridgeOrPortFlag, IfName, check_tunnel_endpoint};
+use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
 
 /// The maximum number of peers of a kernel VXLAN tunnel, besides its remote. Every flooded frame is
@@ -30,6 +31,32 @@ pub(super) fn check_peers_and_vlans(
     before: Option<&TunnelRecord>,
     record: &TunnelRecord,
 ) -> Result<Vec<String>> {
+    reject_too_many_peers(record)?;
+
+    let mut warnings = Vec::new();
+    for &peer in &record.peers {
+        if is_new_peer(before, peer) {
+            check_peer_address(record, peer)?;
+            warnings.extend(check_route_to_peer(netlink, record, peer)?);
+        }
+    }
+
+    reject_used_keys_of_new_links(ctx, netlink, before, record)?;
+
+    if let Some(bridge) = &record.bridge
+        && adds_peers_or_changes_vlans(before, record)
+    {
+        warnings.extend(check_bridge(ctx, netlink, record, bridge)?);
+    }
+
+    let has_warned_before = before.and_then(shared_mac_learning_warning).is_some();
+    if !has_warned_before {
+        warnings.extend(shared_mac_learning_warning(record));
+    }
+    Ok(warnings)
+}
+
+fn reject_too_many_peers(record: &TunnelRecord) -> Result<()> {
     let max_peers = if record.is_mesh() {
         MAX_MESH_PEERS
     } else {
@@ -41,38 +68,47 @@ pub(super) fn check_peers_and_vlans(
                 .with_hint("use vxlan with a multicast group"),
         );
     }
+    Ok(())
+}
 
-    // Check the address of each new peer, and the key or VNI of each new kernel link.
-    let is_new = |host: &IpAddr| before.is_none_or(|old_record| !old_record.has_remote(*host));
-    let mut warnings = Vec::new();
-    for peer in record.peers.iter().filter(|peer| is_new(peer)) {
-        warnings.extend(check_peer_address_and_route(netlink, record, *peer)?);
+/// Returns whether the old record lacks `peer`. Every peer of a new tunnel is new.
+fn is_new_peer(before: Option<&TunnelRecord>, peer: IpAddr) -> bool {
+    before.is_none_or(|old_record| !old_record.has_remote(peer))
+}
+
+/// Returns whether `record` has a new peer or other VLANs. Always true for a new tunnel.
+fn adds_peers_or_changes_vlans(before: Option<&TunnelRecord>, record: &TunnelRecord) -> bool {
+    let Some(old_record) = before else {
+        return true;
+    };
+    old_record.vlans != record.vlans
+        || record
+            .peers
+            .iter()
+            .any(|peer| !old_record.has_remote(*peer))
+}
+
+/// Fails if the key or VNI of a new kernel link is in use.
+fn reject_used_keys_of_new_links(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    before: Option<&TunnelRecord>,
+    record: &TunnelRecord,
+) -> Result<()> {
+    if record.ovs {
+        return Ok(());
     }
 
-    if !record.ovs {
-        for link in record.per_link_records() {
-            if before.is_none() || link.encap.remote.iter().any(is_new) {
-                key_conflict::reject_key_in_use(ctx, netlink, record, &link.encap)?;
-            }
+    for link in record.per_link_records() {
+        let has_new_peer = link
+            .encap
+            .remote
+            .is_some_and(|peer| is_new_peer(before, peer));
+        if before.is_none() || has_new_peer {
+            key_conflict::reject_key_in_use(ctx, netlink, record, &link.encap)?;
         }
     }
-
-    // Check the bridge only if the peers or VLANs change.
-    let is_unchanged = before.is_some_and(|old_record| {
-        old_record.vlans == record.vlans && !record.peers.iter().any(is_new)
-    });
-    if let Some(bridge) = &record.bridge
-        && !is_unchanged
-    {
-        warnings.extend(check_bridge_vlan_and_mesh_support(
-            ctx, netlink, record, bridge,
-        )?);
-    }
-
-    if before.and_then(shared_mac_learning_warning).is_none() {
-        warnings.extend(shared_mac_learning_warning(record));
-    }
-    Ok(warnings)
+    Ok(())
 }
 
 /// Returns a warning if a kernel VXLAN tunnel has MAC learning on, and carries several VLANs to
@@ -95,13 +131,8 @@ pub(super) fn shared_mac_learning_warning(record: &TunnelRecord) -> Option<Strin
     })
 }
 
-/// Fails if `peer` cannot be a peer of the tunnel. For a kernel tunnel whose local address netpipe
-/// chose, returns a warning if the route to `peer` has another source address.
-fn check_peer_address_and_route(
-    netlink: &mut NetlinkSocket,
-    record: &TunnelRecord,
-    peer: IpAddr,
-) -> Result<Option<String>> {
+/// Fails if `peer` is not a host's address in the tunnel's address family.
+fn check_peer_address(record: &TunnelRecord, peer: IpAddr) -> Result<()> {
     check_tunnel_endpoint("the peer", peer, "specify another host's address")?;
     if peer.is_ipv6() != record.encap.is_over_ipv6() {
         return Err(
@@ -109,62 +140,76 @@ fn check_peer_address_and_route(
                 .with_hint("specify an address of that family"),
         );
     }
-
-    let route_source = match underlay::resolve_for_tunnel_peer(netlink, record, peer) {
-        Ok(path) if record.chosen_local.is_some() && !record.ovs => path.local,
-        Ok(_) => None,
-        Err(error) if error.kind() == ErrorKind::Usage || record.is_mesh() => return Err(error),
-        // A VXLAN peer is accepted without a route, because the route may be added later.
-        Err(_) => None,
-    };
-
-    let mismatch = route_source
-        .zip(record.encap.to_kernel_form().local)
-        .filter(|(route_source, local)| route_source != local);
-    Ok(mismatch.map(|(route_source, local)| {
-        format!(
-            "the tunnel sends from {local} to all hosts, so {peer} must specify that address, not \
-         {route_source}"
-        )
-    }))
+    Ok(())
 }
 
-/// Fails if the bridge `name` cannot carry the tunnel's VLANs. Returns whether the bridge runs STP.
-fn check_vlan_support_and_detect_stp(
-    ctx: &Context,
+/// Fails if the tunnel cannot reach `peer`. For a kernel tunnel whose local address netpipe chose,
+/// returns a warning if the route to `peer` has another source address.
+fn check_route_to_peer(
     netlink: &mut NetlinkSocket,
     record: &TunnelRecord,
-    name: &IfName,
-) -> Result<bool> {
-    if record.ovs {
-        if !record.vlans.is_empty() && record.vlans.as_trunk().is_none() {
-            return Err(Error::conflict(
-                "an Open vSwitch trunk requires a tagged VLAN, and only its PVID can be untagged",
-            )
-            .with_hint("repeat `netpipe tunnel add` with --exact, and --vlan or another --trunk"));
-        }
-        let tunnel_ctx = super::context_with_tunnel_ovs_db(ctx, record);
-        let bridge = ovs_tunnel::resolve_ovs_bridge_by_name(&tunnel_ctx, name)?;
-        return Ok(bridge.row.is_some_and(|bridge_row| bridge_row.stp));
+    peer: IpAddr,
+) -> Result<Option<String>> {
+    let path = match underlay::resolve_for_tunnel_peer(netlink, record, peer) {
+        Ok(path) => path,
+        Err(error) if error.kind() == ErrorKind::Usage || record.is_mesh() => return Err(error),
+        // A VXLAN peer is accepted without a route, because the route may be added later.
+        Err(_) => return Ok(None),
+    };
+    if record.chosen_local.is_none() || record.ovs {
+        return Ok(None);
     }
 
-    let Some(bridge) = linux_bridge::find(ctx, name)? else {
-        return Ok(false);
-    };
-    if record.port_vlans().is_some() {
-        vlan_filtering::require_enabled_if_foreign(&bridge.link)?;
-        // Plan enabling VLAN filtering only as a check: planning fails if a port would be cut off.
-        vlan_filtering::plan_enable(netlink, name, Some(&bridge.link), &bridge.ports, None)?;
+    if let Some(route_source) = path.local
+        && let Some(local) = record.encap.to_kernel_form().local
+        && route_source != local
+    {
+        return Ok(Some(format!(
+            "the tunnel sends from {local} to all hosts, so {peer} must specify that address, not \
+             {route_source}"
+        )));
     }
-    Ok(bridge.link.stp)
+    Ok(None)
 }
 
-/// Fails if an attachment is an isolated port of the bridge `name`. Such a port could not reach the
-/// hosts behind a tunnel that has one port per peer (a mesh).
-fn reject_isolated_attachments(ctx: &Context, name: &IfName) -> Result<()> {
+/// Fails if an Open vSwitch port cannot express the tunnel's VLANs.
+fn check_ovs_vlans(record: &TunnelRecord) -> Result<()> {
+    if !record.vlans.is_empty() && record.vlans.as_trunk().is_none() {
+        return Err(Error::conflict(
+            "an Open vSwitch trunk requires a tagged VLAN, and only its PVID can be untagged",
+        )
+        .with_hint("repeat `netpipe tunnel add` with --exact, and --vlan or another --trunk"));
+    }
+    Ok(())
+}
+
+/// Returns whether the tunnel's Open vSwitch bridge exists and runs STP.
+fn ovs_bridge_runs_stp(ctx: &Context, record: &TunnelRecord, bridge_name: &IfName) -> Result<bool> {
+    let tunnel_ctx = super::context_with_tunnel_ovs_db(ctx, record);
+    let bridge = ovs_tunnel::resolve_ovs_bridge_by_name(&tunnel_ctx, bridge_name)?;
+    Ok(bridge.row.is_some_and(|bridge_row| bridge_row.stp))
+}
+
+/// Fails if VLAN filtering cannot be turned on for a Linux bridge.
+fn check_can_filter_vlans(
+    netlink: &mut NetlinkSocket,
+    bridge_name: &IfName,
+    bridge: &Link,
+    ports: &[Link],
+) -> Result<()> {
+    vlan_filtering::require_enabled_if_foreign(bridge)?;
+    // Plan enabling VLAN filtering only as a check: planning fails if a port would be cut off.
+    let protocol = None;
+    vlan_filtering::plan_enable(netlink, bridge_name, Some(bridge), ports, protocol)?;
+    Ok(())
+}
+
+/// Fails if an attachment is an isolated port of the bridge. Such a port could not reach the hosts
+/// behind a tunnel that has one port per peer (a mesh).
+fn reject_isolated_attachments(ctx: &Context, bridge_name: &IfName) -> Result<()> {
     let isolated = ctx
         .registry()?
-        .find_attachments_on_link(name, |attachment| {
+        .find_attachments_on_link(bridge_name, |attachment| {
             attachment
                 .bridge_flags
                 .contains(&BridgeOrPortFlag::Isolated)
@@ -174,32 +219,42 @@ fn reject_isolated_attachments(ctx: &Context, name: &IfName) -> Result<()> {
     };
 
     Err(Error::conflict(format!(
-        "`{}` has an isolated port in `{name}`, which would reach no host of a mesh",
+        "`{}` has an isolated port in `{bridge_name}`, which would reach no host of a mesh",
         attachment.owner.target
     ))
     .with_hint("turn portIsolation off, or use vxlan"))
 }
 
-/// Fails if the bridge `name` cannot support the tunnel's VLANs or per-peer ports. Returns a
-/// warning if STP may block the tunnel.
-fn check_bridge_vlan_and_mesh_support(
+/// Fails if the bridge cannot support the tunnel's VLANs or per-peer ports. Returns a warning if
+/// STP may block the tunnel.
+fn check_bridge(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     record: &TunnelRecord,
-    name: &IfName,
+    bridge_name: &IfName,
 ) -> Result<Option<String>> {
-    let has_stp = check_vlan_support_and_detect_stp(ctx, netlink, record, name)?;
+    let has_stp = if record.ovs {
+        check_ovs_vlans(record)?;
+        ovs_bridge_runs_stp(ctx, record, bridge_name)?
+    } else if let Some(bridge) = linux_bridge::find(ctx, bridge_name)? {
+        if record.port_vlans().is_some() {
+            check_can_filter_vlans(netlink, bridge_name, &bridge.link, &bridge.ports)?;
+        }
+        bridge.link.stp
+    } else {
+        false
+    };
 
     let registry = ctx.registry()?;
     if record.is_mesh() {
         if has_stp {
             return Err(Error::conflict(format!(
-                "`{name}` runs the spanning tree protocol (STP), which would separate two hosts \
+                "`{bridge_name}` runs the spanning tree protocol (STP), which would separate two hosts \
                          of a mesh"
             ))
             .with_hint("a mesh has no loop: use a bridge without --stp"));
         }
-        reject_isolated_attachments(ctx, name)?;
+        reject_isolated_attachments(ctx, bridge_name)?;
     }
 
     let tunnels = registry.tunnels()?;
@@ -213,7 +268,7 @@ fn check_bridge_vlan_and_mesh_support(
     });
     Ok(conflicting_tunnel.map(|other| {
         format!(
-            "the spanning tree (STP) of `{name}` ignores VLANs: if `{}` and `{}` lead to the \
+            "the spanning tree (STP) of `{bridge_name}` ignores VLANs: if `{}` and `{}` lead to the \
              same hosts, it blocks one of them, and cuts its VLANs off; use one tunnel with \
              --trunk instead",
             other.name, record.name

@@ -1,4 +1,5 @@
-//! Changes and lists the VLANs of bridges and their ports.
+//! Changes (`change_port_vlans`, `replace_port_vlans`) and lists (`list`) the VLANs of bridges and
+//! their ports.
 //!
 //! netpipe records a port's VLANs as "edits": the VLANs that were added, and whether the bridge's
 //! default VLAN was removed. A repair applies the recorded edits again.
@@ -46,6 +47,14 @@ pub enum VlanOp {
     Del,
 }
 
+/// The replacement of a port's edits.
+struct EditReplacement {
+    /// The edits that are undone on the port first.
+    to_undo: VlanEdits,
+    /// The edits that are then applied and recorded.
+    new: VlanEdits,
+}
+
 /// Adds a port to VLANs or removes it from them, unless `dry_run` is set. Returns the equivalent
 /// shell commands.
 pub fn change_port_vlans(
@@ -66,20 +75,163 @@ pub fn change_port_vlans(
             }
         }
 
-        apply_and_record_port_vlan_edits(ctx, bridge, port, dry_run, |edits| {
-            let after = if is_ovs {
-                compute_ovs_tunnel_edits(op, request, edits)?
+        apply_and_record_port_vlan_edits(ctx, bridge, port, dry_run, |recorded| {
+            let new = if is_ovs {
+                compute_ovs_tunnel_edits(op, request, recorded)?
             } else {
-                compute_edits_of_present_or_missing_port(ctx, op, request, edits)?
+                compute_edits_of_present_or_missing_port(ctx, op, request, recorded)?
             };
 
-            // Add the requested VLANs to the old settings, which are undone on the port before the
-            // new ones are applied. This resets those VLANs in the kernel even if they were not
+            // Undo the requested VLANs too, which resets them in the kernel even if they were not
             // recorded.
-            edits.added.add_tagged(&request.vlans);
-            Ok(after)
+            let mut to_undo = recorded.clone();
+            to_undo.added.add_tagged(&request.vlans);
+            Ok(EditReplacement { to_undo, new })
         })
     })
+}
+
+/// Works like [`change_port_vlans`], but replaces all recorded VLAN edits of a Linux bridge's port.
+/// A missing port gets the VLANs when it joins the bridge.
+pub fn replace_port_vlans(
+    ctx: &Context,
+    bridge: &IfName,
+    name: &IfName,
+    edits: &VlanEdits,
+    dry_run: bool,
+) -> Result<Vec<String>> {
+    let compute_edits = |recorded: &VlanEdits| {
+        if let Err(error) = require_editable_port(ctx, bridge, name) {
+            // A missing port is accepted, and the edits of any port may be cleared.
+            let is_acceptable = error.kind() == ErrorKind::NotFound || edits.is_empty();
+            if !is_acceptable {
+                return Err(error);
+            }
+        }
+        Ok(EditReplacement {
+            to_undo: recorded.clone(),
+            new: edits.clone(),
+        })
+    };
+    let error_prefix = format!("cannot set the VLANs of `{name}` of `{bridge}`");
+    with_error_context(&error_prefix, || {
+        apply_and_record_port_vlan_edits(ctx, bridge, name, dry_run, compute_edits)
+    })
+}
+
+/// Changes a port's VLANs and its record, and returns the equivalent shell commands. `compute_edits`
+/// receives the recorded edits, under the required locks.
+fn apply_and_record_port_vlan_edits(
+    ctx: &Context,
+    bridge: &IfName,
+    port: &IfName,
+    dry_run: bool,
+    compute_edits: impl Fn(&VlanEdits) -> Result<EditReplacement>,
+) -> Result<Vec<String>> {
+    let steps = match find_tunnel_for_port(ctx, bridge, port)? {
+        Some(tunnel) if dry_run => {
+            plan_tunnel_change(ctx, &tunnel, compute_edits)?.plan_steps(ctx)?
+        }
+        Some(_) => change_tunnel_vlans(ctx, port, compute_edits)?,
+        None if dry_run => plan_port_change(ctx, bridge, port, compute_edits)?.steps,
+        None => change_ordinary_port_vlans(ctx, bridge, port, compute_edits)?,
+    };
+    Ok(steps_to_shell_commands(&steps, ""))
+}
+
+/// A planned change of a port whose VLANs are kept in its bridge's record.
+struct PortChange {
+    record_before: Option<BridgeRecord>,
+    record_after: BridgeRecord,
+    new_edits: VlanEdits,
+    adds_vlans: bool,
+    steps: Vec<Step>,
+}
+
+fn plan_port_change(
+    ctx: &Context,
+    bridge: &IfName,
+    port: &IfName,
+    compute_edits: impl Fn(&VlanEdits) -> Result<EditReplacement>,
+) -> Result<PortChange> {
+    let recorded = read_recorded_edits_of_port(ctx, bridge, port)?;
+    let EditReplacement { to_undo, new } = compute_edits(&recorded)?;
+    let adds_vlans = !new.added.all_vlans().is_subset(&recorded.added.all_vlans());
+
+    let (record_before, record_after) =
+        recorded_vlans::bridge_record_with_port_vlan_edits(ctx, bridge, port, new.clone())?;
+    let steps = recorded_vlans::plan_port_vlans(ctx, &record_after, Some((port, &to_undo)))?;
+    Ok(PortChange {
+        record_before,
+        record_after,
+        new_edits: new,
+        adds_vlans,
+        steps,
+    })
+}
+
+/// Changes the VLANs of a port, and records them in the bridge's record. Returns the steps.
+fn change_ordinary_port_vlans(
+    ctx: &Context,
+    bridge: &IfName,
+    port: &IfName,
+    compute_edits: impl Fn(&VlanEdits) -> Result<EditReplacement>,
+) -> Result<Vec<Step>> {
+    let lock = ctx.lock_bridge(bridge)?;
+    let change = plan_port_change(ctx, bridge, port, compute_edits)?;
+    let loop_check = LoopCheck::probe_if(change.adds_vlans);
+    bridge_record::write_record_then_apply(
+        ctx,
+        change.record_before.as_ref(),
+        &change.record_after,
+        || bridge::run_steps_and_restore_port_vlans(ctx, bridge, &change.steps, loop_check),
+    )?;
+    drop(lock);
+
+    if let Err(error) =
+        amend::apply_lower_link_mtu_for_vlan_tag(ctx, bridge, port, change.new_edits)
+    {
+        ctx.warn(format!("`{port}` has no room for a VLAN tag: {error}"));
+    }
+    Ok(change.steps)
+}
+
+fn plan_tunnel_change(
+    ctx: &Context,
+    record: &TunnelRecord,
+    compute_edits: impl Fn(&VlanEdits) -> Result<EditReplacement>,
+) -> Result<PeerAndVlanChange> {
+    let EditReplacement { to_undo, new } = compute_edits(&record.vlans)?;
+    let after = TunnelRecord {
+        vlans: new,
+        ..record.clone()
+    };
+    let mut change = PeerAndVlanChange::new(ctx, record, after)?;
+    change.outdated.vlans = to_undo;
+    Ok(change)
+}
+
+/// Changes the VLANs of a tunnel, which are kept in its own record. Returns the steps.
+fn change_tunnel_vlans(
+    ctx: &Context,
+    name: &IfName,
+    compute_edits: impl Fn(&VlanEdits) -> Result<EditReplacement>,
+) -> Result<Vec<Step>> {
+    // The steps can be planned only inside the callback, under the tunnel's lock.
+    let mut steps = Vec::new();
+    amend::lock_and_change_peers_or_vlans(ctx, name, amend::NO_FIREWALL_GUARD_UPDATE, |record| {
+        let change = plan_tunnel_change(ctx, record, compute_edits)?;
+        steps = change.plan_steps(ctx)?;
+        Ok(change)
+    })?;
+    Ok(steps)
+}
+fn cannot_change_vlans_error_prefix(op: VlanOp, request: &VlanChangeRequest) -> String {
+    let VlanChangeRequest { port, bridge, .. } = request;
+    match op {
+        VlanOp::Add => format!("cannot add VLANs to `{port}` of `{bridge}`"),
+        VlanOp::Del => format!("cannot remove VLANs from `{port}` of `{bridge}`"),
+    }
 }
 
 /// Fails unless an Open vSwitch port, which netpipe does not change, already matches the request.
@@ -118,8 +270,8 @@ fn compute_ovs_tunnel_edits(
     Ok(after)
 }
 
-/// Returns the VLAN settings to record for a Linux bridge's port: its old `edits`, updated by the
-/// request. Recorded VLANs can be removed even if the port no longer exists.
+/// Returns the edits to record for a Linux bridge's port: its old `edits`, updated by the request.
+/// Recorded VLANs can be removed even if the port no longer exists.
 fn compute_edits_of_present_or_missing_port(
     ctx: &Context,
     op: VlanOp,
@@ -138,163 +290,6 @@ fn compute_edits_of_present_or_missing_port(
         }
         result => result,
     }
-}
-
-/// Works like [`change_port_vlans`], but replaces all recorded VLAN edits of a Linux bridge's port.
-/// A missing port gets the VLANs when it joins the bridge.
-pub fn replace_port_vlans(
-    ctx: &Context,
-    bridge: &IfName,
-    name: &IfName,
-    edits: &VlanEdits,
-    dry_run: bool,
-) -> Result<Vec<String>> {
-    let compute_edits = |_: &mut VlanEdits| match require_editable_port(ctx, bridge, name) {
-        Err(error) if error.kind() != ErrorKind::NotFound && !edits.is_empty() => Err(error),
-        _ => Ok(edits.clone()),
-    };
-    let error_prefix = format!("cannot set the VLANs of `{name}` of `{bridge}`");
-    with_error_context(&error_prefix, || {
-        apply_and_record_port_vlan_edits(ctx, bridge, name, dry_run, compute_edits)
-    })
-}
-
-/// Reads a port's recorded VLAN edits from its tunnel's record, or else from the bridge's record.
-pub fn read_recorded_edits_of_port(
-    ctx: &Context,
-    bridge: &IfName,
-    port: &IfName,
-) -> Result<VlanEdits> {
-    if let Some(tunnel) = find_tunnel_for_port(ctx, bridge, port)? {
-        return Ok(tunnel.vlans);
-    }
-    let record = bridge_record::find(ctx, bridge)?;
-    Ok(record
-        .and_then(|record| Some(record.vlans_of_port(port)?.edits.clone()))
-        .unwrap_or_default())
-}
-
-fn find_tunnel_for_port(
-    ctx: &Context,
-    bridge: &IfName,
-    port: &IfName,
-) -> Result<Option<TunnelRecord>> {
-    crate::tunnel::reject_mesh_peer_link(ctx, port)?;
-    Ok(ctx
-        .registry()?
-        .tunnel(port)?
-        .filter(|tunnel| tunnel.bridge.as_ref() == Some(bridge)))
-}
-
-/// Changes a port's VLANs and its record under the required locks. `compute_edits` receives the
-/// recorded VLAN settings and returns the new ones. The old settings are undone on the port first,
-/// and `compute_edits` may extend them through its argument.
-fn apply_and_record_port_vlan_edits(
-    ctx: &Context,
-    bridge: &IfName,
-    port: &IfName,
-    dry_run: bool,
-    compute_edits: impl Fn(&mut VlanEdits) -> Result<VlanEdits>,
-) -> Result<Vec<String>> {
-    if let Some(tunnel) = find_tunnel_for_port(ctx, bridge, port)? {
-        let steps = apply_tunnel_vlan_edits(ctx, port, &tunnel, dry_run, compute_edits)?;
-        return Ok(steps_to_shell_commands(&steps, ""));
-    }
-
-    let lock = if dry_run {
-        None
-    } else {
-        Some(ctx.lock_bridge(bridge)?)
-    };
-    // Compute the new edits, and plan replacing the old ones on the port.
-    let mut outdated = read_recorded_edits_of_port(ctx, bridge, port)?;
-    let old_vlans = outdated.added.all_vlans();
-    let edits = compute_edits(&mut outdated)?;
-    let adds_vlans = !edits.added.all_vlans().is_subset(&old_vlans);
-
-    let (before, after) =
-        recorded_vlans::bridge_record_with_port_vlan_edits(ctx, bridge, port, edits.clone())?;
-    let steps = recorded_vlans::plan_port_vlans(ctx, &after, Some((port, &outdated)))?;
-
-    if !dry_run {
-        bridge_record::write_record_then_apply(ctx, before.as_ref(), &after, || {
-            bridge::run_steps_and_restore_port_vlans(
-                ctx,
-                bridge,
-                &steps,
-                LoopCheck::probe_if(adds_vlans),
-            )
-        })?;
-        drop(lock);
-        if let Err(error) = amend::apply_lower_link_mtu_for_vlan_tag(ctx, bridge, port, edits) {
-            ctx.warn(format!("`{port}` has no room for a VLAN tag: {error}"));
-        }
-    }
-    Ok(steps_to_shell_commands(&steps, ""))
-}
-
-/// Changes the VLANs of a tunnel, which are kept in its own record. Returns the planned steps.
-fn apply_tunnel_vlan_edits(
-    ctx: &Context,
-    name: &IfName,
-    tunnel: &TunnelRecord,
-    dry_run: bool,
-    compute_edits: impl Fn(&mut VlanEdits) -> Result<VlanEdits>,
-) -> Result<Vec<Step>> {
-    let mut steps = Vec::new();
-    let mut plan_change = |record: &TunnelRecord| {
-        let mut outdated = record.vlans.clone();
-        let mut after = record.clone();
-        after.vlans = compute_edits(&mut outdated)?;
-        let mut amendment = PeerAndVlanChange::new(ctx, record, after)?;
-        amendment.outdated.vlans = outdated;
-        steps = amendment.plan_steps(ctx)?;
-        Ok(amendment)
-    };
-
-    if dry_run {
-        plan_change(tunnel)?;
-    } else {
-        amend::lock_and_change_peers_or_vlans(
-            ctx,
-            name,
-            amend::NO_FIREWALL_GUARD_UPDATE,
-            plan_change,
-        )?;
-    }
-    Ok(steps)
-}
-
-fn cannot_change_vlans_error_prefix(op: VlanOp, request: &VlanChangeRequest) -> String {
-    let VlanChangeRequest { port, bridge, .. } = request;
-    match op {
-        VlanOp::Add => format!("cannot add VLANs to `{port}` of `{bridge}`"),
-        VlanOp::Del => format!("cannot remove VLANs from `{port}` of `{bridge}`"),
-    }
-}
-
-fn read_port_vlans(netlink: &mut NetlinkSocket, port: &Link) -> Result<PortVlans> {
-    let mut members = list_vlan_memberships(netlink)?.into_iter();
-    let member = members.find(|member| member.index == port.index);
-    Ok(member.map(|member| member.vlans).unwrap_or_default())
-}
-
-/// Returns a Linux bridge and its port `name`. Fails unless a command may set that port's VLANs.
-pub fn require_editable_port(
-    ctx: &Context,
-    bridge: &IfName,
-    name: &IfName,
-) -> Result<(LinuxBridge, Link)> {
-    let linux_bridge = linux_bridge::require_bridge(ctx, bridge)?;
-    vlan_filtering::require_enabled_if_foreign(&linux_bridge.link)?;
-    let link = if name == bridge {
-        linux_bridge.link.clone()
-    } else {
-        require_port_of_given_bridge(&mut ctx.open_host_netlink()?, &linux_bridge, name)?.clone()
-    };
-    reject_attachment_port(ctx, name)?;
-    reject_access_vlan_tunnel(ctx, name)?;
-    Ok((linux_bridge, link))
 }
 
 /// Returns the edits to record for an existing port of a Linux bridge. Warns if a replaced PVID
@@ -327,6 +322,105 @@ fn compute_linux_port_edits(
         ));
     }
     Ok(edits.updated_for_vlan_command(&request.vlans, &after, default_pvid))
+}
+
+/// Returns a port's VLANs after an addition. Fails if that would make an untagged VLAN tagged.
+fn compute_vlans_after_add(before: &PortVlans, request: &VlanChangeRequest) -> Result<PortVlans> {
+    let untagged_vlan = request.vlans.ids().find(|id| before.untagged.contains(*id));
+    if let Some(id) = untagged_vlan
+        && !request.untagged
+    {
+        let bridge = &request.bridge;
+        let port = &request.port;
+        return Err(
+            Error::conflict(format!("it is already in VLAN {id}, untagged")).with_hint(format!(
+                "pass --untagged too, or remove the VLAN first: netpipe vlan del {bridge} \
+                 {port} {id}"
+            )),
+        );
+    }
+
+    let mut after = before.clone();
+    after.add(&request.vlans, request.untagged);
+    if request.pvid {
+        after.pvid = request.vlans.ids().next();
+    }
+    Ok(after)
+}
+
+/// Returns a port's VLANs after a removal. If neither the bridge nor the port is netpipe's,
+/// removing the PVID requires `--pvid`.
+fn compute_vlans_after_delete(
+    before: &PortVlans,
+    request: &VlanChangeRequest,
+    bridge: &LinuxBridge,
+    port: &Link,
+) -> Result<PortVlans> {
+    let mut after = before.clone();
+    after.remove(&request.vlans);
+
+    let is_netpipe_owned = bridge.is_owned_by_netpipe() || links::has_owner_mark(port);
+    if let Some(pvid) = before.pvid.filter(|pvid| after.pvid != Some(*pvid))
+        && !is_netpipe_owned
+        && !request.pvid
+    {
+        return Err(Error::conflict(format!(
+            "VLAN {pvid} is its PVID, and the bridge is not managed by netpipe"
+        ))
+        .with_hint("pass --pvid to remove it anyway"));
+    }
+    Ok(after)
+}
+
+/// Reads a port's recorded VLAN edits from its tunnel's record, or else from the bridge's record.
+pub fn read_recorded_edits_of_port(
+    ctx: &Context,
+    bridge: &IfName,
+    port: &IfName,
+) -> Result<VlanEdits> {
+    if let Some(tunnel) = find_tunnel_for_port(ctx, bridge, port)? {
+        return Ok(tunnel.vlans);
+    }
+    let record = bridge_record::find(ctx, bridge)?;
+    Ok(record
+        .and_then(|record| Some(record.vlans_of_port(port)?.edits.clone()))
+        .unwrap_or_default())
+}
+
+fn find_tunnel_for_port(
+    ctx: &Context,
+    bridge: &IfName,
+    port: &IfName,
+) -> Result<Option<TunnelRecord>> {
+    crate::tunnel::reject_mesh_peer_link(ctx, port)?;
+    Ok(ctx
+        .registry()?
+        .tunnel(port)?
+        .filter(|tunnel| tunnel.bridge.as_ref() == Some(bridge)))
+}
+
+fn read_port_vlans(netlink: &mut NetlinkSocket, port: &Link) -> Result<PortVlans> {
+    let mut members = list_vlan_memberships(netlink)?.into_iter();
+    let member = members.find(|member| member.index == port.index);
+    Ok(member.map(|member| member.vlans).unwrap_or_default())
+}
+
+/// Returns a Linux bridge and its port `name`. Fails unless a command may set that port's VLANs.
+pub fn require_editable_port(
+    ctx: &Context,
+    bridge: &IfName,
+    name: &IfName,
+) -> Result<(LinuxBridge, Link)> {
+    let linux_bridge = linux_bridge::require_bridge(ctx, bridge)?;
+    vlan_filtering::require_enabled_if_foreign(&linux_bridge.link)?;
+    let link = if name == bridge {
+        linux_bridge.link.clone()
+    } else {
+        require_port_of_given_bridge(&mut ctx.open_host_netlink()?, &linux_bridge, name)?.clone()
+    };
+    reject_attachment_port(ctx, name)?;
+    reject_access_vlan_tunnel(ctx, name)?;
+    Ok((linux_bridge, link))
 }
 
 fn require_port_of_given_bridge<'a>(
@@ -384,54 +478,6 @@ fn reject_access_vlan_tunnel(ctx: &Context, port: &IfName) -> Result<()> {
         ))
         .with_hint("repeat `netpipe tunnel add` with another --vlan or --trunk, and --exact")),
     }
-}
-
-/// Returns a port's VLANs after an addition. Fails if that would make an untagged VLAN tagged.
-fn compute_vlans_after_add(before: &PortVlans, request: &VlanChangeRequest) -> Result<PortVlans> {
-    let untagged_vlan = request.vlans.ids().find(|id| before.untagged.contains(*id));
-    if let Some(id) = untagged_vlan
-        && !request.untagged
-    {
-        let bridge = &request.bridge;
-        let port = &request.port;
-        return Err(
-            Error::conflict(format!("it is already in VLAN {id}, untagged")).with_hint(format!(
-                "pass --untagged too, or remove the VLAN first: netpipe vlan del {bridge} \
-                 {port} {id}"
-            )),
-        );
-    }
-
-    let mut after = before.clone();
-    after.add(&request.vlans, request.untagged);
-    if request.pvid {
-        after.pvid = request.vlans.ids().next();
-    }
-    Ok(after)
-}
-
-/// Returns a port's VLANs after a removal. If neither the bridge nor the port is netpipe's,
-/// removing the PVID requires `--pvid`.
-fn compute_vlans_after_delete(
-    before: &PortVlans,
-    request: &VlanChangeRequest,
-    bridge: &LinuxBridge,
-    port: &Link,
-) -> Result<PortVlans> {
-    let mut after = before.clone();
-    after.remove(&request.vlans);
-
-    let is_netpipe_owned = bridge.is_owned_by_netpipe() || links::has_owner_mark(port);
-    if let Some(pvid) = before.pvid.filter(|pvid| after.pvid != Some(*pvid))
-        && !is_netpipe_owned
-        && !request.pvid
-    {
-        return Err(Error::conflict(format!(
-            "VLAN {pvid} is its PVID, and the bridge is not managed by netpipe"
-        ))
-        .with_hint("pass --pvid to remove it anyway"));
-    }
-    Ok(after)
 }
 
 /// One row of `vlan list`: a bridge port and its VLANs.

@@ -31,7 +31,13 @@ pub(super) fn require_vlans_as_requested(
             .with_hint(format!("see `netpipe bridge show {bridge}`"))
     })?;
 
-    let Some(settings) = format_needed_vsctl_vlan_settings(&port_row, vlans, tagging) else {
+    let current = PortVlanSettings::from_row(&port_row);
+    let needed_settings = match tagging {
+        DesiredVlanTagging::Untagged => current.change_to_untagged(vlans),
+        DesiredVlanTagging::Tagged => current.change_to_tagged(vlans),
+        DesiredVlanTagging::Absent => current.change_to_absent(vlans),
+    };
+    let Some(settings) = needed_settings else {
         return Ok(());
     };
     Err(
@@ -41,50 +47,73 @@ pub(super) fn require_vlans_as_requested(
     )
 }
 
-/// Returns the `ovs-vsctl` settings that a port needs to carry `vlans` as requested, or `None` if
-/// it needs none (`vlan_mode` in ovs-vswitchd.conf.db(5)).
-fn format_needed_vsctl_vlan_settings(
-    port: &OvsPortRow,
-    vlans: &VlanSet,
-    tagging: DesiredVlanTagging,
-) -> Option<String> {
-    let default_mode = if port.tag.is_some() {
-        "access"
-    } else {
-        "trunk"
-    };
-    let mode = port.vlan_mode.as_deref().unwrap_or(default_mode);
-    let is_trunk = mode == "trunk" || mode.starts_with("native-");
-    let listed_vlans = port.trunks.iter().copied().filter_map(VlanId::new);
-    let mut trunks: VlanSet = if is_trunk {
-        listed_vlans.collect()
-    } else {
-        VlanSet::default()
-    };
-    let carries_all = is_trunk && port.trunks.is_empty();
-    let first_vlan = vlans.ids().next().map(VlanId::get);
+/// The VLAN settings of an Open vSwitch port (`vlan_mode` in ovs-vswitchd.conf.db(5)).
+struct PortVlanSettings<'a> {
+    mode: &'a str,
+    /// The port's access or native VLAN.
+    tag: Option<u16>,
+    is_trunk: bool,
+    /// The VLANs that a trunk lists. Empty for other ports.
+    trunks: VlanSet,
+    /// Whether the port is a trunk without a list, which carries every VLAN.
+    carries_all: bool,
+}
 
-    match tagging {
-        DesiredVlanTagging::Untagged => {
-            let is_satisfied =
-                port.tag == first_vlan && matches!(mode, "access" | "native-untagged");
-            (!is_satisfied).then_some(format!("vlan_mode=native-untagged tag={}", first_vlan?))
+impl<'a> PortVlanSettings<'a> {
+    fn from_row(port: &'a OvsPortRow) -> Self {
+        let default_mode = if port.tag.is_some() {
+            "access"
+        } else {
+            "trunk"
+        };
+        let mode = port.vlan_mode.as_deref().unwrap_or(default_mode);
+        let is_trunk = mode == "trunk" || mode.starts_with("native-");
+        let trunks = if is_trunk {
+            port.trunks
+                .iter()
+                .copied()
+                .filter_map(VlanId::new)
+                .collect()
+        } else {
+            VlanSet::default()
+        };
+        Self {
+            mode,
+            tag: port.tag,
+            is_trunk,
+            trunks,
+            carries_all: is_trunk && port.trunks.is_empty(),
         }
-        DesiredVlanTagging::Tagged if carries_all || vlans.is_subset(&trunks) => None,
-        DesiredVlanTagging::Tagged => {
-            trunks.insert_all(vlans);
-            let ids = Vec::from_iter(trunks.ids().map(|id| id.to_string()));
-            let mode = if is_trunk {
-                ""
-            } else {
-                "vlan_mode=native-untagged "
-            };
-            Some(format!("{mode}trunks={}", ids.join(",")))
+    }
+
+    /// Returns the `ovs-vsctl` settings that make the first of `vlans` untagged, if any are needed.
+    fn change_to_untagged(&self, vlans: &VlanSet) -> Option<String> {
+        let vlan = vlans.ids().next()?.get();
+        if self.tag == Some(vlan) && matches!(self.mode, "access" | "native-untagged") {
+            return None;
         }
-        DesiredVlanTagging::Absent => {
-            trunks.insert_all(&port.tag.and_then(VlanId::new).into_iter().collect());
-            let has_any = carries_all || vlans.ids().any(|id| trunks.contains(id));
-            has_any.then(|| "trunks=VLAN,… tag=VLAN, listing the VLANs to keep".into())
+        Some(format!("vlan_mode=native-untagged tag={vlan}"))
+    }
+
+    /// Returns the `ovs-vsctl` settings that add `vlans` as tagged VLANs, if any are needed.
+    fn change_to_tagged(&self, vlans: &VlanSet) -> Option<String> {
+        if self.carries_all || vlans.is_subset(&self.trunks) {
+            return None;
         }
+
+        let ids = Vec::from_iter(self.trunks.union(vlans).ids().map(|id| id.to_string()));
+        let mode_setting = if self.is_trunk {
+            ""
+        } else {
+            "vlan_mode=native-untagged "
+        };
+        Some(format!("{mode_setting}trunks={}", ids.join(",")))
+    }
+
+    /// Returns a template of the `ovs-vsctl` settings that remove `vlans`, if the port has any of them.
+    fn change_to_absent(&self, vlans: &VlanSet) -> Option<String> {
+        let carries = |id: VlanId| self.trunks.contains(id) || self.tag == Some(id.get());
+        let has_any = self.carries_all || vlans.ids().any(carries);
+        has_any.then(|| "trunks=VLAN,… tag=VLAN, listing the VLANs to keep".into())
     }
 }

@@ -1,5 +1,9 @@
-//! Adds host NICs to bridges, optionally moving their addresses to the bridge, and removes them
-//! again.
+//! Adds host NICs to bridges (`add`), optionally moving their addresses to the bridge, and removes
+//! them again (`delete`).
+//!
+//! A port can be recorded in two ways. `bridge port add` gives it a `NicPortRecord` of its own.
+//! `bridge add --port` only lists its name in the bridge's record; such a port is called "listed".
+//! "Unrecorded" means that a port has no record of its own, whether it is listed or not.
 
 mod firewall_check;
 mod network_managers;
@@ -49,6 +53,31 @@ pub struct NicPortAddRequest {
     pub check_firewall: bool,
 }
 
+/// Who is adding a NIC to its bridge.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum AddMode {
+    /// A `bridge port add` command, or a topology.
+    Command,
+    /// A repair after a reboot.
+    Repair,
+}
+
+/// The gateways that must answer after a NIC's addresses have moved.
+struct GatewayCheck {
+    queries: Vec<NeighbourQuery>,
+    timeout_seconds: u32,
+}
+
+impl GatewayCheck {
+    /// Returns `None` if there is no gateway to check.
+    fn new(queries: Vec<NeighbourQuery>, timeout_seconds: u32) -> Option<Self> {
+        (!queries.is_empty()).then_some(Self {
+            queries,
+            timeout_seconds,
+        })
+    }
+}
+
 #[derive(Debug, Default)]
 pub struct PortAddOutcome {
     /// Whether the NIC was added. False if it already was a port.
@@ -74,22 +103,6 @@ impl PortLinkWithOptionalRecord {
     }
 }
 
-/// Returns the names of the bridge and the NIC as they are, or will be, stored in the port's
-/// record.
-pub fn resolve_bridge_and_nic_names(
-    ctx: &Context,
-    bridge: &IfName,
-    nic: &IfName,
-) -> Result<(IfName, IfName)> {
-    match find_record(ctx, bridge, nic)? {
-        Some(record) => Ok((record.bridge, record.nic)),
-        None => Ok((
-            ctx.canonical_link_name(bridge)?,
-            ctx.canonical_link_name(nic)?,
-        )),
-    }
-}
-
 /// Makes a NIC a port of a bridge. Succeeds without a change if it is already recorded as
 /// requested.
 pub fn add(ctx: &Context, request: &NicPortAddRequest) -> Result<PortAddOutcome> {
@@ -105,7 +118,13 @@ fn lock_and_add(ctx: &Context, request: &NicPortAddRequest) -> Result<PortAddOut
         Some(existing_outcome) => existing_outcome,
         None => {
             let previous = find_record(ctx, &request.bridge, &request.nic)?;
-            enslave_nic_and_write_record(ctx, &mut netlink, request, previous.as_ref(), false)?
+            enslave_nic_and_write_record(
+                ctx,
+                &mut netlink,
+                request,
+                previous.as_ref(),
+                AddMode::Command,
+            )?
         }
     };
 
@@ -118,61 +137,28 @@ fn lock_and_add(ctx: &Context, request: &NicPortAddRequest) -> Result<PortAddOut
     Ok(outcome)
 }
 
-/// Returns advice on what the user must change so that the host's network manager does not
-/// interfere with a recorded port.
-pub fn build_network_manager_advice(
-    ctx: &Context,
-    record: &NicPortRecord,
-) -> Result<Option<NetworkManagerAdvice>> {
-    let snapshot = preconditions::read_bridge_and_nic(
-        ctx,
-        &mut ctx.open_host_netlink()?,
-        &record.bridge,
-        &record.nic,
-    )?;
-    Ok(network_managers::build_manager_reconfig_advice(
-        record, &snapshot,
-    ))
-}
-
-/// Returns advice on stopping the host's network manager from configuring a bridge port that has no
-/// record.
-pub fn build_unmanage_advice_by_nic_name(
-    ctx: &Context,
-    bridge: &IfName,
-    nic: &IfName,
-) -> Option<NetworkManagerAdvice> {
-    let link = links::find(&mut ctx.open_host_netlink().ok()?, nic).ok()?;
-    network_managers::build_unmanage_nic_advice(&link?, bridge, nic)
-}
-
 /// Adds a NIC that has no record to the bridge, or restores a port from an earlier boot
-/// (`previous`), and writes the port's record. `is_repair` is false for a `bridge port add`
-/// command.
+/// (`previous`), and writes the port's record.
 fn enslave_nic_and_write_record(
     ctx: &Context,
     netlink: &mut NetlinkSocket,
     request: &NicPortAddRequest,
     previous: Option<&NicPortRecord>,
-    is_repair: bool,
+    mode: AddMode,
 ) -> Result<PortAddOutcome> {
+    let is_repair = mode == AddMode::Repair;
     let snapshot = preconditions::read_bridge_and_nic(ctx, netlink, &request.bridge, &request.nic)?;
     let mut record = preconditions::build_port_record(ctx, request, &snapshot, is_repair)?;
     if is_repair && request.take_addresses {
         network_managers::require_manager_done_with_nic(&record, &snapshot)?;
     }
 
-    record.lifecycle.restoring = previous.is_some();
-    // A restored port keeps the topology that owned it, unless a command outside a topology adds it
-    // again.
-    if let Some(previous) = previous
-        && (is_repair || record.topology.is_some())
-    {
-        record.topology.clone_from(&previous.topology);
+    if let Some(previous) = previous {
+        mark_as_restoring(&mut record, previous, mode);
     }
 
+    // If someone else made the NIC a port and no addresses move, there is nothing to record.
     if record.was_port && record.moved.is_none() {
-        // Someone else made the NIC a port and no addresses move, so there is nothing to record.
         if let Some(previous) = previous {
             ctx.registry()?.delete_record(previous)?;
         }
@@ -183,7 +169,7 @@ fn enslave_nic_and_write_record(
     firewall_check::require_same_verdicts_on_bridge_and_nic(request, &record, previous)?;
     let gateway_check = probe_gateways_before_move(ctx, request, &record, &snapshot)?;
     let confirmed_gateways = match &gateway_check {
-        Some((queries, _seconds)) => queries.iter().map(|query| query.neighbour).collect(),
+        Some(check) => check.queries.iter().map(|query| query.neighbour).collect(),
         None => Vec::new(),
     };
 
@@ -194,6 +180,17 @@ fn enslave_nic_and_write_record(
         moved: record.moved,
         confirmed_gateways,
     })
+}
+
+/// Marks `record` as restoring the port that `previous` recorded in an earlier boot.
+fn mark_as_restoring(record: &mut NicPortRecord, previous: &NicPortRecord, mode: AddMode) {
+    record.lifecycle.restoring = true;
+
+    // The port keeps the topology that owned it, unless the user adds it again by hand.
+    let is_added_by_hand = mode == AddMode::Command && record.topology.is_none();
+    if !is_added_by_hand {
+        record.topology.clone_from(&previous.topology);
+    }
 }
 
 /// Returns the outcome for a NIC that is already recorded as a port, or `None` if it is not.
@@ -250,7 +247,7 @@ fn check_existing_port_matches_request(
         )));
     }
 
-    if add_nic_to_bridge_steps(record, snapshot, None).is_empty() {
+    if is_installed_as_recorded(record, snapshot) {
         Ok(())
     } else {
         Err(
@@ -260,14 +257,20 @@ fn check_existing_port_matches_request(
     }
 }
 
-/// Plans adding the NIC to the bridge, and announcing any moved addresses. `confirm` has the
-/// gateways that must answer afterwards, and the timeout in seconds.
+/// Returns whether the kernel has the port, and its moved addresses, exactly as recorded.
+fn is_installed_as_recorded(record: &NicPortRecord, snapshot: &BridgeAndNicSnapshot) -> bool {
+    let gateway_check = None;
+    add_nic_to_bridge_steps(record, snapshot, gateway_check).is_empty()
+}
+
+/// Plans adding the NIC to the bridge, and announcing any moved addresses.
 fn plan_enslave_nic(
     record: &NicPortRecord,
     snapshot: &BridgeAndNicSnapshot,
-    confirm: Option<(Vec<NeighbourQuery>, u32)>,
+    gateway_check: Option<GatewayCheck>,
 ) -> Vec<Step> {
-    let mut steps = add_nic_to_bridge_steps(record, snapshot, confirm);
+    let queries_and_timeout = gateway_check.map(|check| (check.queries, check.timeout_seconds));
+    let mut steps = add_nic_to_bridge_steps(record, snapshot, queries_and_timeout);
     if record.moved.is_some() {
         // Announce only the addresses that the bridge has or gets, not all recorded ones: an
         // address whose lease has expired may now belong to another host.
@@ -305,15 +308,14 @@ fn plan_address_announcement(
     Some(Step::Lan(step))
 }
 
-/// Probes the NIC's gateways before its addresses move. Returns the queries for the gateways that
-/// answered, which must answer again after the move, with the timeout in seconds. Warns about the
-/// other gateways.
+/// Probes the NIC's gateways before its addresses move. Returns the check for the gateways that
+/// answered, which must answer again after the move. Warns about the other gateways.
 fn probe_gateways_before_move(
     ctx: &Context,
     request: &NicPortAddRequest,
     record: &NicPortRecord,
     snapshot: &BridgeAndNicSnapshot,
-) -> Result<Option<(Vec<NeighbourQuery>, u32)>> {
+) -> Result<Option<GatewayCheck>> {
     let (Some(seconds), Some(moved)) = (request.confirm_seconds, &record.moved) else {
         return Ok(None);
     };
@@ -345,7 +347,7 @@ fn probe_gateways_before_move(
         }
     }
     queries.retain(|query| answers.responders.contains(&query.neighbour));
-    Ok((!queries.is_empty()).then_some((queries, seconds)))
+    Ok(GatewayCheck::new(queries, seconds))
 }
 
 pub fn dry_run_add(ctx: &Context, request: &NicPortAddRequest) -> Result<Vec<String>> {
@@ -364,8 +366,9 @@ pub fn dry_run_add(ctx: &Context, request: &NicPortAddRequest) -> Result<Vec<Str
                 .map(|()| Vec::new());
         }
 
-        // Run the checks of `add`. The `false` means that this is no repair.
-        let record = preconditions::build_port_record(ctx, request, &snapshot, false)?;
+        // Run the checks of `add`.
+        let is_repair = false;
+        let record = preconditions::build_port_record(ctx, request, &snapshot, is_repair)?;
         firewall_check::require_same_verdicts_on_bridge_and_nic(
             request,
             &record,
@@ -384,14 +387,14 @@ pub fn dry_run_add(ctx: &Context, request: &NicPortAddRequest) -> Result<Vec<Str
         }
 
         // Assume that every gateway answers: a dry run sends no probes.
-        let mut confirm = None;
-        if let (Some(moved), Some(seconds)) = (&record.moved, request.confirm_seconds) {
+        let mut gateway_check = None;
+        if let Some(moved) = &record.moved
+            && let Some(seconds) = request.confirm_seconds
+        {
             let queries = preconditions::build_gateway_probes(moved, &snapshot);
-            if !queries.is_empty() {
-                confirm = Some((queries, seconds));
-            }
+            gateway_check = GatewayCheck::new(queries, seconds);
         }
-        Ok(plan_enslave_nic(&record, &snapshot, confirm))
+        Ok(plan_enslave_nic(&record, &snapshot, gateway_check))
     })
 }
 
@@ -428,24 +431,24 @@ fn delete_unrecorded_port(
 ) -> Result<bool> {
     let snapshot = preconditions::read_bridge_and_nic(ctx, netlink, bridge, nic)?;
     let listed_ports = list_ports_in_bridge_record(ctx, bridge)?;
-    let planned = match plan_listed_ovs_port_removal(ctx, bridge, nic, &listed_ports)? {
-        Some(steps) => Ok(steps),
-        None => plan_unrecorded_port_removal(&snapshot, bridge, nic, &listed_ports),
-    };
-    let steps = match planned {
-        Ok(steps) => steps,
-        Err(_) if listed_ports.contains(nic) => {
-            // Planning fails if the link no longer exists or is in another bridge, for example.
-            // Then only delete the port from the bridge's record.
-            remove_from_bridge_record(ctx, bridge, nic)?;
-            return Ok(true);
+    if let Some(steps) = plan_listed_ovs_port_removal(ctx, bridge, nic, &listed_ports)? {
+        run_steps_or_roll_back(ctx, netlink, &steps)?;
+        remove_from_bridge_record(ctx, bridge, nic)?;
+        return Ok(true);
+    }
+
+    let was_port = match plan_unrecorded_port_removal(&snapshot, bridge, nic, &listed_ports) {
+        Ok(steps) => {
+            run_steps_or_roll_back(ctx, netlink, &steps)?;
+            !steps.is_empty()
         }
+        // Planning fails if the link no longer exists or is in another bridge, for example. A listed
+        // port is then only deleted from the bridge's record.
+        Err(_) if listed_ports.contains(nic) => true,
         Err(error) => return Err(error),
     };
-
-    run_steps_or_roll_back(ctx, netlink, &steps)?;
     remove_from_bridge_record(ctx, bridge, nic)?;
-    Ok(!steps.is_empty())
+    Ok(was_port)
 }
 
 /// Returns the ports that `bridge add --port` has put in the bridge's recorded options.
@@ -467,18 +470,16 @@ pub fn dry_run_delete(ctx: &Context, bridge: &IfName, nic: &IfName) -> Result<Ve
     plan_to_shell_commands(&error_prefix, || {
         let mut netlink = ctx.open_host_netlink()?;
         let snapshot = preconditions::read_bridge_and_nic(ctx, &mut netlink, bridge, nic)?;
-        match find_record(ctx, bridge, nic)? {
-            None => {
-                let listed_ports = list_ports_in_bridge_record(ctx, bridge)?;
-                match plan_listed_ovs_port_removal(ctx, bridge, nic, &listed_ports)? {
-                    Some(steps) => Ok(steps),
-                    None => plan_unrecorded_port_removal(&snapshot, bridge, nic, &listed_ports),
-                }
-            }
-            Some(record) => {
-                check_addresses_can_move_back(ctx, &record)?;
-                Ok(plan_nic_restore(&record, &snapshot, true))
-            }
+        if let Some(record) = find_record(ctx, bridge, nic)? {
+            check_addresses_can_move_back(ctx, &record)?;
+            let leave_bridge = true;
+            return Ok(plan_nic_restore(&record, &snapshot, leave_bridge));
+        }
+
+        let listed_ports = list_ports_in_bridge_record(ctx, bridge)?;
+        match plan_listed_ovs_port_removal(ctx, bridge, nic, &listed_ports)? {
+            Some(steps) => Ok(steps),
+            None => plan_unrecorded_port_removal(&snapshot, bridge, nic, &listed_ports),
         }
     })
 }
@@ -512,6 +513,7 @@ fn plan_nic_restore(
         return steps;
     };
 
+    // The NIC's link-local addresses were copied to the bridge, and its others were moved.
     let nic_addresses = moved.addresses.iter().chain(&moved.copied);
     let kept: Vec<_> = snapshot
         .addresses_on_link(snapshot.bridge.as_ref())
@@ -596,7 +598,52 @@ fn plan_unrecorded_port_removal(
             .with_hint("see `netpipe list`, and detach it: netpipe detach"));
     }
 
-    Ok(vec![Step::new_set_master(nic, None, Some(bridge))])
+    let new_master = None;
+    Ok(vec![Step::new_set_master(nic, new_master, Some(bridge))])
+}
+
+/// Returns the names of the bridge and the NIC as they are, or will be, stored in the port's
+/// record.
+pub fn resolve_bridge_and_nic_names(
+    ctx: &Context,
+    bridge: &IfName,
+    nic: &IfName,
+) -> Result<(IfName, IfName)> {
+    match find_record(ctx, bridge, nic)? {
+        Some(record) => Ok((record.bridge, record.nic)),
+        None => Ok((
+            ctx.canonical_link_name(bridge)?,
+            ctx.canonical_link_name(nic)?,
+        )),
+    }
+}
+
+/// Returns advice on what the user must change so that the host's network manager does not
+/// interfere with a recorded port.
+pub fn build_network_manager_advice(
+    ctx: &Context,
+    record: &NicPortRecord,
+) -> Result<Option<NetworkManagerAdvice>> {
+    let snapshot = preconditions::read_bridge_and_nic(
+        ctx,
+        &mut ctx.open_host_netlink()?,
+        &record.bridge,
+        &record.nic,
+    )?;
+    Ok(network_managers::build_manager_reconfig_advice(
+        record, &snapshot,
+    ))
+}
+
+/// Returns advice on stopping the host's network manager from configuring a bridge port that has no
+/// record.
+pub fn build_unmanage_advice_by_nic_name(
+    ctx: &Context,
+    bridge: &IfName,
+    nic: &IfName,
+) -> Option<NetworkManagerAdvice> {
+    let link = links::find(&mut ctx.open_host_netlink().ok()?, nic).ok()?;
+    network_managers::build_unmanage_nic_advice(&link?, bridge, nic)
 }
 
 pub fn list(ctx: &Context, name: &IfName) -> Result<Vec<PortLinkWithOptionalRecord>> {

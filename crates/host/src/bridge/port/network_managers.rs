@@ -1,8 +1,11 @@
-//! Coordinates a bridge port with the host's network managers: decides when to wait for a manager,
-//! and what advice to give the user.
+//! Coordinates a bridge port with the host's network managers, such as systemd-networkd: decides
+//! when to wait for a manager, and what advice to give the user.
+//!
+//! A snapshot's `is_bridge_managed` means that a network manager configures the bridge's addresses.
+//! The agent is netpipe's daemon, which repairs ports.
 
 use crate::network_manager::{
-    self, LinkManagementState, NetworkManagerAdvice, ProposedManagerBridgeConfig,
+    self, LinkManagementState, LinkManagerConfig, NetworkManagerAdvice, ProposedManagerBridgeConfig,
 };
 use netpipe_base::{Error, Result};
 use netpipe_plan::bridge_port::{BridgeAndNicSnapshot, has_lost_ipv4_lease};
@@ -21,26 +24,33 @@ pub(super) fn require_manager_done_with_nic(
     record: &NicPortRecord,
     snapshot: &BridgeAndNicSnapshot,
 ) -> Result<()> {
+    match find_manager_to_wait_for(snapshot) {
+        Some(manager_name) => Err(waiting_for_manager_error(record, manager_name)),
+        None => Ok(()),
+    }
+}
+
+/// Returns the name of the network manager that has yet to finish configuring the NIC, if any.
+fn find_manager_to_wait_for(snapshot: &BridgeAndNicSnapshot) -> Option<&'static str> {
     let management = detect_link_manager(snapshot.nic.as_ref());
-    let has_no_addresses = snapshot.nic_addresses_to_move().is_empty();
-    let manager_name = match &management {
-        LinkManagementState::WithAddresses(manager)
-            if has_no_addresses || manager.is_still_configuring() =>
-        {
-            manager.name()
+    let has_addresses = !snapshot.nic_addresses_to_move().is_empty();
+
+    let manager_name = match management {
+        LinkManagementState::WithAddresses(manager) => {
+            let is_done = has_addresses && !manager.is_still_configuring();
+            (!is_done).then(|| manager.name())
         }
-        LinkManagementState::Undecided if has_no_addresses && !snapshot.is_bridge_managed => {
-            "the network manager"
+        // A manager is running, and may still take on the NIC.
+        LinkManagementState::Undecided => {
+            let is_done = has_addresses || snapshot.is_bridge_managed;
+            (!is_done).then_some("the network manager")
         }
-        _ => return Ok(()),
+        LinkManagementState::Unmanaged | LinkManagementState::WithoutAddresses => None,
     };
 
     // Do not wait for a NIC that is already in the bridge and has no addresses left to move.
-    if snapshot.is_nic_in_bridge() && has_no_addresses {
-        Ok(())
-    } else {
-        Err(waiting_for_manager_error(record, manager_name))
-    }
+    let is_settled_port = snapshot.is_nic_in_bridge() && !has_addresses;
+    if is_settled_port { None } else { manager_name }
 }
 
 pub(super) fn waiting_for_manager_error(record: &NicPortRecord, manager: &str) -> Error {
@@ -51,8 +61,9 @@ pub(super) fn waiting_for_manager_error(record: &NicPortRecord, manager: &str) -
     .with_hint("the agent adds it then; `netpipe doctor` shows how to configure the bridge instead")
 }
 
-/// Returns whether the host has lost its DHCP lease because the client runs on the bridge port. The
-/// NIC must then leave the bridge until the client has a new lease.
+/// Returns whether the bridge's IPv4 lease has expired because the DHCP client runs on the bridge
+/// port, where it gets no replies. The NIC must then leave the bridge until the client has a new
+/// lease.
 pub(super) fn has_lost_dhcp_lease(record: &NicPortRecord, snapshot: &BridgeAndNicSnapshot) -> bool {
     record.lifecycle.is_active()
         && !snapshot.is_bridge_managed
@@ -69,15 +80,15 @@ pub(super) fn check_removal_keeps_host_online(
     record: &NicPortRecord,
     snapshot: &BridgeAndNicSnapshot,
 ) -> Result<()> {
-    let has_no_addresses_to_return = record
+    let can_return_addresses = record
         .moved
         .as_ref()
-        .is_some_and(|moved| moved.addresses.is_empty());
+        .is_none_or(|moved| !moved.addresses.is_empty());
     let management = detect_link_manager(snapshot.bridge.as_ref());
     let Some(manager) = management.manager() else {
         return Ok(());
     };
-    if !has_no_addresses_to_return || !snapshot.is_nic_in_bridge() {
+    if can_return_addresses || !snapshot.is_nic_in_bridge() {
         return Ok(());
     }
 
@@ -102,26 +113,41 @@ pub(super) fn build_manager_reconfig_advice(
         return build_unmanage_nic_advice(snapshot.nic.as_ref()?, bridge, nic);
     };
 
-    // If no known manager configures the NIC, only an expiring DHCP lease needs advice.
     let management = detect_link_manager(snapshot.nic.as_ref());
-    let mut addresses = moved.addresses.iter();
-    let has_expiring_address =
-        addresses.any(|address| address.ip.is_ipv4() && address.lifetime.is_some());
-    let Some(manager) = management.manager() else {
-        if !has_expiring_address || snapshot.is_bridge_managed {
-            return None;
-        }
-        return Some(NetworkManagerAdvice {
-            problem: format!(
-                "the address of `{nic}` is leased, and expires unless the host's DHCP client \
-                         runs on `{bridge}` from now on"
-            ),
-            commands: Vec::new(),
-        });
-    };
+    let has_expiring_address = moved
+        .addresses
+        .iter()
+        .any(|address| address.ip.is_ipv4() && address.lifetime.is_some());
+    if let Some(manager) = management.manager() {
+        let is_leased =
+            has_expiring_address || moved.routes.iter().any(|route| route.is_proto_dhcp());
+        return build_manage_bridge_advice(record, snapshot, manager, is_leased);
+    }
 
-    // Otherwise, suggest commands that make the manager configure the bridge instead.
-    let is_leased = has_expiring_address || moved.routes.iter().any(|route| route.is_proto_dhcp());
+    // If no known manager configures the NIC, only an expiring DHCP lease needs advice.
+    let loses_lease = has_expiring_address && !snapshot.is_bridge_managed;
+    loses_lease.then(|| build_expiring_lease_advice(bridge, nic))
+}
+
+fn build_expiring_lease_advice(bridge: &IfName, nic: &IfName) -> NetworkManagerAdvice {
+    NetworkManagerAdvice {
+        problem: format!(
+            "the address of `{nic}` is leased, and expires unless the host's DHCP client \
+                 runs on `{bridge}` from now on"
+        ),
+        commands: Vec::new(),
+    }
+}
+
+/// Suggests commands that make `manager` configure the bridge instead of the NIC. Returns `None` if
+/// the NIC is missing or has no MAC.
+fn build_manage_bridge_advice(
+    record: &NicPortRecord,
+    snapshot: &BridgeAndNicSnapshot,
+    manager: &LinkManagerConfig,
+    is_leased: bool,
+) -> Option<NetworkManagerAdvice> {
+    let NicPortRecord { bridge, nic, .. } = record;
     let bridge_config = ProposedManagerBridgeConfig {
         bridge,
         nic,

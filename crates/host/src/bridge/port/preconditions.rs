@@ -1,4 +1,8 @@
-//! Reads the state of a bridge and a NIC, and builds a port record from it.
+//! Reads the state of a bridge and a NIC (`read_bridge_and_nic`), and builds a port record from it
+//! (`build_port_record`).
+//!
+//! A direct route is a route that netpipe keeps to another host's containers. It is pinned if the
+//! user named its interface, and adopted if the kernel already had it.
 
 use std::collections::BTreeSet;
 
@@ -44,9 +48,9 @@ pub fn read_bridge_and_nic(
         let key = format!("net/ipv6/conf/{bridge}/{name}");
         sysctl::get(&key).map(|value| Sysctl::new(key, value))
     });
-    // Collect the direct routes that move to the new interface through their own records: those
-    // that are neither pinned to a link nor adopted.
-    let following_routes = direct_route::list_readable_records(ctx)?
+    // A direct route that is neither pinned nor adopted follows the addresses through its own record,
+    // so the port's record must leave it out.
+    let separately_recorded = direct_route::list_readable_records(ctx)?
         .into_iter()
         .filter(|route| !route.pinned && !route.adopted)
         .map(|route| route.to_raw_route());
@@ -60,7 +64,7 @@ pub fn read_bridge_and_nic(
         addresses,
         routes,
         bridge_sysctls: settings.collect(),
-        separately_recorded: following_routes.collect(),
+        separately_recorded: separately_recorded.collect(),
     })
 }
 
@@ -78,13 +82,14 @@ pub fn build_port_record(
     if let Some(master) = nic.master
         && !was_port
     {
-        return Err(port_of_other_master_error(ctx, nic, master)?);
+        return reject_port_of_other_master(ctx, nic, master);
     }
     reject_port_of_other_bridge(ctx, request)?;
 
     let moved = if request.take_addresses {
+        check_take_address_request(ctx, request, snapshot, bridge, nic, is_repair)?;
         Some(collect_nic_ip_config_to_move(
-            ctx, request, snapshot, bridge, nic, is_repair,
+            ctx, request, snapshot, bridge, nic,
         )?)
     } else {
         reject_nic_with_addresses(snapshot, nic, was_port)?;
@@ -103,60 +108,6 @@ pub fn build_port_record(
         moved,
         topology: ctx.origin.topology_name().cloned(),
     })
-}
-
-/// Builds the error for a NIC that is a port of the link with the index `master_index`.
-fn port_of_other_master_error(ctx: &Context, nic: &Link, master_index: u32) -> Result<Error> {
-    let master = link::get_by_index(&mut ctx.open_host_netlink()?, master_index);
-    let name = master.ok().flatten().map_or("?".into(), |link| link.name);
-    let command = format_port_removal_command(ctx, &nic.name);
-    Ok(
-        Error::conflict(format!("`{}` is already a port of `{name}`", nic.name))
-            .with_hint(format!("remove it from the bridge first: {command}")),
-    )
-}
-
-/// Fails if an active record of this boot has the NIC as a port of another bridge, because the
-/// repairs of the two records would keep taking the NIC from each other.
-fn reject_port_of_other_bridge(ctx: &Context, request: &NicPortAddRequest) -> Result<()> {
-    let records = ctx
-        .registry()?
-        .list_records(&keys::host_nic_ports_prefix(&ctx.host))?;
-    for other in records.into_iter().flatten() {
-        let NicPortRecord { bridge, nic, .. } = &other;
-        if *nic == request.nic
-            && *bridge != request.bridge
-            && lifecycle::is_record_active_in_this_boot(ctx, &other)?
-        {
-            let message = format!("`{nic}` is recorded as a port of `{bridge}`");
-            let hint =
-                format!("remove it from the bridge first: netpipe bridge port del {bridge} {nic}");
-            return Err(Error::conflict(message).with_hint(hint));
-        }
-    }
-    Ok(())
-}
-
-/// Returns the command that removes an interface from its bridge. Suggests netpipe's command for a
-/// recorded port or a netpipe bridge, because `ip link` would not move the interface's addresses
-/// back.
-pub fn format_port_removal_command(ctx: &Context, nic: &str) -> String {
-    match find_managing_bridge(ctx, nic) {
-        Some(bridge) => format!("netpipe bridge port del {bridge} {nic}"),
-        None => format!("ip link set {nic} nomaster"),
-    }
-}
-
-/// Returns the bridge of `nic`, if netpipe created that bridge or has a record of the port.
-fn find_managing_bridge(ctx: &Context, nic: &str) -> Option<IfName> {
-    let mut netlink = ctx.open_host_netlink().ok()?;
-    let port = link::find(&mut netlink, nic).ok()??;
-    let bridge = link::get_by_index(&mut netlink, port.master?).ok()??;
-    let name: IfName = bridge.name.parse().ok()?;
-
-    let records = super::list_nic_port_records_of_bridge(ctx, &name).ok()?;
-    let is_recorded = records.iter().any(|record| record.nic.as_str() == nic);
-    (is_recorded || linux_bridge::is_created_by_netpipe(&bridge)).then_some(name)
 }
 
 fn require_bridge<'a>(
@@ -201,6 +152,38 @@ fn require_usable_nic<'a>(
     Ok(nic)
 }
 
+/// Always fails, because the NIC is a port of the link with the index `master_index`.
+fn reject_port_of_other_master<T>(ctx: &Context, nic: &Link, master_index: u32) -> Result<T> {
+    let master = link::get_by_index(&mut ctx.open_host_netlink()?, master_index);
+    let name = master.ok().flatten().map_or("?".into(), |link| link.name);
+    let command = format_port_removal_command(ctx, &nic.name);
+    Err(
+        Error::conflict(format!("`{}` is already a port of `{name}`", nic.name))
+            .with_hint(format!("remove it from the bridge first: {command}")),
+    )
+}
+
+/// Fails if an active record of this boot has the NIC as a port of another bridge, because the
+/// repairs of the two records would keep taking the NIC from each other.
+fn reject_port_of_other_bridge(ctx: &Context, request: &NicPortAddRequest) -> Result<()> {
+    let records = ctx
+        .registry()?
+        .list_records(&keys::host_nic_ports_prefix(&ctx.host))?;
+    for other in records.into_iter().flatten() {
+        let NicPortRecord { bridge, nic, .. } = &other;
+        if *nic == request.nic
+            && *bridge != request.bridge
+            && lifecycle::is_record_active_in_this_boot(ctx, &other)?
+        {
+            let message = format!("`{nic}` is recorded as a port of `{bridge}`");
+            let hint =
+                format!("remove it from the bridge first: netpipe bridge port del {bridge} {nic}");
+            return Err(Error::conflict(message).with_hint(hint));
+        }
+    }
+    Ok(())
+}
+
 /// Fails if the NIC has addresses and is not a port yet: addresses stop working on a bridge port,
 /// whose frames go to the bridge.
 fn reject_nic_with_addresses(
@@ -225,96 +208,83 @@ fn reject_nic_with_addresses(
     .with_hint("move it to the bridge with --take-address, or remove it"))
 }
 
-fn address_already_on_bridge_error(bridge: &Link, RawAddress { ip, .. }: &RawAddress) -> Error {
-    let name = &bridge.name;
-    Error::conflict(format!("`{name}` has the address {ip} as well"))
-        .with_hint(format!("remove one: ip address del {ip} dev {name}"))
-}
-
-/// Collects the addresses, routes and sysctls that move from the NIC to the bridge, together with
-/// the bridge's original settings. Fails if something cannot be moved.
-fn collect_nic_ip_config_to_move(
+/// Fails if the bridge cannot take over the NIC's addresses.
+fn check_take_address_request(
     ctx: &Context,
     request: &NicPortAddRequest,
     snapshot: &BridgeAndNicSnapshot,
     bridge: &Link,
     nic: &Link,
     is_repair: bool,
-) -> Result<MovedNicConfig> {
-    let skips_address_checks = is_repair || snapshot.is_bridge_managed;
-    let is_repair_without_addresses = is_repair && snapshot.nic_addresses_to_move().is_empty();
-    if !is_repair_without_addresses {
-        check_can_move_addresses(ctx, request, bridge)?;
+) -> Result<()> {
+    // After a reboot the NIC may have no addresses, and then a repair has nothing to move.
+    if is_repair && snapshot.nic_addresses_to_move().is_empty() {
+        return Ok(());
+    }
+    check_can_move_addresses(ctx, request, bridge)?;
+
+    // In a repair, or if a network manager configures the bridge, the addresses may be there already.
+    if is_repair || snapshot.is_bridge_managed {
+        return Ok(());
     }
 
-    // Link-local IPv6 addresses are copied to the bridge; all others are moved.
-    let nic_addresses = snapshot.addresses_on_link(Some(nic)).into_iter().cloned();
-    let (mut copied, addresses): (Vec<_>, Vec<_>) =
-        nic_addresses.partition(|address| address.is_ipv6_link_local());
-    if addresses.is_empty() && !skips_address_checks {
+    let mut addresses = snapshot
+        .addresses_on_link(Some(nic))
+        .into_iter()
+        .filter(|address| !address.is_ipv6_link_local())
+        .peekable();
+    if addresses.peek().is_none() {
         return Err(Error::conflict(format!("`{}` has no address", nic.name))
             .with_hint("leave --take-address out"));
     }
-
-    let bridge_addresses = snapshot.addresses_on_link(Some(bridge));
-    let is_on_bridge = |address: &RawAddress| {
-        bridge_addresses
-            .iter()
-            .any(|bridge_address| bridge_address.is_same(address))
-    };
-    if !skips_address_checks
-        && let Some(duplicate) = addresses.iter().find(|address| is_on_bridge(address))
-    {
-        return Err(address_already_on_bridge_error(bridge, duplicate));
+    match addresses.find(|address| has_address(snapshot, bridge, address)) {
+        Some(duplicate) => Err(address_already_on_bridge_error(bridge, duplicate)),
+        None => Ok(()),
     }
-    copied.retain(|address| !is_on_bridge(address));
+}
 
-    // Collect the routes, and the sysctls with their original values on the bridge.
-    let (connected, routes) = nic_routes_to_move(snapshot);
-    reject_multipath_routes(nic, &routes)?;
+fn has_address(snapshot: &BridgeAndNicSnapshot, link: &Link, address: &RawAddress) -> bool {
+    snapshot
+        .addresses_on_link(Some(link))
+        .iter()
+        .any(|link_address| link_address.is_same(address))
+}
+
+/// Collects the addresses, routes and sysctls that move from the NIC to the bridge, together with
+/// the bridge's original settings. Fails if a route cannot be moved.
+fn collect_nic_ip_config_to_move(
+    ctx: &Context,
+    request: &NicPortAddRequest,
+    snapshot: &BridgeAndNicSnapshot,
+    bridge: &Link,
+    nic: &Link,
+) -> Result<MovedNicConfig> {
+    // Link-local IPv6 addresses are copied to the bridge; all others are moved.
+    let nic_addresses = snapshot.addresses_on_link(Some(nic)).into_iter().cloned();
+    let (mut copied_addresses, moved_addresses): (Vec<_>, Vec<_>) =
+        nic_addresses.partition(|address| address.is_ipv6_link_local());
+    copied_addresses.retain(|address| !has_address(snapshot, bridge, address));
+
+    let (subnet_routes, other_routes) = nic_routes_to_move(snapshot);
+    reject_multipath_routes(nic, &other_routes)?;
     reject_if_direct_route_pinned_to_link(ctx, &request.nic)?;
 
-    let settings = list_sysctls_to_copy(request, snapshot);
-    let mut saved = snapshot.bridge_sysctls.clone();
-    saved.retain(|current| settings.iter().any(|setting| setting.key == current.key));
+    let new_sysctls = list_sysctls_to_copy(request, snapshot);
+    let mut old_sysctls = snapshot.bridge_sysctls.clone();
+    old_sysctls.retain(|old| new_sysctls.iter().any(|new| new.key == old.key));
+
     Ok(MovedNicConfig {
         bridge_mac: bridge.mac,
         bridge_mtu: bridge.mtu,
         bridge_up: bridge.up,
         nic_mtu: Some(nic.mtu),
-        saved,
-        settings,
-        addresses,
-        copied,
-        routes,
-        connected,
+        saved: old_sysctls,
+        settings: new_sysctls,
+        addresses: moved_addresses,
+        copied: copied_addresses,
+        routes: other_routes,
+        connected: subnet_routes,
     })
-}
-
-fn reject_multipath_routes(nic: &Link, routes: &[RawRoute]) -> Result<()> {
-    let Some(multipath_route) = routes.iter().find(|route| route.shared) else {
-        return Ok(());
-    };
-    Err(Error::conflict(format!(
-        "the route `{multipath_route} dev {}` has several next hops or a next-hop object",
-        nic.name
-    ))
-    .with_hint("netpipe does not move such a route: remove it first, and add it again afterwards"))
-}
-
-/// Fails if a direct route is pinned to the interface, whose addresses therefore must not move.
-pub fn reject_if_direct_route_pinned_to_link(ctx: &Context, dev: &IfName) -> Result<()> {
-    let routes = direct_route::list_readable_records(ctx)?;
-    let is_pinned_to_link = |record: &&DirectRouteRecord| record.pinned && record.dev == *dev;
-    match routes.iter().find(is_pinned_to_link) {
-        None => Ok(()),
-        Some(DirectRouteRecord { subnet, .. }) => Err(Error::conflict(format!(
-            "the direct route to {subnet} must use `{dev}`"
-        ))
-        .with_hint(format!(
-            "remove it first, and add it again afterwards: netpipe direct-route del {subnet}"
-        ))),
-    }
 }
 
 /// Checks that the bridge may take over the NIC's MAC and addresses.
@@ -361,6 +331,39 @@ fn check_can_move_addresses(
     }
 }
 
+fn address_already_on_bridge_error(bridge: &Link, RawAddress { ip, .. }: &RawAddress) -> Error {
+    let name = &bridge.name;
+    Error::conflict(format!("`{name}` has the address {ip} as well"))
+        .with_hint(format!("remove one: ip address del {ip} dev {name}"))
+}
+
+/// Fails if a route is `shared`: it has several next hops, or a next-hop object.
+fn reject_multipath_routes(nic: &Link, routes: &[RawRoute]) -> Result<()> {
+    let Some(multipath_route) = routes.iter().find(|route| route.shared) else {
+        return Ok(());
+    };
+    Err(Error::conflict(format!(
+        "the route `{multipath_route} dev {}` has several next hops or a next-hop object",
+        nic.name
+    ))
+    .with_hint("netpipe does not move such a route: remove it first, and add it again afterwards"))
+}
+
+/// Fails if a direct route is pinned to the interface, whose addresses therefore must not move.
+pub fn reject_if_direct_route_pinned_to_link(ctx: &Context, dev: &IfName) -> Result<()> {
+    let routes = direct_route::list_readable_records(ctx)?;
+    let is_pinned_to_link = |record: &&DirectRouteRecord| record.pinned && record.dev == *dev;
+    match routes.iter().find(is_pinned_to_link) {
+        None => Ok(()),
+        Some(DirectRouteRecord { subnet, .. }) => Err(Error::conflict(format!(
+            "the direct route to {subnet} must use `{dev}`"
+        ))
+        .with_hint(format!(
+            "remove it first, and add it again afterwards: netpipe direct-route del {subnet}"
+        ))),
+    }
+}
+
 /// Lists the IPv6 sysctls to copy from the NIC to the bridge: those whose values differ.
 fn list_sysctls_to_copy(
     request: &NicPortAddRequest,
@@ -375,6 +378,28 @@ fn list_sysctls_to_copy(
         (value != current.value && !disables_ipv6).then(|| Sysctl::new(current.key.clone(), value))
     });
     to_copy.collect()
+}
+
+/// Returns the command that removes an interface from its bridge. Suggests netpipe's command for a
+/// recorded port or a netpipe bridge, because `ip link` would not move the interface's addresses
+/// back.
+pub fn format_port_removal_command(ctx: &Context, nic: &str) -> String {
+    match find_managing_bridge(ctx, nic) {
+        Some(bridge) => format!("netpipe bridge port del {bridge} {nic}"),
+        None => format!("ip link set {nic} nomaster"),
+    }
+}
+
+/// Returns the bridge of `nic`, if netpipe created that bridge or has a record of the port.
+fn find_managing_bridge(ctx: &Context, nic: &str) -> Option<IfName> {
+    let mut netlink = ctx.open_host_netlink().ok()?;
+    let port = link::find(&mut netlink, nic).ok()??;
+    let bridge = link::get_by_index(&mut netlink, port.master?).ok()??;
+    let name: IfName = bridge.name.parse().ok()?;
+
+    let records = super::list_nic_port_records_of_bridge(ctx, &name).ok()?;
+    let is_recorded = records.iter().any(|record| record.nic.as_str() == nic);
+    (is_recorded || linux_bridge::is_created_by_netpipe(&bridge)).then_some(name)
 }
 
 /// Builds one neighbour query for each gateway of the NIC's routes, with a source address in the

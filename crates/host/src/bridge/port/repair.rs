@@ -2,8 +2,8 @@
 //! port.
 
 use super::{
-    NicPortAddRequest, enslave_nic_and_write_record, network_managers, plan_enslave_nic,
-    plan_nic_restore, preconditions,
+    AddMode, NicPortAddRequest, enslave_nic_and_write_record, is_installed_as_recorded,
+    network_managers, plan_enslave_nic, plan_nic_restore, preconditions,
 };
 use crate::bridge::loop_detection::LoopCheck;
 use crate::bridge::recorded_vlans::apply_port_vlans_and_probe_for_loop;
@@ -22,43 +22,8 @@ use netpipe_spec::IfName;
 use netpipe_sys::lock::FileLock;
 use netpipe_sys::netlink::NetlinkSocket;
 
-/// Makes the NIC a port again, and moves to the bridge any IP configuration that the NIC has
-/// acquired since.
-fn reenslave_nic_and_move_addresses(
-    ctx: &Context,
-    netlink: &mut NetlinkSocket,
-    record: &NicPortRecord,
-    snapshot: &BridgeAndNicSnapshot,
-) -> Result<()> {
-    let updated_record = port_record_with_new_nic_config(record, snapshot);
-    if let Some(updated_record) = &updated_record {
-        ctx.registry()?.update_record(record, updated_record)?;
-    }
-
-    let record = updated_record.as_ref().unwrap_or(record);
-    if add_nic_to_bridge_steps(record, snapshot, None).is_empty() {
-        Ok(())
-    } else {
-        run_steps_or_roll_back(ctx, netlink, &plan_enslave_nic(record, snapshot, None))
-    }
-}
-
-/// Plans taking the NIC out of the bridge, so that its DHCP client can get a new lease. Fails if the
-/// NIC is already out and still waits for that lease.
-fn plan_release_for_new_lease(
-    record: &NicPortRecord,
-    snapshot: &BridgeAndNicSnapshot,
-) -> Result<Vec<Step>> {
-    if !snapshot.is_nic_in_bridge() {
-        return Err(network_managers::waiting_for_manager_error(
-            record,
-            "the network manager",
-        ));
-    }
-    Ok(plan_nic_restore(record, snapshot, true))
-}
-
 impl RecordedPortRouteOrTunnel for NicPortRecord {
+    // `gc` prints this when the NIC has left the bridge and has its own configuration again.
     const REMOVED_MESSAGE: &'static str = "given back";
 
     fn lifecycle(&self) -> RecordLifecycle {
@@ -96,16 +61,21 @@ impl RecordedPortRouteOrTunnel for NicPortRecord {
 
     fn plan_creation(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<Vec<Step>> {
         let snapshot = preconditions::read_bridge_and_nic(ctx, netlink, &self.bridge, &self.nic)?;
+        // After a lost lease, the first step towards a working port is to take the NIC out of the
+        // bridge.
         if network_managers::has_lost_dhcp_lease(self, &snapshot) {
             return plan_release_for_new_lease(self, &snapshot);
         }
 
+        // An active port also gets the configuration that the NIC has acquired since. An unfinished
+        // record is compared with the kernel exactly as it was written.
         let updated_record = port_record_with_new_nic_config(self, &snapshot);
         let record = match &updated_record {
             Some(updated) if self.lifecycle.is_active() => updated,
             _ => self,
         };
-        Ok(add_nic_to_bridge_steps(record, &snapshot, None))
+        let gateway_check = None;
+        Ok(add_nic_to_bridge_steps(record, &snapshot, gateway_check))
     }
 
     fn plan_deletion(&self, ctx: &Context, netlink: &mut NetlinkSocket) -> Result<Vec<Step>> {
@@ -125,8 +95,14 @@ impl RecordedPortRouteOrTunnel for NicPortRecord {
                 confirm_seconds: None,
                 check_firewall: false,
             };
-            return enslave_nic_and_write_record(ctx, netlink, &request, Some(self), true)
-                .map(drop);
+            return enslave_nic_and_write_record(
+                ctx,
+                netlink,
+                &request,
+                Some(self),
+                AddMode::Repair,
+            )
+            .map(drop);
         }
 
         if let Some(name) = self.missing_links(netlink)?.first() {
@@ -172,4 +148,45 @@ impl RecordedPortRouteOrTunnel for NicPortRecord {
             Some(_) => Some("released, the interface no longer exists"),
         })
     }
+}
+
+/// Makes the NIC a port again, and moves to the bridge any IP configuration that the NIC has
+/// acquired since.
+fn reenslave_nic_and_move_addresses(
+    ctx: &Context,
+    netlink: &mut NetlinkSocket,
+    record: &NicPortRecord,
+    snapshot: &BridgeAndNicSnapshot,
+) -> Result<()> {
+    let updated_record = port_record_with_new_nic_config(record, snapshot);
+    if let Some(updated_record) = &updated_record {
+        ctx.registry()?.update_record(record, updated_record)?;
+    }
+
+    let record = updated_record.as_ref().unwrap_or(record);
+    if is_installed_as_recorded(record, snapshot) {
+        return Ok(());
+    }
+    let gateway_check = None;
+    run_steps_or_roll_back(
+        ctx,
+        netlink,
+        &plan_enslave_nic(record, snapshot, gateway_check),
+    )
+}
+
+/// Plans taking the NIC out of the bridge, so that its DHCP client can get a new lease. Fails if the
+/// NIC is already out and still waits for that lease.
+fn plan_release_for_new_lease(
+    record: &NicPortRecord,
+    snapshot: &BridgeAndNicSnapshot,
+) -> Result<Vec<Step>> {
+    if !snapshot.is_nic_in_bridge() {
+        return Err(network_managers::waiting_for_manager_error(
+            record,
+            "the network manager",
+        ));
+    }
+    let leave_bridge = true;
+    Ok(plan_nic_restore(record, snapshot, leave_bridge))
 }
