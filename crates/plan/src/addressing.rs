@@ -1,5 +1,6 @@
 //! Plans the addresses, routes and sysctls of a link inside the target: the container or namespace
-//! that is being attached.
+//! that is being attached. Start at `ip_config_steps`. Planning reads nothing itself, so the caller
+//! first reads the sysctls that `sysctl_keys_to_read` lists.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -134,49 +135,6 @@ impl TargetLinkPresence {
     }
 }
 
-/// Lists the sysctls whose current values [`ip_config_steps`] needs.
-pub fn sysctl_keys_to_read(
-    dev: &IfName,
-    families: IpFamilySet,
-    sysctls: &[Sysctl],
-    netns_state: &NetnsSnapshot,
-    presence: TargetLinkPresence,
-) -> Vec<String> {
-    let link_exists = presence == TargetLinkPresence::Exists;
-
-    // A link that does not exist yet will start with the namespace's defaults.
-    let conf_name = if link_exists { dev.as_str() } else { "default" };
-
-    let mut keys = Vec::new();
-    if link_exists || !netns_state.has_ipv6() {
-        keys.push(format!("net/ipv6/conf/{conf_name}/accept_ra"));
-    }
-    if families.v6 {
-        keys.push(format!("net/ipv6/conf/{conf_name}/disable_ipv6"));
-        keys.push(LO_DISABLE_IPV6_SYSCTL.into());
-    }
-    if families.v4 {
-        keys.push(format!("net/ipv4/conf/{conf_name}/rp_filter"));
-        keys.push("net/ipv4/conf/all/rp_filter".into());
-    }
-    keys.extend(
-        sysctls
-            .iter()
-            .map(|setting| sysctl_key_for_link_or_default(&setting.key, dev, link_exists)),
-    );
-    keys
-}
-
-/// Returns the key from which to read the current value of the sysctl `key`. For a link that does
-/// not exist yet, this is the namespace's default.
-fn sysctl_key_for_link_or_default(key: &str, dev: &IfName, link_exists: bool) -> String {
-    if link_exists {
-        return key.to_owned();
-    }
-    key.replace(&format!("/conf/{dev}/"), "/conf/default/")
-        .replace(&format!("/neigh/{dev}/"), "/neigh/default/")
-}
-
 /// Plans configuring a link, in this order: sysctls, addresses, link up, routes of the main table,
 /// announcement. Default routes that the link replaces are deleted first; a later detach restores
 /// them.
@@ -188,44 +146,33 @@ pub fn ip_config_steps(
     desired: &DesiredIpConfig<'_>,
     netns_state: &NetnsSnapshot,
 ) -> Result<Vec<Step>> {
-    let link_exists = netns_state.link(desired.dev).is_some();
-    let mut steps = ipv6_and_rp_filter_sysctl_steps(desired, netns_state, link_exists);
-    steps.extend(requested_sysctl_steps(desired, netns_state, link_exists)?);
-
-    let dev = || desired.dev.clone();
-    for ip in desired.addresses {
-        steps.push(Step::new_add_address(NetnsSide::Target, desired.dev, *ip));
-    }
-    if !netns_state.link(desired.dev).is_some_and(|link| link.up) {
-        steps.push(Step::new_link_up(NetnsSide::Target, desired.dev));
-    }
-
-    // Add on-link routes first, because a gateway may only be reachable through them.
-    let main_table_routes = desired.routes.iter().filter(|spec| spec.table.is_none());
-    let (on_link, via_gateway): (Vec<_>, Vec<_>) =
-        main_table_routes.partition(|spec| spec.via.is_none());
-    let add_route_step = |spec: &RouteSpec| {
-        let route = Route::from(*spec);
-        Step::AddRoute(RouteWithIfName { dev: dev(), route })
+    let dev = desired.dev;
+    let sysctls = SysctlPlanner {
+        desired,
+        netns_state,
+        presence: TargetLinkPresence::in_netns(dev, netns_state),
     };
-    steps.extend(on_link.into_iter().map(add_route_step));
-    for default in desired.defaults {
-        let route = default.to_route(desired.metric)?;
-        // In a namespace that manages its own routes, never override its default route.
-        if netns_state.is_self_managed && would_override_other_default(&route, desired, netns_state)
-        {
-            continue;
-        }
-        let replaced_routes = default_routes_to_replace(&route, desired, netns_state)?;
-        steps.extend(replaced_routes.into_iter().map(Step::DelRoute));
-        steps.push(Step::AddRoute(RouteWithIfName { dev: dev(), route }));
+    let mut steps = Vec::from_iter(sysctls.disable_accept_ra_step());
+    if desired.families.v6 {
+        steps.extend(sysctls.enable_ipv6_steps());
     }
-    steps.extend(via_gateway.into_iter().map(add_route_step));
+    if desired.families.v4 {
+        steps.extend(sysctls.loosen_rp_filter_step());
+    }
+    steps.extend(sysctls.requested_steps()?);
+
+    for ip in desired.addresses {
+        steps.push(Step::new_add_address(NetnsSide::Target, dev, *ip));
+    }
+    if !netns_state.link(dev).is_some_and(|link| link.up) {
+        steps.push(Step::new_link_up(NetnsSide::Target, dev));
+    }
+    steps.extend(route_steps(desired, netns_state)?);
 
     let addresses: Vec<IpAddr> = desired.addresses.iter().map(|ip| ip.ip()).collect();
     if desired.announce && !addresses.is_empty() {
         steps.push(Step::Announce {
-            dev: dev(),
+            dev: dev.clone(),
             port: None,
             mac: desired.mac,
             addresses,
@@ -234,120 +181,143 @@ pub fn ip_config_steps(
     Ok(steps)
 }
 
-/// Plans setting the sysctls that the user requested.
-fn requested_sysctl_steps(
-    desired: &DesiredIpConfig<'_>,
-    netns_state: &NetnsSnapshot,
-    link_exists: bool,
-) -> Result<Vec<Step>> {
-    let mut steps = Vec::new();
-    for setting in desired.sysctls {
-        let key = sysctl_key_for_link_or_default(&setting.key, desired.dev, link_exists);
-        let before = netns_state.sysctls.get(&key).ok_or_else(|| {
-            Error::not_found(format!("no such sysctl: {}", setting.key))
-                .with_hint("see /proc/sys/net for the available ones")
-        })?;
-        if !sysctl_values_equal(before, &setting.value) {
-            steps.push(Step::new_set_sysctl(
-                NetnsSide::Target,
-                setting.clone(),
-                before,
-            ));
-        }
-    }
-    Ok(steps)
+/// Plans the sysctls of one link.
+struct SysctlPlanner<'a> {
+    desired: &'a DesiredIpConfig<'a>,
+    netns_state: &'a NetnsSnapshot,
+    presence: TargetLinkPresence,
 }
 
-/// Plans the sysctl changes that the kernel needs before a link can use its addresses.
-fn ipv6_and_rp_filter_sysctl_steps(
-    desired: &DesiredIpConfig<'_>,
-    netns_state: &NetnsSnapshot,
-    link_exists: bool,
-) -> Vec<Step> {
-    let mut steps: Vec<Step> = disable_accept_ra_step(desired, netns_state, link_exists)
-        .into_iter()
-        .collect();
-    let dev = desired.dev;
-    let current_value = |key: &str| {
-        let current_key = sysctl_key_for_link_or_default(key, dev, link_exists);
-        netns_state.sysctls.get(&current_key)
-    };
+impl SysctlPlanner<'_> {
+    /// Returns the value that the sysctl `key` has, or will have once the link is created.
+    fn current_value(&self, key: &str) -> Option<&str> {
+        let current_key = sysctl_key_for_link_or_default(key, self.desired.dev, self.presence);
+        self.netns_state
+            .sysctls
+            .get(&current_key)
+            .map(String::as_str)
+    }
 
-    // Enable IPv6 on the link and on the loopback.
-    if desired.families.v6 {
+    /// Plans disabling `accept_ra` on the link. Otherwise the kernel would configure an address and a
+    /// default route from any router advertisement on the bridge. Returns `None` if the link has no
+    /// IPv6, if `accept_ra` is known to be off, if the link should accept advertisements, or if the
+    /// user sets the sysctl.
+    fn disable_accept_ra_step(&self) -> Option<Step> {
+        let desired = self.desired;
+        let key = format!("net/ipv6/conf/{}/accept_ra", desired.dev);
+        let is_too_small_for_ipv6 =
+            self.presence == TargetLinkPresence::ToBeCreated && desired.mtu < IPV6_MIN_MTU;
+        let is_set_by_user = desired.sysctls.iter().any(|setting| setting.key == key);
+        if is_too_small_for_ipv6 || desired.accepts_router_advertisements || is_set_by_user {
+            return None;
+        }
+
+        let value_after_undo = if must_read_accept_ra(self.presence, self.netns_state) {
+            self.current_value(&key).filter(|value| *value != "0")?
+        } else {
+            // An undo deletes the new link, so its old value does not matter.
+            "0"
+        };
+        Some(set_target_sysctl_step(key, "0", value_after_undo))
+    }
+
+    /// Plans enabling IPv6 on the link and on the loopback.
+    fn enable_ipv6_steps(&self) -> Vec<Step> {
+        let dev = self.desired.dev;
+        let mut steps = Vec::new();
         for key in [
             format!("net/ipv6/conf/{dev}/disable_ipv6"),
             LO_DISABLE_IPV6_SYSCTL.into(),
         ] {
-            if let Some(before) = current_value(&key)
+            if let Some(before) = self.current_value(&key)
                 && before != "0"
             {
+                steps.push(set_target_sysctl_step(key, "0", before));
+            }
+        }
+        steps
+    }
+
+    /// Plans making reverse path filtering loose (2) on the link, if it is strict (1). Strict mode
+    /// drops packets that arrive on a link other than that of the reverse route.
+    fn loosen_rp_filter_step(&self) -> Option<Step> {
+        let dev = self.desired.dev;
+        let key = format!("net/ipv4/conf/{dev}/rp_filter");
+        let before = self.current_value(&key)?;
+
+        // The kernel uses the larger of `all/rp_filter` and the link's value.
+        let all_rp_filter = self.netns_state.sysctls.get("net/ipv4/conf/all/rp_filter");
+        let all_strict = all_rp_filter.is_some_and(|value| value == "1");
+        let is_strict = before == "1" || (all_strict && before == "0");
+        is_strict.then(|| set_target_sysctl_step(key, "2", before))
+    }
+
+    /// Plans setting the sysctls that the user requested.
+    fn requested_steps(&self) -> Result<Vec<Step>> {
+        let mut steps = Vec::new();
+        for setting in self.desired.sysctls {
+            let before = self.current_value(&setting.key).ok_or_else(|| {
+                Error::not_found(format!("no such sysctl: {}", setting.key))
+                    .with_hint("see /proc/sys/net for the available ones")
+            })?;
+            if !sysctl_values_equal(before, &setting.value) {
                 steps.push(Step::new_set_sysctl(
                     NetnsSide::Target,
-                    Sysctl::new(key, "0"),
+                    setting.clone(),
                     before,
                 ));
             }
         }
+        Ok(steps)
     }
-
-    if desired.families.v4 {
-        // If reverse path filtering is strict (1), make it loose (2) on this link. Strict mode
-        // drops packets that arrive on a link other than that of the reverse route. The kernel uses
-        // the larger of `all/rp_filter` and the link's value.
-        let all_rp_filter = netns_state.sysctls.get("net/ipv4/conf/all/rp_filter");
-        let all_strict = all_rp_filter.is_some_and(|value| value == "1");
-        let key = format!("net/ipv4/conf/{dev}/rp_filter");
-        if let Some(before) = current_value(&key)
-            && (before == "1" || (all_strict && before == "0"))
-        {
-            steps.push(Step::new_set_sysctl(
-                NetnsSide::Target,
-                Sysctl::new(key, "2"),
-                before,
-            ));
-        }
-    }
-    steps
 }
 
-/// Plans disabling `accept_ra` on the link. Otherwise the kernel would configure an address and a
-/// default route from any router advertisement on the bridge. Returns `None` if the link has no
-/// IPv6, if `accept_ra` is known to be off, if the link should accept advertisements, or if the
-/// user sets the sysctl.
-fn disable_accept_ra_step(
+fn set_target_sysctl_step(key: String, value: &str, before: &str) -> Step {
+    Step::new_set_sysctl(NetnsSide::Target, Sysctl::new(key, value), before)
+}
+
+/// Plans the routes of the main table. On-link routes come first, because a gateway may only be
+/// reachable through them.
+fn route_steps(desired: &DesiredIpConfig<'_>, netns_state: &NetnsSnapshot) -> Result<Vec<Step>> {
+    let main_table_routes = desired.routes.iter().filter(|spec| spec.table.is_none());
+    let (on_link, via_gateway): (Vec<_>, Vec<_>) =
+        main_table_routes.partition(|spec| spec.via.is_none());
+    let add_route_step = |spec: &RouteSpec| {
+        Step::AddRoute(RouteWithIfName {
+            dev: desired.dev.clone(),
+            route: Route::from(*spec),
+        })
+    };
+
+    let mut steps = Vec::from_iter(on_link.into_iter().map(add_route_step));
+    steps.extend(default_route_steps(desired, netns_state)?);
+    steps.extend(via_gateway.into_iter().map(add_route_step));
+    Ok(steps)
+}
+
+/// Plans adding the default routes, each after deleting those that it replaces.
+fn default_route_steps(
     desired: &DesiredIpConfig<'_>,
     netns_state: &NetnsSnapshot,
-    link_exists: bool,
-) -> Option<Step> {
-    let key = format!("net/ipv6/conf/{}/accept_ra", desired.dev);
-    let has_ipv6 = link_exists || desired.mtu >= IPV6_MIN_MTU;
-    if !has_ipv6
-        || desired.accepts_router_advertisements
-        || desired.sysctls.iter().any(|setting| setting.key == key)
-    {
-        return None;
+) -> Result<Vec<Step>> {
+    let mut steps = Vec::new();
+    for next_hop in desired.defaults {
+        let route = next_hop.to_route(desired.metric)?;
+        // In a namespace that manages its own routes, never override its default route.
+        if netns_state.is_self_managed && would_override_other_default(&route, desired, netns_state)
+        {
+            continue;
+        }
+
+        let replaced_routes = default_routes_to_replace(&route, desired, netns_state)?;
+        steps.extend(replaced_routes.into_iter().map(Step::DelRoute));
+        steps.push(Step::AddRoute(RouteWithIfName {
+            dev: desired.dev.clone(),
+            route,
+        }));
     }
-
-    let before = if link_exists || !netns_state.has_ipv6() {
-        let current_key = sysctl_key_for_link_or_default(&key, desired.dev, link_exists);
-        netns_state
-            .sysctls
-            .get(&current_key)
-            .filter(|value| *value != "0")?
-    } else {
-        // Do not read a new link's value: it is the namespace's default, usually 1, and reading it
-        // costs more than writing 0 regardless. No old value needs restoring, because an undo
-        // deletes the link.
-        "0"
-    };
-    Some(Step::new_set_sysctl(
-        NetnsSide::Target,
-        Sysctl::new(key, "0"),
-        before,
-    ))
+    Ok(steps)
 }
-
 /// Returns whether a new default route could take traffic from a default route on another link,
 /// which may be a container's VPN.
 fn would_override_other_default(
@@ -405,6 +375,40 @@ fn unrestorable_default_route_error(route: &Route) -> Error {
     .with_hint("pass --metric to add a default route beside it")
 }
 
+/// Lists the sysctls whose current values [`ip_config_steps`] needs.
+pub fn sysctl_keys_to_read(
+    dev: &IfName,
+    families: IpFamilySet,
+    sysctls: &[Sysctl],
+    netns_state: &NetnsSnapshot,
+    presence: TargetLinkPresence,
+) -> Vec<String> {
+    // A link that does not exist yet will start with the namespace's defaults.
+    let conf_name = match presence {
+        TargetLinkPresence::Exists => dev.as_str(),
+        TargetLinkPresence::ToBeCreated => "default",
+    };
+
+    let mut keys = Vec::new();
+    if must_read_accept_ra(presence, netns_state) {
+        keys.push(format!("net/ipv6/conf/{conf_name}/accept_ra"));
+    }
+    if families.v6 {
+        keys.push(format!("net/ipv6/conf/{conf_name}/disable_ipv6"));
+        keys.push(LO_DISABLE_IPV6_SYSCTL.into());
+    }
+    if families.v4 {
+        keys.push(format!("net/ipv4/conf/{conf_name}/rp_filter"));
+        keys.push("net/ipv4/conf/all/rp_filter".into());
+    }
+    keys.extend(
+        sysctls
+            .iter()
+            .map(|setting| sysctl_key_for_link_or_default(&setting.key, dev, presence)),
+    );
+    keys
+}
+
 /// Lists the sysctls whose current values are needed to plan a recorded attachment.
 pub fn sysctl_keys_to_read_for_attachment(
     record: &AttachmentRecord,
@@ -423,4 +427,21 @@ pub fn sysctl_keys_to_read_for_attachment(
         keys.extend(keys_for(TargetLinkPresence::Exists));
     }
     keys
+}
+
+/// Returns whether planning needs the current value of `accept_ra`. A new link's value is the
+/// namespace's default, usually 1, and reading it costs more than writing 0 regardless. But without
+/// IPv6 in the namespace, only a read shows whether the sysctl exists.
+fn must_read_accept_ra(presence: TargetLinkPresence, netns_state: &NetnsSnapshot) -> bool {
+    presence == TargetLinkPresence::Exists || !netns_state.has_ipv6()
+}
+
+/// Returns the key from which to read the current value of the sysctl `key`. For a link that does
+/// not exist yet, this is the namespace's default.
+fn sysctl_key_for_link_or_default(key: &str, dev: &IfName, presence: TargetLinkPresence) -> String {
+    if presence == TargetLinkPresence::Exists {
+        return key.to_owned();
+    }
+    key.replace(&format!("/conf/{dev}/"), "/conf/default/")
+        .replace(&format!("/neigh/{dev}/"), "/neigh/default/")
 }

@@ -1,5 +1,10 @@
-//! Plans making a NIC a port of a bridge, which takes over the NIC's addresses and routes, and
-//! plans the reverse.
+//! Plans making a NIC a port of a bridge, which takes over the NIC's addresses and routes
+//! (`add_nic_to_bridge_steps`), and plans the reverse (`move_ip_config_back_to_nic_steps`). The
+//! rules for expired DHCP leases come last.
+//!
+//! The record's `moved` lists what the bridge takes over: `addresses`, `routes`, the subnet routes
+//! that the kernel derives from the addresses (`connected`), the link-local addresses that both
+//! links have (`copied`), and sysctls (`settings`, with the bridge's old values in `saved`).
 //!
 //! The order of the steps keeps the host reachable. The bridge gets the addresses before it gets
 //! the NIC's frames, so ARP and neighbour solicitations are always answered. Packets leave by the
@@ -83,6 +88,43 @@ impl BridgeAndNicSnapshot {
     }
 }
 
+/// The bridge or the NIC, as the source or destination of a route.
+#[derive(Clone, Copy)]
+struct NamedLink<'a> {
+    name: &'a IfName,
+    /// `None` if the link does not exist.
+    link: Option<&'a Link>,
+}
+
+impl<'a> NamedLink<'a> {
+    fn bridge(record: &'a NicPortRecord, snapshot: &'a BridgeAndNicSnapshot) -> Self {
+        Self {
+            name: &record.bridge,
+            link: snapshot.bridge.as_ref(),
+        }
+    }
+
+    fn nic(record: &'a NicPortRecord, snapshot: &'a BridgeAndNicSnapshot) -> Self {
+        Self {
+            name: &record.nic,
+            link: snapshot.nic.as_ref(),
+        }
+    }
+}
+
+/// Returns whether the plan is for a port that has been added before. Only then can DHCP leases have
+/// changed since the record was written.
+fn is_repair(record: &NicPortRecord) -> bool {
+    record.lifecycle.is_active()
+}
+
+/// Returns whether the gateway of `route` is in the subnet of `address`.
+fn reaches_gateway(address: &RawAddress, route: &RawRoute) -> bool {
+    route
+        .gateway
+        .is_some_and(|gateway| address.ip.contains(gateway))
+}
+
 /// Returns the items whose link index is that of `link`.
 fn filter_by_link<'a, T>(link: Option<&Link>, items: &'a [(u32, T)]) -> Vec<&'a T> {
     items
@@ -124,7 +166,8 @@ pub fn add_nic_to_bridge_steps(
         steps.push(Step::Lan(HostIpConfigStep::SetAdmin { name, up: true }));
     }
     if !snapshot.is_nic_in_bridge() {
-        steps.push(Step::new_set_master(nic, Some(bridge), None));
+        let old_master = None;
+        steps.push(Step::new_set_master(nic, Some(bridge), old_master));
     }
 
     if let Some(moved) = moved {
@@ -133,6 +176,90 @@ pub fn add_nic_to_bridge_steps(
         ));
     }
     steps
+}
+
+/// Returns the part of `moved` that is still on the NIC. On a bridge that a network manager
+/// configures, netpipe moves only this part, because restoring the rest would undo the manager's
+/// changes.
+fn addresses_and_routes_still_on_nic(
+    moved: &MovedNicConfig,
+    snapshot: &BridgeAndNicSnapshot,
+) -> MovedNicConfig {
+    let mut remaining = moved.clone();
+    let nic = snapshot.nic.as_ref();
+    remaining
+        .addresses
+        .retain(|address| snapshot.find_address(nic, address).is_some());
+    remaining
+        .routes
+        .retain(|route| snapshot.has_route(nic, route));
+    remaining.copied.clear();
+    remaining.settings.clear();
+    remaining
+}
+
+/// Plans preparing the bridge before it takes over from the NIC: copies the sysctls, MAC and
+/// addresses, and sets the bridge up.
+fn copy_mac_ips_sysctls_to_bridge_steps(
+    record: &NicPortRecord,
+    moved: &MovedNicConfig,
+    snapshot: &BridgeAndNicSnapshot,
+) -> Vec<Step> {
+    let mut steps = Vec::new();
+    let name = &record.bridge;
+    let bridge_link = snapshot.bridge.as_ref();
+    for setting in &moved.settings {
+        steps.extend(set_sysctl_step(snapshot, setting));
+    }
+
+    let before = bridge_link.and_then(|bridge| bridge.mac);
+    if let (Some(mac), Some(before)) = (record.nic_mac, before)
+        && mac != before
+    {
+        let name = name.clone();
+        steps.push(Step::Lan(HostIpConfigStep::SetMac { name, mac, before }));
+    }
+    if !bridge_link.is_some_and(|bridge| bridge.up) {
+        let name = name.clone();
+        steps.push(Step::Lan(HostIpConfigStep::SetAdmin { name, up: true }));
+    }
+
+    for address in moved.addresses.iter().chain(&moved.copied) {
+        steps.extend(add_or_renew_address_step(record, moved, snapshot, address));
+    }
+    steps
+}
+
+/// Plans adding a recorded address that the bridge lacks, or extending its lifetime if the NIC's copy
+/// has been renewed.
+fn add_or_renew_address_step(
+    record: &NicPortRecord,
+    moved: &MovedNicConfig,
+    snapshot: &BridgeAndNicSnapshot,
+    recorded: &RawAddress,
+) -> Option<Step> {
+    let dev = record.bridge.clone();
+    let relabel = |address: &RawAddress| {
+        address.with_label_for_link(record.nic.as_str(), record.bridge.as_str())
+    };
+
+    if snapshot
+        .find_address(snapshot.bridge.as_ref(), recorded)
+        .is_some()
+    {
+        let address = relabel(find_address_renewed_on_nic(snapshot, recorded)?);
+        return Some(Step::Lan(HostIpConfigStep::RenewAddress { dev, address }));
+    }
+    if is_lease_gone_from_nic_and_bridge(record, moved, snapshot, recorded) {
+        return None;
+    }
+
+    // A repair prefers the NIC's current copy, which a DHCP client may have given another lifetime.
+    let address = match snapshot.find_address(snapshot.nic.as_ref(), recorded) {
+        Some(on_nic) if is_repair(record) => relabel(on_nic),
+        _ => relabel(recorded),
+    };
+    Some(Step::Lan(HostIpConfigStep::AddAddress { dev, address }))
 }
 
 /// Plans moving the NIC's addresses and routes to the bridge, once the NIC is a port.
@@ -150,14 +277,15 @@ fn move_config_to_bridge_steps(
         .collect();
 
     // Move the routes, and delete the NIC's connected (subnet) routes.
-    let to = (bridge, snapshot.bridge.as_ref());
+    let from = NamedLink::nic(record, snapshot);
+    let to = NamedLink::bridge(record, snapshot);
     let should_move = |route: &&RawRoute| {
         snapshot.has_route(nic_link, route)
             || !is_route_expired_or_replaced(record, moved, snapshot, route)
     };
     let routes = moved.routes.iter().filter(should_move);
     for route in routes.chain(snapshot.separately_recorded_routes(nic_link)) {
-        push_move_route_steps(&mut steps, snapshot, route, (nic, nic_link), to);
+        push_move_route_steps(&mut steps, snapshot, route, from, to);
     }
     for route in &moved.connected {
         if snapshot.has_route(nic_link, route) {
@@ -192,83 +320,6 @@ fn move_config_to_bridge_steps(
     steps
 }
 
-/// Returns whether an active record's address was leased and is now on neither the NIC nor the
-/// bridge. Only its DHCP client or router knows whether it still belongs to this host. Some clients
-/// set no lifetime, so a DHCP route with the address as its source also marks a lease.
-fn is_lease_gone_from_nic_and_bridge(
-    record: &NicPortRecord,
-    moved: &MovedNicConfig,
-    snapshot: &BridgeAndNicSnapshot,
-    address: &RawAddress,
-) -> bool {
-    let is_dhcp_route_from_address =
-        |route: &RawRoute| route.is_proto_dhcp() && route.source == Some(address.ip.ip());
-    let is_leased =
-        address.lifetime.is_some() || moved.routes.iter().any(is_dhcp_route_from_address);
-    let is_on = |link: &Option<Link>| snapshot.find_address(link.as_ref(), address).is_some();
-    is_leased && record.lifecycle.is_active() && !is_on(&snapshot.bridge) && !is_on(&snapshot.nic)
-}
-
-/// Returns whether a recorded route must not be restored, because it expired with a lease or
-/// another route has replaced it.
-fn is_route_expired_or_replaced(
-    record: &NicPortRecord,
-    moved: &MovedNicConfig,
-    snapshot: &BridgeAndNicSnapshot,
-    route: &RawRoute,
-) -> bool {
-    has_route_expired_with_lease(record, moved, snapshot, route)
-        || (record.lifecycle.is_active() && is_route_replaced(moved, snapshot, route))
-}
-
-/// Returns whether a route came with an expired lease, or needs an expired address to reach its
-/// gateway.
-fn has_route_expired_with_lease(
-    record: &NicPortRecord,
-    moved: &MovedNicConfig,
-    snapshot: &BridgeAndNicSnapshot,
-    route: &RawRoute,
-) -> bool {
-    let (expired, valid): (Vec<_>, Vec<_>) = moved
-        .addresses
-        .iter()
-        .partition(|address| is_lease_gone_from_nic_and_bridge(record, moved, snapshot, address));
-    let reaches_gateway = |address: &&RawAddress| {
-        route
-            .gateway
-            .is_some_and(|gateway| address.ip.contains(gateway))
-    };
-    let provides_route = |address: &&RawAddress| {
-        let same_family = address.ip.is_ipv4() == route.destination.is_ipv4();
-        route.source == Some(address.ip.ip()) || (route.is_proto_dhcp() && same_family)
-    };
-    let is_cut_off = expired.iter().any(reaches_gateway) && !valid.iter().any(reaches_gateway);
-    expired.iter().any(provides_route) || is_cut_off
-}
-
-/// Returns whether an unrecorded route on a link other than the NIC has taken the place of `route`.
-fn is_route_replaced(
-    moved: &MovedNicConfig,
-    snapshot: &BridgeAndNicSnapshot,
-    route: &RawRoute,
-) -> bool {
-    let has_index =
-        |link: &Option<Link>, index| link.as_ref().is_some_and(|link| link.index == index);
-    let replaces_route = |(link, other): &(u32, RawRoute)| {
-        // `other` replaces the recorded route if it has the same metric, so a backup route does
-        // not. Neither does a route from a router advertisement, which coexists with any other. A
-        // route on the bridge also replaces the recorded route if either came from DHCP.
-        let has_same_rank = other.metric == route.metric && !other.is_proto_ra();
-        let is_next_lease =
-            has_index(&snapshot.bridge, *link) && (route.is_proto_dhcp() || other.is_proto_dhcp());
-        (other.destination, other.table) == (route.destination, route.table)
-            && !moved.routes.iter().any(|recorded| recorded.is_same(other))
-            && !has_index(&snapshot.nic, *link)
-            && (has_same_rank || is_next_lease)
-    };
-    snapshot.routes.iter().any(replaces_route)
-}
-
 /// Plans lowering the bridge's MTU to the NIC's, if it is larger.
 fn limit_bridge_mtu_step(bridge: &IfName, snapshot: &BridgeAndNicSnapshot) -> Option<Step> {
     let bridge_link = snapshot.bridge.as_ref()?;
@@ -280,56 +331,6 @@ fn limit_bridge_mtu_step(bridge: &IfName, snapshot: &BridgeAndNicSnapshot) -> Op
             before: bridge_link.mtu,
         })
     })
-}
-
-/// Plans preparing the bridge before it takes over from the NIC: copies the sysctls, MAC and
-/// addresses, and sets the bridge up.
-fn copy_mac_ips_sysctls_to_bridge_steps(
-    record: &NicPortRecord,
-    moved: &MovedNicConfig,
-    snapshot: &BridgeAndNicSnapshot,
-) -> Vec<Step> {
-    let mut steps = Vec::new();
-    let name = &record.bridge;
-    let bridge_link = snapshot.bridge.as_ref();
-    for setting in &moved.settings {
-        steps.extend(set_sysctl_step(snapshot, setting));
-    }
-
-    let before = bridge_link.and_then(|bridge| bridge.mac);
-    if let (Some(mac), Some(before)) = (record.nic_mac, before)
-        && mac != before
-    {
-        let name = name.clone();
-        steps.push(Step::Lan(HostIpConfigStep::SetMac { name, mac, before }));
-    }
-    if !bridge_link.is_some_and(|bridge| bridge.up) {
-        let name = name.clone();
-        steps.push(Step::Lan(HostIpConfigStep::SetAdmin { name, up: true }));
-    }
-
-    // Add each address that the bridge lacks, or extend its lifetime if the NIC's copy was renewed.
-    for address in moved.addresses.iter().chain(&moved.copied) {
-        if snapshot.find_address(bridge_link, address).is_none()
-            && !is_lease_gone_from_nic_and_bridge(record, moved, snapshot, address)
-        {
-            // Prefer the NIC's current copy of the address, because a DHCP client may have renewed
-            // it with another lifetime.
-            let renewed = snapshot.find_address(snapshot.nic.as_ref(), address);
-            let address = match renewed {
-                Some(renewed) if record.lifecycle.is_active() => renewed,
-                _ => address,
-            };
-            let address = address.with_label_for_link(record.nic.as_str(), name.as_str());
-            let dev = name.clone();
-            steps.push(Step::Lan(HostIpConfigStep::AddAddress { dev, address }));
-        } else if let Some(renewed) = find_address_renewed_on_nic(snapshot, address) {
-            let address = renewed.with_label_for_link(record.nic.as_str(), name.as_str());
-            let dev = name.clone();
-            steps.push(Step::Lan(HostIpConfigStep::RenewAddress { dev, address }));
-        }
-    }
-    steps
 }
 
 /// Plans setting a sysctl. Returns `None` if it already has that value or does not exist.
@@ -348,19 +349,19 @@ fn push_move_route_steps(
     steps: &mut Vec<Step>,
     snapshot: &BridgeAndNicSnapshot,
     route: &RawRoute,
-    (from, from_link): (&IfName, Option<&Link>),
-    (to, to_link): (&IfName, Option<&Link>),
+    from: NamedLink<'_>,
+    to: NamedLink<'_>,
 ) {
-    let has_expired = route.expires.is_some() && !snapshot.has_route(from_link, route);
-    if !snapshot.has_route(to_link, route) && !has_expired {
-        let dev = to.clone();
+    let has_expired = route.expires.is_some() && !snapshot.has_route(from.link, route);
+    if !snapshot.has_route(to.link, route) && !has_expired {
+        let dev = to.name.clone();
         let route = route.clone();
         steps.push(Step::Lan(HostIpConfigStep::AddRoute { dev, route }));
     }
 
-    let mut old_link_routes = snapshot.routes_on_link(from_link).into_iter();
+    let mut old_link_routes = snapshot.routes_on_link(from.link).into_iter();
     if let Some(old_route) = old_link_routes.find(|candidate| candidate.is_same(route)) {
-        let dev = from.clone();
+        let dev = from.name.clone();
         let route = RawRoute {
             next_hop_id: old_route.next_hop_id,
             ..route.clone()
@@ -389,7 +390,8 @@ pub fn move_ip_config_back_to_nic_steps(
     }
 
     if leave_bridge && snapshot.is_nic_in_bridge() {
-        steps.push(Step::new_set_master(nic, None, Some(bridge)));
+        let new_master = None;
+        steps.push(Step::new_set_master(nic, new_master, Some(bridge)));
     }
     if let Some(moved) = &record.moved {
         steps.extend(return_routes_and_reset_bridge_steps(
@@ -447,7 +449,8 @@ fn restore_nic_route_steps(
     if nic_link.is_none() {
         for route in &moved.routes {
             if snapshot.has_route(bridge_link, route) {
-                let (dev, route) = (bridge.clone(), route.clone());
+                let dev = bridge.clone();
+                let route = route.clone();
                 steps.push(Step::Lan(HostIpConfigStep::DelRoute { dev, route }));
             }
         }
@@ -462,7 +465,8 @@ fn restore_nic_route_steps(
             .iter()
             .any(|address| address.implies_prefix_route(route.destination));
         if has_subnet_address && !snapshot.has_route(nic_link, route) {
-            let (dev, route) = (nic.clone(), route.clone());
+            let dev = nic.clone();
+            let route = route.clone();
             steps.push(Step::Lan(HostIpConfigStep::AddRoute { dev, route }));
         }
     }
@@ -476,46 +480,44 @@ fn restore_nic_route_steps(
             && !snapshot.has_route(nic_link, route)
     };
     let restorable_routes = moved.routes.iter().filter(|route| !is_lost(route));
-    let (from, to) = ((bridge, bridge_link), (nic, nic_link));
-    for route in restorable_routes.chain(recorded_routes_to_move_back(moved, snapshot)) {
+    let from = NamedLink::bridge(record, snapshot);
+    let to = NamedLink::nic(record, snapshot);
+    for route in restorable_routes.chain(direct_routes_to_move_back(moved, snapshot)) {
         push_move_route_steps(&mut steps, snapshot, route, from, to);
     }
     steps
 }
 
-/// Returns the bridge's separately recorded routes that move back with the addresses. Routes
-/// through next hops in the bridge's own subnets stay.
-fn recorded_routes_to_move_back<'a>(
+/// Returns the bridge's direct routes, which have their own records, that move back with the
+/// addresses. Routes through next hops in the bridge's own subnets stay.
+fn direct_routes_to_move_back<'a>(
     moved: &MovedNicConfig,
     snapshot: &'a BridgeAndNicSnapshot,
 ) -> Vec<&'a RawRoute> {
     let bridge_link = snapshot.bridge.as_ref();
-    let reaches_gateway = |route: &RawRoute, address: &RawAddress| {
-        let gateway = route.gateway;
-        gateway.is_some_and(|gateway| address.ip.contains(gateway))
-    };
     let is_from_nic = |address: &RawAddress| {
         moved
             .addresses
             .iter()
             .any(|moved_address| moved_address.is_same(address))
     };
-    let bridge_addresses = snapshot.addresses_on_link(bridge_link);
+    let mut staying_addresses = snapshot.addresses_on_link(bridge_link);
+    staying_addresses.retain(|address| !is_from_nic(address));
 
-    let moves_back = |route: &&RawRoute| {
-        let stays = bridge_addresses
+    let mut routes = Vec::new();
+    for route in snapshot.separately_recorded_routes(bridge_link) {
+        let works_on_bridge = staying_addresses
             .iter()
-            .any(|address| !is_from_nic(address) && reaches_gateway(route, address));
-        !stays
-            && moved
-                .addresses
-                .iter()
-                .any(|address| reaches_gateway(route, address))
-    };
-    snapshot
-        .separately_recorded_routes(bridge_link)
-        .filter(moves_back)
-        .collect()
+            .any(|address| reaches_gateway(address, route));
+        let works_on_nic = moved
+            .addresses
+            .iter()
+            .any(|address| reaches_gateway(address, route));
+        if works_on_nic && !works_on_bridge {
+            routes.push(route);
+        }
+    }
+    routes
 }
 
 /// Plans returning the routes to the NIC, removing the NIC's addresses from the bridge, and
@@ -589,6 +591,8 @@ pub fn nic_routes_to_move(snapshot: &BridgeAndNicSnapshot) -> (Vec<RawRoute>, Ve
     for route in &mut routes {
         route.next_hop_id = None;
     }
+    // Routes without a gateway come first, because a gateway may only be reachable through them.
+    // The sort is stable, so each group stays in the reverse of the kernel's order.
     routes.reverse();
     routes.sort_by_key(|route| route.gateway.is_some());
     (connected, routes)
@@ -605,6 +609,7 @@ pub fn port_record_with_new_nic_config(
     let mut addresses = snapshot.nic_addresses_to_move();
     addresses.retain(|new| !moved.addresses.iter().any(|recorded| recorded.is_same(new)));
     let (mut connected, mut routes) = nic_routes_to_move(snapshot);
+    // A `shared` route has several next hops, and netpipe does not move it.
     routes.retain(|new| !new.shared && !moved.routes.iter().any(|recorded| recorded.is_same(new)));
     connected.retain(|new| !moved.connected.iter().any(|recorded| recorded.is_same(new)));
     if addresses.is_empty() && routes.is_empty() {
@@ -648,24 +653,96 @@ pub fn has_lost_ipv4_lease(record: &NicPortRecord, snapshot: &BridgeAndNicSnapsh
     })
 }
 
-/// Returns the part of `moved` that is still on the NIC. On a bridge that a network manager
-/// configures, netpipe moves only this part, because restoring the rest would undo the manager's
-/// changes.
-fn addresses_and_routes_still_on_nic(
+/// Returns whether an active record's address was leased and is now on neither the NIC nor the
+/// bridge. Only its DHCP client or router knows whether it still belongs to this host. Some clients
+/// set no lifetime, so a DHCP route with the address as its source also marks a lease.
+fn is_lease_gone_from_nic_and_bridge(
+    record: &NicPortRecord,
     moved: &MovedNicConfig,
     snapshot: &BridgeAndNicSnapshot,
-) -> MovedNicConfig {
-    let mut remaining = moved.clone();
-    let nic = snapshot.nic.as_ref();
-    remaining
+    address: &RawAddress,
+) -> bool {
+    let is_dhcp_route_from_address =
+        |route: &RawRoute| route.is_proto_dhcp() && route.source == Some(address.ip.ip());
+    let is_leased =
+        address.lifetime.is_some() || moved.routes.iter().any(is_dhcp_route_from_address);
+    let is_on = |link: &Option<Link>| snapshot.find_address(link.as_ref(), address).is_some();
+    is_leased && is_repair(record) && !is_on(&snapshot.bridge) && !is_on(&snapshot.nic)
+}
+
+/// Returns whether a recorded route must not be restored, because it expired with a lease or
+/// another route has replaced it.
+fn is_route_expired_or_replaced(
+    record: &NicPortRecord,
+    moved: &MovedNicConfig,
+    snapshot: &BridgeAndNicSnapshot,
+    route: &RawRoute,
+) -> bool {
+    has_route_expired_with_lease(record, moved, snapshot, route)
+        || (is_repair(record) && is_route_replaced(moved, snapshot, route))
+}
+
+/// Returns whether a route came with an expired lease, or needs an expired address to reach its
+/// gateway.
+fn has_route_expired_with_lease(
+    record: &NicPortRecord,
+    moved: &MovedNicConfig,
+    snapshot: &BridgeAndNicSnapshot,
+    route: &RawRoute,
+) -> bool {
+    let (expired, valid): (Vec<_>, Vec<_>) = moved
         .addresses
-        .retain(|address| snapshot.find_address(nic, address).is_some());
-    remaining
-        .routes
-        .retain(|route| snapshot.has_route(nic, route));
-    remaining.copied.clear();
-    remaining.settings.clear();
-    remaining
+        .iter()
+        .partition(|address| is_lease_gone_from_nic_and_bridge(record, moved, snapshot, address));
+    if expired
+        .iter()
+        .any(|address| came_with_lease(route, address))
+    {
+        return true;
+    }
+
+    let any_reaches_gateway = |addresses: &[&RawAddress]| {
+        addresses
+            .iter()
+            .any(|address| reaches_gateway(address, route))
+    };
+    any_reaches_gateway(&expired) && !any_reaches_gateway(&valid)
+}
+
+/// Returns whether `route` belongs to the lease of `address`: it has that source address, or is a
+/// DHCP route of the same address family.
+fn came_with_lease(route: &RawRoute, address: &RawAddress) -> bool {
+    let same_family = address.ip.is_ipv4() == route.destination.is_ipv4();
+    route.source == Some(address.ip.ip()) || (route.is_proto_dhcp() && same_family)
+}
+
+/// Returns whether an unrecorded route on a link other than the NIC has taken the place of `route`.
+fn is_route_replaced(
+    moved: &MovedNicConfig,
+    snapshot: &BridgeAndNicSnapshot,
+    route: &RawRoute,
+) -> bool {
+    let bridge_index = snapshot.bridge.as_ref().map(|link| link.index);
+    let nic_index = snapshot.nic.as_ref().map(|link| link.index);
+    for (link_index, other) in &snapshot.routes {
+        let has_same_destination =
+            other.destination == route.destination && other.table == route.table;
+        let is_recorded = moved.routes.iter().any(|recorded| recorded.is_same(other));
+        if !has_same_destination || is_recorded || Some(*link_index) == nic_index {
+            continue;
+        }
+
+        // A backup route has another metric, and a route from a router advertisement coexists with
+        // any other, so neither replaces the recorded route.
+        let has_same_rank = other.metric == route.metric && !other.is_proto_ra();
+        // A route on the bridge replaces it at any metric, if either of the two came from DHCP.
+        let is_next_lease =
+            Some(*link_index) == bridge_index && (route.is_proto_dhcp() || other.is_proto_dhcp());
+        if has_same_rank || is_next_lease {
+            return true;
+        }
+    }
+    false
 }
 
 /// Returns the NIC's copy of an address, if a DHCP client has renewed it there beyond the lifetime
@@ -678,8 +755,8 @@ fn find_address_renewed_on_nic<'a>(
     const LIFETIME_TOLERANCE_SECS: u32 = 2;
     let on_nic = snapshot.find_address(snapshot.nic.as_ref(), address)?;
     let on_bridge = snapshot.find_address(snapshot.bridge.as_ref(), address)?;
-    let (_, valid_on_bridge) = on_bridge.lifetime?;
-    let (_, valid_on_nic) = on_nic.lifetime?;
+    let (_preferred, valid_on_bridge) = on_bridge.lifetime?;
+    let (_preferred, valid_on_nic) = on_nic.lifetime?;
     (valid_on_nic > valid_on_bridge.saturating_add(LIFETIME_TOLERANCE_SECS)).then_some(on_nic)
 }
 
@@ -695,7 +772,7 @@ fn was_readded_to_nic_by_dhcp(
         && snapshot
             .find_address(snapshot.bridge.as_ref(), nic_address)
             .is_some();
-    record.lifecycle.is_active()
+    is_repair(record)
         && is_on_bridge
         && nic_address.lifetime.is_some()
         && !nic_address.implies_prefix_route(nic_address.ip)

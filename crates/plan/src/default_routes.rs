@@ -1,5 +1,5 @@
-//! Decides which default routes the attachments of one target have, and which of them displace each
-//! other.
+//! Decides which default routes the attachments of one target (a container or namespace) have, and
+//! which of them displace each other.
 //!
 //! An attachment displaces a default route by deleting it in favour of its own. It saves the
 //! displaced route in its record, and restores it when detached.
@@ -30,8 +30,8 @@ pub fn metrics_for_attachment(record: &AttachmentRecord) -> DefaultRouteMetrics 
     DefaultRouteMetrics {
         v4: match requested {
             None => Some(CONTAINER_METRIC_V4),
-            // Turn a requested metric of 1 into 2. The route must rank behind the routes without a
-            // requested metric, which get 1.
+            // Metric 1 is taken by the attachments that request no metric. They must take
+            // precedence, so a requested 1 becomes 2.
             Some(CONTAINER_METRIC_V4) => Some(CONTAINER_METRIC_V4 + 1),
             requested => requested,
         },
@@ -43,11 +43,16 @@ pub fn metrics_for_attachment(record: &AttachmentRecord) -> DefaultRouteMetrics 
 /// saved earlier. That happens if someone has added `route` since, or if another attachment's route
 /// has replaced `saved` too.
 pub fn conflicts_with_saved_route(route: &Route, saved: &Route, record: &AttachmentRecord) -> bool {
-    let displaces = record.container.is_some()
-        && saved.is_default()
-        && route.metric == CONTAINER_METRIC_V4
-        && saved.metric < CONTAINER_METRIC_V4;
-    route.destination == saved.destination && (route.metric == saved.metric || displaces)
+    let has_same_metric = route.metric == saved.metric;
+    route.destination == saved.destination
+        && (has_same_metric || is_netpipe_default_in_place_of(route, saved, record))
+}
+
+/// Returns whether `route` looks like a container attachment's default route (metric 1), and `saved`
+/// like the engine's default route (metric 0), which such an attachment displaces.
+fn is_netpipe_default_in_place_of(route: &Route, saved: &Route, record: &AttachmentRecord) -> bool {
+    let was_engine_default = saved.is_default() && saved.metric < CONTAINER_METRIC_V4;
+    record.container.is_some() && was_engine_default && route.metric == CONTAINER_METRIC_V4
 }
 
 /// Finds a default route that takes precedence over this attachment's default route. Such a route
@@ -56,7 +61,7 @@ pub fn conflicts_with_saved_route(route: &Route, saved: &Route, record: &Attachm
 pub fn find_overriding_engine_route<'a>(
     record: &AttachmentRecord,
     others: &[AttachmentRecord],
-    default: DefaultRouteNextHop,
+    next_hop: DefaultRouteNextHop,
     netns_state: &'a NetnsSnapshot,
 ) -> Option<&'a Route> {
     let uses_default_metric = record.container.is_some() && record.metric.is_none();
@@ -64,7 +69,8 @@ pub fn find_overriding_engine_route<'a>(
         return None;
     }
 
-    let desired = default.to_route(metrics_for_attachment(record)).ok()?;
+    // Nothing can override a route that the attachment does not have, so find that route first.
+    let desired = next_hop.to_route(metrics_for_attachment(record)).ok()?;
     let own_link = netns_state.link(&record.owner.ifname)?.index;
     let default_routes = || {
         netns_state
@@ -116,27 +122,32 @@ pub fn list_not_displaced_by_other_attachment(
 ) -> Vec<DefaultRouteNextHop> {
     list_in_attachment_record(record)
         .into_iter()
-        .filter(|default| is_not_displaced_by_other_attachment(record, others, *default))
+        .filter(|next_hop| is_not_displaced_by_other_attachment(record, others, *next_hop))
         .collect()
 }
 
-/// Returns false if another attachment in the same namespace has replaced this default route of
-/// `record` with its own.
+/// Returns whether this default route of `record` should exist. It should not if another attachment
+/// in the same namespace has displaced it.
 pub fn is_not_displaced_by_other_attachment(
     record: &AttachmentRecord,
     others: &[AttachmentRecord],
-    default: DefaultRouteNextHop,
+    next_hop: DefaultRouteNextHop,
 ) -> bool {
-    let Ok(route) = default.to_route(metrics_for_attachment(record)) else {
+    let Ok(route) = next_hop.to_route(metrics_for_attachment(record)) else {
         return false;
     };
-
-    let mut displaced = others
+    !others
         .iter()
-        .filter(|other| other.owner != record.owner && other.netns_cookie == record.netns_cookie)
-        .flat_map(|other| &other.saved.routes)
-        .filter(|saved| saved.dev == record.owner.ifname);
-    !displaced.any(|saved| {
-        saved.route.destination == route.destination && saved.route.gateway == route.gateway
-    })
+        .any(|other| has_displaced(other, record, &route))
+}
+
+/// Returns whether `other` has saved `route` of the attachment `record`, and so has displaced it.
+fn has_displaced(other: &AttachmentRecord, record: &AttachmentRecord, route: &Route) -> bool {
+    let shares_netns = other.owner != record.owner && other.netns_cookie == record.netns_cookie;
+    shares_netns
+        && other.saved.routes.iter().any(|saved| {
+            saved.dev == record.owner.ifname
+                && saved.route.destination == route.destination
+                && saved.route.gateway == route.gateway
+        })
 }

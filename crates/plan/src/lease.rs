@@ -1,4 +1,8 @@
-//! Plans the steps that request, apply and release an attachment's DHCP leases and SLAAC addresses.
+//! Plans the steps that request (`dhcp_or_slaac_request_steps`), apply
+//! (`OldAndNewLeases::plan_steps`) and release an attachment's DHCP leases and SLAAC addresses.
+//!
+//! Among the steps, `DhcpStep::Ask` requests a lease. `Follow` makes the link accept router
+//! advertisements, and `Ignore` makes it stop.
 
 use std::net::IpAddr;
 
@@ -6,6 +10,7 @@ use ipnetwork::IpNetwork;
 use md5::{Digest, Md5};
 
 use crate::addressing::{self, DefaultRouteNextHop, DesiredIpConfig};
+use crate::lease_dependent_routes::LeaseDependentRoutes;
 use crate::step::dhcp_step::{
     AcceptRaConfig, AddressWithLifetimes, DhcpClientIdentity, DhcpOrSlaacRequest, DhcpStep,
 };
@@ -26,6 +31,7 @@ pub fn dhcp_client_identity(record: &AttachmentRecord) -> DhcpClientIdentity {
     let options = &record.leasing.options;
     let id = options.client_id.clone();
     let [a, b, c, d, ..] = <[u8; 16]>::from(digest("iaid"));
+    let iaid = u32::from_be_bytes([a, b, c, d]);
 
     let target_hostname = match &owner.target {
         Target::Container(name) | Target::Netns(name) => DhcpHostname::from_text_lossy(name),
@@ -44,7 +50,7 @@ pub fn dhcp_client_identity(record: &AttachmentRecord) -> DhcpClientIdentity {
         mac: record.mac,
         id: id.unwrap_or_else(|| DhcpClientId::from_opaque_bytes(&digest("client"))),
         duid: digest("duid").into(),
-        iaid: u32::from_be_bytes([a, b, c, d]),
+        iaid,
         hostname: options
             .hostname
             .clone()
@@ -62,25 +68,58 @@ pub fn accepts_offered_default_routes(
     record: &AttachmentRecord,
     netns_state: &NetnsSnapshot,
 ) -> (bool, bool) {
+    (
+        accepts_offered_default_route(record, netns_state, IpFamily::V4),
+        accepts_offered_default_route(record, netns_state, IpFamily::V6),
+    )
+}
+
+/// Decides [`accepts_offered_default_routes`] for one address family.
+fn accepts_offered_default_route(
+    record: &AttachmentRecord,
+    netns_state: &NetnsSnapshot,
+    family: IpFamily,
+) -> bool {
+    let has_explicit_gateway = record
+        .gateways
+        .iter()
+        .any(|ip| IpFamily::from_ip(*ip) == family);
+    if has_explicit_gateway {
+        return false;
+    }
+
+    let is_requested = record.default_route || record.metric.is_some();
+    let has_offered_default = record
+        .leasing
+        .leases
+        .iter()
+        .any(|lease| lease_family(lease) == family && lease.default_via.is_some());
+    if is_requested || has_offered_default {
+        return true;
+    }
+
     let own_link = netns_state
         .link(&record.owner.ifname)
         .map(|link| link.index);
-    let accepts = |family: IpFamily| {
-        let v4 = family == IpFamily::V4;
-        let has_explicit_gateway = record.gateways.iter().any(|ip| ip.is_ipv4() == v4);
-        let has_other_default = netns_state.routes.iter().any(|route| {
-            route.is_default() && route.destination.is_ipv4() == v4 && Some(route.link) != own_link
-        });
-        let mut leases = record.leasing.leases.iter();
-        let had_offered_default =
-            leases.any(|lease| lease.kind.is_v4() == v4 && lease.default_via.is_some());
-        !has_explicit_gateway
-            && (record.default_route
-                || record.metric.is_some()
-                || !has_other_default
-                || had_offered_default)
-    };
-    (accepts(IpFamily::V4), accepts(IpFamily::V6))
+    let has_other_default = netns_state.routes.iter().any(|route| {
+        route.is_default()
+            && IpFamily::from_ip(route.destination.ip()) == family
+            && Some(route.link) != own_link
+    });
+    !has_other_default
+}
+
+pub(super) fn lease_family(lease: &AddressLease) -> IpFamily {
+    if lease.kind.is_v4() {
+        IpFamily::V4
+    } else {
+        IpFamily::V6
+    }
+}
+
+/// Returns whether a lease came from a DHCP server. The kernel itself handles SLAAC addresses.
+fn is_dhcp_lease(lease: &AddressLease) -> bool {
+    lease.kind != LeaseKind::Slaac
 }
 
 /// Plans requesting a lease of each of `kinds`. For IPv6, the link first starts to accept router
@@ -92,9 +131,8 @@ pub fn dhcp_or_slaac_request_steps(
 ) -> Vec<Step> {
     let mut steps = Vec::new();
     if kinds.iter().any(|kind| !kind.is_v4()) {
-        let (_, accepts_ipv6_default) = accepts_offered_default_routes(record, netns_state);
         steps.push(Step::Dhcp(DhcpStep::Follow(AcceptRaConfig {
-            default_route: accepts_ipv6_default,
+            default_route: accepts_offered_default_route(record, netns_state, IpFamily::V6),
             ..build_accept_ra_config(record)
         })));
     }
@@ -166,39 +204,43 @@ impl OldAndNewLeases<'_> {
     /// Plans the change from the old leases to the new ones. The kernel itself handles SLAAC
     /// addresses.
     pub fn plan_steps(&self, now_secs: u64) -> Result<Vec<Step>> {
-        let dev = &self.record.owner.ifname;
         let mut steps: Vec<_> = self.mtu_step().into_iter().collect();
         steps.extend(self.address_steps(now_secs)?);
+        let route_steps = self.route_steps(&steps)?;
+        steps.extend(route_steps);
+        Ok(steps)
+    }
 
+    /// Plans replacing the routes of the old leases with those of the new ones. `earlier_steps` run
+    /// first, and may delete some routes together with an old address.
+    fn route_steps(&self, earlier_steps: &[Step]) -> Result<Vec<Step>> {
         let new_route_steps = self.add_new_route_steps()?;
-        let old_route_steps = self.delete_old_route_steps()?;
-        let is_readded = |step: &Step| match step {
-            Step::DelRoute(route) => new_route_steps.contains(&Step::AddRoute(route.clone())),
-            _ => false,
-        };
+        let is_wanted =
+            |route: &RouteWithIfName| new_route_steps.contains(&Step::AddRoute(route.clone()));
+        let is_deleted_earlier =
+            |route: &RouteWithIfName| earlier_steps.contains(&Step::DelRoute(route.clone()));
 
-        // Delete the old routes, unless the new leases have them too or the steps above already
-        // delete them.
-        let mut route_steps = old_route_steps;
-        route_steps.retain(|step| !is_readded(step) && !steps.contains(step));
-
-        // Add each new route that the link lacks or is about to lose, and delete the competing
-        // default routes of other links.
-        for step in new_route_steps {
-            let is_needed = match &step {
-                Step::AddRoute(route) => {
-                    !self.link_has_route(&route.route)
-                        || steps.contains(&Step::DelRoute(route.clone()))
-                }
-                Step::DelRoute(other_route) => other_route.dev != *dev,
-                _ => false,
-            };
-            if is_needed {
-                route_steps.push(step);
+        let mut steps = Vec::new();
+        for route in self.old_routes()? {
+            if !is_wanted(&route) && !is_deleted_earlier(&route) {
+                steps.push(Step::DelRoute(route));
             }
         }
 
-        steps.extend(route_steps);
+        for step in new_route_steps {
+            let is_needed = match &step {
+                // Add each new route that the link lacks or is about to lose.
+                Step::AddRoute(route) => {
+                    !self.link_has_route(&route.route) || is_deleted_earlier(route)
+                }
+                // Delete the competing default routes of other links.
+                Step::DelRoute(competitor) => competitor.dev != self.record.owner.ifname,
+                _ => false,
+            };
+            if is_needed {
+                steps.push(step);
+            }
+        }
         Ok(steps)
     }
 
@@ -215,10 +257,7 @@ impl OldAndNewLeases<'_> {
                 now_secs,
             )))
         };
-        let leased = self
-            .new
-            .iter()
-            .filter(|lease| lease.kind != LeaseKind::Slaac);
+        let leased = self.new.iter().filter(|lease| is_dhcp_lease(lease));
         leased.filter_map(extend_step).collect()
     }
 
@@ -248,11 +287,10 @@ impl OldAndNewLeases<'_> {
         let mut steps = Vec::new();
         let has_address =
             |leases: &[AddressLease], ip: IpNetwork| leases.iter().any(|lease| lease.address == ip);
-        let is_dhcp_lease = |lease: &&AddressLease| lease.kind != LeaseKind::Slaac;
 
         // Remove the old leases first: deleting an address also deletes the secondary addresses of
         // its subnet (`__inet_del_ifa` in net/ipv4/devinet.c).
-        let old_leases = self.old.iter().filter(is_dhcp_lease);
+        let old_leases = self.old.iter().filter(|lease| is_dhcp_lease(lease));
         for lease in old_leases.filter(|lease| !has_address(self.new, lease.address)) {
             steps.extend(remove_lease_from_link_steps(
                 self.record,
@@ -261,7 +299,7 @@ impl OldAndNewLeases<'_> {
             )?);
         }
 
-        for lease in self.new.iter().filter(is_dhcp_lease) {
+        for lease in self.new.iter().filter(|lease| is_dhcp_lease(lease)) {
             let action = if has_address(self.old, lease.address) {
                 LeaseAddressAction::Extend
             } else {
@@ -281,14 +319,18 @@ impl OldAndNewLeases<'_> {
     fn add_new_route_steps(&self) -> Result<Vec<Step>> {
         let record = self.record;
         let netns_state = self.netns_state;
+        let no_defaults = &[];
         let mut steps = add_or_replace_route_steps(
             record,
             &classless_routes_from_leases(self.new),
-            &[],
+            no_defaults,
             netns_state,
         )?;
 
-        let (user_routes, mut defaults) = lease_dependent_routes::user_routes_enabled_by_new_leases(
+        let LeaseDependentRoutes {
+            routes: user_routes,
+            mut defaults,
+        } = lease_dependent_routes::user_routes_enabled_by_new_leases(
             record,
             self.old,
             self.new,
@@ -304,26 +346,28 @@ impl OldAndNewLeases<'_> {
         Ok(steps)
     }
 
-    /// Plans deleting the routes of the old leases, including routes that the new leases have too.
-    fn delete_old_route_steps(&self) -> Result<Vec<Step>> {
+    /// Lists the link's routes that came from the old leases, including routes that the new leases
+    /// have too.
+    fn old_routes(&self) -> Result<Vec<RouteWithIfName>> {
+        // Plan adding the old routes, to get them with the same metrics as when they were added.
         let routes = classless_routes_from_leases(self.old);
         let defaults = ipv4_default_routes_from_leases(self.old);
-        let add_steps =
-            add_or_replace_route_steps(self.record, &routes, &defaults, self.netns_state)?;
-        let delete_steps = add_steps.into_iter().filter_map(|step| match step {
-            Step::AddRoute(route) if self.link_has_route(&route.route) => {
-                Some(Step::DelRoute(route))
+        let mut old_routes = Vec::new();
+        for step in add_or_replace_route_steps(self.record, &routes, &defaults, self.netns_state)? {
+            if let Step::AddRoute(route) = step
+                && self.link_has_route(&route.route)
+            {
+                old_routes.push(route);
             }
-            _ => None,
-        });
-        Ok(delete_steps
-            .chain(self.delete_old_default_route_steps())
-            .collect())
+        }
+
+        old_routes.extend(self.stale_default_routes());
+        Ok(old_routes)
     }
 
-    /// Plans deleting the IPv4 default routes through routers that only the old leases name. Routes
-    /// of any metric match, because earlier releases used another metric.
-    fn delete_old_default_route_steps(&self) -> Vec<Step> {
+    /// Lists the IPv4 default routes through routers that only the old leases name. Routes of any
+    /// metric match, because earlier releases used another metric.
+    fn stale_default_routes(&self) -> Vec<RouteWithIfName> {
         let dev = &self.record.owner.ifname;
         let own_link = self.netns_state.link(dev).map(|link| link.index);
         let offers_gateway = |leases: &[AddressLease], gateway| {
@@ -340,7 +384,10 @@ impl OldAndNewLeases<'_> {
 
         let stale_routes = self.netns_state.routes.iter().filter(is_stale);
         stale_routes
-            .map(|route| delete_route_step(dev, route.clone()))
+            .map(|route| RouteWithIfName {
+                dev: dev.clone(),
+                route: route.clone(),
+            })
             .collect()
     }
 }
@@ -373,8 +420,9 @@ pub fn dry_run_user_route_steps(
     netns_state: &NetnsSnapshot,
 ) -> Result<Vec<Step>> {
     let mut steps = Vec::new();
-    for v4 in [true, false] {
-        let (routes, defaults) = lease_dependent_routes::list_for_family(record, v4);
+    for family in IpFamily::ALL {
+        let LeaseDependentRoutes { routes, defaults } =
+            lease_dependent_routes::list_for_family(record, family);
         steps.extend(add_or_replace_route_steps(
             record,
             &routes,
@@ -449,34 +497,13 @@ fn remove_lease_from_link_steps(
     netns_state: &NetnsSnapshot,
 ) -> Result<Vec<Step>> {
     let dev = &record.owner.ifname;
-    let lease_gateway = lease.default_via.filter(IpAddr::is_ipv4);
-    let v4 = lease.kind.is_v4();
-    let has_other_lease = record.leasing.leases.iter().any(|other| {
-        other != lease
-            && other.kind.is_v4() == v4
-            && is_leased_address_on_link(record, other, netns_state)
-    });
-    let (user_routes, user_defaults) = if has_other_lease {
-        // Keep the user's routes: another lease of this family still reaches their gateways.
-        Default::default()
-    } else {
-        lease_dependent_routes::list_for_family(record, v4)
-    };
+    let mut steps = Vec::new();
+    for route in routes_that_need_lease(record, lease, netns_state)? {
+        if netns_state.has_route(dev, &route) {
+            steps.push(delete_route_step(dev, route));
+        }
+    }
 
-    let mut routes: Vec<Route> = lease_gateway
-        .map(DefaultRouteNextHop::Via)
-        .into_iter()
-        .chain(user_defaults)
-        .map(|default| default.to_route(default_routes::metrics_for_attachment(record)))
-        .collect::<Result<_>>()?;
-    let specs = user_routes.iter().chain(&lease.routes).rev();
-    routes.extend(specs.map(|spec| Route::from(*spec)));
-
-    let mut steps: Vec<Step> = routes
-        .into_iter()
-        .filter(|route| netns_state.has_route(dev, route))
-        .map(|route| delete_route_step(dev, route))
-        .collect();
     if is_leased_address_on_link(record, lease, netns_state) {
         steps.push(Step::new_delete_address(
             NetnsSide::Target,
@@ -485,6 +512,38 @@ fn remove_lease_from_link_steps(
         ));
     }
     Ok(steps)
+}
+
+/// Lists the routes that end with a lease, in the order in which to delete them: default routes
+/// first, and then the others in reverse, so that no gateway loses its on-link route too early.
+fn routes_that_need_lease(
+    record: &AttachmentRecord,
+    lease: &AddressLease,
+    netns_state: &NetnsSnapshot,
+) -> Result<Vec<Route>> {
+    // Keep the user's routes if another lease of this family still reaches their gateways.
+    let family = lease_family(lease);
+    let has_other_lease = record.leasing.leases.iter().any(|other| {
+        other != lease
+            && lease_family(other) == family
+            && is_leased_address_on_link(record, other, netns_state)
+    });
+    let user_routes = if has_other_lease {
+        LeaseDependentRoutes::default()
+    } else {
+        lease_dependent_routes::list_for_family(record, family)
+    };
+
+    let mut next_hops = ipv4_default_routes_from_leases(std::slice::from_ref(lease));
+    next_hops.extend(user_routes.defaults);
+    let mut routes = Vec::new();
+    for next_hop in next_hops {
+        routes.push(next_hop.to_route(default_routes::metrics_for_attachment(record))?);
+    }
+    for spec in user_routes.routes.iter().chain(&lease.routes).rev() {
+        routes.push(Route::from(*spec));
+    }
+    Ok(routes)
 }
 
 /// Plans releasing the DHCP leases of the given kinds. Each release precedes the deletion of its
@@ -496,7 +555,7 @@ pub fn release_and_delete_address_steps(
     let dev = &record.owner.ifname;
     let mut steps = Vec::new();
     for lease in &record.leasing.leases {
-        if lease.kind == LeaseKind::Slaac || !kinds.contains(&lease.kind) {
+        if !is_dhcp_lease(lease) || !kinds.contains(&lease.kind) {
             continue;
         }
         let client_and_lease = Box::new((dhcp_client_identity(record), lease.clone()));

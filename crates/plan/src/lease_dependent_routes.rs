@@ -1,17 +1,26 @@
-//! Handles the user's routes and gateways that only work with a lease. They are added when the
-//! lease arrives, and removed with it.
+//! Handles the routes and gateways in an attachment's record that only work with a lease: an
+//! address from DHCP or SLAAC. The user has requested these routes. They are added when the lease
+//! arrives, and removed with it.
 
 use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
 use crate::addressing::DefaultRouteNextHop;
-use crate::lease::is_leased_address_on_link;
+use crate::lease::{is_leased_address_on_link, lease_family};
 use netpipe_base::{Error, Result};
 use netpipe_lookup::NetnsSnapshot;
 use netpipe_registry::lease::AddressLease;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{RouteSpec, check_gateway_in_subnet, has_onlink_route_to};
+use netpipe_sys::firewall::IpFamily;
+
+/// Routes that the user has requested, and that need a lease.
+#[derive(Default)]
+pub(super) struct LeaseDependentRoutes {
+    pub routes: Vec<RouteSpec>,
+    pub defaults: Vec<DefaultRouteNextHop>,
+}
 
 /// Returns whether a link's only IPv4 addresses are leased. The kernel deletes all of a link's IPv4
 /// routes with its last address (`fib_inetaddr_event` in net/ipv4/fib_frontend.c).
@@ -27,12 +36,21 @@ fn gateway_needs_lease(record: &AttachmentRecord, gateway: IpAddr) -> bool {
         record.leasing.requests_ipv6()
     };
 
-    let mut static_addresses = record.addresses.iter();
-    let is_in_static_subnet =
-        static_addresses.any(|ip| check_gateway_in_subnet(*ip, gateway).is_ok());
-    let routes_outlive_lease = gateway.is_ipv6() || !has_only_leased_ipv4(record);
-    let has_onlink_route = routes_outlive_lease && has_onlink_route_to(&record.routes, gateway);
-    requests_lease && !is_in_static_subnet && !has_onlink_route
+    if !requests_lease {
+        return false;
+    }
+
+    let is_in_static_subnet = record
+        .addresses
+        .iter()
+        .any(|ip| check_gateway_in_subnet(*ip, gateway).is_ok());
+    if is_in_static_subnet {
+        return false;
+    }
+
+    // An on-link route reaches the gateway too, unless that route itself ends with the lease.
+    let loses_routes_with_lease = gateway.is_ipv4() && has_only_leased_ipv4(record);
+    loses_routes_with_lease || !has_onlink_route_to(&record.routes, gateway)
 }
 
 /// Returns whether one of the user's routes can exist only while the link has a lease.
@@ -71,15 +89,14 @@ pub fn routes_usable_now(
 
 /// Returns the user's routes and default routes that depend on a lease of one address family, with
 /// on-link routes first.
-pub(super) fn list_for_family(
-    record: &AttachmentRecord,
-    v4: bool,
-) -> (Vec<RouteSpec>, Vec<DefaultRouteNextHop>) {
+pub(super) fn list_for_family(record: &AttachmentRecord, family: IpFamily) -> LeaseDependentRoutes {
     let mut routes: Vec<_> = record
         .routes
         .iter()
         .copied()
-        .filter(|route| route.destination.is_ipv4() == v4 && route_needs_lease(record, route))
+        .filter(|route| {
+            IpFamily::from_ip(route.destination.ip()) == family && route_needs_lease(record, route)
+        })
         .collect();
     routes.sort_by_key(|route| route.via.is_some());
 
@@ -87,10 +104,10 @@ pub(super) fn list_for_family(
         .gateways
         .iter()
         .copied()
-        .filter(|ip| ip.is_ipv4() == v4 && gateway_needs_lease(record, *ip))
+        .filter(|ip| IpFamily::from_ip(*ip) == family && gateway_needs_lease(record, *ip))
         .map(DefaultRouteNextHop::Via)
         .collect();
-    (routes, defaults)
+    LeaseDependentRoutes { routes, defaults }
 }
 
 /// Fails if an IPv4 gateway is not reachable through the new lease. IPv6 gateways are not checked,
@@ -138,29 +155,29 @@ pub(super) fn user_routes_enabled_by_new_leases(
     old_leases: &[AddressLease],
     new_leases: &[AddressLease],
     netns_state: &NetnsSnapshot,
-) -> (Vec<RouteSpec>, Vec<DefaultRouteNextHop>) {
+) -> LeaseDependentRoutes {
+    // A recorded lease stays if it is on the link, unless it is an old lease that is not renewed.
     let lease_stays = |lease: &AddressLease| {
-        let is_kept = new_leases
+        let is_renewed = new_leases
             .iter()
             .any(|other| other.address == lease.address);
-        (!old_leases.contains(lease) || is_kept)
-            && is_leased_address_on_link(record, lease, netns_state)
+        let is_ending = old_leases.contains(lease) && !is_renewed;
+        !is_ending && is_leased_address_on_link(record, lease, netns_state)
     };
 
     let mut routes = Vec::new();
     let mut defaults = Vec::new();
-    for v4 in [true, false] {
-        let is_of_family = |lease: &AddressLease| lease.kind.is_v4() == v4;
-        let gets_lease = new_leases.iter().any(is_of_family);
+    for family in IpFamily::ALL {
+        let gets_lease = new_leases.iter().any(|lease| lease_family(lease) == family);
         let keeps_lease = record
             .leasing
             .leases
             .iter()
-            .any(|lease| is_of_family(lease) && lease_stays(lease));
+            .any(|lease| lease_family(lease) == family && lease_stays(lease));
         if gets_lease && !keeps_lease {
-            let (family_routes, family_defaults) = list_for_family(record, v4);
-            routes.extend(family_routes);
-            defaults.extend(family_defaults);
+            let enabled = list_for_family(record, family);
+            routes.extend(enabled.routes);
+            defaults.extend(enabled.defaults);
         }
     }
 
@@ -170,5 +187,5 @@ pub(super) fn user_routes_enabled_by_new_leases(
         DefaultRouteNextHop::Via(via) => is_reachable(*via),
         DefaultRouteNextHop::OnLinkV4 | DefaultRouteNextHop::OnLinkV6 => true,
     });
-    (routes, defaults)
+    LeaseDependentRoutes { routes, defaults }
 }

@@ -1,9 +1,14 @@
 //! Temporary addresses and routes that carry a link's traffic while the kernel rebuilds the real
 //! ones.
 //!
-//! The kernel can neither reorder IPv4 addresses nor change the prefix length of an IPv6 address.
-//! Also, when the primary IPv4 address of a subnet is deleted, the routes of all others are missing
-//! for a moment (`__inet_del_ifa` in net/ipv4/devinet.c).
+//! The kernel can neither reorder IPv4 addresses nor change the prefix length of an IPv6 address,
+//! so such a change must delete addresses and add them again. Also, when the primary IPv4 address
+//! of a subnet is deleted, the routes of all others are missing for a moment (`__inet_del_ifa` in
+//! net/ipv4/devinet.c).
+//!
+//! Placeholders bridge these gaps. They are added before the change and deleted after it. A
+//! placeholder address (`Step::AddStandIn`) is a /32 or /128 copy with a short lifetime, and a
+//! placeholder route is a copy with a very high metric.
 
 use std::cmp::Reverse;
 use std::net::IpAddr;
@@ -41,12 +46,12 @@ impl PlaceholderAddressesAndRoutes {
         if !self.addresses.contains(&address.ip()) {
             self.addresses.push(address.ip());
         }
-        let mut route = Route::new(
-            build_ip_network(address.network(), address.prefix()),
-            None,
-            0,
-            None,
-        );
+        let subnet = build_ip_network(address.network(), address.prefix());
+        let gateway = None;
+        // The step names the link, and `include_route` sets the metric.
+        let unknown_link_index = 0;
+        let metric = None;
+        let mut route = Route::new(subnet, gateway, unknown_link_index, metric);
         route.source = Some(address.ip()).filter(IpAddr::is_ipv4);
         self.include_route(dev, route);
     }
@@ -74,7 +79,7 @@ impl PlaceholderAddressesAndRoutes {
         netns_state: &NetnsSnapshot,
     ) -> (Vec<Step>, Vec<Step>) {
         let Some(link) = netns_state.link(dev) else {
-            return Default::default();
+            return (Vec::new(), Vec::new());
         };
         let leftover_routes: Vec<&Route> = netns_state
             .routes
@@ -89,8 +94,11 @@ impl PlaceholderAddressesAndRoutes {
 
         let mut delete_steps = Vec::new();
         for route in leftover_routes.into_iter().cloned() {
-            if let Some(dev) = find_link_name(route.link, netns_state) {
-                delete_steps.push(Step::DelRoute(RouteWithIfName { dev, route }));
+            if let Some(route_dev) = find_link_name(route.link, netns_state) {
+                delete_steps.push(Step::DelRoute(RouteWithIfName {
+                    dev: route_dev,
+                    route,
+                }));
             }
         }
         delete_steps.extend(add_steps.iter().rev().filter_map(Step::inverse));
@@ -108,17 +116,15 @@ impl PlaceholderAddressesAndRoutes {
         let mut steps = Vec::new();
         for &ip in &self.addresses {
             let holder_index = choose_placeholder_link(ip, link_index);
-            let has_lasting_copy = netns_state.addresses_on_link(holder_index).any(|address| {
-                address.ip.ip() == ip
-                    && (ip.is_ipv6() || address.ip == ip.into())
-                    && !is_short_lived_copy_of_address(address)
-            });
+            let has_lasting_copy = netns_state
+                .addresses_on_link(holder_index)
+                .any(|address| is_lasting_copy(address, ip));
             let is_possible = ip.is_ipv4() || can_hold_ipv6_on_loopback(dev, netns_state);
             if !has_lasting_copy
                 && is_possible
-                && let Some(dev) = find_link_name(holder_index, netns_state)
+                && let Some(holder) = find_link_name(holder_index, netns_state)
             {
-                steps.push(Step::AddStandIn { dev, ip });
+                steps.push(Step::AddStandIn { dev: holder, ip });
             }
         }
         steps
@@ -145,7 +151,7 @@ fn delete_leftover_address_steps(link_index: u32, netns_state: &NetnsSnapshot) -
     let mut steps = Vec::new();
     for address in &netns_state.addresses {
         let ip = address.ip.ip();
-        let is_placeholder = is_short_lived_copy_of_address(address)
+        let is_placeholder = looks_like_placeholder(address)
             && address.link == choose_placeholder_link(ip, link_index);
         if is_placeholder && let Some(dev) = find_link_name(address.link, netns_state) {
             steps.push(Step::DelStandIn { dev, ip });
@@ -176,11 +182,21 @@ pub(crate) fn can_hold_ipv6_on_loopback(dev: &IfName, netns_state: &NetnsSnapsho
         && disabled.is_none_or(|value| value == "0")
 }
 
-/// Returns whether an address looks like a placeholder: a host address (/32 or /128) without a
-/// prefix route, and with a short lifetime.
-fn is_short_lived_copy_of_address(address: &InterfaceAddress) -> bool {
-    let (valid, _) = address.lifetimes;
-    address.ip == address.ip.ip().into()
-        && !address.prefix_route
-        && valid <= PLACEHOLDER_LIFETIME_SECS
+/// Returns whether `address` is a real address in the very form that a placeholder for `ip` would
+/// take. A link can have an IPv4 address with several prefix lengths, but an IPv6 address only once.
+fn is_lasting_copy(address: &InterfaceAddress, ip: IpAddr) -> bool {
+    let takes_placeholders_spot =
+        address.ip.ip() == ip && (ip.is_ipv6() || is_host_address(address));
+    takes_placeholders_spot && !looks_like_placeholder(address)
+}
+
+/// Returns whether an address is a host address without a prefix route, and with a short lifetime.
+fn looks_like_placeholder(address: &InterfaceAddress) -> bool {
+    let (valid_secs, _preferred_secs) = address.lifetimes;
+    is_host_address(address) && !address.prefix_route && valid_secs <= PLACEHOLDER_LIFETIME_SECS
+}
+
+/// Returns whether an address has the full prefix length: /32 or /128.
+fn is_host_address(address: &InterfaceAddress) -> bool {
+    address.ip == IpNetwork::from(address.ip.ip())
 }

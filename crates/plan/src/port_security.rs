@@ -1,10 +1,16 @@
 //! Port security: builds the nftables rules that limit which frames a container may send into its
 //! bridge.
 //!
+//! A rule is a list of matches that ends in a verdict. The matches compare raw bytes:
+//! - `Frame(offset, bytes)`: in the Ethernet header.
+//! - `Header(offset, bytes)`: in the IPv4, IPv6 or ARP header. `AnyHeaderBit(offset, mask)` tests
+//!   whether any bit of the mask is set there.
+//! - `Bits(offset, mask, bytes)`: in the transport header, after applying the mask.
+//!
 //! The header offsets come from RFC 791 (IPv4), RFC 8200 (IPv6), RFC 826 (ARP) and RFC 4861
 //! (neighbour discovery).
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use crate::{NetnsSide, Step};
 use netpipe_base::{Error, Result};
@@ -41,6 +47,10 @@ const IPV6_SOURCE: u32 = 8;
 /// The offset field of a fragment header that directly follows the IPv6 header.
 const IPV6_FRAGMENT_OFFSET: u32 = 42;
 const NEIGHBOUR_ADVERT_TARGET: u32 = 8;
+
+// The bits of a fragment's offset within the 16-bit field that it shares with flags.
+const IPV4_FRAGMENT_OFFSET_MASK: u16 = 0x1fff;
+const IPV6_FRAGMENT_OFFSET_MASK: u16 = 0xfff8;
 
 // Message types of IGMP (RFC 3376, RFC 4286), ICMP (RFC 792, RFC 1256) and ICMPv6 (RFC 2710,
 // RFC 3810, RFC 4286, RFC 4861).
@@ -81,14 +91,11 @@ impl SecuredPort {
         }
         let name = record.host_ifname.clone()?;
 
-        let mac @ Mac([a, b, c, d, e, f]) = record.mac;
-        // Derive the link-local address from the MAC (modified EUI-64, RFC 4291 appendix A).
-        let interface_id = u64::from_be_bytes([a ^ 2, b, c, 0xff, 0xfe, d, e, f]);
-        let link_local = IpAddr::V6((0xfe80 << 112 | u128::from(interface_id)).into());
+        let mac = record.mac;
         let addresses = record
             .all_addresses()
             .map(|address| address.ip())
-            .chain([link_local])
+            .chain([link_local_address(mac)])
             .collect();
 
         Some(Self {
@@ -124,100 +131,113 @@ impl SecuredPort {
 
     /// Builds the rules that check a frame's source MAC and IP address.
     fn build_source_rules(&self) -> Vec<Vec<NftExpr>> {
-        let from_own_mac = |ethertype: u16| {
-            Frame(
-                ETHERNET_SOURCE,
-                [&self.mac.0[..], &ethertype.to_be_bytes()].concat(),
-            )
-        };
-        let from_ipv4 =
-            |ip: [u8; 4]| vec![from_own_mac(ETHERTYPE_IPV4), Header(IPV4_SOURCE, ip.into())];
-        let from_ipv6 =
-            |ip: [u8; 16]| vec![from_own_mac(ETHERTYPE_IPV6), Header(IPV6_SOURCE, ip.into())];
-        let accept_arp_from = |ip: [u8; 4]| {
-            // Match ARP for IPv4 over Ethernet: protocol type 0x0800, with address lengths of 6
-            // (MAC) and 4 (IPv4) bytes.
-            let is_for_ipv4 = Header(ARP_PROTOCOL_TYPE, vec![8, 0, 6, 4]);
-            let sender = Header(ARP_SENDER, [&self.mac.0[..], &ip].concat());
-            vec![from_own_mac(ETHERTYPE_ARP), is_for_ipv4, sender, Accept]
-        };
+        // The rules for the port's own IP addresses come first, because they match most frames.
+        let mut rules = Vec::new();
+        for ip in &self.addresses {
+            rules.push(match ip {
+                IpAddr::V4(ip) => [self.match_ipv4_source(*ip), vec![Jump("from-ipv4")]].concat(),
+                IpAddr::V6(ip) => [self.match_ipv6_source(*ip), vec![Jump("from-ipv6")]].concat(),
+            });
+        }
 
-        // Allow what a host without an address sends: DHCP requests, duplicate address probes,
-        // router solicitations and multicast group reports.
-        let dhcp_request = vec![
+        rules.extend(self.build_unspecified_source_rules());
+        for ip in &self.addresses {
+            if let IpAddr::V4(ip) = ip {
+                rules.push(self.accept_arp_from(*ip));
+            }
+        }
+        rules.push(vec![Drop]);
+        rules
+    }
+
+    /// Builds the rules that allow what a host without an address sends: duplicate address probes,
+    /// DHCP requests, router solicitations and multicast group reports.
+    fn build_unspecified_source_rules(&self) -> Vec<Vec<NftExpr>> {
+        let accept_dhcp_request = vec![
             Port(Udp, PacketSide::Source, DHCP_CLIENT_PORT),
             Port(Udp, PacketSide::Destination, DHCP_SERVER_PORT),
             Accept,
         ];
-        let mut rare_rules = vec![
-            accept_arp_from([0; 4]),
-            [from_ipv4([0; 4]), dhcp_request].concat(),
+        let mut rules = vec![
+            self.accept_arp_from(Ipv4Addr::UNSPECIFIED),
+            [
+                self.match_ipv4_source(Ipv4Addr::UNSPECIFIED),
+                accept_dhcp_request,
+            ]
+            .concat(),
         ];
+
         for kind in [
             MLD_REPORT,
             ND_ROUTER_SOLICIT,
             ND_NEIGHBOUR_SOLICIT,
             MLD2_REPORT,
         ] {
-            rare_rules.push(
+            let accept_message = message_rule(IPPROTO_ICMPV6, kind, &[Accept]);
+            rules.push(
                 [
-                    from_ipv6([0; 16]),
-                    message_rule(IPPROTO_ICMPV6, kind, &[Accept]),
+                    self.match_ipv6_source(Ipv6Addr::UNSPECIFIED),
+                    accept_message,
                 ]
                 .concat(),
             );
         }
+        rules
+    }
 
-        // The rules for the port's own addresses come first, because they match most frames.
-        let mut common_rules = Vec::new();
-        for ip in &self.addresses {
-            match ip {
-                IpAddr::V4(ip) => {
-                    common_rules.push([from_ipv4(ip.octets()), vec![Jump("from-ipv4")]].concat());
-                    rare_rules.push(accept_arp_from(ip.octets()));
-                }
-                IpAddr::V6(ip) => {
-                    common_rules.push([from_ipv6(ip.octets()), vec![Jump("from-ipv6")]].concat());
-                }
-            }
-        }
-        [common_rules, rare_rules, vec![vec![Drop]]].concat()
+    /// Matches the port's source MAC, and the EtherType that follows it in the frame.
+    fn match_own_mac(&self, ethertype: u16) -> NftExpr {
+        let Mac(mac) = self.mac;
+        Frame(
+            ETHERNET_SOURCE,
+            [&mac[..], &ethertype.to_be_bytes()].concat(),
+        )
+    }
+
+    fn match_ipv4_source(&self, ip: Ipv4Addr) -> Vec<NftExpr> {
+        vec![
+            self.match_own_mac(ETHERTYPE_IPV4),
+            Header(IPV4_SOURCE, ip.octets().into()),
+        ]
+    }
+
+    fn match_ipv6_source(&self, ip: Ipv6Addr) -> Vec<NftExpr> {
+        vec![
+            self.match_own_mac(ETHERTYPE_IPV6),
+            Header(IPV6_SOURCE, ip.octets().into()),
+        ]
+    }
+
+    fn accept_arp_from(&self, ip: Ipv4Addr) -> Vec<NftExpr> {
+        // Match ARP for IPv4 over Ethernet: protocol type 0x0800, with address lengths of 6 (MAC) and
+        // 4 (IPv4) bytes.
+        let is_for_ipv4 = Header(ARP_PROTOCOL_TYPE, vec![8, 0, 6, 4]);
+        let Mac(mac) = self.mac;
+        let sender = Header(ARP_SENDER, [&mac[..], &ip.octets()].concat());
+        vec![
+            self.match_own_mac(ETHERTYPE_ARP),
+            is_for_ipv4,
+            sender,
+            Accept,
+        ]
     }
 
     /// Builds the rules for IPv6 packets from one of the port's addresses.
     fn build_ipv6_rules(&self) -> Vec<Vec<NftExpr>> {
-        let mut rules = vec![
-            vec![Header(IPV6_NEXT_HEADER, vec![IPPROTO_TCP]), Accept],
-            // Accept later fragments: they have no ports or types, and are useless without the
-            // first.
-            vec![
-                Header(IPV6_NEXT_HEADER, vec![IPPROTO_FRAGMENT]),
-                AnyHeaderBit(IPV6_FRAGMENT_OFFSET, 0xfff8),
-                Accept,
-            ],
-            // Drop the authentication header, because nftables does not look behind it.
-            vec![NftExpr::Protocol(IPPROTO_AH), Drop],
-            // Drop a first fragment that has no data: its payload is only the 8-byte fragment
-            // header.
-            vec![
-                Header(IPV6_PAYLOAD_LENGTH, vec![0, 8, IPPROTO_FRAGMENT]),
-                Drop,
-            ],
-        ];
+        let mut rules = vec![vec![Header(IPV6_NEXT_HEADER, vec![IPPROTO_TCP]), Accept]];
+        rules.extend(build_ipv6_extension_header_rules());
+        rules.extend(self.build_icmpv6_rules());
+        rules.extend(drop_dhcp_replies_and_accept_rest(
+            DHCPV6_SERVER_PORT,
+            DHCPV6_CLIENT_PORT,
+        ));
+        rules
+    }
 
-        // Drop fragments with further extension headers. Those could push the transport header into
-        // a later fragment (RFC 7113), and nftables would then mistake the frame's padding for it.
-        for next_header in [
-            IPPROTO_HOPOPTS,
-            IPPROTO_ROUTING,
-            IPPROTO_FRAGMENT,
-            IPPROTO_DSTOPTS,
-        ] {
-            rules.push(vec![NftExpr::FragmentOf(next_header), Drop]);
-        }
-
-        // Accept neighbour advertisements for the port's own addresses. Drop all others, and the
-        // messages that only a router may send.
+    /// Builds the rules that accept neighbour advertisements for the port's own addresses. They drop
+    /// all others, and the messages that only a router may send.
+    fn build_icmpv6_rules(&self) -> Vec<Vec<NftExpr>> {
+        let mut rules = Vec::new();
         for ip in &self.addresses {
             if let IpAddr::V6(ip) = ip {
                 let target = Bits(NEIGHBOUR_ADVERT_TARGET, vec![0xff; 16], ip.octets().into());
@@ -228,6 +248,7 @@ impl SecuredPort {
                 ));
             }
         }
+
         for kind in [
             MLD_QUERY,
             ND_ROUTER_ADVERT,
@@ -237,13 +258,49 @@ impl SecuredPort {
         ] {
             rules.push(message_rule(IPPROTO_ICMPV6, kind, &[Drop]));
         }
-
-        rules.extend(drop_dhcp_replies_and_accept_rest(
-            DHCPV6_SERVER_PORT,
-            DHCPV6_CLIENT_PORT,
-        ));
         rules
     }
+}
+
+/// Derives the IPv6 link-local address from a MAC (modified EUI-64, RFC 4291 appendix A).
+fn link_local_address(Mac([a, b, c, d, e, f]): Mac) -> IpAddr {
+    const LINK_LOCAL_PREFIX: u128 = 0xfe80 << 112;
+    const UNIVERSAL_LOCAL_BIT: u8 = 2;
+
+    let interface_id = u64::from_be_bytes([a ^ UNIVERSAL_LOCAL_BIT, b, c, 0xff, 0xfe, d, e, f]);
+    IpAddr::V6((LINK_LOCAL_PREFIX | u128::from(interface_id)).into())
+}
+
+/// Builds the rules that keep a container from hiding a packet's transport header from later rules.
+fn build_ipv6_extension_header_rules() -> Vec<Vec<NftExpr>> {
+    let mut rules = vec![
+        // Accept later fragments: they have no ports or types, and are useless without the first.
+        vec![
+            Header(IPV6_NEXT_HEADER, vec![IPPROTO_FRAGMENT]),
+            AnyHeaderBit(IPV6_FRAGMENT_OFFSET, IPV6_FRAGMENT_OFFSET_MASK),
+            Accept,
+        ],
+        // Drop the authentication header, because nftables does not look behind it.
+        vec![NftExpr::Protocol(IPPROTO_AH), Drop],
+        // Drop a first fragment that has no data. This matches two adjacent fields: a payload length
+        // of 8, and a next header that is the 8-byte fragment header.
+        vec![
+            Header(IPV6_PAYLOAD_LENGTH, vec![0, 8, IPPROTO_FRAGMENT]),
+            Drop,
+        ],
+    ];
+
+    // Drop fragments with further extension headers. Those could push the transport header into a
+    // later fragment (RFC 7113), and nftables would then mistake the frame's padding for it.
+    for next_header in [
+        IPPROTO_HOPOPTS,
+        IPPROTO_ROUTING,
+        IPPROTO_FRAGMENT,
+        IPPROTO_DSTOPTS,
+    ] {
+        rules.push(vec![NftExpr::FragmentOf(next_header), Drop]);
+    }
+    rules
 }
 
 /// Builds the rules for IPv4 packets from one of the port's addresses.
@@ -251,7 +308,10 @@ fn build_ipv4_rules() -> Vec<Vec<NftExpr>> {
     let mut rules = vec![
         vec![Header(IPV4_PROTOCOL, vec![IPPROTO_TCP]), Accept],
         // Accept later fragments: they have no ports or types, and are useless without the first.
-        vec![AnyHeaderBit(IPV4_FRAGMENT_OFFSET, 0x1fff), Accept],
+        vec![
+            AnyHeaderBit(IPV4_FRAGMENT_OFFSET, IPV4_FRAGMENT_OFFSET_MASK),
+            Accept,
+        ],
         // Drop the messages that only a router may send.
         message_rule(IPPROTO_IGMP, IGMP_QUERY, &[Drop]),
         message_rule(IPPROTO_IGMP, IGMP_MULTICAST_ROUTER_ADVERT, &[Drop]),

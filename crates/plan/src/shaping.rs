@@ -1,7 +1,13 @@
 //! Traffic shaping: converts a `TrafficShape` into queueing disciplines (qdiscs) with sensible
 //! defaults, and into the equivalent `tc` commands.
 //!
-//! netpipe recognises its own qdiscs by their handles: `6e70:` for netem, and `6e71:` for tbf.
+//! netpipe recognises its own qdiscs by their handles: `6e70:` for netem (delay and loss), and
+//! `6e71:` for tbf (rate limit). A link has one of three arrangements:
+//!
+//! ```text
+//! root: netem        root: tbf        root: netem
+//!                                       class 6e70:1: tbf
+//! ```
 
 use crate::Step;
 use crate::step::veth_step;
@@ -54,18 +60,8 @@ fn compute_netem_params(shape: &TrafficShape, mtu: u32) -> Netem {
     let delay = to_nanos(shape.delay);
     let jitter = to_nanos(shape.jitter);
 
-    let speed = shape.rate.map_or(ASSUMED_LINK_BYTES_PER_SEC, |rate| {
-        rate.0.min(ASSUMED_LINK_BYTES_PER_SEC)
-    });
-    let bytes_in_flight =
-        u128::from(speed) * u128::from(delay + jitter) / u128::from(NANOS_PER_SEC);
-    // Allow 50% more packets, because not all packets are full-sized.
-    let packets = bytes_in_flight * 3 / 2 / u128::from(mtu.max(1));
-    let packets = u64::try_from(packets).unwrap_or(MAX_NETEM_QUEUE_PACKETS);
-    let packets = packets.clamp(MIN_NETEM_QUEUE_PACKETS, MAX_NETEM_QUEUE_PACKETS);
-
     Netem {
-        limit: u32::try_from(packets).unwrap_or(u32::MAX),
+        limit: compute_netem_queue_packets(shape.rate, delay + jitter, mtu),
         delay,
         jitter,
         loss: to_probability(shape.loss),
@@ -76,6 +72,29 @@ fn compute_netem_params(shape: &TrafficShape, mtu: u32) -> Netem {
         gap: u32::from(shape.reorder.is_some()),
         has_foreign_options: false,
     }
+}
+
+/// Returns how many packets netem must queue to hold everything that is in flight during
+/// `max_delay_nanos`.
+fn compute_netem_queue_packets(
+    rate: Option<BytesPerSecond>,
+    max_delay_nanos: u64,
+    mtu: u32,
+) -> u32 {
+    let speed = match rate {
+        Some(BytesPerSecond(rate)) => rate.min(ASSUMED_LINK_BYTES_PER_SEC),
+        None => ASSUMED_LINK_BYTES_PER_SEC,
+    };
+    let bytes_in_flight =
+        u128::from(speed) * u128::from(max_delay_nanos) / u128::from(NANOS_PER_SEC);
+
+    // Allow 50% more packets, because not all packets are full-sized.
+    let needed = bytes_in_flight * 3 / 2 / u128::from(mtu.max(1));
+    let limit = needed.clamp(
+        MIN_NETEM_QUEUE_PACKETS.into(),
+        MAX_NETEM_QUEUE_PACKETS.into(),
+    );
+    u32::try_from(limit).unwrap_or(u32::MAX)
 }
 
 fn compute_tbf_params(shape: &TrafficShape, rate: BytesPerSecond, mtu: u32) -> Result<Tbf> {
@@ -203,16 +222,19 @@ impl ShapingStep {
         let tc = |verb: &str, arguments: String| {
             format!("{enter} tc qdisc {verb} dev {dev} {arguments}")
         };
+        // The root is netem whenever there is one, so adding or removing netem changes the root's kind.
         let root_changes = before.netem.is_some() != desired.netem.is_some();
+        let deletes_root = desired.is_empty() || (root_changes && !before.is_empty());
+        let deletes_only_tbf = !root_changes && before.tbf.is_some() && desired.tbf.is_none();
 
         let mut lines = Vec::new();
-        if desired.is_empty() || (root_changes && !before.is_empty()) {
+        if deletes_root {
             lines.push(tc("del", "root".into()));
         }
         if let Some(netem) = &desired.netem {
             let arguments = format!("root handle 6e70: netem {}", format_netem_args(netem));
             lines.push(tc("replace", arguments));
-            if desired.tbf.is_none() && before.tbf.is_some() && !root_changes {
+            if deletes_only_tbf {
                 lines.push(tc("del", "parent 6e70:1".into()));
             }
         }
@@ -274,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_said_is_computed() {
+    fn omitted_burst_and_latency_get_defaults() {
         let tbf = |text: &str, mtu| {
             shape_to_qdiscs(&parse_shape_json(text), mtu)
                 .unwrap()
@@ -297,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_on_its_way_fits() {
+    fn the_netem_queue_holds_all_packets_in_flight() {
         let limit = |text: &str| {
             shape_to_qdiscs(&parse_shape_json(text), 1500)
                 .unwrap()
@@ -313,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn a_burst_holds_a_packet_and_ends() {
+    fn too_small_or_too_long_bursts_are_rejected() {
         let error_message = |text: &str, mtu| {
             shape_to_qdiscs(&parse_shape_json(text), mtu)
                 .unwrap_err()
@@ -338,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_make_one_of_the_other() {
+    fn tc_commands_turn_the_old_qdiscs_into_the_new() {
         const RATE_ONLY_SHAPE: &str = r#"{"rate":"10mbit"}"#;
         const DELAY_JITTER_REORDER_SHAPE: &str =
             r#"{"delay":"100ms","jitter":"5ms","reorder":"25%"}"#;

@@ -1,6 +1,7 @@
 //! Plans removing an attachment, from its record and the current state.
 //!
-//! An owner mark is the link alias by which netpipe recognises the links that it created.
+//! An attachment is a link that netpipe has given to a container or namespace, its target. An owner
+//! mark is the link alias by which netpipe recognises the links that it created.
 
 use ipnetwork::IpNetwork;
 
@@ -8,12 +9,12 @@ use crate::link_kind::{self, ovs};
 use crate::step::ipoib_step::IpoibStep;
 use crate::step::nic_subinterface_step::{HostRouteToContainer, NicSubinterfaceStep};
 use crate::step::policy_routing_step;
-use crate::{NetnsSide, Step, default_routes, lease, port_security};
+use crate::{NetnsSide, RouteWithIfName, Step, default_routes, lease, port_security};
 use netpipe_base::Result;
 use netpipe_lookup::NetnsSnapshot;
 use netpipe_registry::nic_link::HostShim;
 use netpipe_registry::record::{AttachmentRecord, auto_bridge_owner_mark};
-use netpipe_spec::{LinkKind, Mac, sysctl_values_equal};
+use netpipe_spec::{LinkKind, Mac, Sysctl, sysctl_values_equal};
 use netpipe_sys::addr::InterfaceAddress;
 use netpipe_sys::firewall::BridgeAcceptRule;
 use netpipe_sys::link::Link;
@@ -50,39 +51,59 @@ pub fn detach_link_steps(record: &AttachmentRecord) -> Result<Vec<Step>> {
 /// it replaced in the target, after its link is deleted.
 ///
 /// Skips a route whose link is missing or down, or whose place another route has taken. Skips a
-/// sysctl that has been changed since, and the sysctls in `shared`, which other attachments rely
-/// on.
+/// sysctl that has been changed since, and those in `shared_sysctl_keys`, which other attachments
+/// rely on.
 pub fn restore_routes_and_sysctls_steps(
     record: &AttachmentRecord,
-    shared: &[String],
+    shared_sysctl_keys: &[String],
     netns_state: &NetnsSnapshot,
 ) -> Vec<Step> {
     let mut steps = policy_routing_step::delete_rule_steps(record, &record.addresses);
     for saved in &record.saved.routes {
-        let is_occupied = netns_state.routes.iter().any(|route| {
-            default_routes::conflicts_with_saved_route(route, &saved.route, record)
-                && netns_state.link_name(route.link) != Some(record.owner.ifname.as_str())
-        });
-        if netns_state.link(&saved.dev).is_some_and(|link| link.up) && !is_occupied {
+        if can_restore_route(record, saved, netns_state) {
             steps.push(Step::AddRoute(saved.clone()));
         }
     }
-
-    let settings = record.saved.sysctls.iter();
-    for saved in settings.filter(|saved| !shared.contains(&saved.key)) {
-        let current = netns_state.sysctls.get(&saved.key);
-        if let (Some(current), Some(required)) = (current, record.required_sysctl_value(&saved.key))
-            && sysctl_values_equal(current, required)
-            && !sysctl_values_equal(current, &saved.value)
-        {
-            steps.push(Step::new_set_sysctl(
-                NetnsSide::Target,
-                saved.clone(),
-                current,
-            ));
+    for saved in &record.saved.sysctls {
+        if !shared_sysctl_keys.contains(&saved.key) {
+            steps.extend(restore_sysctl_step(record, saved, netns_state));
         }
     }
     steps
+}
+
+/// Returns whether a saved route's link is up, and no route of another link has taken its place.
+fn can_restore_route(
+    record: &AttachmentRecord,
+    saved: &RouteWithIfName,
+    netns_state: &NetnsSnapshot,
+) -> bool {
+    let is_link_up = netns_state.link(&saved.dev).is_some_and(|link| link.up);
+    let is_occupied = netns_state.routes.iter().any(|route| {
+        default_routes::conflicts_with_saved_route(route, &saved.route, record)
+            && netns_state.link_name(route.link) != Some(record.owner.ifname.as_str())
+    });
+    is_link_up && !is_occupied
+}
+
+/// Plans giving a sysctl its `saved` value, if it still has the value that the attachment set.
+fn restore_sysctl_step(
+    record: &AttachmentRecord,
+    saved: &Sysctl,
+    netns_state: &NetnsSnapshot,
+) -> Option<Step> {
+    let current = netns_state.sysctls.get(&saved.key)?;
+    let set_by_attachment = record.required_sysctl_value(&saved.key)?;
+    if !sysctl_values_equal(current, set_by_attachment)
+        || sysctl_values_equal(current, &saved.value)
+    {
+        return None;
+    }
+    Some(Step::new_set_sysctl(
+        NetnsSide::Target,
+        saved.clone(),
+        current,
+    ))
 }
 
 /// Plans the cleanup after the last attachment leaves a bridge: deletes the bridge's firewall
@@ -91,6 +112,7 @@ pub fn unused_bridge_cleanup_steps(
     record: &AttachmentRecord,
     rules: Vec<BridgeAcceptRule>,
 ) -> Vec<Step> {
+    // The first step covers an Open vSwitch bridge. The others are only for a Linux bridge.
     let mut steps: Vec<_> = ovs::delete_unused_bridge_step(record).into_iter().collect();
     if record.kind != LinkKind::Bridge {
         return steps;
@@ -151,13 +173,15 @@ pub fn is_unused_auto_vlan(
     links: &[Link],
     addresses: &[InterfaceAddress],
 ) -> bool {
+    let expected_mac = None;
     vlan.vlan.is_some()
-        && vlan.matches_mac_or_owner_mark(None, Some(mark))
+        && vlan.matches_mac_or_owner_mark(expected_mac, Some(mark))
         && vlan.master.is_none()
         && !has_dependents_or_addresses(vlan, links, addresses)
 }
 
-/// Plans removing the addresses that a crashed command was adding to an existing link.
+/// Plans removing the addresses that a crashed command was adding to an existing link. The record
+/// lists them in `adding`.
 pub fn roll_back_added_address_steps(record: &AttachmentRecord) -> Vec<Step> {
     let dev = &record.owner.ifname;
     let mut steps = lease::undo_interrupted_request_steps(record);

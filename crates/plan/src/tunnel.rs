@@ -1,5 +1,5 @@
-//! Plans creating the missing parts of a kernel tunnel from its record and the current state, and
-//! plans removing the tunnel.
+//! Plans creating the missing parts of a kernel tunnel from its record and the current state
+//! (`converge_all_links_steps`), and plans removing the tunnel (`delete_links_and_bridge_steps`).
 //!
 //! A mesh is a tunnel with one link for each peer (remote host). Its links are isolated bridge
 //! ports, which do not forward to each other and so cannot form a loop.
@@ -13,31 +13,9 @@ use crate::{HostIpConfigStep, NetnsSide, Step};
 use netpipe_lookup::underlay::TunnelKernelState;
 use netpipe_registry::record::auto_bridge_owner_mark;
 use netpipe_registry::tunnel::TunnelRecord;
-use netpipe_spec::{BridgeOrPortFlag, IPV6_MIN_MTU, PortVlans, TunnelKind, VlanId};
+use netpipe_spec::{BridgeOrPortFlag, IPV6_MIN_MTU, IfName, PortVlans, TunnelKind, VlanId};
 use netpipe_sys::link::Link;
 use netpipe_sys::tunnel::KernelTunnel;
-
-/// Returns the current MTU of a netpipe bridge if it exceeds `mtu`, so that a tunnel with that MTU
-/// has to lower it.
-pub fn bridge_mtu_if_too_large(bridge: Option<&Link>, mtu: u32) -> Option<u32> {
-    let bridge = bridge.filter(|bridge| bridge::is_created_by_netpipe(bridge))?;
-    Some(bridge.mtu).filter(|bridge_mtu| *bridge_mtu > mtu)
-}
-
-/// Returns whether the existing kernel link matches the record. If not, the link must be recreated.
-pub fn link_matches_record(record: &TunnelRecord, kernel_state: &TunnelKernelState) -> bool {
-    kernel_state.tunnel.as_ref().is_some_and(|tunnel| {
-        let mac_matches = record.mac.is_none() || tunnel.link.mac == record.mac;
-        // Compare the device only if the record names one: for a multicast group the kernel reports
-        // its own choice.
-        let dev_matches = record.dev.is_none() || tunnel.dev == kernel_state.dev;
-        let fragmentation_matches = tunnel.fragments || !record.fragments;
-        tunnel.encap.to_kernel_form() == record.encap.to_kernel_form()
-            && mac_matches
-            && dev_matches
-            && fragmentation_matches
-    })
-}
 
 /// The desired bridge port settings of one link of a tunnel.
 struct DesiredBridgePort {
@@ -60,25 +38,44 @@ pub fn converge_all_links_steps(
         .find_map(|kernel_state| kernel_state.vlans.as_ref());
     let mut steps = Vec::new();
     for (link, kernel_state) in record.per_link_records().into_iter().zip(links) {
-        let default_pvid = bridge_default_pvid(kernel_state);
-        // Start from the port's current VLANs, so that unrecorded ones are kept. A former access
-        // port has none to keep, so it starts from the default VLAN.
-        let current_vlans = match kernel_state.vlans.as_ref().or(sibling_vlans) {
-            Some(vlans) if old_record.vlan.is_none() => vlans.clone(),
-            _ => PortVlans::from_default_pvid(default_pvid),
-        };
-        let unrecorded_vlans = old_record.vlans.reverted_from(current_vlans, default_pvid);
-        let edited_vlans = record.vlans.applied_to(unrecorded_vlans, default_pvid);
-
+        // Keep an isolation that someone else has set, but not one that only the old mesh needed.
+        let keeps_isolation = !old_record.is_mesh() && is_port_currently_isolated(kernel_state);
+        let current_vlans = kernel_state.vlans.as_ref().or(sibling_vlans);
         let port = DesiredBridgePort {
             is_first: link.name == record.name,
-            is_isolated: record.is_mesh()
-                || (!old_record.is_mesh() && is_port_currently_isolated(kernel_state)),
-            vlans: record.vlan.map_or(edited_vlans, PortVlans::for_access_port),
+            is_isolated: record.is_mesh() || keeps_isolation,
+            vlans: desired_port_vlans(
+                old_record,
+                record,
+                current_vlans,
+                bridge_default_pvid(kernel_state),
+            ),
         };
         steps.extend(converge_one_link_steps(&link, kernel_state, &port));
     }
     steps
+}
+
+/// Returns the VLANs that a port should have. A record's `vlan` is its access VLAN, and its `vlans`
+/// are edits, which apply on top of the VLANs that netpipe has not recorded.
+fn desired_port_vlans(
+    old_record: &TunnelRecord,
+    record: &TunnelRecord,
+    current_vlans: Option<&PortVlans>,
+    default_pvid: Option<VlanId>,
+) -> PortVlans {
+    if let Some(access_vlan) = record.vlan {
+        return PortVlans::for_access_port(access_vlan);
+    }
+
+    // A former access port has no unrecorded VLANs to keep, so it starts from the default VLAN.
+    let was_access_port = old_record.vlan.is_some();
+    let base_vlans = match current_vlans {
+        Some(vlans) if !was_access_port => vlans.clone(),
+        _ => PortVlans::from_default_pvid(default_pvid),
+    };
+    let unrecorded_vlans = old_record.vlans.reverted_from(base_vlans, default_pvid);
+    record.vlans.applied_to(unrecorded_vlans, default_pvid)
 }
 
 fn bridge_default_pvid(kernel_state: &TunnelKernelState) -> Option<VlanId> {
@@ -100,60 +97,79 @@ fn converge_one_link_steps(
     kernel_state: &TunnelKernelState,
     port: &DesiredBridgePort,
 ) -> Vec<Step> {
+    // A link that does not match the record is deleted, and then counts as missing.
     let mut steps = Vec::new();
-    // A link that does not match the record is recreated, so plan as if it were missing.
-    let existing = if link_matches_record(record, kernel_state) {
-        kernel_state.tunnel.as_ref()
-    } else {
-        None
-    };
-    let name = &record.name;
-
-    // Create the bridge and the link, and give the link its owner mark and MTU.
-    if existing.is_none() && kernel_state.tunnel.is_some() {
+    let mut existing = kernel_state.tunnel.as_ref();
+    if existing.is_some() && !link_matches_record(record, kernel_state) {
         steps.push(delete_link_step(record));
+        existing = None;
     }
+
     if port.is_first {
         steps.extend(create_bridge_steps(record, kernel_state));
     }
-    if existing.is_none() {
-        steps.push(add_link_step(record));
+    match existing {
+        Some(tunnel) => steps.extend(update_link_steps(record, &tunnel.link)),
+        None => steps.extend([add_link_step(record), mark_link_step(record)]),
     }
 
-    let alias = record.owner_mark();
-    if existing.and_then(|existing| existing.link.alias.as_ref()) != Some(&alias) {
-        let name = name.clone();
-        steps.push(Step::Tunnel(TunnelStep::Mark { name, alias }));
-    }
-    if let Some(existing) = existing.filter(|existing| existing.link.mtu != record.mtu) {
-        steps.push(Step::new_set_mtu(
-            NetnsSide::Host,
-            name,
-            record.mtu,
-            existing.link.mtu,
+    if let Some(bridge_name) = &record.bridge {
+        steps.extend(join_bridge_steps(
+            record,
+            bridge_name,
+            kernel_state,
+            existing,
+            port,
         ));
-    }
-
-    steps.extend(join_bridge_steps(record, kernel_state, existing, port));
-    let had_ipv6 = existing.is_some_and(|existing| existing.link.mtu >= IPV6_MIN_MTU);
-    if record.bridge.is_none() && !had_ipv6 && record.mtu >= IPV6_MIN_MTU {
+    } else if gains_ipv6(record, existing) {
         // Ignore router advertisements: the remote end may be in a container, which could pose as a
         // router.
         steps.extend(bridge::disable_accept_ra_step(
-            name,
+            &record.name,
             kernel_state.accept_ra.as_deref(),
         ));
     }
 
-    if !existing.is_some_and(|existing| existing.link.up) {
-        steps.push(Step::new_link_up(NetnsSide::Host, name));
+    if !existing.is_some_and(|tunnel| tunnel.link.up) {
+        steps.push(Step::new_link_up(NetnsSide::Host, &record.name));
     }
+    let link_exists = existing.is_some();
     steps.extend(address_route_and_peer_steps(
         record,
         kernel_state,
-        existing.is_some(),
+        link_exists,
     ));
     steps
+}
+
+/// Plans giving an existing link the recorded owner mark and MTU.
+fn update_link_steps(record: &TunnelRecord, link: &Link) -> Vec<Step> {
+    let mut steps = Vec::new();
+    if link.alias != Some(record.owner_mark()) {
+        steps.push(mark_link_step(record));
+    }
+    if link.mtu != record.mtu {
+        steps.push(Step::new_set_mtu(
+            NetnsSide::Host,
+            &record.name,
+            record.mtu,
+            link.mtu,
+        ));
+    }
+    steps
+}
+
+fn mark_link_step(record: &TunnelRecord) -> Step {
+    Step::Tunnel(TunnelStep::Mark {
+        name: record.name.clone(),
+        alias: record.owner_mark(),
+    })
+}
+
+/// Returns whether the link gets IPv6, because it is created or its MTU becomes large enough.
+fn gains_ipv6(record: &TunnelRecord, existing: Option<&KernelTunnel>) -> bool {
+    let had_ipv6 = existing.is_some_and(|tunnel| tunnel.link.mtu >= IPV6_MIN_MTU);
+    !had_ipv6 && record.mtu >= IPV6_MIN_MTU
 }
 
 /// Plans creating the tunnel's bridge, or finishing a bridge that a killed command left half
@@ -186,65 +202,42 @@ fn add_link_step(record: &TunnelRecord) -> Step {
     }))
 }
 
-/// Plans making the tunnel's link a port of its bridge. A link that needs VLANs or isolation is
-/// down while it joins, so that no frame passes in the bridge's default VLAN or before the port is
-/// isolated.
+/// Plans making the tunnel's link a port of its bridge, and adjusting that bridge. `existing` is
+/// `None` if the link is being created.
 fn join_bridge_steps(
     record: &TunnelRecord,
+    bridge_name: &IfName,
     kernel_state: &TunnelKernelState,
     existing: Option<&KernelTunnel>,
     port: &DesiredBridgePort,
 ) -> Vec<Step> {
-    let Some(name) = &record.bridge else {
-        return Vec::new();
-    };
-
-    let mut steps = Vec::new();
     let bridge = kernel_state.bridge.as_ref();
-    let has_vlans = record.port_vlans().is_some();
-    if port.is_first && has_vlans && !bridge.is_some_and(|bridge| bridge.vlan_filtering) {
-        steps.push(Step::Vlan(VlanStep::new_enable_filtering(name)));
+    let mut steps = Vec::new();
+    let is_filtering = bridge.is_some_and(|bridge| bridge.vlan_filtering);
+    if port.is_first && record.port_vlans().is_some() && !is_filtering {
+        steps.push(Step::Vlan(VlanStep::new_enable_filtering(bridge_name)));
     }
 
-    let current_vlans = existing.and(kernel_state.vlans.clone());
-    let is_port = current_vlans.is_some();
-    let must_set_down = !is_port
-        && (has_vlans || port.is_isolated)
-        && existing.is_some_and(|tunnel| tunnel.link.up);
-    if must_set_down {
-        steps.push(Step::Lan(HostIpConfigStep::SetAdmin {
-            name: record.name.clone(),
-            up: false,
-        }));
-    }
-
-    // Add the link to the bridge, and then set its isolation and VLANs.
-    if !is_port {
-        steps.push(Step::new_set_master(&record.name, Some(name), None));
-    }
-    if port.is_isolated != (is_port && is_port_currently_isolated(kernel_state)) {
-        steps.push(Step::SetFlag {
-            name: record.name.clone(),
-            flag: BridgeOrPortFlag::Isolated,
-            on: port.is_isolated,
-        });
-    }
-    let before = current_vlans
-        .unwrap_or_else(|| PortVlans::from_default_pvid(bridge_default_pvid(kernel_state)));
-    if before != port.vlans {
-        steps.push(Step::Vlan(VlanStep::SetPortVlans {
-            port: record.name.clone(),
-            is_bridge_itself: false,
-            desired: port.vlans.clone(),
-            before,
-        }));
-    }
-
-    if must_set_down {
-        steps.push(Step::Lan(HostIpConfigStep::SetAdmin {
-            name: record.name.clone(),
-            up: true,
-        }));
+    // The kernel state has VLANs only for a link that is a port of the bridge.
+    if existing.is_some()
+        && let Some(current_vlans) = &kernel_state.vlans
+    {
+        let is_isolated = is_port_currently_isolated(kernel_state);
+        steps.extend(configure_port_steps(
+            &record.name,
+            port,
+            is_isolated,
+            current_vlans.clone(),
+        ));
+    } else {
+        let is_up = existing.is_some_and(|tunnel| tunnel.link.up);
+        steps.extend(add_port_steps(
+            record,
+            bridge_name,
+            kernel_state,
+            port,
+            is_up,
+        ));
     }
 
     // Set the bridge's MTU only after the link has joined: a bridge whose MTU was never set follows
@@ -255,9 +248,75 @@ fn join_bridge_steps(
     {
         steps.push(Step::Tunnel(TunnelStep::BridgeMtu {
             name: record.name.clone(),
-            bridge: name.clone(),
+            bridge: bridge_name.clone(),
             mtu: record.mtu,
             before,
+        }));
+    }
+    steps
+}
+
+/// Plans adding a link to its bridge. A link that needs VLANs or isolation is down while it joins, so
+/// that no frame passes in the bridge's default VLAN or before the port is isolated.
+fn add_port_steps(
+    record: &TunnelRecord,
+    bridge_name: &IfName,
+    kernel_state: &TunnelKernelState,
+    port: &DesiredBridgePort,
+    is_up: bool,
+) -> Vec<Step> {
+    let old_master = None;
+    let mut steps = vec![Step::new_set_master(
+        &record.name,
+        Some(bridge_name),
+        old_master,
+    )];
+    let starts_isolated = false;
+    let initial_vlans = PortVlans::from_default_pvid(bridge_default_pvid(kernel_state));
+    steps.extend(configure_port_steps(
+        &record.name,
+        port,
+        starts_isolated,
+        initial_vlans,
+    ));
+
+    if is_up && (record.port_vlans().is_some() || port.is_isolated) {
+        steps.insert(
+            0,
+            Step::Lan(HostIpConfigStep::SetAdmin {
+                name: record.name.clone(),
+                up: false,
+            }),
+        );
+        steps.push(Step::Lan(HostIpConfigStep::SetAdmin {
+            name: record.name.clone(),
+            up: true,
+        }));
+    }
+    steps
+}
+
+/// Plans changing the isolation and the VLANs of the port `name` to the `desired` ones.
+fn configure_port_steps(
+    name: &IfName,
+    desired: &DesiredBridgePort,
+    is_isolated: bool,
+    current_vlans: PortVlans,
+) -> Vec<Step> {
+    let mut steps = Vec::new();
+    if is_isolated != desired.is_isolated {
+        steps.push(Step::SetFlag {
+            name: name.clone(),
+            flag: BridgeOrPortFlag::Isolated,
+            on: desired.is_isolated,
+        });
+    }
+    if current_vlans != desired.vlans {
+        steps.push(Step::Vlan(VlanStep::SetPortVlans {
+            port: name.clone(),
+            is_bridge_itself: false,
+            desired: desired.vlans.clone(),
+            before: current_vlans,
         }));
     }
     steps
@@ -305,6 +364,29 @@ fn address_route_and_peer_steps(
     steps
 }
 
+/// Returns the current MTU of a netpipe bridge if it exceeds `mtu`, so that a tunnel with that MTU
+/// has to lower it.
+pub fn bridge_mtu_if_too_large(bridge: Option<&Link>, mtu: u32) -> Option<u32> {
+    let bridge = bridge.filter(|bridge| bridge::is_created_by_netpipe(bridge))?;
+    Some(bridge.mtu).filter(|bridge_mtu| *bridge_mtu > mtu)
+}
+
+/// Returns whether the existing kernel link matches the record. If not, the link must be recreated.
+pub fn link_matches_record(record: &TunnelRecord, kernel_state: &TunnelKernelState) -> bool {
+    kernel_state.tunnel.as_ref().is_some_and(|tunnel| {
+        let mac_matches = record.mac.is_none() || tunnel.link.mac == record.mac;
+        // Compare the device only if the record names one: for a multicast group the kernel reports
+        // its own choice.
+        let dev_matches = record.dev.is_none() || tunnel.dev == kernel_state.dev;
+        // A link that fragments packets is also accepted for a record that does not ask for that.
+        let fragmentation_matches = tunnel.fragments || !record.fragments;
+        tunnel.encap.to_kernel_form() == record.encap.to_kernel_form()
+            && mac_matches
+            && dev_matches
+            && fragmentation_matches
+    })
+}
+
 pub fn delete_link_step(record: &TunnelRecord) -> Step {
     Step::Tunnel(TunnelStep::Del {
         name: record.name.clone(),
@@ -317,22 +399,22 @@ pub fn delete_link_step(record: &TunnelRecord) -> Step {
 /// Unless `bridge_is_used`, also removes an automatically created bridge that is left empty.
 pub fn delete_links_and_bridge_steps(record: &TunnelRecord, bridge_is_used: bool) -> Vec<Step> {
     let mut steps = Vec::from_iter(record.per_link_records().iter().map(delete_link_step));
-    let Some(name) = &record.bridge else {
+    let Some(bridge_name) = &record.bridge else {
         return steps;
     };
 
-    if let Some(before) = record.bridge_mtu {
+    if let Some(original_mtu) = record.bridge_mtu {
         steps.push(Step::Tunnel(TunnelStep::BridgeMtu {
             name: record.name.clone(),
-            bridge: name.clone(),
-            mtu: before,
+            bridge: bridge_name.clone(),
+            mtu: original_mtu,
             before: record.mtu,
         }));
     }
     if !bridge_is_used {
         steps.push(Step::DelUnusedBridge {
-            name: name.clone(),
-            mac: Some(bridge::derive_bridge_mac(&record.owner_id(), name)),
+            name: bridge_name.clone(),
+            mac: Some(bridge::derive_bridge_mac(&record.owner_id(), bridge_name)),
             mark: auto_bridge_owner_mark(Some(record.store)),
         });
     }

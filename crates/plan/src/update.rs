@@ -1,4 +1,6 @@
-//! Plans changing an existing attachment's link from one record to another.
+//! Plans changing an existing attachment's link from one record (`before`) to another (`after`): on
+//! the host (`host_side_update_steps`), on a tenant's router (`router_port_update_steps`), and in
+//! the target, the container itself (`find_routes_to_delete_first` and `address_update_steps`).
 //!
 //! The steps are correct for any state between the two records. The same plan therefore finishes an
 //! interrupted change, and undoes a change if the records are swapped.
@@ -154,36 +156,66 @@ pub fn find_routes_to_delete_first(
 ) -> Vec<RouteWithIfName> {
     let dev = &after.owner.ifname;
     let index = netns_state.link(dev).map(|link| link.index);
-    let [old_routes, new_routes] = [before, after].map(main_table_routes_from_record);
-    let freed = find_freed_addresses(before, after);
-    let [old_addresses, new_addresses] =
-        [before, after].map(AttachmentRecord::static_and_leased_addresses);
-    let loses_all = |predicate: &dyn Fn(&IpNetwork) -> bool| {
-        old_addresses.iter().any(predicate) && !new_addresses.iter().any(predicate)
-    };
-    let loses_subnet = |gateway: IpAddr| loses_all(&|address| address.contains(gateway));
+    let losses = LinkLosses::new(before, after);
 
-    let is_stale = |route: &&Route| {
-        let is_in = |routes: &[Route]| routes.iter().any(|entry| entry.is_same_as(route));
-        let is_dropped = is_in(&old_routes) && !is_in(&new_routes);
-        let loses_gateway = route.gateway.is_some_and(loses_subnet);
-        let loses_source = freed
-            .iter()
-            .any(|address| Some(address.ip()) == route.source);
-        let loses_family = route.destination.is_ipv4() && loses_all(&IpNetwork::is_ipv4);
-        is_dropped || loses_gateway || loses_source || loses_family
-    };
-
-    let link_routes = netns_state
-        .routes
-        .iter()
-        .filter(|route| Some(route.link) == index && !route.is_proto_kernel() && !route.multipath);
-    let mut stale = Vec::from_iter(link_routes.filter(is_stale).map(|route| RouteWithIfName {
-        dev: dev.clone(),
-        route: route.clone(),
-    }));
+    let mut stale = Vec::new();
+    for route in &netns_state.routes {
+        let is_movable = Some(route.link) == index && !route.is_proto_kernel() && !route.multipath;
+        if is_movable && losses.affects(route) {
+            stale.push(RouteWithIfName {
+                dev: dev.clone(),
+                route: route.clone(),
+            });
+        }
+    }
     stale.sort_by_key(|entry| entry.route.gateway.is_none());
     stale
+}
+
+/// A link's routes and addresses before and after a change, to find out what the link loses.
+struct LinkLosses {
+    old_routes: Vec<Route>,
+    new_routes: Vec<Route>,
+    old_addresses: Vec<IpNetwork>,
+    new_addresses: Vec<IpNetwork>,
+    freed_addresses: Vec<IpNetwork>,
+}
+
+impl LinkLosses {
+    fn new(before: &AttachmentRecord, after: &AttachmentRecord) -> Self {
+        Self {
+            old_routes: main_table_routes_from_record(before),
+            new_routes: main_table_routes_from_record(after),
+            old_addresses: before.static_and_leased_addresses(),
+            new_addresses: after.static_and_leased_addresses(),
+            freed_addresses: find_freed_addresses(before, after),
+        }
+    }
+
+    /// Returns whether the change drops `route`, or an address that it depends on.
+    fn affects(&self, route: &Route) -> bool {
+        let is_in = |routes: &[Route]| routes.iter().any(|entry| entry.is_same_as(route));
+        let is_dropped = is_in(&self.old_routes) && !is_in(&self.new_routes);
+        let loses_gateway = route
+            .gateway
+            .is_some_and(|gateway| self.loses_subnet_of(gateway));
+        let loses_source = self
+            .freed_addresses
+            .iter()
+            .any(|address| Some(address.ip()) == route.source);
+        let loses_family =
+            route.destination.is_ipv4() && self.loses_last_address(IpNetwork::is_ipv4);
+        is_dropped || loses_gateway || loses_source || loses_family
+    }
+
+    fn loses_subnet_of(&self, ip: IpAddr) -> bool {
+        self.loses_last_address(|address| address.contains(ip))
+    }
+
+    /// Returns whether the link has a matching address before the change, but none afterwards.
+    fn loses_last_address(&self, matches: impl Fn(&IpNetwork) -> bool) -> bool {
+        self.old_addresses.iter().any(&matches) && !self.new_addresses.iter().any(&matches)
+    }
 }
 
 /// Returns the key of the `promote_secondaries` sysctl. If that is off, the kernel deletes all IPv4
@@ -212,72 +244,142 @@ pub fn address_update_steps(
     netns_state: &NetnsSnapshot,
 ) -> AddressUpdateSteps {
     let dev = &after.owner.ifname;
-    let delete_step = |ip: &IpNetwork| Step::new_delete_address(NetnsSide::Target, dev, *ip);
-    let dropped = before
-        .addresses
-        .iter()
-        .filter(|ip| !after.addresses.contains(ip));
-    // A link cannot have one IPv6 address with two prefix lengths, so such an address must be
-    // deleted before it is added again.
-    let (resized, removed): (Vec<IpNetwork>, Vec<IpNetwork>) =
-        dropped.partition(|ip| ip.is_ipv6() && missing.iter().any(|new| new.ip() == ip.ip()));
-
-    let readded = find_addresses_to_reorder(before, after, missing, netns_state);
-
-    let routes_with_source = find_routes_losing_source(dev, &resized, netns_state);
-
-    // Plan placeholders for the addresses and routes that are missing for a moment.
-    let mut placeholders = PlaceholderAddressesAndRoutes::default();
-    for route in &routes_with_source {
-        placeholders.include_route(&route.dev, route.route.clone());
-    }
-    for address in &resized {
-        plan_ipv6_prefix_change_placeholder(&mut placeholders, *address, before, after);
-    }
-    for address in find_addresses_losing_primary(dev, &removed, &readded, netns_state) {
-        // An address that is also being added as a /32 needs no separate placeholder.
-        if !missing.contains(&address.ip().into()) {
-            placeholders.include_address(dev, address);
-        }
-    }
+    let changes = AddressChanges::classify(before, after, missing, netns_state);
+    let placeholders = changes.plan_placeholders(before, after, netns_state);
     let (add_placeholders, delete_placeholders) =
         placeholders.into_add_and_delete_steps(dev, netns_state);
 
-    // Change the addresses. The routes that would lose their source are deleted first, and added
-    // again last.
-    let mut steps = Vec::from_iter(routes_with_source.iter().cloned().map(Step::DelRoute));
-    steps.extend(resized.iter().map(delete_step));
-    steps.extend(
-        missing
-            .iter()
-            .map(|ip| Step::new_add_address(NetnsSide::Target, dev, *ip)),
-    );
-    steps.extend(removed.iter().map(delete_step));
-    for ip in &readded {
-        steps.extend([
-            delete_step(ip),
-            Step::new_add_address(NetnsSide::Target, dev, *ip),
-        ]);
-    }
-    steps.extend(routes_with_source.into_iter().map(Step::AddRoute));
-
-    // Turn `promote_secondaries` on for the duration of the steps, if they delete an IPv4 address.
-    let key = promote_secondaries_sysctl_key(dev.as_str());
-    let deletes_ipv4 = removed.iter().chain(&readded).any(IpNetwork::is_ipv4);
-    let is_promotion_off = netns_state
-        .sysctls
-        .get(&key)
-        .is_some_and(|value| value == "0");
-    if deletes_ipv4 && is_promotion_off {
-        let promote = Step::new_set_sysctl(NetnsSide::Target, Sysctl::new(key, "1"), "0");
-        steps.extend(promote.inverse());
-        steps.insert(0, promote);
+    let mut steps = changes.to_steps(dev);
+    if changes.deletes_ipv4() {
+        steps = with_promotion_enabled(steps, dev, netns_state);
     }
     AddressUpdateSteps {
         add_placeholders,
         changes: steps,
         delete_placeholders,
     }
+}
+
+/// What happens to each of a link's addresses in a change.
+struct AddressChanges<'a> {
+    /// The addresses to add.
+    missing: &'a [IpNetwork],
+    /// The old IPv6 addresses that get another prefix length. A link cannot have one IPv6 address
+    /// twice, so these are deleted before they are added again.
+    resized: Vec<IpNetwork>,
+    /// The other old addresses, which are deleted after the additions.
+    removed: Vec<IpNetwork>,
+    /// The IPv4 addresses that are deleted and added again, so that another becomes the primary.
+    demoted: Vec<IpNetwork>,
+    /// The routes whose preferred source is a resized address.
+    routes_losing_source: Vec<RouteWithIfName>,
+}
+
+impl<'a> AddressChanges<'a> {
+    fn classify(
+        before: &AttachmentRecord,
+        after: &AttachmentRecord,
+        missing: &'a [IpNetwork],
+        netns_state: &NetnsSnapshot,
+    ) -> Self {
+        let dropped = before
+            .addresses
+            .iter()
+            .filter(|ip| !after.addresses.contains(ip));
+        let (resized, removed): (Vec<IpNetwork>, Vec<IpNetwork>) =
+            dropped.partition(|ip| ip.is_ipv6() && missing.iter().any(|new| new.ip() == ip.ip()));
+
+        let demoted = find_addresses_to_reorder(before, after, missing, netns_state);
+        let routes_losing_source =
+            find_routes_losing_source(&after.owner.ifname, &resized, netns_state);
+        Self {
+            missing,
+            resized,
+            removed,
+            demoted,
+            routes_losing_source,
+        }
+    }
+
+    /// Collects placeholders for the addresses and routes that are missing for a moment.
+    fn plan_placeholders(
+        &self,
+        before: &AttachmentRecord,
+        after: &AttachmentRecord,
+        netns_state: &NetnsSnapshot,
+    ) -> PlaceholderAddressesAndRoutes {
+        let dev = &after.owner.ifname;
+        let mut placeholders = PlaceholderAddressesAndRoutes::default();
+        for route in &self.routes_losing_source {
+            placeholders.include_route(&route.dev, route.route.clone());
+        }
+        for address in &self.resized {
+            plan_ipv6_prefix_change_placeholder(&mut placeholders, *address, before, after);
+        }
+
+        for address in find_addresses_losing_primary(dev, &self.removed, &self.demoted, netns_state)
+        {
+            // An address that is also being added as a /32 needs no separate placeholder.
+            if !self.missing.contains(&address.ip().into()) {
+                placeholders.include_address(dev, address);
+            }
+        }
+        placeholders
+    }
+
+    /// Plans changing the addresses. The routes that would lose their source are deleted first, and
+    /// added again last.
+    fn to_steps(&self, dev: &IfName) -> Vec<Step> {
+        let add_step = |ip: &IpNetwork| Step::new_add_address(NetnsSide::Target, dev, *ip);
+        let delete_step = |ip: &IpNetwork| Step::new_delete_address(NetnsSide::Target, dev, *ip);
+
+        let mut steps = Vec::from_iter(
+            self.routes_losing_source
+                .iter()
+                .cloned()
+                .map(Step::DelRoute),
+        );
+        steps.extend(self.resized.iter().map(delete_step));
+        steps.extend(self.missing.iter().map(add_step));
+        steps.extend(self.removed.iter().map(delete_step));
+        for ip in &self.demoted {
+            steps.extend([delete_step(ip), add_step(ip)]);
+        }
+        steps.extend(
+            self.routes_losing_source
+                .iter()
+                .cloned()
+                .map(Step::AddRoute),
+        );
+        steps
+    }
+
+    fn deletes_ipv4(&self) -> bool {
+        self.removed
+            .iter()
+            .chain(&self.demoted)
+            .any(IpNetwork::is_ipv4)
+    }
+}
+
+/// Turns `promote_secondaries` on for the duration of `steps`, if it is off.
+fn with_promotion_enabled(
+    steps: Vec<Step>,
+    dev: &IfName,
+    netns_state: &NetnsSnapshot,
+) -> Vec<Step> {
+    let key = promote_secondaries_sysctl_key(dev.as_str());
+    let is_promotion_off = netns_state
+        .sysctls
+        .get(&key)
+        .is_some_and(|value| value == "0");
+    if !is_promotion_off {
+        return steps;
+    }
+
+    let enable = Step::new_set_sysctl(NetnsSide::Target, Sysctl::new(key, "1"), "0");
+    let restore = enable.inverse();
+    [enable].into_iter().chain(steps).chain(restore).collect()
 }
 
 /// Returns the routes to recreate because their preferred source is an IPv6 address whose prefix
@@ -331,7 +433,11 @@ fn plan_ipv6_prefix_change_placeholder(
         .addresses
         .iter()
         .find(|new| new.ip() == old.ip() && new.prefix() > old.prefix());
-    let (common, record) = narrower.map_or((old, before), |new| (*new, after));
+    // `record` is the one that has the narrower subnet.
+    let (common, record) = match narrower {
+        Some(new) => (*new, after),
+        None => (old, before),
+    };
 
     placeholders.include_address(dev, common);
     for route in main_table_routes_from_record(record) {
@@ -345,10 +451,10 @@ fn plan_ipv6_prefix_change_placeholder(
 
 /// Returns the link's IPv4 addresses that stay but are disturbed by the change. These are the
 /// `demoted` addresses, which are deleted and added again, and those whose subnet's primary address
-/// is deleted or demoted.
+/// is removed or demoted.
 fn find_addresses_losing_primary(
     dev: &IfName,
-    deleted: &[IpNetwork],
+    removed: &[IpNetwork],
     demoted: &[IpNetwork],
     netns_state: &NetnsSnapshot,
 ) -> Vec<IpNetwork> {
@@ -360,10 +466,10 @@ fn find_addresses_losing_primary(
     let is_disturbed = |ip: &IpNetwork| {
         let primary = find_first_address_in_subnet(&current, *ip);
         demoted.contains(ip)
-            || primary.is_some_and(|primary| deleted.contains(primary) || demoted.contains(primary))
+            || primary.is_some_and(|primary| removed.contains(primary) || demoted.contains(primary))
     };
 
-    let remaining = current.iter().filter(|ip| !deleted.contains(ip));
+    let remaining = current.iter().filter(|ip| !removed.contains(ip));
     remaining.copied().filter(is_disturbed).collect()
 }
 
@@ -396,9 +502,12 @@ fn find_addresses_to_reorder(
         .map(|address| address.ip);
     let order = Vec::from_iter(current.chain(missing.iter().copied()));
     let mut demoted = Vec::new();
-    for (position, ip) in order.iter().enumerate().filter(|(_, ip)| new.contains(ip)) {
-        let primary = find_first_address_in_subnet(&after.addresses, *ip);
-        if primary.is_some_and(|primary| order[position + 1..].contains(primary)) {
+    for (position, ip) in order.iter().enumerate() {
+        let later_addresses = &order[position + 1..];
+        let desired_primary = find_first_address_in_subnet(&after.addresses, *ip);
+        let precedes_primary =
+            desired_primary.is_some_and(|primary| later_addresses.contains(primary));
+        if new.contains(ip) && precedes_primary {
             demoted.push(*ip);
         }
     }
@@ -412,27 +521,29 @@ pub fn routes_and_sysctls_still_displaced(
     before: &AttachmentRecord,
     after: &AttachmentRecord,
 ) -> SavedRoutesAndSysctls {
-    let displaces = |record: &AttachmentRecord, other: &Route| {
-        default_routes_from_record(record)
-            .iter()
-            .any(|default_route| {
-                let wins = other.metric < default_route.metric && record.metric.is_none();
-                default_route.destination == other.destination
-                    && (wins || default_route.metric == other.metric)
-            })
-    };
-
     let mut saved = before.saved.clone();
-    // Keep a saved route if the new default routes still override it. Also keep it if the old ones
-    // did not override it: it was then replaced by a lease's default route.
+    // A saved route that `before` did not displace was replaced by a lease's default route, and stays.
     saved.routes.retain(|saved_route| {
-        displaces(after, &saved_route.route) || !displaces(before, &saved_route.route)
+        let is_released =
+            displaces(before, &saved_route.route) && !displaces(after, &saved_route.route);
+        !is_released
     });
     saved.sysctls.retain(|setting| {
-        after.required_sysctl_value(&setting.key).is_some()
-            || before.required_sysctl_value(&setting.key).is_none()
+        let is_released = before.required_sysctl_value(&setting.key).is_some()
+            && after.required_sysctl_value(&setting.key).is_none();
+        !is_released
     });
     saved
+}
+
+/// Returns whether a default route of `record` takes the place of `other`. It replaces a route with
+/// the same metric, and unless the user requested a metric, also one that would take precedence.
+fn displaces(record: &AttachmentRecord, other: &Route) -> bool {
+    default_routes_from_record(record).iter().any(|own_route| {
+        let must_outrank_other = record.metric.is_none() && other.metric < own_route.metric;
+        own_route.destination == other.destination
+            && (own_route.metric == other.metric || must_outrank_other)
+    })
 }
 
 #[cfg(test)]

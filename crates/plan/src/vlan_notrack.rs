@@ -21,6 +21,27 @@ use netpipe_sys::firewall::{
 /// tracking (-200), which therefore keeps working.
 const CHAIN_PRIORITY: i32 = -100;
 
+/// The offset of the EtherType in an Ethernet header.
+const ETHERTYPE_OFFSET: u32 = 12;
+const ETHERTYPE_IPV4: [u8; 2] = [0x08, 0x00];
+const ETHERTYPE_IPV6: [u8; 2] = [0x86, 0xdd];
+
+/// The offset of the flags and the fragment offset in an IPv4 header (RFC 791 section 3.1).
+const IPV4_FRAGMENT_FIELD: u32 = 6;
+/// The bits of that field that mark a fragment: "more fragments", or an offset.
+const IPV4_FRAGMENT_BITS: u16 = 0x3fff;
+
+/// The offset of the next header field in an IPv6 header (RFC 8200 section 3).
+const IPV6_NEXT_HEADER: u32 = 6;
+const IPPROTO_FRAGMENT: u8 = 44;
+
+fn family_chain_name(family: IpFamily) -> &'static str {
+    match family {
+        IpFamily::V4 => "untagged4",
+        IpFamily::V6 => "untagged6",
+    }
+}
+
 fn bridge_ports_nft_set_name(frames: NotrackAllOrFragments, family: IpFamily) -> &'static str {
     match (frames, family) {
         (NotrackAllOrFragments::All, IpFamily::V4) => "ports4",
@@ -30,9 +51,15 @@ fn bridge_ports_nft_set_name(frames: NotrackAllOrFragments, family: IpFamily) ->
     }
 }
 
-/// Returns the set elements for the ports to exempt, and the host's MACs on the bridges where only
-/// fragments are exempt.
-fn collect_exempt_ports(bridges: &[VlanFilteringBridge]) -> (BTreeSet<SetElement>, BTreeSet<Mac>) {
+/// The ports whose frames are exempt from connection tracking.
+struct ExemptPorts {
+    /// Each port, in the set for its address family and kind of exemption.
+    elements: BTreeSet<SetElement>,
+    /// The host's MACs on the bridges where only fragments are exempt.
+    host_macs: BTreeSet<Mac>,
+}
+
+fn collect_exempt_ports(bridges: &[VlanFilteringBridge]) -> ExemptPorts {
     let mut elements = BTreeSet::new();
     let mut host_macs = BTreeSet::new();
     for bridge in bridges {
@@ -49,58 +76,33 @@ fn collect_exempt_ports(bridges: &[VlanFilteringBridge]) -> (BTreeSet<SetElement
             }
         }
     }
-    (elements, host_macs)
+    ExemptPorts {
+        elements,
+        host_macs,
+    }
 }
 
 /// Builds the table that exempts the bridges' VLAN ports from connection tracking. Returns `None`
 /// if no port needs it.
 pub fn build_notrack_table(bridges: &[VlanFilteringBridge]) -> Option<NftTable> {
-    let (elements, host_macs) = collect_exempt_ports(bridges);
+    let ExemptPorts {
+        elements,
+        host_macs,
+    } = collect_exempt_ports(bridges);
     if elements.is_empty() {
         return None;
     }
 
-    let mut base_rules = vec![vec![ToOwnMac, Accept]];
     let mut chains = Vec::new();
     let mut sets = Vec::new();
-    // Detect fragments as in RFC 791 section 3.1 and RFC 8200 section 4.5. VLAN-tagged frames never
-    // reach these tests, because they have neither the IPv4 nor the IPv6 EtherType.
-    let is_ipv4_fragment = AnyHeaderBit(6, 0x3fff); // "More fragments", or an offset.
-    let is_ipv6_fragment = Header(6, vec![44]); // The next header is a fragment header.
-    for (family, chain, ether_type, is_fragment) in [
-        (IpFamily::V4, "untagged4", [0x08, 0x00], is_ipv4_fragment),
-        (IpFamily::V6, "untagged6", [0x86, 0xdd], is_ipv6_fragment),
-    ] {
-        let all_frames_set = bridge_ports_nft_set_name(NotrackAllOrFragments::All, family);
-        let fragments_set = bridge_ports_nft_set_name(NotrackAllOrFragments::Fragments, family);
-        let port_in = |set: &str| In(set.into(), vec![SetKeyField::Link(PacketSide::Source)]);
-
-        let mut rules = vec![vec![port_in(all_frames_set), NoTrack, Accept]];
-        rules.extend(host_macs.iter().map(|mac| vec![ToMac(*mac), Accept]));
-        rules.push(vec![is_fragment, port_in(fragments_set), NoTrack]);
-
-        // Jump to this IP family's chain by the EtherType at byte 12. For ports that are GRE
-        // tunnels over IPv6, put the jump first, ahead of the rule for the host's own MAC.
-        for port in bridges.iter().flat_map(|bridge| &bridge.gre6_ports) {
-            let from_port = NftExpr::Link(PacketSide::Source, port.clone());
-            base_rules.insert(
-                0,
-                vec![from_port, Frame(12, ether_type.into()), Jump(chain)],
-            );
+    for family in IpFamily::ALL {
+        chains.push(build_family_chain(family, &host_macs));
+        for frames in [NotrackAllOrFragments::All, NotrackAllOrFragments::Fragments] {
+            let name = bridge_ports_nft_set_name(frames, family);
+            sets.push(NftSet::new(name, &[NftDataType::Link], &[]));
         }
-        base_rules.push(vec![Frame(12, ether_type.into()), Jump(chain)]);
-        chains.push(NftChain::new_regular(chain, rules));
-        sets.extend(
-            [all_frames_set, fragments_set]
-                .map(|name| NftSet::new(name, &[NftDataType::Link], &[])),
-        );
     }
-    chains.push(NftChain::new_base(
-        "prerouting",
-        NfHook::Prerouting,
-        CHAIN_PRIORITY,
-        base_rules,
-    ));
+    chains.push(build_base_chain(bridges));
 
     Some(NftTable {
         family: NftFamily::Bridge,
@@ -112,4 +114,53 @@ pub fn build_notrack_table(bridges: &[VlanFilteringBridge]) -> Option<NftTable> 
             chains,
         )
     })
+}
+
+/// Builds the chain that sends untagged IP frames to their family's chain. Frames to the host's own
+/// MAC stay tracked. A VLAN-tagged frame has another EtherType, and so matches no jump.
+fn build_base_chain(bridges: &[VlanFilteringBridge]) -> NftChain {
+    let mut rules = vec![vec![ToOwnMac, Accept]];
+    for family in IpFamily::ALL {
+        let ether_type = match family {
+            IpFamily::V4 => ETHERTYPE_IPV4,
+            IpFamily::V6 => ETHERTYPE_IPV6,
+        };
+        let is_of_family = || Frame(ETHERTYPE_OFFSET, ether_type.into());
+        let chain = family_chain_name(family);
+
+        // On a GRE tunnel over IPv6, `ToOwnMac` matches every frame. So for such ports the jump
+        // goes ahead of that rule.
+        for port in bridges.iter().flat_map(|bridge| &bridge.gre6_ports) {
+            let from_port = NftExpr::Link(PacketSide::Source, port.clone());
+            rules.insert(0, vec![from_port, is_of_family(), Jump(chain)]);
+        }
+        rules.push(vec![is_of_family(), Jump(chain)]);
+    }
+    NftChain::new_base("prerouting", NfHook::Prerouting, CHAIN_PRIORITY, rules)
+}
+
+/// Builds the chain of one IP family. It exempts all frames of some ports, and of other ports only
+/// the fragments that are not addressed to the host.
+fn build_family_chain(family: IpFamily, host_macs: &BTreeSet<Mac>) -> NftChain {
+    let is_from_port_with = |frames| {
+        let set = bridge_ports_nft_set_name(frames, family);
+        In(set.into(), vec![SetKeyField::Link(PacketSide::Source)])
+    };
+    let is_fragment = match family {
+        IpFamily::V4 => AnyHeaderBit(IPV4_FRAGMENT_FIELD, IPV4_FRAGMENT_BITS),
+        IpFamily::V6 => Header(IPV6_NEXT_HEADER, vec![IPPROTO_FRAGMENT]),
+    };
+
+    let mut rules = vec![vec![
+        is_from_port_with(NotrackAllOrFragments::All),
+        NoTrack,
+        Accept,
+    ]];
+    rules.extend(host_macs.iter().map(|mac| vec![ToMac(*mac), Accept]));
+    rules.push(vec![
+        is_fragment,
+        is_from_port_with(NotrackAllOrFragments::Fragments),
+        NoTrack,
+    ]);
+    NftChain::new_regular(family_chain_name(family), rules)
 }

@@ -1,9 +1,9 @@
 //! Chooses the subnet and numbers for a new managed network, and checks it for conflicts with other
 //! networks.
 //!
-//! A managed network is one whose gateway netpipe provides, for a tenant or with NAT. Each tenant
-//! has a number, and so has each of its layer 2 networks (the segment number); both are part of the
-//! VNI.
+//! A managed network is one whose gateway netpipe provides, for a tenant or with NAT. A tenant is
+//! an isolated group of networks. Each tenant has a number (`router` in its networks' records), and
+//! so has each of its layer 2 networks (the segment number); both are part of the VNI.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -40,24 +40,33 @@ pub fn find_free_subnet_for_new_network(
     used: &[IpNetwork],
     seed: &str,
 ) -> Option<IpNetwork> {
-    let is_free = |subnet: &IpNetwork| {
-        !used
-            .iter()
-            .any(|used_subnet| subnets_overlap(*used_subnet, *subnet))
-    };
     if ipv6 {
-        return (0..u8::MAX)
-            .map(|attempt| derive_unique_local_subnet(seed, attempt))
-            .find(is_free);
+        find_free_ipv6_subnet(used, seed)
+    } else {
+        find_free_ipv4_subnet(used)
     }
+}
 
+fn is_subnet_free(subnet: IpNetwork, used: &[IpNetwork]) -> bool {
+    !used
+        .iter()
+        .any(|used_subnet| subnets_overlap(*used_subnet, subnet))
+}
+
+fn find_free_ipv4_subnet(used: &[IpNetwork]) -> Option<IpNetwork> {
     // Look for an exact match in a set before the linear overlap search. Most used subnets were
     // chosen by this function, so they equal a candidate exactly.
     let used_set: BTreeSet<_> = used.iter().collect();
     AUTO_SUBNET_POOLS
         .into_iter()
         .flat_map(subnets_in_pool)
-        .find(|subnet| !used_set.contains(subnet) && is_free(subnet))
+        .find(|subnet| !used_set.contains(subnet) && is_subnet_free(*subnet, used))
+}
+
+fn find_free_ipv6_subnet(used: &[IpNetwork], seed: &str) -> Option<IpNetwork> {
+    (0..u8::MAX)
+        .map(|attempt| derive_unique_local_subnet(seed, attempt))
+        .find(|subnet| is_subnet_free(*subnet, used))
 }
 
 /// Derives a /64 from the prefix `fd` and a 40-bit global ID (RFC 4193 section 3.1).
@@ -101,25 +110,30 @@ pub fn choose_tenant_number(
         return Ok(number);
     }
 
-    let used: BTreeSet<u16> = records().filter_map(|record| record.router).collect();
-    let mut unused = (1..=MAX_TENANTS).filter(|number| !used.contains(number));
-    let is_full = unused.clone().next().is_none();
-    let free = unused.find(|number| !tenant_numbers.is_used(*number));
+    let numbers_of_tenants: BTreeSet<u16> = records().filter_map(|record| record.router).collect();
+    let mut has_retired_number = false;
+    for number in (1..=MAX_TENANTS).filter(|number| !numbers_of_tenants.contains(number)) {
+        // A number that no tenant has, but that still counts as used, belonged to a removed tenant.
+        let is_retired = tenant_numbers.is_used(number);
+        if !is_retired {
+            return Ok(number);
+        }
+        has_retired_number = true;
+    }
 
-    free.ok_or_else(|| {
-        if is_full {
-            Error::conflict(format!("the limit of {MAX_TENANTS} tenants is reached"))
-                .with_hint("see `netpipe tenant list`")
-        } else {
-            Error::conflict(
+    if has_retired_number {
+        return Err(Error::conflict(
             "no number is free for a new tenant, because hosts may still have the removed tenants",
         )
         .with_hint(format!(
             "try again in {} minutes, when `netpipe fabric status` shows an agent on each host",
             REUSE_DELAY_SECS / 60
-        ))
-        }
-    })
+        )));
+    }
+    Err(
+        Error::conflict(format!("the limit of {MAX_TENANTS} tenants is reached"))
+            .with_hint("see `netpipe tenant list`"),
+    )
 }
 
 /// Returns the segment number of a tenant's layer 2 network: its existing number, or else the
@@ -155,6 +169,26 @@ pub fn reject_subnet_or_vlan_conflict<'n>(
     spec: &NetworkSpec,
     others: impl Iterator<Item = (&'n NetworkName, &'n NetworkSpec)>,
 ) -> Result<()> {
+    reject_reserved_subnets(spec)?;
+
+    let mut tenant_network_count = 0;
+    for (name, other) in others.filter(|(_, other)| spec.is_managed() || other.is_managed()) {
+        reject_shared_tenant_vlan(spec, name, other)?;
+        reject_overlapping_subnets(spec, name, other)?;
+        if have_same_tenant(spec, other) {
+            tenant_network_count += 1;
+        }
+    }
+
+    if tenant_network_count >= MAX_NETWORKS_PER_TENANT {
+        let message = format!("a tenant has at most {MAX_NETWORKS_PER_TENANT} networks");
+        return Err(Error::conflict(message));
+    }
+    Ok(())
+}
+
+/// Fails if a managed network overlaps the ranges of the links between routers and hosts.
+fn reject_reserved_subnets(spec: &NetworkSpec) -> Result<()> {
     let reserved_ranges = [
         build_ip_network(Ipv4Addr::new(169, 254, 0, 0).into(), 16),
         build_ip_network(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0).into(), 10),
@@ -169,51 +203,68 @@ pub fn reject_subnet_or_vlan_conflict<'n>(
         ))
         .with_hint("pass another --subnet, or none"));
     }
+    Ok(())
+}
 
-    let mut tenant_network_count = 0;
-    for (name, other) in others.filter(|(_, other)| spec.is_managed() || other.is_managed()) {
-        let is_on_same_bridge = spec.bridge.is_some() && spec.bridge == other.bridge;
-        let either_tenant = spec.tenant.as_ref().or(other.tenant.as_ref());
-        let is_in_same_vlan = is_on_same_bridge && spec.vlan == other.vlan;
-        if is_in_same_vlan && let (Some(tenant), Some(vlan)) = (either_tenant, spec.vlan) {
-            return Err(Error::conflict(format!(
-                "network `{name}` is in VLAN {vlan} of that bridge, and tenant `{tenant}` needs \
-                 the VLAN for one network alone"
-            ))
-            .with_hint("pass another --vlan, or `auto`"));
-        }
-
-        let has_same_tenant = spec.tenant.is_some() && spec.tenant == other.tenant;
-        if has_same_tenant {
-            tenant_network_count += 1;
-        }
-
-        // Overlapping subnets are a conflict only if the networks have the same tenant, both have
-        // NAT, or share a bridge while one has NAT and one has a tenant.
-        let relation = if has_same_tenant {
-            "of the same tenant"
-        } else if spec.nat && other.nat {
-            "which has NAT too"
-        } else if (spec.nat || other.nat) && is_on_same_bridge && either_tenant.is_some() {
-            "on the same bridge"
-        } else {
-            continue;
-        };
-        if let Some((subnet, other_subnet)) =
-            first_overlapping_subnets(&spec.subnets, &other.subnets)
-        {
-            return Err(Error::conflict(format!(
-                "subnet {subnet} overlaps {other_subnet} of network `{name}`, {relation}"
-            ))
-            .with_hint("pass another --subnet, or none"));
-        }
-    }
-
-    if tenant_network_count >= MAX_NETWORKS_PER_TENANT {
-        let message = format!("a tenant has at most {MAX_NETWORKS_PER_TENANT} networks");
-        return Err(Error::conflict(message));
+/// Fails if the network `name` is in the same VLAN of the same bridge, and either has a tenant.
+fn reject_shared_tenant_vlan(
+    spec: &NetworkSpec,
+    name: &NetworkName,
+    other: &NetworkSpec,
+) -> Result<()> {
+    if are_on_same_bridge(spec, other)
+        && spec.vlan == other.vlan
+        && let Some(vlan) = spec.vlan
+        && let Some(tenant) = spec.tenant.as_ref().or(other.tenant.as_ref())
+    {
+        return Err(Error::conflict(format!(
+            "network `{name}` is in VLAN {vlan} of that bridge, and tenant `{tenant}` needs the \
+             VLAN for one network alone"
+        ))
+        .with_hint("pass another --vlan, or `auto`"));
     }
     Ok(())
+}
+
+/// Fails if a subnet overlaps one of the network `name`, and the two networks must not overlap.
+fn reject_overlapping_subnets(
+    spec: &NetworkSpec,
+    name: &NetworkName,
+    other: &NetworkSpec,
+) -> Result<()> {
+    if let Some(relation) = describe_why_overlap_conflicts(spec, other)
+        && let Some((subnet, other_subnet)) =
+            first_overlapping_subnets(&spec.subnets, &other.subnets)
+    {
+        return Err(Error::conflict(format!(
+            "subnet {subnet} overlaps {other_subnet} of network `{name}`, {relation}"
+        ))
+        .with_hint("pass another --subnet, or none"));
+    }
+    Ok(())
+}
+
+/// Returns the words that say why two networks must not overlap, or `None` if they may.
+fn describe_why_overlap_conflicts(spec: &NetworkSpec, other: &NetworkSpec) -> Option<&'static str> {
+    let either_has_nat = spec.nat || other.nat;
+    let either_has_tenant = spec.tenant.is_some() || other.tenant.is_some();
+    if have_same_tenant(spec, other) {
+        Some("of the same tenant")
+    } else if spec.nat && other.nat {
+        Some("which has NAT too")
+    } else if are_on_same_bridge(spec, other) && either_has_nat && either_has_tenant {
+        Some("on the same bridge")
+    } else {
+        None
+    }
+}
+
+fn have_same_tenant(spec: &NetworkSpec, other: &NetworkSpec) -> bool {
+    spec.tenant.is_some() && spec.tenant == other.tenant
+}
+
+fn are_on_same_bridge(spec: &NetworkSpec, other: &NetworkSpec) -> bool {
+    spec.bridge.is_some() && spec.bridge == other.bridge
 }
 
 /// Returns the first pair of overlapping subnets from the two lists.

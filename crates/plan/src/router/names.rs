@@ -2,7 +2,17 @@
 //! number.
 //!
 //! Each tenant has a router, a network namespace on each host. Its uplink is its veth pair to the
-//! host. A fabric is a cluster of hosts, whose routers are connected by VXLAN.
+//! host. A fabric is a cluster of numbered hosts, whose routers are connected by VXLAN (the
+//! overlay). The hub is the namespace for the links between a fabric's hosts.
+//!
+//! | Prefix | Link |
+//! |---|---|
+//! | `npr` | the host's end of an uplink |
+//! | `nph` | the host's own link into a network |
+//! | `npv` | a router's link into a VLAN |
+//! | `npl` | a router's bridge for a layer 2 network |
+//! | `npx` | a VXLAN link |
+//! | `npw`, `npg` | a WireGuard or GRE link in the hub |
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -77,6 +87,11 @@ pub fn parse_tenant_from_netns(netns: &str, store: StoreId) -> Option<TenantName
     rest.strip_suffix(&format!("-{store}"))?.parse().ok()
 }
 
+/// Returns the name of the hub in /run/netns.
+pub fn fabric_hub_netns_name(store: StoreId) -> String {
+    format!("netpipe.fabric-{store}")
+}
+
 /// Returns the owner mark (link alias) of a router's links on the host.
 pub fn router_owner_mark(tenant: &TenantName, store: StoreId) -> String {
     format!("{OWNER_MARK_PREFIX}router:{store}:{tenant}")
@@ -92,8 +107,8 @@ pub fn parse_router_owner_mark(alias: &str) -> Option<(StoreId, TenantName)> {
 }
 
 /// Returns the name of the host's end of a router's uplink.
-pub fn host_uplink_ifname(number: u16) -> IfName {
-    IfName::with_number_suffix("npr", number.into())
+pub fn host_uplink_ifname(tenant_number: u16) -> IfName {
+    IfName::with_number_suffix("npr", tenant_number.into())
 }
 
 pub fn router_uplink_ifname() -> IfName {
@@ -104,17 +119,12 @@ pub fn lo_ifname() -> IfName {
     IfName::from_static("lo")
 }
 
-fn hashed_network_ifname(stem: &'static str, network: &NetworkName) -> IfName {
-    let [a, b, c, d, ..]: [u8; 16] = Md5::digest(network.as_str()).into();
-    IfName::with_number_suffix(stem, u32::from_be_bytes([a, b, c, d]))
-}
-
 /// Returns the name of the link through which the host is a member of a network. The name is as
 /// long as the host-side names of containers' links, so that a network manager's pattern for
 /// ignoring those links also matches it.
 pub fn host_member_ifname(network: &NetworkName) -> IfName {
     let digest = u128::from_be_bytes(Md5::digest(network.as_str()).into());
-    // The digest's top 44 bits give 11 hexadecimal digits.
+    // Drop the low 84 bits of the digest. The remaining 44 give 11 hexadecimal digits.
     IfName::with_hex_suffix(HOST_MEMBER_IFNAME_PREFIX, digest >> 84)
 }
 
@@ -146,15 +156,23 @@ pub fn wireguard_ifname() -> IfName {
     IfName::from_static("npw")
 }
 
-/// Returns the name of the GRE tunnel to the host with this number. The tunnel is in the hub, the
-/// namespace for the links between a fabric's hosts.
-pub fn gre_to_peer_host_ifname(host: u16) -> IfName {
-    IfName::with_number_suffix("npg", host.into())
+/// Returns the name of the hub's GRE tunnel to a host.
+pub fn gre_to_peer_host_ifname(host_number: u16) -> IfName {
+    IfName::with_number_suffix("npg", host_number.into())
 }
 
-fn is_prefix_plus_digits(name: &str, stem: &str) -> bool {
-    let number = name.strip_prefix(stem);
-    number.is_some_and(|digits| digits.bytes().all(|byte| byte.is_ascii_digit()))
+/// Returns the name of the hub's link on which a fabric's hosts probe each other.
+///
+/// The name differs from the routers' link names, because those links are created from that
+/// namespace. Older kernels reject a name that is in use in the requesting namespace
+/// (`__rtnl_newlink`).
+pub fn hub_probe_ifname() -> IfName {
+    IfName::from_static("npx0")
+}
+
+fn hashed_network_ifname(stem: &'static str, network: &NetworkName) -> IfName {
+    let [a, b, c, d, ..]: [u8; 16] = Md5::digest(network.as_str()).into();
+    IfName::with_number_suffix(stem, u32::from_be_bytes([a, b, c, d]))
 }
 
 /// Returns whether a link in a router belongs to the router itself, as opposed to being a
@@ -167,74 +185,70 @@ pub fn is_uplink_vlan_tunnel_or_bridge(name: &str) -> bool {
 }
 
 /// Returns whether a link name is that of a tunnel to other hosts, in a tenant's router or in the
-/// fabric's own namespace (the hub).
+/// hub.
 pub fn is_tunnel_ifname(name: &str) -> bool {
     ["npx", "npw", "npg"]
         .iter()
         .any(|stem| is_prefix_plus_digits(name, stem))
 }
 
+pub fn is_vlan_link_ifname(name: &str) -> bool {
+    name.starts_with(VLAN_LINK_PREFIX)
+}
+
+fn is_prefix_plus_digits(name: &str, stem: &str) -> bool {
+    let number = name.strip_prefix(stem);
+    number.is_some_and(|digits| digits.bytes().all(|byte| byte.is_ascii_digit()))
+}
+
 pub fn is_bridge_ifname(name: &str) -> bool {
     is_prefix_plus_digits(name, BRIDGE_IFNAME_PREFIX)
 }
 
-/// Returns the name in /run/netns of the hub, the namespace for the links between a fabric's hosts.
-pub fn fabric_hub_netns_name(store: StoreId) -> String {
-    format!("netpipe.fabric-{store}")
-}
-
 /// Returns the VNI for a tenant's routed traffic (segment 0), or for one of its layer 2 networks.
-pub fn tenant_segment_to_vni(tenant: u16, segment: u8) -> u32 {
-    (u32::from(VNI_HIGH_BYTE) << 16) | (u32::from(tenant) << VNI_SEGMENT_BITS) | u32::from(segment)
+/// From the top, its 24 bits are: 4 fixed bits, 13 for the tenant, and 7 for the segment.
+pub fn tenant_segment_to_vni(tenant_number: u16, segment: u8) -> u32 {
+    (u32::from(VNI_HIGH_BYTE) << 16)
+        | (u32::from(tenant_number) << VNI_SEGMENT_BITS)
+        | u32::from(segment)
 }
 
 /// Extracts the tenant number from a VNI built by [`tenant_segment_to_vni`].
 pub fn vni_to_tenant_number(vni: u32) -> u16 {
+    // `MAX_TENANTS` has all 13 bits set, and so serves as the mask.
     u16::try_from((vni >> VNI_SEGMENT_BITS) & u32::from(MAX_TENANTS)).unwrap_or_default()
 }
 
 /// Returns the overlay MAC of a host, which is the same in all routers.
-pub fn host_overlay_mac(host: u16) -> Mac {
-    let [high, low] = host.to_be_bytes();
+pub fn host_overlay_mac(host_number: u16) -> Mac {
+    let [high, low] = host_number.to_be_bytes();
     Mac([0x02, 0x6e, 0x70, 0, high, low])
 }
 
-/// Returns the name of the link on which a fabric's hosts probe each other. The link is in the
-/// fabric's own namespace (the hub).
-///
-/// The name differs from the routers' link names, because those links are created from that
-/// namespace. Older kernels reject a name that is in use in the requesting namespace
-/// (`__rtnl_newlink`).
-pub fn hub_probe_ifname() -> IfName {
-    IfName::from_static("npx0")
-}
-
 /// Returns the next-hop address through which routers reach the host with this number.
-pub fn overlay_next_hop_ip_of_host(host: u16, family: IpFamily) -> IpAddr {
-    let [high, low] = host.to_be_bytes();
+pub fn overlay_next_hop_ip_of_host(host_number: u16, family: IpFamily) -> IpAddr {
+    let [high, low] = host_number.to_be_bytes();
     if family == IpFamily::V6 {
-        Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 1, host).into()
+        Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 1, host_number).into()
     } else {
+        // Setting the top bit puts the address into 169.254.128.0/17, clear of the uplinks' range.
         Ipv4Addr::new(169, 254, 128 | high, low).into()
     }
 }
 
 /// Returns a host's address inside the GRE or WireGuard tunnel. Containers and routers never see
 /// this address.
-pub fn host_inner_tunnel_ip(host: u16) -> IpAddr {
-    let [high, low] = host.to_be_bytes();
+pub fn host_inner_tunnel_ip(host_number: u16) -> IpAddr {
+    let [high, low] = host_number.to_be_bytes();
     Ipv4Addr::new(100, 64, high, low).into()
 }
 
-/// Returns the second WireGuard address of a host behind NAT. No relay forwards this address, so a
-/// probe to it tests the direct path.
-pub fn unrelayed_path_probe_ip(host: u16) -> IpAddr {
-    let [high, low] = host.to_be_bytes();
+/// Returns the second WireGuard address of a host behind NAT. A relay, the host that forwards
+/// traffic for hosts behind NAT, does not forward this address. So a probe to it tests the direct
+/// path.
+pub fn unrelayed_path_probe_ip(host_number: u16) -> IpAddr {
+    let [high, low] = host_number.to_be_bytes();
     Ipv4Addr::new(100, 65, high, low).into()
-}
-
-pub fn is_vlan_link_ifname(name: &str) -> bool {
-    name.starts_with(VLAN_LINK_PREFIX)
 }
 
 /// Returns the subnet that contains the addresses of all router uplinks of one family.
@@ -247,9 +261,9 @@ pub fn uplink_supernet(family: IpFamily) -> IpNetwork {
 }
 
 /// Returns the addresses of a tenant's uplink: the host's end, then the router's end.
-pub fn uplink_address_pair(number: u16, family: IpFamily) -> [IpNetwork; 2] {
+pub fn uplink_address_pair(tenant_number: u16, family: IpFamily) -> [IpNetwork; 2] {
     [0, 1].map(|end| {
-        let offset = 2 * u32::from(number) + end;
+        let offset = 2 * u32::from(tenant_number) + end;
         if family == IpFamily::V6 {
             let ip = Ipv6Addr::from_bits(UPLINK_BASE_V6.to_bits() + u128::from(offset));
             build_ip_network(ip.into(), 127)

@@ -1,9 +1,10 @@
 //! The part of a router that leads to other hosts: a VXLAN link, a next hop for each host, and a
-//! route for each remote container.
+//! route for each remote container. A router is the network namespace of one tenant, an isolated
+//! group of networks.
 //!
 //! A fabric is a cluster of hosts, each with a number. Its overlay is VXLAN, which runs over the
-//! hosts' own network (the underlay) directly, or inside GRE or WireGuard. A VTEP record says where
-//! a host receives that traffic.
+//! hosts' own network (the underlay) directly, or inside GRE or WireGuard. The hub is the namespace
+//! that has those GRE or WireGuard links. A VTEP record says where a host receives the traffic.
 
 use std::net::IpAddr;
 
@@ -23,6 +24,12 @@ pub const OUTER_TTL: u8 = 64;
 /// frame, whereas VXLAN fragments it or reports the path MTU to the sender
 /// (`skb_tunnel_check_pmtu`, since Linux 5.9).
 const LAYER2_VXLAN_MTU: u32 = 9000;
+
+/// The tenant number in the VNI of the hub's probe link. No tenant has this number.
+const PROBE_TENANT_NUMBER: u16 = 0;
+
+/// The segment number in the VNI of routed traffic.
+const ROUTED_SEGMENT: u8 = 0;
 
 /// This host's settings for the fabric's overlay network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -74,7 +81,7 @@ impl LocalOverlayConfig {
         // a tunnel over IPv6. Inside GRE or WireGuard, VXLAN always runs over IPv4.
         let can_fragment = self.transport != FabricTransport::Vxlan || self.local.is_ipv4();
         if has_ipv6 && can_fragment {
-            self.routed_vxlan_mtu()
+            self.inner_mtu().max(IPV6_MIN_MTU)
         } else {
             self.inner_mtu()
         }
@@ -91,10 +98,10 @@ impl LocalOverlayConfig {
         &self,
         hosts: &'h FabricHosts,
     ) -> Option<&'h (NodeRecord, VtepRecord)> {
-        hosts
-            .0
+        let FabricHosts(records_by_name) = hosts;
+        records_by_name
             .values()
-            .find(|(node, _)| node.number == self.number)
+            .find(|(node, _vtep)| node.number == self.number)
     }
 
     pub fn peer_hosts<'h>(
@@ -102,10 +109,10 @@ impl LocalOverlayConfig {
         hosts: &'h FabricHosts,
     ) -> impl Iterator<Item = &'h (NodeRecord, VtepRecord)> + use<'h> {
         let own_number = self.number;
-        hosts
-            .0
+        let FabricHosts(records_by_name) = hosts;
+        records_by_name
             .values()
-            .filter(move |(node, _)| node.number != own_number)
+            .filter(move |(node, _vtep)| node.number != own_number)
     }
 
     /// Returns a host's VXLAN endpoint: its underlay address, or its address inside the GRE or
@@ -129,8 +136,8 @@ impl LocalOverlayConfig {
         store: StoreId,
     ) -> DesiredOverlayLink {
         // With GRE or WireGuard, VXLAN runs inside that tunnel, on its default port.
-        let is_carried = self.transport != FabricTransport::Vxlan;
-        let port = if is_carried { None } else { self.port };
+        let runs_inside_tunnel = self.transport != FabricTransport::Vxlan;
+        let port = if runs_inside_tunnel { None } else { self.port };
         let is_routed = name == names::routed_vxlan_ifname() || name == names::hub_probe_ifname();
 
         DesiredOverlayLink {
@@ -151,7 +158,7 @@ impl LocalOverlayConfig {
             },
             name,
             mac: Some(mac),
-            underlay_netns: is_carried.then(|| names::fabric_hub_netns_name(store)),
+            underlay_netns: runs_inside_tunnel.then(|| names::fabric_hub_netns_name(store)),
         }
     }
 
@@ -162,7 +169,7 @@ impl LocalOverlayConfig {
         tenant: u16,
         store: StoreId,
     ) -> (DesiredOverlayLink, [NetnsConfigObject; 2]) {
-        let name = if tenant == 0 {
+        let name = if tenant == PROBE_TENANT_NUMBER {
             names::hub_probe_ifname()
         } else {
             names::routed_vxlan_ifname()
@@ -180,10 +187,8 @@ impl LocalOverlayConfig {
             NetnsConfigObject::Up(name.clone()),
             NetnsConfigObject::Address(name.clone(), own_next_hop),
         ];
-        (
-            self.desired_vxlan(name, names::tenant_segment_to_vni(tenant, 0), mac, store),
-            objects,
-        )
+        let vni = names::tenant_segment_to_vni(tenant, ROUTED_SEGMENT);
+        (self.desired_vxlan(name, vni, mac, store), objects)
     }
 
     /// Returns static forwarding and neighbour entries for the next hop of each other host. The

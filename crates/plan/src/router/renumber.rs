@@ -1,5 +1,9 @@
 //! Renumbers the networks that a host brings into a store, at a join or after a restore, so that
 //! they do not clash with the store's networks.
+//!
+//! A tenant is an isolated group of networks. It has a number (`router` in its networks' records),
+//! and each of its layer 2 networks has a segment number. The tenant's number is part of the name
+//! of its uplink, the link from its router to the host.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,7 +12,7 @@ use netpipe_base::Result;
 use netpipe_registry::keys;
 use netpipe_registry::record::{AttachmentRecord, NetworkRecord, decode, encode};
 use netpipe_registry::tenant_numbers::UsedOrRetiredTenantNumbers;
-use netpipe_spec::{LinkKind, NetworkName};
+use netpipe_spec::{IfName, LinkKind, NetworkName};
 
 /// Returns the network's record with tenant and segment numbers that clash with none of `networks`.
 /// Keeps the record's numbers where possible.
@@ -25,12 +29,13 @@ pub fn with_free_tenant_and_segment_numbers(
     let others = networks.iter().map(|(_, other)| other);
     let (same_tenant, other_tenants): (Vec<_>, Vec<_>) =
         others.partition(|other| other.spec.tenant.as_ref() == Some(tenant));
-    let is_free = |number| {
-        other_tenants
-            .iter()
-            .all(|other| other.router != Some(number))
-    };
-    if !same_tenant.is_empty() || !record.router.is_some_and(is_free) {
+    // A tenant that the store already has keeps the store's number.
+    let is_new_tenant = same_tenant.is_empty();
+    let is_number_taken = other_tenants
+        .iter()
+        .any(|other| other.router == record.router);
+    let can_keep_number = is_new_tenant && record.router.is_some() && !is_number_taken;
+    if !can_keep_number {
         record.router = Some(allocation::choose_tenant_number(
             tenant,
             networks,
@@ -48,7 +53,7 @@ pub fn with_free_tenant_and_segment_numbers(
     Ok(record)
 }
 
-/// Updates the name of the tenant's uplink, which contains the tenant's number, in a routed
+/// Returns a store entry (key and value) with the tenant's new uplink name, if it is a routed
 /// attachment's record or index entry. Returns any other entry unchanged. `numbers` maps each
 /// tenant's old number to its new one.
 pub fn store_entry_with_new_uplink_name(
@@ -56,33 +61,49 @@ pub fn store_entry_with_new_uplink_name(
     value: &[u8],
     numbers: &BTreeMap<u16, u16>,
 ) -> Result<(Vec<u8>, Vec<u8>)> {
-    let renamed_uplinks = numbers
-        .iter()
-        .filter(|(before, after)| before != after)
-        .map(|(before, after)| {
-            (
-                names::host_uplink_ifname(*before),
-                names::host_uplink_ifname(*after),
-            )
-        });
-
-    if let Some(owner) = keys::parse_link_user(key)
-        && let Some((_, after)) = renamed_uplinks
-            .clone()
-            .find(|(link, _)| keys::is_user_key_of_link(key, link))
-    {
-        return Ok((keys::link_user_key(&owner, &after), value.into()));
+    if let Some(new_key) = rename_uplink_in_index_key(key, numbers) {
+        return Ok((new_key, value.into()));
     }
-
-    if keys::parse_attachment_id(key).is_some()
-        && let Ok(mut record) = decode::<AttachmentRecord>(key, value)
-        && record.kind == LinkKind::Routed
-        && let Some((_, after)) = renamed_uplinks
-            .clone()
-            .find(|(link, _)| *link == record.link)
-    {
-        record.link = after;
+    if let Some(record) = rename_uplink_in_record(key, value, numbers) {
         return Ok((key.into(), encode(&record)?));
     }
     Ok((key.into(), value.into()))
+}
+
+/// Returns the new key, if `key` lists an attachment as a user of a renamed uplink.
+fn rename_uplink_in_index_key(key: &[u8], numbers: &BTreeMap<u16, u16>) -> Option<Vec<u8>> {
+    let owner = keys::parse_link_user(key)?;
+    let new_name =
+        find_new_uplink_name(numbers, |old_name| keys::is_user_key_of_link(key, old_name))?;
+    Some(keys::link_user_key(&owner, &new_name))
+}
+
+/// Returns the new record, if the entry is that of a routed attachment on a renamed uplink.
+fn rename_uplink_in_record(
+    key: &[u8],
+    value: &[u8],
+    numbers: &BTreeMap<u16, u16>,
+) -> Option<AttachmentRecord> {
+    let _attachment_id = keys::parse_attachment_id(key)?;
+    let mut record = decode::<AttachmentRecord>(key, value).ok()?;
+    if record.kind != LinkKind::Routed {
+        return None;
+    }
+
+    let new_name = find_new_uplink_name(numbers, |old_name| *old_name == record.link)?;
+    record.link = new_name;
+    Some(record)
+}
+
+/// Returns the new name of the renamed uplink whose old name satisfies `is_wanted`.
+fn find_new_uplink_name(
+    numbers: &BTreeMap<u16, u16>,
+    is_wanted: impl Fn(&IfName) -> bool,
+) -> Option<IfName> {
+    for (&old_number, &new_number) in numbers {
+        if old_number != new_number && is_wanted(&names::host_uplink_ifname(old_number)) {
+            return Some(names::host_uplink_ifname(new_number));
+        }
+    }
+    None
 }

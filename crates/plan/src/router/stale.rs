@@ -1,5 +1,6 @@
 //! Describes the tracked connections and set elements that a change of a router's nftables table
-//! makes stale. The step carries this data, so that the executor need not know any table.
+//! makes stale. `RouterStep::PatchTable` carries this data, so that the code that executes steps
+//! need not know any table.
 //!
 //! An address is vacated when its container stops using it. A service is a virtual address whose
 //! connections are forwarded to backends.
@@ -12,9 +13,12 @@ use serde::{Deserialize, Serialize};
 
 use netpipe_sys::firewall::{IpFamily, L4Protocol, NftSet};
 
+/// What to purge when a table is patched.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StaleFlowsAndSetElements {
+    /// For the table of access lists: whatever belongs to the previous owners of addresses.
     AddressOwners(Box<VacatedAndTakenAddresses>),
+    /// For the table of services: the connections to backends that have changed.
     Flows(StaleServiceFlows),
 }
 
@@ -22,17 +26,18 @@ pub enum StaleFlowsAndSetElements {
 /// the nftables sets to purge of them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VacatedAndTakenAddresses {
-    /// The addresses that containers on this host have stopped using. Their elements in
-    /// `resolved_address_sets` are deleted.
+    /// The addresses whose elements in `resolved_address_sets` are deleted, because containers on
+    /// this host have stopped using them.
     pub ended: BTreeSet<IpAddr>,
     /// The sets of addresses that were resolved by DNS for each container.
     pub resolved_address_sets: Vec<NftSet>,
-    /// The addresses that containers have stopped using, and whose conntrack entries are deleted.
+    /// The addresses whose conntrack entries are deleted, because containers have stopped using
+    /// them.
     pub vacated: BTreeSet<IpAddr>,
     /// The addresses with a new owner. Their elements in `pair_sets` are deleted.
     pub taken: BTreeSet<IpAddr>,
-    /// The nftables sets that track pairs of addresses for denied and watched traffic. Their
-    /// elements expire after `pair_timeout`.
+    /// The nftables sets that remember pairs of addresses whose traffic an access list has denied,
+    /// or has only reported (watch mode). Their elements expire after `pair_timeout`.
     pub pair_sets: Vec<NftSet>,
     pub pair_timeout: Duration,
 }
@@ -42,9 +47,11 @@ pub struct VacatedAndTakenAddresses {
 pub struct StaleServiceFlows {
     /// The service addresses that have just got their first backend.
     pub first_served: BTreeSet<IpAddr>,
-    /// Pairs of a service address and a backend that was removed from it.
+    /// The backends that have left a service, each as the service's address and the backend's
+    /// address.
     pub left_addresses: BTreeSet<(IpAddr, IpAddr)>,
-    /// The protocol and port of a service, each with a backend that was removed from it.
+    /// The backends that have left a service's port, each as the protocol, the service's port, and
+    /// the backend's address and port.
     pub left_ports: BTreeSet<(L4Protocol, u16, SocketAddr)>,
 }
 
@@ -72,10 +79,13 @@ impl StaleServiceFlows {
         if destination == reply_source {
             return self.first_served.contains(&destination.ip());
         }
-        self.left_addresses
-            .contains(&(destination.ip(), reply_source.ip()))
-            || self
-                .left_ports
-                .contains(&(protocol, destination.port(), reply_source))
+        let backend = reply_source;
+        let has_left_address = self
+            .left_addresses
+            .contains(&(destination.ip(), backend.ip()));
+        let has_left_port = self
+            .left_ports
+            .contains(&(protocol, destination.port(), backend));
+        has_left_address || has_left_port
     }
 }

@@ -4,7 +4,7 @@
 //! Firewall and VPN rules meant for containers match the private ranges. So, if a private range is
 //! free, each router translates to an address in it, which the host routes to the router's uplink
 //! (its veth pair to the host). No link has that address, so it cannot clash with a tenant's own
-//! subnets.
+//! subnets. If no private range is free, each router uses its uplink's link-local address instead.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::str::FromStr;
@@ -32,6 +32,19 @@ const CANDIDATE_PRIVATE_RANGES: [Ipv4Addr; 3] = [
 pub struct TenantSnatRange(Option<Ipv4Addr>);
 
 impl TenantSnatRange {
+    const LINK_LOCAL: Self = Self(None);
+
+    /// Returns the private ranges, in order of preference.
+    fn private_candidates() -> [Self; 3] {
+        CANDIDATE_PRIVATE_RANGES.map(|first| Self(Some(first)))
+    }
+
+    /// Returns the first address of a private range, or `None` for the link-local range.
+    fn private_start(self) -> Option<Ipv4Addr> {
+        let Self(start) = self;
+        start
+    }
+
     /// Chooses the first private range that overlaps none of `used`, or else the link-local range.
     pub fn choose_unused(used: &[IpNetwork]) -> Self {
         let is_free = |range: &Self| {
@@ -39,20 +52,20 @@ impl TenantSnatRange {
                 .iter()
                 .any(|subnet| subnets_overlap(*subnet, range.subnet(IpFamily::V4)))
         };
-        let mut candidates = CANDIDATE_PRIVATE_RANGES
+        Self::private_candidates()
             .into_iter()
-            .map(|first| Self(Some(first)));
-        candidates.find(is_free).unwrap_or_default()
+            .find(is_free)
+            .unwrap_or(Self::LINK_LOCAL)
     }
 
     pub fn is_private(self) -> bool {
-        self.0.is_some()
+        self.private_start().is_some()
     }
 
     /// Returns the range as a subnet. For IPv6 this is always the uplinks' own subnet, which is
     /// already private.
     pub fn subnet(self, family: IpFamily) -> IpNetwork {
-        match (self.0, family) {
+        match (self.private_start(), family) {
             (Some(first), IpFamily::V4) => names::build_ip_network(first.into(), RANGE_PREFIX_LEN),
             _ => names::uplink_supernet(family),
         }
@@ -65,19 +78,16 @@ impl TenantSnatRange {
         {
             return private_ip.into();
         }
-        let [_, uplink_address] = names::uplink_address_pair(number, family);
-        uplink_address.ip()
+        let [_host_end, router_end] = names::uplink_address_pair(number, family);
+        router_end.ip()
     }
 
     /// Returns a tenant's private IPv4 address, or `None` if the tenant uses its uplink's own
     /// address.
     pub fn tenant_private_ipv4(self, number: u16) -> Option<Ipv4Addr> {
-        match names::uplink_address_pair(number, IpFamily::V4) {
-            [_, IpNetwork::V4(uplink_address)] => {
-                Some(same_offset_in_range(uplink_address.ip(), self.0?))
-            }
-            _ => None,
-        }
+        let start = self.private_start()?;
+        let [_host_end, router_end] = names::uplink_address_pair(number, IpFamily::V4);
+        Some(same_offset_in_range(as_ipv4(router_end.ip())?, start))
     }
 
     /// Returns the host's route to a tenant's private address, or `None` for the link-local range,
@@ -87,7 +97,7 @@ impl TenantSnatRange {
             return None;
         }
 
-        let [_, router] = names::uplink_address_pair(number, IpFamily::V4);
+        let [_host_end, router] = names::uplink_address_pair(number, IpFamily::V4);
         let to = self.tenant_address(number, IpFamily::V4);
         let link = names::host_uplink_ifname(number);
         Some(port::build_route_object(
@@ -95,6 +105,13 @@ impl TenantSnatRange {
             Some(&link),
             Some(router.ip()),
         ))
+    }
+}
+
+fn as_ipv4(ip: IpAddr) -> Option<Ipv4Addr> {
+    match ip {
+        IpAddr::V4(ip) => Some(ip),
+        IpAddr::V6(_) => None,
     }
 }
 
@@ -107,14 +124,15 @@ fn same_offset_in_range(ip: Ipv4Addr, first: Ipv4Addr) -> Ipv4Addr {
 /// Converts a tenant's private address to its link-local one, which connections from before an
 /// upgrade still use.
 pub fn private_to_link_local(ip: IpAddr) -> Option<IpAddr> {
-    let (IpAddr::V4(ip), IpAddr::V4(first)) = (ip, names::uplink_supernet(IpFamily::V4).ip())
-    else {
-        return None;
-    };
-    let is_private = CANDIDATE_PRIVATE_RANGES
+    let is_private = TenantSnatRange::private_candidates()
         .iter()
-        .any(|range| same_offset_in_range(ip, *range) == ip);
-    is_private.then(|| same_offset_in_range(ip, first).into())
+        .any(|range| range.subnet(IpFamily::V4).contains(ip));
+    if !is_private {
+        return None;
+    }
+
+    let link_local_start = as_ipv4(names::uplink_supernet(IpFamily::V4).ip())?;
+    Some(same_offset_in_range(as_ipv4(ip)?, link_local_start).into())
 }
 
 /// Returns whether a route with this gateway leads to a tenant's router. Recognises only IPv4
@@ -127,11 +145,9 @@ impl FromStr for TenantSnatRange {
     type Err = ();
 
     fn from_str(text: &str) -> Result<Self, ()> {
-        let mut candidates = CANDIDATE_PRIVATE_RANGES
-            .map(Some)
+        let mut candidates = Self::private_candidates()
             .into_iter()
-            .chain([None])
-            .map(Self);
+            .chain([Self::LINK_LOCAL]);
         candidates
             .find(|range| range.subnet(IpFamily::V4).to_string() == text)
             .ok_or(())

@@ -1,12 +1,12 @@
 //! Steps for DHCP and SLAAC: requesting an address, releasing it, and configuring it with its lease
 //! time.
 
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use crate::NetnsSide;
 use crate::step::shell_command::{ip_address_add_flags, join_lines};
+use crate::{NetnsSide, Step};
 use netpipe_registry::lease::{AddressLease, INFINITE_LEASE_SECS, LeaseKind};
 use netpipe_spec::{DhcpClientId, DhcpHostname, IfName, Mac};
 
@@ -70,6 +70,28 @@ pub struct AcceptRaConfig {
     pub metric: Option<u32>,
 }
 
+impl AcceptRaConfig {
+    /// Returns the link's IPv6 sysctls for this configuration, in the order in which to write them.
+    pub fn sysctl_values(&self) -> Vec<(&'static str, String)> {
+        let flag = |on: bool| u8::from(on).to_string();
+        let mut settings = vec![
+            ("autoconf", flag(self.autoconf)),
+            ("accept_ra_defrtr", flag(self.default_route)),
+        ];
+        if self.default_route
+            && let Some(metric) = self.metric
+        {
+            settings.push(("ra_defrtr_metric", metric.to_string()));
+        }
+
+        // The value 2 accepts advertisements even if the target forwards
+        // (Documentation/networking/ip-sysctl.rst). Write it last, because advertisements take
+        // effect from then on.
+        settings.push(("accept_ra", "2".into()));
+        settings
+    }
+}
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AddressWithLifetimes {
     pub dev: IfName,
@@ -88,6 +110,7 @@ pub enum DhcpStep {
     Ask(Box<DhcpOrSlaacRequest>),
     /// Undoes a request: releases the lease that it obtained.
     Forget(Box<DhcpOrSlaacRequest>),
+    /// Gives a lease back to its server.
     Release(Box<(DhcpClientIdentity, AddressLease)>),
     /// Makes a link accept router advertisements.
     Follow(AcceptRaConfig),
@@ -99,28 +122,20 @@ pub enum DhcpStep {
 }
 
 impl DhcpStep {
-    pub fn inverse(&self) -> Option<crate::Step> {
-        let step = match self {
-            Self::Ask(request) if request.kind == LeaseKind::Slaac => return None,
-            Self::Ask(request) => Self::Forget(request.clone()),
-            Self::Follow(config) => Self::Ignore(config.clone()),
-            Self::SetAddress(AddressWithLifetimes {
-                dev,
-                ip,
-                replace: false,
-                ..
-            }) => {
-                return Some(crate::Step::new_delete_address(
-                    crate::NetnsSide::Target,
-                    dev,
-                    *ip,
-                ));
-            }
-            Self::Forget(_) | Self::Release(_) | Self::Ignore(_) | Self::SetAddress(_) => {
-                return None;
-            }
-        };
-        Some(crate::Step::Dhcp(step))
+    /// Returns the step that undoes this one, or `None` if there is nothing to undo.
+    pub fn inverse(&self) -> Option<Step> {
+        match self {
+            // SLAAC has no server at which to release an address.
+            Self::Ask(request) if request.kind == LeaseKind::Slaac => None,
+            Self::Ask(request) => Some(Step::Dhcp(Self::Forget(request.clone()))),
+            Self::Follow(config) => Some(Step::Dhcp(Self::Ignore(config.clone()))),
+            Self::SetAddress(address) if !address.replace => Some(Step::new_delete_address(
+                NetnsSide::Target,
+                &address.dev,
+                address.ip,
+            )),
+            Self::Forget(_) | Self::Release(_) | Self::Ignore(_) | Self::SetAddress(_) => None,
+        }
     }
 
     /// Returns the equivalent shell command. `enter` is the command prefix that runs a program in
@@ -162,38 +177,44 @@ fn format_address_command(address: &AddressWithLifetimes, enter: &str) -> String
 }
 
 fn format_udhcpc_or_rdisc6_command(request: &DhcpOrSlaacRequest, enter: &str) -> String {
-    let DhcpOrSlaacRequest {
-        kind,
-        client,
-        previous_lease: before,
-        timeout_secs: seconds,
-        ..
-    } = request;
+    let seconds = request.timeout_secs;
+    let client = &request.client;
     let (enter, dev) = match &client.by_nic {
         Some(nic) => (String::new(), nic),
         None => (format!("{enter} "), &client.dev),
     };
 
-    match kind {
+    match request.kind {
         LeaseKind::Dhcp => {
-            let hostname = client.hostname.as_ref();
-            let hostname =
-                hostname.map_or_else(String::new, |hostname| format!(" -x hostname:{hostname}"));
-            let requested_ip_option = match before.as_ref().map(|lease| lease.address.ip()) {
-                Some(std::net::IpAddr::V4(ip)) if ip != Ipv4Addr::UNSPECIFIED => {
-                    format!(" -r {ip}")
-                }
-                _ => String::new(),
+            // 0x3d is DHCP option 61, the client identifier.
+            let id = format_client_id_hex(&client.id);
+            let hostname = match &client.hostname {
+                Some(hostname) => format!(" -x hostname:{hostname}"),
+                None => String::new(),
             };
-            let id = format_colon_hex(&[&[client.id.type_byte()], client.id.value()].concat())
-                .replace(':', "");
+            let requested_ip_option = format_requested_ip_option(request.previous_lease.as_ref());
             format!(
                 "{enter}udhcpc -i {dev} -n -q -t {seconds} -T 1 -x \
-                 0x3d:{id}{hostname}{requested_ip_option}"
+                     0x3d:{id}{hostname}{requested_ip_option}"
             )
         }
         LeaseKind::Dhcp6 => format!("{enter}udhcpc6 -i {dev} -n -q -t {seconds} -T 1"),
+        // `rdisc6 -w` takes milliseconds.
         LeaseKind::Slaac => format!("{enter}rdisc6 -1 -w {seconds}000 {dev}"),
+    }
+}
+
+/// Formats a client identifier, with its type byte, as hexadecimal digits without separators.
+fn format_client_id_hex(id: &DhcpClientId) -> String {
+    let octets = [&[id.type_byte()], id.value()].concat();
+    format_colon_hex(&octets).replace(':', "")
+}
+
+/// Returns the `udhcpc` option that asks for the previous lease's address. Empty if there is none.
+fn format_requested_ip_option(previous_lease: Option<&AddressLease>) -> String {
+    match previous_lease.map(|lease| lease.address.ip()) {
+        Some(IpAddr::V4(ip)) if !ip.is_unspecified() => format!(" -r {ip}"),
+        _ => String::new(),
     }
 }
 
@@ -209,28 +230,6 @@ fn format_accept_ra_commands(config: &AcceptRaConfig, enter: &str) -> String {
         format!("{enter} sysctl -w net.ipv6.conf.{dev}.{key}={value}")
     };
     join_lines(config.sysctl_values().iter().map(format_sysctl))
-}
-
-impl AcceptRaConfig {
-    /// Returns the link's IPv6 sysctls for this configuration, in the order in which to write them.
-    pub fn sysctl_values(&self) -> Vec<(&'static str, String)> {
-        let flag = |on: bool| u8::from(on).to_string();
-        let mut settings = vec![
-            ("autoconf", flag(self.autoconf)),
-            ("accept_ra_defrtr", flag(self.default_route)),
-        ];
-        if self.default_route
-            && let Some(metric) = self.metric
-        {
-            settings.push(("ra_defrtr_metric", metric.to_string()));
-        }
-
-        // The value 2 accepts advertisements even if the target forwards
-        // (Documentation/networking/ip-sysctl.rst). Write it last, because advertisements take
-        // effect from then on.
-        settings.push(("accept_ra", "2".into()));
-        settings
-    }
 }
 
 /// Formats octets like `01:02:0a`.

@@ -49,19 +49,24 @@ impl PolicyRoutingStep {
             nsenter_prefix(NetnsSide::Target, enter)
         };
 
-        let (verb, dev, NonMainTableRoute { table, route }) = match self {
-            Self::AddRoute { dev, route } => ("add", dev, route),
-            Self::DelRoute { dev, route } => ("del", dev, route),
-            Self::AddRule(rule) => return format!("{enter}{}", format_rule_command("add", *rule)),
-            Self::DelRule(rule) => return format!("{enter}{}", format_rule_command("del", *rule)),
+        let command = match self {
+            Self::AddRoute { dev, route } => format_route_command("add", dev, route),
+            Self::DelRoute { dev, route } => format_route_command("del", dev, route),
+            Self::AddRule(rule) => format_rule_command("add", *rule),
+            Self::DelRule(rule) => format_rule_command("del", *rule),
         };
-
-        let family = ip_family_flag(route.destination);
-        let sizes = route.format_mtu_and_advmss();
-        format!(
-            "{enter}ip {family}route {verb} {route} dev {dev} table {table} proto static{sizes}"
-        )
+        format!("{enter}{command}")
     }
+}
+
+fn format_route_command(
+    verb: &str,
+    dev: &IfName,
+    NonMainTableRoute { table, route }: &NonMainTableRoute,
+) -> String {
+    let family = ip_family_flag(route.destination);
+    let sizes = route.format_mtu_and_advmss();
+    format!("ip {family}route {verb} {route} dev {dev} table {table} proto static{sizes}")
 }
 
 fn format_rule_command(
@@ -72,95 +77,6 @@ fn format_rule_command(
     format!("ip {family}rule {verb} from {source} table {table}")
 }
 
-/// Returns the source rules for the given addresses of an attachment: one per address and table
-/// that has routes of its family.
-fn desired_source_ip_rules(
-    record: &AttachmentRecord,
-    sources: impl Iterator<Item = IpAddr>,
-) -> Vec<SourceRoutingRule> {
-    let mut rules = Vec::new();
-    for source in sources {
-        let tables = record
-            .routes
-            .iter()
-            .filter(|route| route.destination.is_ipv4() == source.is_ipv4())
-            .filter_map(|route| route.table);
-        for table in tables {
-            let rule = SourceRoutingRule { source, table };
-            if !rules.contains(&rule) {
-                rules.push(rule);
-            }
-        }
-    }
-    rules
-}
-
-/// Returns the routes for the non-main tables: first the subnets of the attachment's static
-/// addresses, then the requested routes. Without the subnet routes, packets to neighbours would go
-/// to a gateway.
-fn desired_non_main_table_routes(record: &AttachmentRecord) -> Vec<NonMainTableRoute> {
-    let requested: Vec<_> = record
-        .routes
-        .iter()
-        .filter_map(|spec| {
-            let route = Route::from(*spec);
-            let table = spec.table?;
-            Some(NonMainTableRoute { table, route })
-        })
-        .collect();
-
-    let mut routes: Vec<NonMainTableRoute> = Vec::new();
-    for address in &record.addresses {
-        let source = std::iter::once(address.ip());
-        for SourceRoutingRule { table, .. } in desired_source_ip_rules(record, source) {
-            let Ok(subnet) = IpNetwork::new(address.network(), address.prefix()) else {
-                continue;
-            };
-            let is_subnet_route = |existing: &NonMainTableRoute| {
-                existing.table == table && existing.route.destination == subnet
-            };
-            if !requested.iter().chain(&routes).any(is_subnet_route) {
-                let route = Route::new(subnet, None, 0, None);
-                routes.push(NonMainTableRoute { table, route });
-            }
-        }
-    }
-
-    routes.extend(requested);
-    routes
-}
-
-/// Fails if another interface already has a route with the same table, destination and metric. The
-/// kernel would keep that route, and send this interface's packets out of the other interface.
-pub fn reject_route_held_by_other_link(
-    record: &AttachmentRecord,
-    netns_state: &NetnsSnapshot,
-) -> Result<()> {
-    let link = netns_state
-        .link(&record.owner.ifname)
-        .map(|link| link.index);
-
-    for NonMainTableRoute { table, route } in desired_non_main_table_routes(record) {
-        let conflicts = |existing: &&NonMainTableRoute| {
-            let key = |route: &Route| (route.destination, route.metric);
-            existing.table == table
-                && Some(existing.route.link) != link
-                && key(&existing.route) == key(&route)
-        };
-        let Some(other) = netns_state.policy.routes.iter().find(conflicts) else {
-            continue;
-        };
-        let other_link_name = netns_state.link_name(other.route.link);
-        return Err(Error::conflict(format!(
-            "table {table} already has the route `{} dev {}`",
-            other.route,
-            escape_and_truncate(other_link_name.unwrap_or("?"))
-        ))
-        .with_hint("use another table for this interface: `--route DST,table=N`"));
-    }
-    Ok(())
-}
-
 /// Plans adding the attachment's missing routes and rules for non-main tables.
 pub fn plan_route_and_rule_additions(
     record: &AttachmentRecord,
@@ -168,11 +84,14 @@ pub fn plan_route_and_rule_additions(
 ) -> Vec<PolicyRoutingStep> {
     let dev = &record.owner.ifname;
     let link = netns_state.link(dev).map(|link| link.index);
+    // A route counts as present at any metric.
     let exists = |desired: &NonMainTableRoute| {
-        let key =
-            |entry: &NonMainTableRoute| (entry.table, entry.route.destination, entry.route.gateway);
-        let mut current_routes = netns_state.policy.routes.iter();
-        current_routes.any(|entry| Some(entry.route.link) == link && key(entry) == key(desired))
+        netns_state.policy.routes.iter().any(|current| {
+            Some(current.route.link) == link
+                && current.table == desired.table
+                && current.route.destination == desired.route.destination
+                && current.route.gateway == desired.route.gateway
+        })
     };
 
     let routes = desired_non_main_table_routes(record)
@@ -190,16 +109,6 @@ pub fn plan_route_and_rule_additions(
     rules.retain(|rule| !netns_state.policy.rules.contains(rule));
     steps.extend(rules.into_iter().map(PolicyRoutingStep::AddRule));
     steps
-}
-
-/// Plans deleting the source rules for these addresses. The routes are deleted together with the
-/// link.
-pub fn delete_rule_steps(record: &AttachmentRecord, addresses: &[IpNetwork]) -> Vec<Step> {
-    let sources = addresses.iter().map(|address| address.ip());
-    desired_source_ip_rules(record, sources)
-        .into_iter()
-        .map(|rule| Step::Policy(PolicyRoutingStep::DelRule(rule)))
-        .collect()
 }
 
 /// Plans deleting the routes and rules that only `before` has.
@@ -225,6 +134,8 @@ pub fn plan_route_and_rule_removals(
         .filter(|rule| !new_rules.contains(rule));
     let mut steps: Vec<_> = removed_rules.map(PolicyRoutingStep::DelRule).collect();
 
+    // Delete the routes in the reverse of the order in which they were added, so that the subnet
+    // routes, which reach the gateways, go last.
     let kept = desired_non_main_table_routes(after);
     for route in desired_non_main_table_routes(before).into_iter().rev() {
         if !kept.contains(&route) && exists(&route) {
@@ -233,4 +144,108 @@ pub fn plan_route_and_rule_removals(
         }
     }
     steps
+}
+
+/// Plans deleting the source rules for these addresses. The routes are deleted together with the
+/// link.
+pub fn delete_rule_steps(record: &AttachmentRecord, addresses: &[IpNetwork]) -> Vec<Step> {
+    let sources = addresses.iter().map(|address| address.ip());
+    desired_source_ip_rules(record, sources)
+        .into_iter()
+        .map(|rule| Step::Policy(PolicyRoutingStep::DelRule(rule)))
+        .collect()
+}
+
+/// Fails if another interface already has a route with the same table, destination and metric. The
+/// kernel would keep that route, and send this interface's packets out of the other interface.
+pub fn reject_route_held_by_other_link(
+    record: &AttachmentRecord,
+    netns_state: &NetnsSnapshot,
+) -> Result<()> {
+    let link = netns_state
+        .link(&record.owner.ifname)
+        .map(|link| link.index);
+
+    for NonMainTableRoute { table, route } in desired_non_main_table_routes(record) {
+        let conflicts = |existing: &&NonMainTableRoute| {
+            let has_same_rank = existing.route.destination == route.destination
+                && existing.route.metric == route.metric;
+            existing.table == table && Some(existing.route.link) != link && has_same_rank
+        };
+        let Some(other) = netns_state.policy.routes.iter().find(conflicts) else {
+            continue;
+        };
+        let other_link_name = netns_state.link_name(other.route.link);
+        return Err(Error::conflict(format!(
+            "table {table} already has the route `{} dev {}`",
+            other.route,
+            escape_and_truncate(other_link_name.unwrap_or("?"))
+        ))
+        .with_hint("use another table for this interface: `--route DST,table=N`"));
+    }
+    Ok(())
+}
+
+/// Returns the source rules for the given addresses of an attachment: one per address and table
+/// that has routes of its family.
+fn desired_source_ip_rules(
+    record: &AttachmentRecord,
+    sources: impl Iterator<Item = IpAddr>,
+) -> Vec<SourceRoutingRule> {
+    let mut rules = Vec::new();
+    for source in sources {
+        for table in tables_for_source(record, source) {
+            let rule = SourceRoutingRule { source, table };
+            if !rules.contains(&rule) {
+                rules.push(rule);
+            }
+        }
+    }
+    rules
+}
+
+/// Returns the non-main table of each requested route in the address family of `source`.
+fn tables_for_source(record: &AttachmentRecord, source: IpAddr) -> impl Iterator<Item = u32> {
+    record
+        .routes
+        .iter()
+        .filter(move |route| route.destination.is_ipv4() == source.is_ipv4())
+        .filter_map(|route| route.table)
+}
+
+/// Returns the routes for the non-main tables: first the subnets of the attachment's static
+/// addresses, then the requested routes. Without the subnet routes, packets to neighbours would go
+/// to a gateway.
+fn desired_non_main_table_routes(record: &AttachmentRecord) -> Vec<NonMainTableRoute> {
+    let requested: Vec<_> = record
+        .routes
+        .iter()
+        .filter_map(|spec| {
+            let route = Route::from(*spec);
+            let table = spec.table?;
+            Some(NonMainTableRoute { table, route })
+        })
+        .collect();
+
+    let mut routes: Vec<NonMainTableRoute> = Vec::new();
+    for address in &record.addresses {
+        for table in tables_for_source(record, address.ip()) {
+            let Ok(subnet) = IpNetwork::new(address.network(), address.prefix()) else {
+                continue;
+            };
+            let is_subnet_route = |existing: &NonMainTableRoute| {
+                existing.table == table && existing.route.destination == subnet
+            };
+            if !requested.iter().chain(&routes).any(is_subnet_route) {
+                let gateway = None;
+                let unknown_link_index = 0;
+                let metric = None;
+                let route = Route::new(subnet, gateway, unknown_link_index, metric);
+                routes.push(NonMainTableRoute { table, route });
+            }
+        }
+    }
+
+    routes.extend(requested);
+    routes
 }

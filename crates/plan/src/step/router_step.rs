@@ -1,4 +1,5 @@
-//! Steps that change a tenant's router, which is a network namespace, or the host's NAT.
+//! Steps that change a tenant's router, which is a network namespace, or the host's NAT. A tenant
+//! is an isolated group of networks, and a port is a link in its router.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -26,6 +27,7 @@ pub enum HostOrRouterNetns {
     Router(String),
 }
 
+/// One change in the namespace that the enclosing `Step::Router` names.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RouterStep {
     /// Creates a veth pair from the router to the host or the target. The end outside the router
@@ -50,7 +52,9 @@ pub enum RouterStep {
         removed_peers: Vec<HexBytes32>,
         new_peers: Vec<KernelWireguardPeer>,
     },
+    /// Adds or replaces a configuration object, such as a route, an address or a sysctl.
     Add(NetnsConfigObject),
+    /// Deletes a configuration object.
     Del(NetnsConfigObject),
     /// Disables checksum offload on a router's port, which Open vSwitch's userspace datapath needs.
     DisableChecksumOffload(IfName),
@@ -58,20 +62,21 @@ pub enum RouterStep {
     /// from the `translated` subnets that began before the table existed.
     WriteTable {
         table: NftTable,
+        /// The set elements that the table has now.
         before: BTreeSet<SetElement>,
         translated: Vec<IpNetwork>,
     },
     /// Deletes an nftables table, which currently has these set elements.
     DelTable(&'static str, BTreeSet<SetElement>),
-    /// Changes elements of a table's sets in one batch, and deletes the conntrack entries that
-    /// become stale.
+    /// Changes only the elements of a table's sets, in one batch, and deletes the conntrack entries
+    /// that become stale.
     EditTable {
         name: &'static str,
         edit: SetElementChanges,
-        /// Whether the change generates no nftables event for the agent.
+        /// Whether the change generates no nftables event for the agent, netpipe's daemon.
         is_quiet: bool,
     },
-    /// Changes chains and set elements of a table in one batch.
+    /// Changes both chains and set elements of a table in one batch, and purges what becomes stale.
     PatchTable(NftTablePatch, StaleFlowsAndSetElements),
     /// Adds rules that let NAT's packets pass the policy of iptables' FORWARD chain.
     AddRules(Vec<ForwardAcceptRule>),
@@ -99,10 +104,13 @@ impl RouterStep {
         }
     }
 
+    /// Returns the equivalent shell command, or a shell comment that describes a step without one.
+    /// `enter` is the command prefix that runs a program in the container.
     pub fn to_shell_command(&self, netns: &HostOrRouterNetns, enter: &str) -> String {
         let text = self.format_command_without_netns(enter);
+        let is_comment = text.starts_with('#');
         match netns {
-            HostOrRouterNetns::Router(name) if !text.starts_with('#') => {
+            HostOrRouterNetns::Router(name) if !is_comment => {
                 format!("ip netns exec {name} {text}")
             }
             _ => text,
@@ -119,6 +127,7 @@ impl RouterStep {
                 mac,
                 mtu,
             } => {
+                // `$$` is the shell's own PID, which names the host's namespace.
                 let netns = if *side == NetnsSide::Host {
                     "$$"
                 } else {
@@ -176,27 +185,43 @@ enum ObjectChange {
     Delete,
 }
 
-fn format_netns_config_command(item: &NetnsConfigObject, change: ObjectChange) -> String {
-    let adds = change == ObjectChange::Add;
-    let verb = if adds { "replace" } else { "del" };
+impl ObjectChange {
+    /// Returns the verb for commands that can replace an existing object.
+    fn verb(self) -> &'static str {
+        match self {
+            Self::Add => "replace",
+            Self::Delete => "del",
+        }
+    }
 
+    /// Returns the verb for `ip rule`, which cannot replace.
+    fn rule_verb(self) -> &'static str {
+        match self {
+            Self::Add => "add",
+            Self::Delete => "del",
+        }
+    }
+}
+
+fn format_netns_config_command(item: &NetnsConfigObject, change: ObjectChange) -> String {
+    let verb = change.verb();
     match item {
         NetnsConfigObject::Setting { key, value, .. } => format!("sysctl -w '{key}={value}'"),
-        NetnsConfigObject::Bridge(link) if adds => {
-            format!("ip link add {link} address {ROUTER_PORT_MAC} type bridge")
-        }
-        NetnsConfigObject::Bridge(link) => format!("ip link del {link}"),
-        NetnsConfigObject::Master(link, bridge) if adds => {
-            format!("ip link set {link} master {bridge}")
-        }
-        NetnsConfigObject::Master(link, _) => format!("ip link set {link} nomaster"),
+        NetnsConfigObject::Bridge(link) => match change {
+            ObjectChange::Add => {
+                format!("ip link add {link} address {ROUTER_PORT_MAC} type bridge")
+            }
+            ObjectChange::Delete => format!("ip link del {link}"),
+        },
+        NetnsConfigObject::Master(link, bridge) => match change {
+            ObjectChange::Add => format!("ip link set {link} master {bridge}"),
+            ObjectChange::Delete => format!("ip link set {link} nomaster"),
+        },
         NetnsConfigObject::Fdb(link, mac, to) => {
-            let verb = if adds && *mac == NetnsConfigObject::FLOOD_MAC {
-                "append"
-            } else {
-                verb
-            };
-            format!("bridge fdb {verb} {mac} dev {link} dst {to} self permanent")
+            // The flood MAC has one entry for each remote host, so a new entry must replace none.
+            let appends = change == ObjectChange::Add && *mac == NetnsConfigObject::FLOOD_MAC;
+            let fdb_verb = if appends { "append" } else { verb };
+            format!("bridge fdb {fdb_verb} {mac} dev {link} dst {to} self permanent")
         }
         NetnsConfigObject::Neighbour(link, ip, mac) => {
             format!("ip neigh {verb} {ip} lladdr {mac} dev {link} nud permanent")
@@ -213,7 +238,7 @@ fn format_netns_config_command(item: &NetnsConfigObject, change: ObjectChange) -
         ),
         NetnsConfigObject::MarkedRoute(mark, route) => {
             let family = ip_family_flag(route.to);
-            let rule_verb = if adds { "add" } else { "del" };
+            let rule_verb = change.rule_verb();
             format!(
                 "ip {family}route {verb} {route} table {mark} proto static # and: ip \
                  {family}rule {rule_verb} fwmark {mark} table {mark}"
