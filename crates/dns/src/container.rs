@@ -1,8 +1,12 @@
 //! This host's containers as DNS clients. A container is identified by the cookie of its network
-//! namespace. It therefore has the links of all its tenants and engines, and includes other
-//! containers that share the namespace.
+//! namespace, so containers that share a namespace count as one. Its attachments, also called links
+//! here, may belong to several tenants and engines.
+//!
+//! An *upstream* is a DNS server to which queries are forwarded from inside the container's
+//! namespace. A *foreign* subnet is one of the container's networks that netpipe does not manage.
+//! Start at `ContainerDnsAttachments`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -122,6 +126,7 @@ impl DnsAttachment {
             outbound: record.outbound.clone(),
             servers: dns.map(|dns| dns.servers.clone()).unwrap_or_default(),
             replaces_docker: match &forward {
+                // `refused` means that the container has opted out with `netpipe.dns=false`.
                 Some(ForwardingTarget::Servers(_)) => dns.is_some_and(|dns| !dns.refused),
                 Some(ForwardingTarget::ResolvConf(_)) => true,
                 None => false,
@@ -149,10 +154,16 @@ impl DnsAttachment {
     }
 
     /// Returns whether the attachment has no tenant, and either uses DHCP or has only gateways that
-    /// are not this host. `servers` has the host's addresses.
-    pub(super) fn has_external_router_or_dhcp(&self, servers: &[(IfName, IpNetwork)]) -> bool {
-        let is_host_address =
-            |gateway: &IpAddr| servers.iter().any(|(_, address)| address.ip() == *gateway);
+    /// are not this host.
+    pub(super) fn has_external_router_or_dhcp(
+        &self,
+        host_addresses: &[(IfName, IpNetwork)],
+    ) -> bool {
+        let is_host_address = |gateway: &IpAddr| {
+            host_addresses
+                .iter()
+                .any(|(_, address)| address.ip() == *gateway)
+        };
         let has_other_router =
             !self.gateways.is_empty() && !self.gateways.iter().any(is_host_address);
         self.tenant.is_none() && (self.has_leases || has_other_router)
@@ -204,15 +215,23 @@ impl AttachmentsByNetns {
     }
 
     pub fn netns_cookies(&self) -> impl Iterator<Item = u64> {
-        self.0.0.keys().copied()
+        self.by_cookie().keys().copied()
     }
 
     pub fn has_any_container(&self) -> bool {
-        self.0.0.values().flatten().any(|link| link.is_container)
+        self.by_cookie()
+            .values()
+            .flatten()
+            .any(|link| link.is_container)
+    }
+
+    fn by_cookie(&self) -> &BTreeMap<u64, Vec<Arc<DnsAttachment>>> {
+        let Self(multimap) = self;
+        &multimap.0
     }
 
     pub fn get_container(&self, cookie: u64) -> ContainerDnsAttachments {
-        let links = self.0.0.get(&cookie).cloned().unwrap_or_default();
+        let links = self.by_cookie().get(&cookie).cloned().unwrap_or_default();
         ContainerDnsAttachments {
             links,
             hides_engine: false,
@@ -275,6 +294,8 @@ impl ContainerDnsAttachments {
     /// another tenant's names.
     pub fn netns_upstreams(&self) -> Option<ServersQueriedInsideNetns> {
         let upstreams = self.links.iter().find_map(|link| link.netns_upstreams())?;
+        // The container's own `--dns` servers reveal nothing, unless Docker's server relays to
+        // them.
         let bypasses_engine = self.has_custom_dns_servers() && !upstreams.uses_docker_dns();
         if self.hides_engine && !bypasses_engine {
             return None;

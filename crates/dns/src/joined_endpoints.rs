@@ -27,11 +27,17 @@ pub struct ContainerChangeNotice {
     pub reply: Option<oneshot::Sender<bool>>,
 }
 
+/// An endpoint that Docker has moved into a container.
+struct JoinedEndpoint {
+    /// The cookie of the container's network namespace.
+    cookie: u64,
+    attachment: Arc<DnsAttachment>,
+}
+
 #[derive(Default)]
 struct JoinedEndpointsState {
-    /// For each joined endpoint, by endpoint ID: the netns cookie of its container, and its
-    /// attachment.
-    endpoints: BTreeMap<String, (u64, Arc<DnsAttachment>)>,
+    /// The joined endpoints, by endpoint ID.
+    endpoints: BTreeMap<String, JoinedEndpoint>,
     /// The netns cookies of the endpoints that have most recently left their containers, by
     /// endpoint ID.
     recently_left: BoundedMap<String, u64>,
@@ -41,6 +47,27 @@ struct JoinedEndpointsState {
 }
 
 impl JoinedEndpointsState {
+    /// Forgets an endpoint if it is joined, and tells the DNS server.
+    fn remove_endpoint(&mut self, id: &str) {
+        let Some(JoinedEndpoint { cookie, attachment }) = self.endpoints.remove(id) else {
+            return;
+        };
+        self.recently_left
+            .insert(id.into(), cookie, MAX_REMEMBERED_STOPPED);
+        self.containers
+            .add_or_remove_attachment(MapEditKind::Remove, cookie, attachment);
+        self.notify_container_changed(cookie, None);
+    }
+
+    fn add_endpoint(&mut self, id: &str, endpoint: JoinedEndpoint) {
+        self.containers.add_or_remove_attachment(
+            MapEditKind::Add,
+            endpoint.cookie,
+            endpoint.attachment.clone(),
+        );
+        self.endpoints.insert(id.into(), endpoint);
+    }
+
     fn notify_container_changed(&self, cookie: u64, reply: Option<oneshot::Sender<bool>>) {
         if let Some(server) = &self.server {
             let _ = server.send(ContainerChangeNotice { cookie, reply });
@@ -54,49 +81,44 @@ pub struct JoinedDockerEndpoints(Arc<Mutex<JoinedEndpointsState>>);
 
 impl JoinedDockerEndpoints {
     /// Updates an endpoint from its state `file`, where `None` removes it. Returns the netns cookie
-    /// of the endpoint's container if the endpoint is joined.
+    /// of the endpoint's container if the endpoint is joined. The DNS server is told only about the
+    /// removal of the earlier state, so the caller must announce the returned container.
     pub(crate) fn update_endpoint(
         &self,
         endpoint: &str,
         file: Option<EndpointStateFile>,
     ) -> Option<u64> {
         let mut state = lock_ignoring_poison(&self.0);
-        if let Some((cookie, link)) = state.endpoints.remove(endpoint) {
-            state
-                .recently_left
-                .insert(endpoint.into(), cookie, MAX_REMEMBERED_STOPPED);
-            state
-                .containers
-                .add_or_remove_attachment(MapEditKind::Remove, cookie, link);
-            state.notify_container_changed(cookie, None);
-        }
+        state.remove_endpoint(endpoint);
 
-        let EndpointStateFile { path, cookie, link } = file?;
-        let (record, dns) = link?;
+        let Some(EndpointStateFile {
+            path,
+            cookie,
+            link: Some((record, dns)),
+        }) = file
+        else {
+            return None;
+        };
         let upstreams = ServersQueriedInsideNetns::with_docker_dns(path, cookie);
-        let link = Arc::new(DnsAttachment::from_joined_endpoint(
+        let attachment = Arc::new(DnsAttachment::from_joined_endpoint(
             &record,
             upstreams,
             dns.as_ref(),
         ));
-
-        state
-            .containers
-            .add_or_remove_attachment(MapEditKind::Add, cookie, link.clone());
-        state.endpoints.insert(endpoint.into(), (cookie, link));
+        state.add_endpoint(endpoint, JoinedEndpoint { cookie, attachment });
         Some(cookie)
     }
 
     pub(super) fn netns_cookie(&self, endpoint: &str) -> Option<u64> {
         let state = lock_ignoring_poison(&self.0);
-        let (cookie, _) = state.endpoints.get(endpoint)?;
-        Some(*cookie)
+        Some(state.endpoints.get(endpoint)?.cookie)
     }
 
     /// Returns the netns cookie of the stopped container that `record` belongs to. Prefers the
     /// cookie that Docker's driver reported, because the record lacks it if Docker had not yet
     /// reported the container's start.
     pub(super) fn last_known_netns_cookie(&self, record: &AttachmentRecord) -> u64 {
+        // For a Docker network, the record's field `container` holds the endpoint's ID.
         let engine_network = record.engine_network.as_ref();
         let remembered = engine_network.and_then(|network| {
             lock_ignoring_poison(&self.0)

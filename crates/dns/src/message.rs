@@ -17,9 +17,9 @@ const QUESTION_FIXED_BYTES: usize = 4;
 
 /// The length of the fields between a record's name and its data (RFC 1035 section 4.1.3).
 const RECORD_FIXED_BYTES: usize = 10;
-/// The offset of a record's class, counted from the end of the record's name. The next constant is
-/// the offset of its data length.
+/// The offset of a record's class, counted from the end of the record's name.
 const RECORD_CLASS_OFFSET: usize = 2;
+/// The offset of a record's data length, counted from the end of the record's name.
 const RECORD_DATA_LENGTH_OFFSET: usize = 8;
 
 /// The lowest first byte of a compression pointer (RFC 1035 section 4.1.4).
@@ -33,8 +33,9 @@ pub const MAX_EDNS_UDP_BYTES: usize = 4096;
 /// The UDP message size that every client and server accepts, even without EDNS.
 pub const MAX_PLAIN_UDP_BYTES: usize = 512;
 
-/// The maximum length of a label in bytes. This limit and the next are from RFC 1035 section 2.3.4.
+/// The maximum length of a label in bytes (RFC 1035 section 2.3.4).
 const MAX_LABEL_BYTES: usize = 63;
+/// The maximum length of a name in bytes, in wire format (RFC 1035 section 2.3.4).
 const MAX_NAME_BYTES: usize = 255;
 
 /// The type of the OPT record, which carries EDNS (RFC 6891).
@@ -42,7 +43,9 @@ const TYPE_OPT: u16 = 41;
 /// The length of an OPT record without options.
 const EMPTY_OPT_RECORD_BYTES: usize = 11;
 /// The offsets of an OPT record's fields (RFC 6891 sections 6.1.2 and 6.1.3).
+const OPT_TYPE_OFFSET: usize = 1;
 const OPT_UDP_SIZE_OFFSET: usize = 3;
+const OPT_EXTENDED_RCODE_OFFSET: usize = 5;
 const OPT_VERSION_OFFSET: usize = 6;
 const OPT_FLAGS_OFFSET: usize = 7;
 const OPT_DATA_LENGTH_OFFSET: usize = 9;
@@ -54,9 +57,14 @@ const TYPE_CNAME: u16 = 5;
 /// The maximum length of a CNAME chain that is followed.
 const MAX_CNAME_CHAIN: usize = 32;
 
-/// The record types MX, SRV, SVCB and HTTPS, each with the offset of the target host name in its
-/// data.
-const RDATA_TARGET_NAME_OFFSETS: [(u16, usize); 4] = [(15, 2), (33, 6), (64, 2), (65, 2)];
+const TYPE_MX: u16 = 15;
+const TYPE_SRV: u16 = 33;
+const TYPE_SVCB: u16 = 64;
+const TYPE_HTTPS: u16 = 65;
+
+/// The record types that name a target host, each with the offset of that name in its data.
+const RDATA_TARGET_NAME_OFFSETS: [(u16, usize); 4] =
+    [(TYPE_MX, 2), (TYPE_SRV, 6), (TYPE_SVCB, 2), (TYPE_HTTPS, 2)];
 
 /// The bits of the flags field, which is the DNS header's second 16-bit word.
 pub(super) mod flag {
@@ -135,6 +143,10 @@ fn read_u16(bytes: &[u8], offset: usize) -> Option<u16> {
     Some(u16::from_be_bytes(*bytes.get(offset..)?.first_chunk()?))
 }
 
+fn write_u16(bytes: &mut [u8], offset: usize, word: u16) {
+    bytes[offset..offset + 2].copy_from_slice(&word.to_be_bytes());
+}
+
 /// Returns the header's flags, or `None` if `bytes` is too short for a DNS header.
 pub(super) fn read_header_flags(bytes: &[u8]) -> Option<u16> {
     if bytes.len() < HEADER_BYTES {
@@ -143,15 +155,21 @@ pub(super) fn read_header_flags(bytes: &[u8]) -> Option<u16> {
     read_u16(bytes, FLAGS_OFFSET)
 }
 
-/// Returns the offset just after the name at `start`. A compression pointer ends the name, and is
-/// only accepted if `may_point` is set.
-fn find_name_end(bytes: &[u8], start: usize, may_point: bool) -> Option<usize> {
+/// Whether a name may end in a compression pointer.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Compression {
+    Allowed,
+    Forbidden,
+}
+
+/// Returns the offset just after the name at `start`. A compression pointer ends the name.
+fn find_name_end(bytes: &[u8], start: usize, compression: Compression) -> Option<usize> {
     let mut offset = start;
     while offset - start < MAX_NAME_BYTES {
         match usize::from(*bytes.get(offset)?) {
             0 => return Some(offset + 1),
             length @ 1..=MAX_LABEL_BYTES => offset += 1 + length,
-            MIN_POINTER_BYTE.. if may_point => return Some(offset + 2),
+            MIN_POINTER_BYTE.. if compression == Compression::Allowed => return Some(offset + 2),
             _ => return None,
         }
     }
@@ -227,6 +245,21 @@ fn response_flags(query_flags: u16, code: u16) -> u16 {
     flag::RESPONSE | flag::RECURSION_AVAILABLE | (query_flags & kept) | (code & flag::RCODE_MASK)
 }
 
+/// Builds the OPT record of a response with `code` to a query that has the OPT record `query_opt`.
+/// The name, the version and the data length are all zero.
+fn build_response_opt_record(
+    query_opt: [u8; EMPTY_OPT_RECORD_BYTES],
+    code: u16,
+) -> [u8; EMPTY_OPT_RECORD_BYTES] {
+    let mut opt = [0; EMPTY_OPT_RECORD_BYTES];
+    write_u16(&mut opt, OPT_TYPE_OFFSET, TYPE_OPT);
+    write_u16(&mut opt, OPT_UDP_SIZE_OFFSET, MAX_EDNS_UDP_BYTES as u16);
+    // The header holds only the lowest four bits of the response code.
+    opt[OPT_EXTENDED_RCODE_OFFSET] = (code >> 4) as u8;
+    opt[OPT_FLAGS_OFFSET] = query_opt[OPT_FLAGS_OFFSET] & DNSSEC_OK_BIT;
+    opt
+}
+
 /// Builds a header-only response, for a query whose question cannot be parsed.
 pub(super) fn build_header_only_response(query: &[u8], code: u16) -> Option<Vec<u8>> {
     let flags = response_flags(read_header_flags(query)?, code);
@@ -238,7 +271,8 @@ impl<'m> DnsMessage<'m> {
     /// uncompressed. A malformed record ends the list of records.
     pub fn parse(bytes: &'m [u8]) -> Option<Self> {
         let question_count = read_u16(bytes, QUESTION_COUNT_OFFSET)?;
-        let question_end = find_name_end(bytes, HEADER_BYTES, false)? + QUESTION_FIXED_BYTES;
+        let question_end =
+            find_name_end(bytes, HEADER_BYTES, Compression::Forbidden)? + QUESTION_FIXED_BYTES;
         if question_count != 1 || question_end > bytes.len() {
             return None;
         }
@@ -258,7 +292,7 @@ impl<'m> DnsMessage<'m> {
         for (section, count_offset) in SECTIONS.into_iter().zip(RECORD_COUNT_OFFSETS) {
             for _ in 0..read_u16(self.bytes, count_offset)? {
                 let start = self.end_offset();
-                let fixed_fields = find_name_end(self.bytes, start, true)?;
+                let fixed_fields = find_name_end(self.bytes, start, Compression::Allowed)?;
                 let data_length = read_u16(self.bytes, fixed_fields + RECORD_DATA_LENGTH_OFFSET)?;
                 let end = fixed_fields + RECORD_FIXED_BYTES + usize::from(data_length);
                 if end > self.bytes.len() {
@@ -329,10 +363,11 @@ impl<'m> DnsMessage<'m> {
         self.u16_at(self.qname_end() + size_of::<u16>())
     }
 
-    /// Returns the names and the record data that this response gives for its question. The names
-    /// are the CNAME chain from the question's name, and the targets of any MX, SRV, SVCB or HTTPS
-    /// records at its end. The data comes from the records of type `kind` for the chain's last name
-    /// and for those targets.
+    /// Returns what this response says about its question, as a pair of names and record data. The
+    /// response may lead from the question's name through CNAME records to a final name. That name
+    /// may have MX, SRV, SVCB or HTTPS records, which name target hosts. The names are those of the
+    /// CNAME chain and the targets. The data is that of the records of type `kind` for the final
+    /// name and for the targets.
     ///
     /// Records of other names are ignored: a server may send them too, and they must not unblock
     /// any address.
@@ -364,7 +399,7 @@ impl<'m> DnsMessage<'m> {
     /// Decodes the records in `section` that have the question's class. Skips malformed records.
     fn decode_records_in(&self, section: Section) -> Vec<DecodedRecord> {
         let decode = |record: &ResourceRecordSpan| {
-            let fixed_fields = find_name_end(self.bytes, record.span.start, true)?;
+            let fixed_fields = find_name_end(self.bytes, record.span.start, Compression::Allowed)?;
             if self.u16_at(fixed_fields + RECORD_CLASS_OFFSET) != self.qclass() {
                 return None;
             }
@@ -440,7 +475,9 @@ impl<'m> DnsMessage<'m> {
     /// well formed (RFC 6891 sections 6.1.1 and 6.1.3).
     pub(super) fn malformed_query_rcode(&self) -> Option<u16> {
         let opt = self.opt_record_without_options();
-        if !self.is_complete || self.opt_records().count() != usize::from(opt.is_some()) {
+        // A query may have one OPT record, which must be valid.
+        let allowed_opt_count = usize::from(opt.is_some());
+        if !self.is_complete || self.opt_records().count() != allowed_opt_count {
             return Some(rcode::FORMERR);
         }
         let has_unknown_version = opt.is_some_and(|opt| opt[OPT_VERSION_OFFSET] != 0);
@@ -449,7 +486,7 @@ impl<'m> DnsMessage<'m> {
 
     fn copy_with_u16_at(&self, offset: usize, word: u16) -> Vec<u8> {
         let mut bytes = self.bytes().to_vec();
-        bytes[offset..offset + 2].copy_from_slice(&word.to_be_bytes());
+        write_u16(&mut bytes, offset, word);
         bytes
     }
 
@@ -486,28 +523,9 @@ impl<'m> DnsMessage<'m> {
         answers: &[Vec<u8>],
         authority: &[Vec<u8>],
     ) -> Vec<u8> {
-        let opt = self.opt_record_without_options().map(|query_opt| {
-            let [_, kind] = TYPE_OPT.to_be_bytes();
-            let [size_high, size_low] = (MAX_EDNS_UDP_BYTES as u16).to_be_bytes();
-            // The header holds only the lowest four bits of the response code.
-            let extended_code = (code >> 4) as u8;
-            let dnssec_ok = query_opt[OPT_FLAGS_OFFSET] & DNSSEC_OK_BIT;
-            // The OPT record's bytes: the root name, the type, the UDP size, the extended code, the
-            // version, the flags, and a data length of 0.
-            [
-                0,
-                0,
-                kind,
-                size_high,
-                size_low,
-                extended_code,
-                0,
-                dnssec_ok,
-                0,
-                0,
-                0,
-            ]
-        });
+        let opt = self
+            .opt_record_without_options()
+            .map(|query_opt| build_response_opt_record(query_opt, code));
 
         let counts = [1, answers.len(), authority.len(), opt.iter().len()];
         let mut bytes = encode_header(
@@ -597,31 +615,34 @@ impl<'m> DnsMessage<'m> {
     /// records other than OPT are dropped, which does not count as truncation (RFC 2181 section 9).
     fn truncated_copy(&self, max_size: usize) -> Vec<u8> {
         let opt = self.opt_record_without_options();
-        let max_size = max_size - opt.map_or(0, |opt| opt.len());
-        let needed_count = self
-            .records
-            .partition_point(|record| record.section != Section::Additional);
-        let fitting_count =
-            self.records[..needed_count].partition_point(|record| record.span.end <= max_size);
-        let kept = &self.records[..fitting_count];
-        let answer_count = kept.partition_point(|record| record.section == Section::Answer);
+        let room = max_size - opt.map_or(0, |opt| opt.len());
 
-        let flags = if fitting_count < needed_count || !self.is_complete {
+        let mut answer_count = 0;
+        let mut authority_count = 0;
+        let mut end = self.question_end;
+        let mut is_truncated = !self.is_complete;
+        for record in &self.records {
+            let count = match record.section {
+                Section::Answer => &mut answer_count,
+                Section::Authority => &mut authority_count,
+                Section::Additional => break,
+            };
+            if record.span.end > room {
+                is_truncated = true;
+                break;
+            }
+            *count += 1;
+            end = record.span.end;
+        }
+
+        let flags = if is_truncated {
             self.flags() | flag::TRUNCATED
         } else {
             self.flags()
         };
-
-        let counts = [
-            1,
-            answer_count,
-            fitting_count - answer_count,
-            opt.iter().len(),
-        ];
+        let counts = [1, answer_count, authority_count, opt.iter().len()];
         let mut bytes = encode_header(self.id(), flags, counts);
-        bytes.extend(
-            &self.bytes[HEADER_BYTES..kept.last().map_or(self.question_end, |last| last.span.end)],
-        );
+        bytes.extend(&self.bytes[HEADER_BYTES..end]);
         bytes.extend(opt.iter().flatten());
         bytes
     }
@@ -694,6 +715,7 @@ pub(super) mod tests {
 
         let mut bytes = build_query(&longest, 1, None);
         assert_eq!(DnsMessage::parse(&bytes).unwrap().qname(), Some(longest));
+        // Lengthen the last label, which follows three labels of 64 bytes, by one byte.
         bytes[HEADER_BYTES + 3 * 64] += 1;
         bytes.insert(HEADER_BYTES + 3 * 64 + 1, b'a');
         assert!(DnsMessage::parse(&bytes).is_none());
@@ -747,6 +769,7 @@ pub(super) mod tests {
 
         let mut empty = sent.build_response(rcode::NOERROR, 0, &[], &[]);
         assert_eq!(verdict(&empty), Some(UpstreamResponseQuality::Absent));
+        // Clear the flag "recursion available".
         empty[3] = 0;
         assert_eq!(
             verdict(&empty),
@@ -757,6 +780,7 @@ pub(super) mod tests {
 
     #[test]
     fn an_answer_is_cut_to_the_size_of_its_client() {
+        // Each case has the client's EDNS size, whether it uses TCP, and how many records fit.
         for (size, by_tcp, count) in [
             (None, false, 30),
             (Some(0), false, 29),

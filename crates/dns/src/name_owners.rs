@@ -16,14 +16,14 @@ use netpipe_spec::TenantName;
 /// The placeholder for the tenant and the network of a container that has not started yet.
 const ANY_TENANT_OR_NETWORK: &str = "*";
 
+/// How long a Compose project counts as having a container after the agent has last reported one.
+/// The agent repeats its reports every 5 minutes.
+const PROJECT_CLAIM_TTL: Duration = Duration::from_mins(15);
+
 /// The history of which Compose project or container has owned each DNS name, as lines of the form
 /// `TENANT/NAME NETWORK OWNER`. Clones share the same state.
 #[derive(Default, Clone)]
 pub struct NameOwnerHistory(Arc<Mutex<NameOwnerState>>);
-
-/// How long a Compose project counts as having a container after the agent has last reported one.
-/// The agent repeats its reports every 5 minutes.
-const PROJECT_CLAIM_TTL: Duration = Duration::from_mins(15);
 
 /// The history of name owners, and the sets of owners that still have containers. The lines of
 /// those owners are evicted only at the history's hard limit.
@@ -41,12 +41,33 @@ impl NameOwnerState {
         self.claimed
             .retain(|_, claimed_at| claimed_at.elapsed() < PROJECT_CLAIM_TTL);
         self.lines.evict_oldest_unused(|line| {
-            let owner = line.trim_end().splitn(3, ' ').nth(2).unwrap_or_default();
+            let owner = owner_in_line(line);
             self.attached.0.contains_key(owner) || self.claimed.contains_key(owner)
         });
     }
 }
 
+/// Returns how the history's lines for a name start. The rest of a line is `NETWORK OWNER`.
+fn line_prefix(tenant: &str, name: &str) -> String {
+    format!("{tenant}/{name} ")
+}
+
+/// Returns the `OWNER` of a line of the history, or an empty string if the line is malformed.
+fn owner_in_line(line: &str) -> &str {
+    line.trim_end().splitn(3, ' ').nth(2).unwrap_or_default()
+}
+
+/// Returns the names of an attachment that the history records when it is added or removed.
+fn names_to_record(edit: MapEditKind, record: &AttachmentRecord) -> Vec<String> {
+    let mut names = Vec::from_iter(record.dns_names());
+    names.retain(|name| Some(name.as_str()) != record.short_container_id());
+    if matches!(edit, MapEditKind::Add) {
+        names.retain(|name| Some(name.as_str()) != record.target_dns_name());
+    }
+    names
+}
+
+/// Returns the owner of an attachment's names.
 pub(super) fn project_or_container_name(record: &AttachmentRecord) -> String {
     match record.compose_project_and_service() {
         Some((project, _)) => project.to_owned(),
@@ -81,20 +102,9 @@ impl NameOwnerHistory {
 
         let tenant = record.tenant.as_ref().map_or("", TenantName::as_str);
         let owner = project_or_container_name(record);
-        let is_removal = matches!(edit, MapEditKind::Remove);
-        let skipped_own_name = if is_removal {
-            None
-        } else {
-            record.target_dns_name()
-        };
-        let skipped = [record.short_container_id(), skipped_own_name];
 
         let mut state = lock_ignoring_poison(&self.0);
-        for name in record
-            .dns_names()
-            .iter()
-            .filter(|name| !skipped.contains(&Some(name)))
-        {
+        for name in names_to_record(edit, record) {
             state
                 .lines
                 .add(format!("{tenant}/{name} {network} {owner}\n"));
@@ -103,7 +113,7 @@ impl NameOwnerHistory {
         // Evict old history entries only when an attachment is removed. While attachments are only
         // being added, as at the server's start, some owners that still have containers are not
         // known yet.
-        if is_removal {
+        if matches!(edit, MapEditKind::Remove) {
             state.evict_unused_entries();
         }
         state
@@ -134,17 +144,18 @@ impl NameOwnerHistory {
         let state = lock_ignoring_poison(&self.0);
         let mut owners = Vec::new();
         for tenant in [tenant.map_or("", TenantName::as_str), ANY_TENANT_OR_NETWORK] {
-            let prefix = format!("{tenant}/{name} ");
-            let matching = state
-                .lines
-                .lines
-                .keys_from(prefix.clone())
-                .map_while(|line| line.strip_prefix(&prefix))
-                .filter_map(|rest| rest.trim_end().split_once(' '))
-                .filter(|(owner_network, owner)| {
-                    *owner_network == network || Some(*owner) == project
-                });
-            owners.extend(matching.map(|(_, owner)| owner.to_owned()));
+            let prefix = line_prefix(tenant, name);
+            let sorted_lines = &state.lines.lines;
+            for line in sorted_lines.keys_from(prefix.clone()) {
+                let Some(rest) = line.strip_prefix(&prefix) else {
+                    break;
+                };
+                if let Some((owner_network, owner)) = rest.trim_end().split_once(' ')
+                    && (owner_network == network || Some(owner) == project)
+                {
+                    owners.push(owner.to_owned());
+                }
+            }
         }
         owners
     }

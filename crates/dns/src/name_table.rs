@@ -1,4 +1,6 @@
-//! The names and addresses of attached containers, indexed by name and by address.
+//! The names and addresses of attached containers, indexed by name and by address. Start at
+//! `NameTable::find`. The table also knows this host's attachments as DNS clients. A segment is a
+//! layer 2 network, and a service is a load-balanced name for several containers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, Hash};
@@ -17,10 +19,15 @@ use crate::services::ServiceNameTable;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{IfName, NetworkName, NetworkSpec, TenantName};
 
-/// The name under which Docker lets containers reach their host. The next constant is Podman's
-/// name.
+/// The name under which Docker lets containers reach their host.
 const DOCKER_HOST_DNS_NAME: &str = "host.docker.internal";
+/// The name under which Podman lets containers reach their host.
 const PODMAN_HOST_DNS_NAME: &str = "host.containers.internal";
+
+/// The hash of a container's host and target.
+type ContainerHash = u64;
+/// The hash of the name of an interface in a container.
+type InterfaceNameHash = u64;
 
 pub(super) fn hash_to_u64(value: impl Hash) -> u64 {
     BuildHasherDefault::<DefaultHasher>::default().hash_one(value)
@@ -36,10 +43,10 @@ pub struct NameTable {
     pub(super) services: ServiceNameTable,
     /// The name records of each container, by the hash of its host and target. Only filled for a
     /// tenant.
-    by_container: MultiMap<u64, Arc<NameRecord>>,
+    by_container: MultiMap<ContainerHash, Arc<NameRecord>>,
     /// For each container, the hashes of the interfaces whose default route a later attachment has
     /// replaced.
-    displaced: MultiMap<u64, u64>,
+    displaced: MultiMap<ContainerHash, InterfaceNameHash>,
     by_name: MultiMap<String, Arc<NameRecord>>,
     by_address: MultiMap<IpAddr, Arc<NameRecord>>,
     /// The names of netpipe's networks, by the names that this host's engines use for them. Another
@@ -86,6 +93,17 @@ struct LocalClient {
     endpoint: Option<String>,
     /// The attachment's details. Only kept in a tenant, where it may have an outbound access list.
     attachment: Option<Arc<DnsAttachment>>,
+}
+
+/// How well a container's interface suits a client. The lowest rank wins, and earlier fields weigh
+/// more.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct InterfaceRank<'r> {
+    is_outside_client_network: bool,
+    lacks_default_route: bool,
+    metric: Option<u32>,
+    /// Breaks ties, because Docker gives the default route to the first network by name.
+    network: Option<&'r str>,
 }
 
 /// Returns the engine's name and netpipe's name for an attachment's network, in lower case.
@@ -235,6 +253,7 @@ impl NameTable {
             }
         }
 
+        // The saved routes are the default routes that this attachment has replaced.
         if self.tenant.is_some() {
             for route in &attachment.saved.routes {
                 self.displaced
@@ -291,23 +310,25 @@ impl NameTable {
         record: &NameRecord,
         client: Option<&DnsAttachment>,
     ) -> bool {
-        let Some(link) = client else {
+        let Some(client) = client else {
             return false;
         };
-        let (Some(client_segment), Some((segment, addresses))) =
-            (&link.segment, record.segment.as_deref())
-        else {
+        let Some(client_segment) = &client.segment else {
+            return false;
+        };
+        let Some((segment, addresses)) = record.segment.as_deref() else {
             return false;
         };
 
-        let is_in_client_subnet = link.addresses.iter().any(|subnet| {
-            addresses
+        let is_in_client_subnet = |address: &IpNetwork| {
+            client
+                .addresses
                 .iter()
-                .any(|address| subnet.contains(address.ip()))
-        });
-        is_in_client_subnet
-            && client_segment
-                .is_different_segment(segment, self.local_segments.0.contains_key(segment))
+                .any(|subnet| subnet.contains(address.ip()))
+        };
+        let is_segment_on_this_host = self.local_segments.0.contains_key(segment);
+        addresses.iter().any(is_in_client_subnet)
+            && client_segment.is_different_segment(segment, is_segment_on_this_host)
     }
 
     /// Returns the record for a reverse lookup of `address`. Skips records that are in the client's
@@ -343,6 +364,7 @@ impl NameTable {
             .get(&address)?
             .iter()
             .filter(|client| self.tenant.is_some() || reaches_server(client));
+        // Prefer a client outside any VLAN, and then one that an engine has connected.
         candidates.max_by_key(|client| (!client.is_tagged, client.endpoint.is_some()))
     }
 
@@ -443,37 +465,44 @@ impl NameTable {
         }
 
         let Some(records) = self.by_name.0.get(&name) else {
-            // Try each dot as the separator in `NAME.NETWORK`, because both parts may contain dots.
-            let mut dots = name.match_indices('.');
-            return dots
-                .find_map(|(index, _)| self.find_in_network(&name[..index], &name[index + 1..]));
+            return self.find_with_network_suffix(&name);
         };
-
         let every_record = || records.iter().map(Arc::as_ref).collect();
         let Some(client_subnet) = client_subnet else {
             return Some(every_record());
         };
-        let in_network = self.find_in_client_network(&name, client_subnet);
-        if !in_network.is_empty() {
-            return Some(in_network);
-        }
-        if self.tenant.is_none() {
-            return Some(every_record());
-        }
 
-        // In a tenant, the client reaches the other networks through the router. So return the
-        // addresses at which each matching container can answer this client.
-        let containers: BTreeSet<_> = records
-            .iter()
-            .map(|record| record.interface.container)
-            .collect();
+        let in_network = self.find_in_client_network(&name, client_subnet);
+        Some(if !in_network.is_empty() {
+            in_network
+        } else if self.tenant.is_some() {
+            self.addresses_behind_router(records, client_subnet)
+        } else {
+            every_record()
+        })
+    }
+
+    /// Looks up a name of the form `NAME.NETWORK`. Tries each dot as the separator, because both
+    /// parts may contain dots.
+    fn find_with_network_suffix(&self, name: &str) -> Option<Vec<&NameRecord>> {
+        let mut dots = name.match_indices('.');
+        dots.find_map(|(index, _)| self.find_in_network(&name[..index], &name[index + 1..]))
+    }
+
+    /// Returns the addresses at which the containers of `records` can answer a client in another of
+    /// the tenant's networks, which reaches them through the router.
+    fn addresses_behind_router(
+        &self,
+        records: &[Arc<NameRecord>],
+        client_subnet: IpNetwork,
+    ) -> Vec<&NameRecord> {
+        let containers =
+            BTreeSet::from_iter(records.iter().map(|record| record.interface.container));
         let client_network = self.network_containing(client_subnet.ip());
-        Some(
-            containers
-                .into_iter()
-                .flat_map(|container| self.reachable_container_addresses(container, client_network))
-                .collect(),
-        )
+        containers
+            .into_iter()
+            .flat_map(|container| self.reachable_container_addresses(container, client_network))
+            .collect()
     }
 
     /// Returns the addresses at which a tenant's container can answer clients in `client_network`:
@@ -481,7 +510,7 @@ impl NameTable {
     /// router drops a reply that leaves through another interface.
     fn reachable_container_addresses(
         &self,
-        container: u64,
+        container: ContainerHash,
         client_network: Option<&NetworkSpec>,
     ) -> Vec<&NameRecord> {
         let mut records: Vec<_> = self
@@ -500,14 +529,12 @@ impl NameTable {
             let InterfaceHashesAndMetric { name, metric, .. } = record.interface;
             let is_displaced = displaced.is_some_and(|interfaces| interfaces.contains(&name));
             let metric = if is_displaced { None } else { metric };
-            // Break ties by network name, because Docker gives the default route to the first
-            // network by name.
-            (
-                !is_in_client_network,
-                metric.is_none(),
+            InterfaceRank {
+                is_outside_client_network: !is_in_client_network,
+                lacks_default_route: metric.is_none(),
                 metric,
-                record.network.as_deref(),
-            )
+                network: record.network.as_deref(),
+            }
         });
         let best = best.map(|record| record.interface);
 
@@ -589,7 +616,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_that_two_have_stays_with_the_one_that_is_left() {
+    fn a_shared_address_resolves_to_the_remaining_container_after_a_removal() {
         let mut names = sample_name_table();
         let address = "10.0.0.5".parse().unwrap();
         names.add_or_remove_record(MapEditKind::Add, sample_record("app", "blue", "10.0.0.5"));

@@ -23,6 +23,90 @@ const PODMAN_SEARCH_DOMAIN: &str = "dns.podman";
 /// The maximum number of bytes read from a container's /proc/net/udp, enough for 8,000 sockets.
 const MAX_PROC_NET_UDP_BYTES: u64 = 1 << 20;
 
+/// A container's network namespace, and the DNS servers to query from inside it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ServersQueriedInsideNetns {
+    /// The path of the namespace.
+    pub(super) path: PathBuf,
+    /// The cookie that the namespace at `path` must have.
+    pub(super) cookie: u64,
+    /// The servers to query. Empty for a tenant's router, from which the host's servers are
+    /// queried.
+    pub servers: Vec<IpAddr>,
+    /// Caches the UDP and TCP ports of Docker's DNS server, because the container controls how many
+    /// sockets must be searched to find them.
+    pub(super) ports: Arc<CpuCostBasedTtlCache<Option<[u16; 2]>>>,
+}
+
+impl ServersQueriedInsideNetns {
+    /// Returns the upstream servers for an attachment, if its record names a namespace. In a Docker
+    /// container that is Docker's DNS server, which forwards to the container's `--dns` servers
+    /// itself. Any other container needs `--dns` servers, or the result is `None`.
+    pub(super) fn from_record(record: &AttachmentRecord) -> Option<Self> {
+        let dns = record.dns.as_deref();
+        let cookie = record.netns_cookie;
+        if let Some(pid) = dns.and_then(|dns| dns.process) {
+            return Some(Self::with_docker_dns(netns_path_of_pid(pid), cookie));
+        }
+
+        let path = record.sandbox.as_ref().and_then(Target::netns_path)?;
+        if record.is_docker_endpoint() {
+            return Some(Self::with_docker_dns(path, cookie));
+        }
+
+        let servers = &dns?.servers;
+        (!servers.is_empty()).then(|| Self::new(path, cookie, servers.clone()))
+    }
+
+    fn new(path: PathBuf, cookie: u64, servers: Vec<IpAddr>) -> Self {
+        Self {
+            path,
+            cookie,
+            servers,
+            ports: Arc::new(CpuCostBasedTtlCache::new()),
+        }
+    }
+
+    pub(super) fn with_docker_dns(path: PathBuf, cookie: u64) -> Self {
+        Self::new(path, cookie, vec![DOCKER_DNS_IP])
+    }
+
+    /// Creates an upstream that queries the host's DNS servers from inside a tenant's router. The
+    /// queries then leave through the link or source address that the tenant's outbound traffic
+    /// must use.
+    pub fn for_tenant_router(path: PathBuf, cookie: u64) -> Self {
+        let no_servers_of_its_own = Vec::new();
+        Self::new(path, cookie, no_servers_of_its_own)
+    }
+
+    /// Finds out how to reach Docker's DNS server. Returns its `[UDP, TCP]` ports, which change
+    /// when Docker restarts. Returns `None` if the server must be queried on port 53 instead;
+    /// Docker's NAT rules for that port are then restored if necessary.
+    pub(super) fn repair_nat_or_get_docker_ports(&self) -> Option<[u16; 2]> {
+        self.ports
+            .get_or_compute(|| self.run_in_netns(docker::restore_nat_or_find_dns_ports)?)
+    }
+
+    pub fn uses_docker_dns(&self) -> bool {
+        self.servers == [DOCKER_DNS_IP]
+    }
+
+    /// Returns the PID through which the namespace is found, or `None` if it is found by another
+    /// path.
+    pub fn pid(&self) -> Option<u32> {
+        let rest = self.path.to_str()?.strip_prefix("/proc/")?;
+        rest.strip_suffix("/ns/net")?.parse().ok()
+    }
+
+    /// Runs `work` in the namespace. Returns `None` if the path cannot be opened or now refers to
+    /// another namespace.
+    pub fn run_in_netns<T: Send>(&self, work: impl FnOnce() -> T + Send) -> Option<T> {
+        let netns = Netns::open(&self.path).ok()?;
+        let is_same = || netns::current_netns_cookie() == self.cookie;
+        netns.run_inside(|| is_same().then(work)).ok()?
+    }
+}
+
 /// Returns the address of Podman's DNS server if the resolv.conf lists it.
 pub fn find_podman_dns_server(conf: &ResolvConf) -> Option<IpAddr> {
     if !resolv_conf::parse_search_domains(&conf.engine_lines).contains(&PODMAN_SEARCH_DOMAIN) {
@@ -62,16 +146,20 @@ pub struct EngineDnsServerLocator {
 enum ResolvConfLocation {
     /// The directory in which the engine stores its containers' metadata. The path of the
     /// resolv.conf is read from that metadata.
-    Described(PathBuf),
+    InEngineMetadata(PathBuf),
     /// The path of the resolv.conf, from the attachment's record.
-    Recorded(PathBuf),
+    InRecord(PathBuf),
 }
 
 impl EngineDnsServerLocator {
     pub(super) fn from_record(record: &AttachmentRecord) -> Option<Self> {
-        let file = match (&record.at_start, &record.described_in) {
-            (Some(_), Some(directory)) => ResolvConfLocation::Described(directory.clone()),
-            _ => ResolvConfLocation::Recorded(record.resolv_conf.clone()?),
+        // `at_start` marks a link that the container itself requests at each of its starts.
+        let file = if record.at_start.is_some()
+            && let Some(directory) = &record.described_in
+        {
+            ResolvConfLocation::InEngineMetadata(directory.clone())
+        } else {
+            ResolvConfLocation::InRecord(record.resolv_conf.clone()?)
         };
         Some(Self {
             file,
@@ -83,10 +171,10 @@ impl EngineDnsServerLocator {
 
     pub(super) fn find_path(&self) -> Option<PathBuf> {
         match &self.file {
-            ResolvConfLocation::Described(directory) => {
+            ResolvConfLocation::InEngineMetadata(directory) => {
                 starting::find_resolv_conf(directory, &self.id)
             }
-            ResolvConfLocation::Recorded(file) => Some(file.clone()),
+            ResolvConfLocation::InRecord(file) => Some(file.clone()),
         }
     }
 
@@ -95,108 +183,22 @@ impl EngineDnsServerLocator {
     pub(super) fn find_engine_dns_upstream(&self) -> Option<ServersQueriedInsideNetns> {
         self.upstream_cache.get_or_compute(|| {
             let conf = ResolvConf::read(&self.find_path()?).ok()?;
+            // netpipe's own entry in the file names a process of the container.
             let pid = conf.netpipe_server?.process?;
             let docker_server = || {
                 (conf.has_only_docker_nameserver() || is_docker_dns_listening(pid))
                     .then_some(DOCKER_DNS_IP)
             };
             let server = find_podman_dns_server(&conf).or_else(docker_server)?;
-            Some(ServersQueriedInsideNetns {
-                servers: vec![server],
-                ..ServersQueriedInsideNetns::with_docker_dns(netns_path_of_pid(pid), self.cookie)
-            })
+            Some(ServersQueriedInsideNetns::new(
+                netns_path_of_pid(pid),
+                self.cookie,
+                vec![server],
+            ))
         })
     }
 }
 
 fn netns_path_of_pid(pid: u32) -> PathBuf {
     format!("/proc/{pid}/ns/net").into()
-}
-
-/// A container's network namespace, and the DNS servers to query from inside it.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ServersQueriedInsideNetns {
-    /// The path of the namespace.
-    pub(super) path: PathBuf,
-    /// The cookie that the namespace at `path` must have.
-    pub(super) cookie: u64,
-    pub servers: Vec<IpAddr>,
-    /// Caches the UDP and TCP ports of Docker's DNS server, because the container controls how many
-    /// sockets must be searched to find them.
-    pub(super) ports: Arc<CpuCostBasedTtlCache<Option<[u16; 2]>>>,
-}
-
-impl ServersQueriedInsideNetns {
-    /// Returns the upstream servers for an attachment, if its record names a namespace. In a Docker
-    /// container that is Docker's DNS server, which forwards to the container's `--dns` servers
-    /// itself. Any other container needs `--dns` servers, or the result is `None`.
-    pub(super) fn from_record(record: &AttachmentRecord) -> Option<Self> {
-        let dns = record.dns.as_deref();
-        let cookie = record.netns_cookie;
-        if let Some(pid) = dns.and_then(|dns| dns.process) {
-            return Some(Self::with_docker_dns(netns_path_of_pid(pid), cookie));
-        }
-
-        let docker_upstream = Self::with_docker_dns(
-            record.sandbox.as_ref().and_then(Target::netns_path)?,
-            cookie,
-        );
-        if record.is_docker_endpoint() {
-            return Some(docker_upstream);
-        }
-
-        let servers = dns
-            .map(|dns| dns.servers.clone())
-            .filter(|servers| !servers.is_empty())?;
-        Some(Self {
-            servers,
-            ..docker_upstream
-        })
-    }
-
-    pub(super) fn with_docker_dns(path: PathBuf, cookie: u64) -> Self {
-        Self {
-            path,
-            cookie,
-            servers: vec![DOCKER_DNS_IP],
-            ports: Arc::new(CpuCostBasedTtlCache::new()),
-        }
-    }
-
-    /// Creates an upstream that queries the host's DNS servers from inside a tenant's router. The
-    /// queries then leave through the link or source address that the tenant's outbound traffic
-    /// must use.
-    pub fn for_tenant_router(path: PathBuf, cookie: u64) -> Self {
-        let servers = Vec::new();
-        Self {
-            servers,
-            ..Self::with_docker_dns(path, cookie)
-        }
-    }
-
-    /// Returns the UDP and TCP ports of Docker's DNS server, which change when Docker restarts.
-    /// Returns `None` if port 53 must be used, after restoring Docker's NAT rules if necessary.
-    pub(super) fn repair_nat_or_get_docker_ports(&self) -> Option<[u16; 2]> {
-        self.ports
-            .get_or_compute(|| self.run_in_netns(docker::restore_nat_or_find_dns_ports)?)
-    }
-
-    pub fn uses_docker_dns(&self) -> bool {
-        self.servers == [DOCKER_DNS_IP]
-    }
-
-    /// Returns the PID through which the namespace is found, or `None` if it is found by another
-    /// path.
-    pub fn pid(&self) -> Option<u32> {
-        let rest = self.path.to_str()?.strip_prefix("/proc/")?;
-        rest.strip_suffix("/ns/net")?.parse().ok()
-    }
-
-    /// Runs `work` in the namespace. Returns `None` if the path cannot be opened or now refers to
-    /// another namespace.
-    pub fn run_in_netns<T: Send>(&self, work: impl FnOnce() -> T + Send) -> Option<T> {
-        let netns = Netns::open(&self.path).ok()?;
-        let is_same = || netns::current_netns_cookie() == self.cookie;
-        netns.run_inside(|| is_same().then(work)).ok()?
-    }
 }

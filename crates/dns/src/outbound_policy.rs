@@ -1,4 +1,5 @@
-//! Decides which external names a container's outbound access lists allow it to resolve.
+//! Decides which external names a container's outbound access lists allow it to resolve. Start at
+//! `OutboundDnsPolicy`. An attachment, also called a link, is one of the container's interfaces.
 
 use std::net::IpAddr;
 
@@ -10,90 +11,6 @@ use netpipe_spec::access::{DomainPattern, OutboundDestination};
 use netpipe_spec::{OutboundList, TenantName};
 use netpipe_tenants::access::desired::{AllowedDnsAnswer, ResolvedIpOrCnameTarget};
 
-/// An attachment with an outbound access list, either its own or its network's default.
-#[derive(Debug, Clone)]
-pub struct AttachmentWithOutboundList {
-    pub tenant: TenantName,
-    /// The attachment's own addresses.
-    pub clients: Vec<IpAddr>,
-    pub list: OutboundList,
-    /// Whether the attachment's network is internal, without access to the outside.
-    is_internal: bool,
-}
-
-/// Strips the service and protocol from an SRV name: returns `example.com` for
-/// `_http._tcp.example.com` (RFC 2782).
-pub fn strip_srv_prefix(name: &str) -> &str {
-    match Vec::from_iter(name.splitn(3, '.'))[..] {
-        [service, "_tcp" | "_udp" | "_tls", host] if service.starts_with('_') => host,
-        _ => name,
-    }
-}
-
-pub fn domain_matches_query(domain: &DomainPattern, name: &str) -> bool {
-    domain.matches_name(name) || domain.matches_name(strip_srv_prefix(name))
-}
-
-/// Builds the entries that let an attachment use the DNS `answers` that it has received. `clients`
-/// are the attachment's own addresses.
-///
-/// An answered address gets one entry per domain and client address of the same IP family. An
-/// answered name gets one entry per domain, for the first client address.
-pub fn build_allowed_answer_set_elements<'d>(
-    domains: impl IntoIterator<Item = &'d DomainPattern>,
-    clients: &[IpAddr],
-    answers: &[ResolvedIpOrCnameTarget],
-) -> Vec<AllowedDnsAnswer> {
-    let mut entries = Vec::new();
-    for domain in domains {
-        for answer in answers {
-            let matching_clients = clients.iter().filter(|client| match answer {
-                ResolvedIpOrCnameTarget::Address(address) => client.is_ipv4() == address.is_ipv4(),
-                ResolvedIpOrCnameTarget::Name(_) => clients.first() == Some(client),
-            });
-            entries.extend(matching_clients.map(|&client| AllowedDnsAnswer {
-                domain: domain.clone(),
-                client,
-                answer: answer.clone(),
-            }));
-        }
-    }
-    entries
-}
-
-impl AttachmentWithOutboundList {
-    fn verdict_for_name(&self, name: &str) -> NamePolicyVerdict {
-        let is_listed = || {
-            self.list
-                .domains()
-                .any(|domain| domain_matches_query(domain, name))
-        };
-        let allows_lan = || {
-            self.list
-                .entries
-                .iter()
-                .any(|entry| entry.to == OutboundDestination::Lan)
-        };
-
-        if !self.list.restricts_dns_lookups() || is_listed() {
-            NamePolicyVerdict::Yes
-        } else if allows_lan() {
-            NamePolicyVerdict::InLan
-        } else {
-            NamePolicyVerdict::No
-        }
-    }
-}
-
-/// Whether a name may be resolved, ordered from the strictest verdict to the most lenient.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum NamePolicyVerdict {
-    No,
-    /// The name may be resolved only if all its addresses are in `lan`.
-    InLan,
-    Yes,
-}
-
 /// The outbound access lists of all attachments of a container.
 #[derive(Debug, Clone, Default)]
 pub struct OutboundDnsPolicy {
@@ -103,13 +20,6 @@ pub struct OutboundDnsPolicy {
     /// The tenant whose exit (its address or link for outbound traffic) the container's queries
     /// must take, if any.
     pub exit_tenant: Option<TenantName>,
-}
-
-fn tenant_has_exit(names: &NameTable) -> bool {
-    names
-        .networks
-        .values()
-        .any(|network| network.exit.is_some())
 }
 
 impl OutboundDnsPolicy {
@@ -181,20 +91,24 @@ impl OutboundDnsPolicy {
     /// without a list reaches the outside. The lists of internal attachments only count if no other
     /// attachment has a list, so they never allow a name that another list blocks.
     pub fn verdict_for_name(&self, name: &str) -> NamePolicyVerdict {
-        let best = |is_internal: bool| {
-            self.attachments
-                .iter()
-                .filter(|attachment| attachment.is_internal == is_internal)
-                .map(|attachment| attachment.verdict_for_name(name))
-                .max()
-        };
-
         if self.has_open_link {
             return NamePolicyVerdict::Yes;
         }
-        best(false)
-            .or_else(|| best(true))
-            .unwrap_or(NamePolicyVerdict::Yes)
+
+        let (internal, external): (Vec<_>, Vec<_>) = self
+            .attachments
+            .iter()
+            .partition(|attachment| attachment.is_internal);
+        let deciding = if external.is_empty() {
+            internal
+        } else {
+            external
+        };
+        let most_lenient = deciding
+            .iter()
+            .map(|attachment| attachment.verdict_for_name(name))
+            .max();
+        most_lenient.unwrap_or(NamePolicyVerdict::Yes)
     }
 
     /// Returns whether any outbound list is in `watch` mode, and so lets names resolve that it
@@ -206,7 +120,8 @@ impl OutboundDnsPolicy {
     }
 
     /// Returns whether Docker's DNS server is blocked in the container, even for netpipe's
-    /// forwarded queries.
+    /// forwarded queries. That server would bypass the tenant's exit, and resolve names that a list
+    /// refuses.
     pub fn blocks_docker_dns(&self) -> bool {
         self.exit_tenant.is_some()
             || self
@@ -237,6 +152,98 @@ impl OutboundDnsPolicy {
         };
         !self.attachments.iter().all(allows_all)
     }
+}
+
+/// Whether a name may be resolved, ordered from the strictest verdict to the most lenient.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum NamePolicyVerdict {
+    No,
+    /// The name may be resolved only if all its addresses are in `lan`.
+    InLan,
+    Yes,
+}
+
+/// An attachment with an outbound access list, either its own or its network's default.
+#[derive(Debug, Clone)]
+pub struct AttachmentWithOutboundList {
+    pub tenant: TenantName,
+    /// The attachment's own addresses.
+    pub clients: Vec<IpAddr>,
+    pub list: OutboundList,
+    /// Whether the attachment's network is internal, without access to the outside.
+    is_internal: bool,
+}
+
+impl AttachmentWithOutboundList {
+    fn verdict_for_name(&self, name: &str) -> NamePolicyVerdict {
+        let is_listed = || {
+            self.list
+                .domains()
+                .any(|domain| domain_matches_query(domain, name))
+        };
+        let allows_lan = || {
+            self.list
+                .entries
+                .iter()
+                .any(|entry| entry.to == OutboundDestination::Lan)
+        };
+
+        if !self.list.restricts_dns_lookups() || is_listed() {
+            NamePolicyVerdict::Yes
+        } else if allows_lan() {
+            NamePolicyVerdict::InLan
+        } else {
+            NamePolicyVerdict::No
+        }
+    }
+}
+
+/// Strips the service and protocol from an SRV name: returns `example.com` for
+/// `_http._tcp.example.com` (RFC 2782).
+pub fn strip_srv_prefix(name: &str) -> &str {
+    match Vec::from_iter(name.splitn(3, '.'))[..] {
+        [service, "_tcp" | "_udp" | "_tls", host] if service.starts_with('_') => host,
+        _ => name,
+    }
+}
+
+pub fn domain_matches_query(domain: &DomainPattern, name: &str) -> bool {
+    domain.matches_name(name) || domain.matches_name(strip_srv_prefix(name))
+}
+
+/// Builds the entries that let an attachment use the DNS `answers` that it has received. `clients`
+/// are the attachment's own addresses.
+///
+/// An answered address gets one entry per domain and client address of the same IP family. An
+/// answered name gets one entry per domain, for the first client address.
+pub fn build_allowed_answer_set_elements<'d>(
+    domains: impl IntoIterator<Item = &'d DomainPattern>,
+    clients: &[IpAddr],
+    answers: &[ResolvedIpOrCnameTarget],
+) -> Vec<AllowedDnsAnswer> {
+    let first_client = clients.first().copied();
+    let mut entries = Vec::new();
+    for domain in domains {
+        for answer in answers {
+            let matching_clients = clients.iter().filter(|&&client| match answer {
+                ResolvedIpOrCnameTarget::Address(address) => client.is_ipv4() == address.is_ipv4(),
+                ResolvedIpOrCnameTarget::Name(_) => Some(client) == first_client,
+            });
+            entries.extend(matching_clients.map(|&client| AllowedDnsAnswer {
+                domain: domain.clone(),
+                client,
+                answer: answer.clone(),
+            }));
+        }
+    }
+    entries
+}
+
+fn tenant_has_exit(names: &NameTable) -> bool {
+    names
+        .networks
+        .values()
+        .any(|network| network.exit.is_some())
 }
 
 #[cfg(test)]

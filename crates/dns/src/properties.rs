@@ -1,5 +1,6 @@
-//! Property tests for arbitrary packets from a client or an upstream server. The simple-dns crate
-//! serves as the reference parser.
+//! Property tests for arbitrary packets from a client or an upstream server, and for an arbitrary
+//! resolv.conf. The simple-dns crate serves as the reference parser. The first argument of each
+//! `fuzz_*` call is the number of cases.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -71,6 +72,17 @@ fn max_response_size(query: &Packet<'_>, by_tcp: bool) -> usize {
     }
 }
 
+fn randomise_case(name: &str, generator: &mut ValueGenerator<'_>) -> String {
+    let random_case = |c: char| {
+        if generator.gen_bool() {
+            c.to_ascii_uppercase()
+        } else {
+            c
+        }
+    };
+    name.chars().map(random_case).collect()
+}
+
 /// A response has all addresses of the name, however the name is capitalised, or is marked as
 /// truncated.
 #[test]
@@ -79,14 +91,7 @@ fn known_name_gets_all_addresses_or_is_truncated() {
     netpipe_fuzz::fuzz_generated(200, &|generator| {
         let (name, count) = generator.pick_one(&SAMPLE_NAMES_AND_COUNTS);
         let name = format!("{name}{}", generator.pick_one(&["", ".lan"]));
-        let random_case = |c: char| {
-            if generator.gen_bool() {
-                c.to_ascii_uppercase()
-            } else {
-                c
-            }
-        };
-        let name: String = name.chars().map(random_case).collect();
+        let name = randomise_case(&name, generator);
         let kind = generator.pick_one(&[TYPE::A, TYPE::A, TYPE::MX]);
         let by_tcp = generator.gen_bool();
         let query = generate_query(&name, kind, generator);
@@ -108,6 +113,7 @@ fn known_name_gets_all_addresses_or_is_truncated() {
 
         let expected_count: usize = if kind == TYPE::A { count.into() } else { 0 };
         let is_truncated = response.has_flags(PacketFlag::TRUNCATION);
+        // The response is marked as truncated exactly if it lacks some addresses.
         assert!(
             response.answers.len() <= expected_count
                 && is_truncated == (response.answers.len() < expected_count)
@@ -150,6 +156,7 @@ fn damaged_query_is_answered_or_forwarded() {
                 | AnswerOrForwardDecision::AfterDocker(bytes)
                 | AnswerOrForwardDecision::UnlessDocker(bytes, _) => bytes,
             };
+            // Only a query gets a response, which fits into UDP and starts with the query's ID.
             assert!(is_query && bytes.len() <= MAX_EDNS_UDP_BYTES && bytes[..2] == query[..2]);
             assert_eq!(
                 answer_for_sample_client(&names, &bytes, false),
@@ -225,6 +232,7 @@ fn only_a_response_matching_the_query_is_relayed() {
         let Some((_, accepted)) = message.validate_response(received) else {
             return;
         };
+        // An accepted message is a response with the query's ID, which is its first two bytes.
         assert!(received[..2] == sent[..2] && has_response_flag(received));
         let adapted = message.adapt_response_to_query(&accepted, false).unwrap();
         assert!(adapted.len() <= MAX_PLAIN_UDP_BYTES);

@@ -1,4 +1,6 @@
-//! A bounded history of the names that one attachment has looked up.
+//! A bounded history of the names that one attachment has looked up, from which netpipe reports and
+//! suggests entries for outbound access lists. An *expansion* is a name to which a resolver has
+//! appended one of its search domains.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
@@ -8,14 +10,14 @@ use crate::bounded_map::BoundedMap;
 use crate::outbound_policy::strip_srv_prefix;
 use netpipe_spec::{DnsAlias, OutboundList};
 
-/// The maximum number of refused names that are kept per attachment. docs/access.md states this
-/// limit and the next.
+/// The maximum number of refused names that are kept per attachment, as docs/access.md states.
 const MAX_REFUSED_NAMES: usize = 256;
+/// The maximum number of resolved addresses that are kept per attachment, as docs/access.md states.
 const MAX_RESOLVED_ADDRESSES: usize = 1024;
 
-/// How many recent queries are kept to recognise a resolver's search list. The next constant says
-/// for how long.
+/// How many recent queries are kept to recognise a resolver's search list.
 const MAX_RECENT_QUERIES: usize = 16;
+/// How long a query counts as recent.
 const SEARCH_LIST_DETECTION_WINDOW: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
@@ -39,7 +41,7 @@ struct RecentQuery {
     time: Instant,
     name: String,
     /// Whether the name was refused and has no dot.
-    is_bare: bool,
+    is_refused_bare_name: bool,
 }
 
 /// Parses `name` as a domain that an outbound access list could contain. The client chooses the
@@ -84,45 +86,65 @@ impl DnsQueryHistory {
         self.recent
             .retain(|query| query.time.elapsed() < SEARCH_LIST_DETECTION_WINDOW);
 
-        // Detect names that a resolver built by appending a search domain. Normally only the short
-        // name is recorded. But if a refused name has no dot, such as `nas`, keep the long name,
-        // because the access list needs `nas.example.com`.
-        let is_bare = is_refused && !name.contains('.');
-        let mut is_not_expansion = true;
-        for earlier in &self.recent {
-            let (long, short_is_bare) =
-                if is_search_domain_expansion(name, &earlier.name, host_search_domains) {
-                    (name, earlier.is_bare)
-                } else if is_search_domain_expansion(&earlier.name, name, host_search_domains) {
-                    (earlier.name.as_str(), is_bare)
-                } else {
-                    continue;
-                };
-            let Ok(alias) = long.parse() else { continue };
-            if short_is_bare {
-                self.searched.insert(alias, (), MAX_REFUSED_NAMES);
-            } else if long == name {
-                is_not_expansion = false;
-            } else {
-                self.refused.remove(&alias);
-            }
-        }
-
-        if is_refused
-            && is_not_expansion
-            && !is_bare
-            && let Some(name) = parse_as_access_list_domain(name)
-        {
-            let count = self.refused.remove(&name).unwrap_or_default();
-            self.refused.insert(name, count + 1, MAX_REFUSED_NAMES);
+        let query = RecentQuery {
+            time: Instant::now(),
+            name: name.to_owned(),
+            is_refused_bare_name: is_refused && !name.contains('.'),
+        };
+        let is_needless_expansion = self.match_with_recent_queries(&query, host_search_domains);
+        if is_refused && !is_needless_expansion && !query.is_refused_bare_name {
+            self.count_refusal(name);
         }
 
         self.recent.truncate(MAX_RECENT_QUERIES - 1);
         self.recent.push_front(RecentQuery {
             time: Instant::now(),
-            name: name.to_owned(),
-            is_bare,
+            ..query
         });
+    }
+
+    /// Finds the recent queries that are expansions of `query`, or of which it is one. Normally only
+    /// the short name stays recorded. But if a refused name has no dot, such as `nas`, the expansion
+    /// is kept, because the access list needs `nas.example.com`.
+    ///
+    /// Returns whether `query` is itself an expansion that must not be recorded.
+    fn match_with_recent_queries(
+        &mut self,
+        query: &RecentQuery,
+        host_search_domains: &dyn Fn() -> Vec<String>,
+    ) -> bool {
+        let mut is_needless_expansion = false;
+        for earlier in &self.recent {
+            let query_is_expansion =
+                is_search_domain_expansion(&query.name, &earlier.name, host_search_domains);
+            let (expansion, short) = if query_is_expansion {
+                (query, earlier)
+            } else if is_search_domain_expansion(&earlier.name, &query.name, host_search_domains) {
+                (earlier, query)
+            } else {
+                continue;
+            };
+            let Ok(expanded_name) = expansion.name.parse() else {
+                continue;
+            };
+
+            if short.is_refused_bare_name {
+                self.searched.insert(expanded_name, (), MAX_REFUSED_NAMES);
+            } else if query_is_expansion {
+                is_needless_expansion = true;
+            } else {
+                self.refused.remove(&expanded_name);
+            }
+        }
+        is_needless_expansion
+    }
+
+    /// Counts a refused query for `name`, unless no access list could contain that name.
+    fn count_refusal(&mut self, name: &str) {
+        if let Some(name) = parse_as_access_list_domain(name) {
+            let count = self.refused.remove(&name).unwrap_or_default();
+            self.refused.insert(name, count + 1, MAX_REFUSED_NAMES);
+        }
     }
 
     /// Records the addresses and targets in the response for `name`. A target's addresses are also
@@ -183,6 +205,7 @@ mod tests {
 
             let kept = Vec::from_iter(history.refused.iter().map(|(name, _)| name.as_str()));
             assert_eq!(kept.join(" "), expected, "{queries}");
+            // Only the case with the refused bare name `nas` keeps an expansion.
             let is_searched = history.searched.iter().next().is_some();
             assert_eq!(is_searched, queries.ends_with(" nas"), "{queries}");
         }

@@ -1,6 +1,9 @@
 //! The names that must not be forwarded to public DNS servers, even though netpipe has no address
-//! for them now. `tasks.app` and `db.shop` are in public top-level domains, and their clients keep
-//! querying after a container has stopped.
+//! for them now. These names are called *reserved*. They are the names that netpipe has answered
+//! before, and in a tenant also `tasks.SERVICE`, the name of a service's backends.
+//!
+//! `tasks.app` and `db.shop` are in public top-level domains, and their clients keep querying after
+//! a container has stopped.
 
 use std::path::PathBuf;
 
@@ -16,6 +19,28 @@ const PRIVATE_TLDS: &str = "lan local localdomain home corp internal intranet pr
 
 fn is_word_in_tld_list(domains: &str, domain: &str) -> bool {
     domains.split(' ').any(|listed| listed == domain)
+}
+
+fn is_search_domain(domain: &str, search: &dyn Fn() -> Vec<String>) -> bool {
+    search().iter().any(|search_domain| search_domain == domain)
+}
+
+/// Returns whether all but the first label of `name` is a private TLD or a `search` domain.
+fn is_in_local_domain(name: &str, search: &dyn Fn() -> Vec<String>) -> bool {
+    let domain = name.split_once('.').map_or("", |(_, domain)| domain);
+    is_word_in_tld_list(PRIVATE_TLDS, domain) || is_search_domain(domain, search)
+}
+
+/// Returns whether `name` is a single label other than a well-known TLD, or is `LABEL.NETWORK` for
+/// one of the tenant's networks.
+fn may_be_service_name(names: &NameTable, name: &str) -> bool {
+    let Some((_, network)) = name.split_once('.') else {
+        return !is_word_in_tld_list(PUBLIC_TLDS, name) && !is_word_in_tld_list(PRIVATE_TLDS, name);
+    };
+    names
+        .networks
+        .keys()
+        .any(|network_name| network_name.as_str().eq_ignore_ascii_case(network))
 }
 
 /// The names that the DNS server has answered before, and therefore never forwards to public
@@ -56,7 +81,8 @@ impl NeverForwardedNames {
                     self.answered
                         .add(format_tenant_and_name_line(names, &qualified));
                 }
-                self.answered.evict_oldest_unused(|_| false);
+                let is_in_use = |_: &str| false;
+                self.answered.evict_oldest_unused(is_in_use);
             }
         }
     }
@@ -74,55 +100,47 @@ impl NeverForwardedNames {
         name: &str,
         search: impl Fn() -> Vec<String>,
     ) -> bool {
+        let extends_internal_name = name.contains(&format!(".{INTERNAL_DOMAIN}."));
+        if extends_internal_name || self.is_reserved_in_view(view, name, &search) {
+            return true;
+        }
+
+        // Split off a search domain at the second or the third dot. The base must have at least one
+        // dot: `db.example.com` may be a different machine from the container `db`.
+        for (index, _) in name.match_indices('.').skip(1).take(2) {
+            let base = &name[..index];
+            let domain = &name[index + 1..];
+            if self.is_reserved_in_view(view, base, &search) && is_search_domain(domain, &search) {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Returns whether exactly `name` is reserved in one of the tables that the client sees.
+    fn is_reserved_in_view(
+        &self,
+        view: &NamesVisibleToClient<'_>,
+        name: &str,
+        search: &dyn Fn() -> Vec<String>,
+    ) -> bool {
         // Outside tenants, forward names in a local domain: the LAN's server may know `nas.lan`,
         // even if a container `nas` was once in the network `lan`.
-        let is_in_local_domain = |name: &str| {
-            let domain = name.split_once('.').map_or("", |(_, domain)| domain);
-            is_word_in_tld_list(PRIVATE_TLDS, domain)
-                || search().iter().any(|search_domain| search_domain == domain)
-        };
-        let is_reserved = |name: &str| {
-            view.name_tables_excluding_lans().any(|names| {
-                self.is_reserved_in_tenant(names, name)
-                    && (names.tenant().is_some() || !is_in_local_domain(name))
-            })
-        };
-
-        // Treat a name as search-expanded only if its base has at least one dot: `db.example.com`
-        // may be a different machine from the container `db`.
-        let is_search_expansion = |(index, _): (usize, _)| {
-            is_reserved(&name[..index])
-                && search()
-                    .iter()
-                    .any(|search_domain| *search_domain == name[index + 1..])
-        };
-
-        let mut second_and_third_dots = name.match_indices('.').skip(1).take(2);
-        name.contains(&format!(".{INTERNAL_DOMAIN}."))
-            || is_reserved(name)
-            || second_and_third_dots.any(is_search_expansion)
+        view.name_tables_excluding_lans().any(|names| {
+            self.is_reserved_in_table(names, name)
+                && (names.tenant().is_some() || !is_in_local_domain(name, search))
+        })
     }
 
     /// Returns whether `name` has been answered before, or is in a tenant and looks like
     /// `tasks.SERVICE`, the name of a service's backends.
-    fn is_reserved_in_tenant(&self, names: &NameTable, name: &str) -> bool {
-        let service = if names.tenant().is_some() {
-            name.strip_prefix("tasks.")
-        } else {
-            None
-        };
-        let may_be_service = |service: &str| match service.split_once('.') {
-            None => {
-                !is_word_in_tld_list(PUBLIC_TLDS, service)
-                    && !is_word_in_tld_list(PRIVATE_TLDS, service)
-            }
-            Some((_, network)) => names
-                .networks
-                .keys()
-                .any(|network_name| network_name.as_str().eq_ignore_ascii_case(network)),
-        };
-
-        self.has_answered(names, service.unwrap_or(name)) || service.is_some_and(may_be_service)
+    fn is_reserved_in_table(&self, names: &NameTable, name: &str) -> bool {
+        if names.tenant().is_some()
+            && let Some(service) = name.strip_prefix("tasks.")
+        {
+            return self.has_answered(names, service) || may_be_service_name(names, service);
+        }
+        self.has_answered(names, name)
     }
 
     /// Returns whether `name` may be reserved in any tenant. The server uses this check when it
