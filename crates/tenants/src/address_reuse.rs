@@ -1,11 +1,14 @@
 //! Blocks traffic between a reused address and the hosts that still associate the address with its
 //! previous owner.
 //!
-//! A lagging host is a host of the fabric that has not yet applied the address's release from the
-//! store. Such a host would apply the old container's access rules to the new container, and send
-//! the old container's clients to the new container. So this host's router drops all packets
-//! between the address and the lagging host until that host has caught up. docs/design/access.md
-//! explains the design.
+//! A fabric is a group of hosts that share a store of records. A lagging host is a host of the
+//! fabric that has not yet applied the address's release from the store. Such a host would apply
+//! the old container's access rules to the new container, and send the old container's clients to
+//! the new container. So this host's router drops all packets between the address and the lagging
+//! host until that host has caught up. The blocklist file on this host lists these blocks.
+//!
+//! Start at `block_for_lagging_hosts`; `unblock_caught_up_hosts` lifts the blocks.
+//! docs/design/access.md explains the design.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -31,35 +34,159 @@ use netpipe_store::Revision;
 /// the store deletes the progress reports.
 const FIRST_REVISION: Revision = 1;
 
-/// Returns the previous owner of `ip`, and the store revision that a host must apply to learn of
-/// the address's release. During a store outage, the revision is `Revision::MAX`, so every host
-/// counts as lagging. Returns `None` if no previous owner is on record.
-fn find_previous_owner_of_ip(
+/// The number that identifies a host within its fabric.
+type HostNumber = u16;
+
+/// The release of an address by its previous owners.
+struct AddressRelease {
+    owners: FreedIpPreviousOwners,
+    /// The store revision that a host must apply to learn of the release.
+    revision: Revision,
+}
+
+impl AddressRelease {
+    /// Returns whether `record` is the previous owner coming back, as a restarted container does.
+    fn was_by(&self, record: &AttachmentRecord) -> bool {
+        self.owners.is_previous_owner(record)
+    }
+}
+
+/// A lagging host that must not exchange packets with a tenant's reused address.
+struct Block<'r> {
+    tenant: &'r TenantName,
+    ip: IpAddr,
+    host: HostNumber,
+}
+
+/// Blocks traffic between each reused address in `records` and the hosts that may still associate
+/// the address with its previous owner. Runs before the attachments' links are created. Returns
+/// whether anything was blocked.
+pub(crate) fn block_for_lagging_hosts(
+    ctx: &Context,
+    records: &[&AttachmentRecord],
+) -> Result<bool> {
+    if ctx.fabric_overlay().is_none() {
+        return Ok(false);
+    }
+
+    let mut new_blocks = Vec::new();
+    for record in records {
+        new_blocks.extend(prepare_new_addresses(ctx, record)?);
+    }
+    if new_blocks.is_empty() {
+        return Ok(false);
+    }
+    add_blocks(ctx, new_blocks)?;
+
+    // Check the blocked hosts again now: one may have caught up since its progress was read, and
+    // the agent would not check that host again.
+    unblock_caught_up_hosts(ctx)?;
+    Ok(true)
+}
+
+/// Prepares this host for each address that `record` takes over from another owner. Returns the
+/// blocks that these addresses need.
+fn prepare_new_addresses<'r>(
+    ctx: &Context,
+    record: &'r AttachmentRecord,
+) -> Result<Vec<Block<'r>>> {
+    let kept_addresses = match &record.replaces {
+        Some(replaced) => Vec::from_iter(replaced.tenant_addresses()),
+        None => Vec::new(),
+    };
+
+    let mut blocks = Vec::new();
+    for (tenant, ip) in record.tenant_addresses() {
+        if kept_addresses.contains(&(tenant, ip)) {
+            continue;
+        }
+        let Some(release) = find_release(ctx, record, tenant, ip)? else {
+            continue;
+        };
+        if release.was_by(record) {
+            continue;
+        }
+
+        let progress = AppliedRevisionsByHost::read(ctx.records.kv()?)?;
+        update_services_if_this_host_lags(ctx, &progress, &release)?;
+
+        let lagging_hosts = hosts_behind_revision(ctx, &progress, release.revision)?;
+        // Until the engine has moved the link into the container, the container's names are
+        // unknown. Do not warn yet, because the container may turn out to be the previous owner.
+        if !record.awaits_engine_move() {
+            warn_of_blocked_agentless_hosts(ctx, ip, &progress, &lagging_hosts);
+        }
+        blocks.extend(
+            lagging_hosts
+                .into_keys()
+                .map(|host| Block { tenant, ip, host }),
+        );
+    }
+    Ok(blocks)
+}
+
+/// Updates the services in this host's routers if it has not applied another host's `release`.
+fn update_services_if_this_host_lags(
+    ctx: &Context,
+    progress: &AppliedRevisionsByHost,
+    release: &AddressRelease,
+) -> Result<()> {
+    if release.owners.host != ctx.host && is_behind(progress, &ctx.host, release.revision) {
+        services::converge_all_routers(ctx)?;
+    }
+    Ok(())
+}
+
+/// Adds `blocks` to the blocklist and to the routers. An existing block keeps its cause.
+fn add_blocks(ctx: &Context, blocks: Vec<Block<'_>>) -> Result<()> {
+    let cause = if ctx.records.is_offline() {
+        AddressReuseCause::Outage
+    } else {
+        AddressReuseCause::Release
+    };
+    edit_blocklist_file_and_sync_routers(ctx, |blocklist| {
+        for Block { tenant, ip, host } in blocks {
+            hosts_cut_off_from_ip_mut(blocklist, tenant, ip)
+                .entry(host)
+                .or_insert(cause);
+        }
+        Ok(())
+    })?;
+    Ok(())
+}
+
+/// Returns the last release of `ip`, or `None` if no previous owner is on record. During a store
+/// outage, the release's revision is `Revision::MAX`, so every host counts as lagging.
+fn find_release(
     ctx: &Context,
     record: &AttachmentRecord,
     tenant: &TenantName,
     ip: IpAddr,
-) -> Result<Option<(FreedIpPreviousOwners, Revision)>> {
-    if !ctx.records.is_offline() {
-        // A restored store may lack the record of the release, so treat every host as lagging until
-        // it has reported progress again.
-        let unknown_owner = ctx
-            .records
-            .is_awaiting_hosts_after_restore()?
-            .then(|| (FreedIpPreviousOwners::default(), FIRST_REVISION));
-        return Ok(ctx
-            .registry()?
-            .freed_address_record(tenant, ip)?
-            .or(unknown_owner));
+) -> Result<Option<AddressRelease>> {
+    if ctx.records.is_offline() {
+        // During a store outage, no other host learns that an address has moved between containers.
+        // So take the owner from the records as they were before the outage.
+        let Some(attachment) = read_pre_outage_owner(ctx, record, ip) else {
+            return Ok(None);
+        };
+        return Ok(Some(AddressRelease {
+            owners: FreedIpPreviousOwners::from_attachment(&attachment),
+            revision: Revision::MAX,
+        }));
     }
 
-    // During a store outage, no other host learns that an address has moved between containers. So
-    // take the owner from the records as they were before the outage.
-    let Some(attachment) = read_pre_outage_owner(ctx, record, ip) else {
-        return Ok(None);
+    let is_store_restored = ctx.records.is_awaiting_hosts_after_restore()?;
+    if let Some((owners, revision)) = ctx.registry()?.freed_address_record(tenant, ip)? {
+        return Ok(Some(AddressRelease { owners, revision }));
+    }
+
+    // A restored store may lack the record of the release, so treat every host as lagging until it
+    // has reported progress again.
+    let by_unknown_owners = AddressRelease {
+        owners: FreedIpPreviousOwners::default(),
+        revision: FIRST_REVISION,
     };
-    let previous_owner = FreedIpPreviousOwners::from_attachment(&attachment);
-    Ok(Some((previous_owner, Revision::MAX)))
+    Ok(is_store_restored.then_some(by_unknown_owners))
 }
 
 /// Returns the attachment that had `ip` in the network of `record` before the store outage.
@@ -81,20 +208,33 @@ fn read_pre_outage_value(ctx: &Context, key: &[u8]) -> Option<Vec<u8>> {
     ctx.records.read_pre_outage_values(key).ok()?.remove(key)
 }
 
-/// Returns the other hosts that have not yet applied the changes to containers' names up to the
-/// store revision `revision`, as a map from host number to host name.
+/// Returns whether `host` has yet to apply the changes to other hosts' containers, the network
+/// members, up to the store revision `revision`.
+fn is_behind(progress: &AppliedRevisionsByHost, host: &str, revision: Revision) -> bool {
+    progress.revisions_of_host(host).members < revision
+}
+
+/// Returns the names of the other hosts that have yet to apply the store revision `revision`.
 fn hosts_behind_revision(
     ctx: &Context,
     progress: &AppliedRevisionsByHost,
     revision: Revision,
-) -> Result<BTreeMap<u16, String>> {
-    let hosts = mesh::read_fabric_hosts(ctx)?.0;
-    Ok(hosts
+) -> Result<BTreeMap<HostNumber, String>> {
+    let mut lagging_hosts = BTreeMap::new();
+    for (name, number) in read_host_numbers(ctx)? {
+        if name != ctx.host && is_behind(progress, &name, revision) {
+            lagging_hosts.insert(number, name);
+        }
+    }
+    Ok(lagging_hosts)
+}
+
+/// Returns the number of each of the fabric's hosts, by name.
+fn read_host_numbers(ctx: &Context) -> Result<BTreeMap<String, HostNumber>> {
+    let records_by_name = mesh::read_fabric_hosts(ctx)?.0;
+    Ok(records_by_name
         .into_iter()
-        .filter(|(name, _)| {
-            *name != ctx.host && progress.revisions_of_host(name).members < revision
-        })
-        .map(|(name, (node, _))| (node.number, name))
+        .map(|(name, (node, _vtep))| (name, node.number))
         .collect())
 }
 
@@ -112,7 +252,7 @@ fn warn_of_blocked_agentless_hosts(
     ctx: &Context,
     ip: IpAddr,
     progress: &AppliedRevisionsByHost,
-    hosts: &BTreeMap<u16, String>,
+    hosts: &BTreeMap<HostNumber, String>,
 ) {
     for host in hosts.values().filter(|host| !progress.has_agent(host)) {
         ctx.warn_once(format!(
@@ -126,124 +266,46 @@ fn warn_of_blocked_agentless_hosts(
 /// blocked, because that host may not know the address's new owner yet. There is one message per
 /// address and host.
 pub fn describe_ips_cut_off_from_hosts(ctx: &Context) -> Result<Vec<String>> {
-    let mut lines = Vec::new();
-    let hosts = mesh::read_fabric_hosts(ctx)?.0;
+    let host_numbers = read_host_numbers(ctx)?;
 
+    let mut lines = Vec::new();
     for (tenant, blocked_by_ip) in read_reused_ip_blocklist_file(ctx)? {
-        for record in ctx
-            .registry()?
-            .find_attachments(&[AttachmentFilter::Tenant(&tenant)])?
-        {
-            let addresses = record.tenant_addresses();
-            for (ip, blocked_hosts) in
-                addresses.filter_map(|(_, ip)| blocked_by_ip.get_key_value(&ip))
-            {
-                for (name, (node, _)) in &hosts {
-                    if blocked_hosts.contains_key(&node.number) {
-                        lines.push(format!(
-                            "in tenant `{tenant}`, {}",
-                            format_ip_cut_off_from_host(*ip, name)
-                        ));
-                    }
-                }
-            }
+        for ip in list_attached_ips(ctx, &tenant)? {
+            let Some(blocked_hosts) = blocked_by_ip.get(&ip) else {
+                continue;
+            };
+            let blocked_names = host_numbers
+                .iter()
+                .filter(|(_, number)| blocked_hosts.contains_key(*number));
+            lines.extend(blocked_names.map(|(name, _)| {
+                format!(
+                    "in tenant `{tenant}`, {}",
+                    format_ip_cut_off_from_host(ip, name)
+                )
+            }));
         }
     }
-
     Ok(lines)
 }
 
-/// Blocks traffic between each reused address in `records` and the hosts that may still associate
-/// the address with its previous owner. Runs before the attachments' links are created. Returns
-/// whether anything was blocked.
-pub(crate) fn block_for_lagging_hosts(
-    ctx: &Context,
-    records: &[&AttachmentRecord],
-) -> Result<bool> {
-    if ctx.fabric_overlay().is_none() {
-        return Ok(false);
-    }
-
-    // For each newly assigned address, find the hosts that may not have learnt of its release yet.
-    let mut new_blocks = Vec::new();
+/// Returns the addresses of the tenant's attachments on this host.
+fn list_attached_ips(ctx: &Context, tenant: &TenantName) -> Result<Vec<IpAddr>> {
+    let records = ctx
+        .registry()?
+        .find_attachments(&[AttachmentFilter::Tenant(tenant)])?;
+    let mut ips = Vec::new();
     for record in records {
-        let kept_addresses = Vec::from_iter(
-            record
-                .replaces
-                .iter()
-                .flat_map(|replaced| replaced.tenant_addresses()),
-        );
-        let new_addresses = record
-            .tenant_addresses()
-            .filter(|address| !kept_addresses.contains(address));
-        for (tenant, ip) in new_addresses {
-            for host in prepare_reuse_and_list_lagging_hosts(ctx, record, tenant, ip)? {
-                new_blocks.push((tenant, ip, host));
-            }
-        }
+        ips.extend(record.tenant_addresses().map(|(_, ip)| ip));
     }
-    if new_blocks.is_empty() {
-        return Ok(false);
-    }
-
-    let cause = if ctx.records.is_offline() {
-        AddressReuseCause::Outage
-    } else {
-        AddressReuseCause::Release
-    };
-    edit_blocklist_file_and_sync_routers(ctx, |blocklist| {
-        for (tenant, ip, host) in new_blocks {
-            hosts_cut_off_from_ip_mut(blocklist, tenant, ip)
-                .entry(host)
-                .or_insert(cause);
-        }
-        Ok(())
-    })?;
-
-    // Check the blocked hosts again now: one may have caught up since its progress was read, and
-    // the agent would not check that host again.
-    unblock_caught_up_hosts(ctx)?;
-    Ok(true)
+    Ok(ips)
 }
 
-/// Returns the numbers of the other hosts that may still associate `ip` with an owner other than
-/// `record`, and warns about those without an agent. If this host lags too, first updates the
-/// services in its routers.
-fn prepare_reuse_and_list_lagging_hosts(
-    ctx: &Context,
-    record: &AttachmentRecord,
-    tenant: &TenantName,
-    ip: IpAddr,
-) -> Result<Vec<u16>> {
-    let Some((previous_owner, revision)) = find_previous_owner_of_ip(ctx, record, tenant, ip)?
-    else {
-        return Ok(Vec::new());
-    };
-    if previous_owner.is_previous_owner(record) {
-        return Ok(Vec::new());
-    }
-
-    let progress = AppliedRevisionsByHost::read(ctx.records.kv()?)?;
-    let is_this_host_lagging =
-        previous_owner.host != ctx.host && progress.revisions_of_host(&ctx.host).members < revision;
-    if is_this_host_lagging {
-        services::converge_all_routers(ctx)?;
-    }
-
-    let hosts = hosts_behind_revision(ctx, &progress, revision)?;
-    // Do not warn before the engine has reported the container's names: the container may turn out
-    // to be the previous owner.
-    if !record.awaits_engine_move() {
-        warn_of_blocked_agentless_hosts(ctx, ip, &progress, &hosts);
-    }
-    Ok(hosts.into_keys().collect())
-}
-
+/// Returns the blocklist's entry for the tenant's `ip`, which is created if it is missing.
 fn hosts_cut_off_from_ip_mut<'b>(
     blocklist: &'b mut BlockedHostsByReusedIp,
     tenant: &TenantName,
     ip: IpAddr,
-) -> &'b mut BTreeMap<u16, AddressReuseCause> {
+) -> &'b mut BTreeMap<HostNumber, AddressReuseCause> {
     let addresses = blocklist.entry(tenant.clone()).or_default();
     addresses.entry(ip).or_default()
 }
@@ -265,20 +327,15 @@ pub(crate) fn unblock_ip_traffic_if_same_owner(
             continue;
         }
 
-        match find_previous_owner_of_ip(ctx, record, tenant, ip)? {
-            Some((previous_owner, _)) if previous_owner.is_previous_owner(record) => {
-                regained_addresses.push((tenant, ip));
-            }
-            Some((_, revision)) => {
-                let progress = AppliedRevisionsByHost::read(ctx.records.kv()?)?;
-                warn_of_blocked_agentless_hosts(
-                    ctx,
-                    ip,
-                    &progress,
-                    &hosts_behind_revision(ctx, &progress, revision)?,
-                );
-            }
-            None => {}
+        let Some(release) = find_release(ctx, record, tenant, ip)? else {
+            continue;
+        };
+        if release.was_by(record) {
+            regained_addresses.push((tenant, ip));
+        } else {
+            let progress = AppliedRevisionsByHost::read(ctx.records.kv()?)?;
+            let lagging_hosts = hosts_behind_revision(ctx, &progress, release.revision)?;
+            warn_of_blocked_agentless_hosts(ctx, ip, &progress, &lagging_hosts);
         }
     }
 
@@ -339,10 +396,13 @@ fn edit_blocklist_file_and_sync_routers(
         !addresses.is_empty()
     });
 
-    if !dry_run::is_enabled() {
-        write_reused_ip_blocklist_file(ctx, &blocklist, blocklist != before)?;
+    if dry_run::is_enabled() {
+        return Ok(false);
     }
-    if blocklist == before || dry_run::is_enabled() {
+    // Write an unchanged blocklist too, because an earlier write may not have reached the disk.
+    let has_changed = blocklist != before;
+    write_reused_ip_blocklist_file(ctx, &blocklist, has_changed)?;
+    if !has_changed {
         return Ok(false);
     }
 

@@ -1,5 +1,8 @@
 //! Lists the differences between the kernel and the desired state, and runs the steps that remove
 //! each difference.
+//!
+//! A `ConvergePlan` is a list of `PlannedChange`s, one for each difference. Start at
+//! `ConvergePlan::apply`. A router is a tenant's network namespace.
 
 use std::collections::BTreeSet;
 
@@ -18,110 +21,6 @@ use netpipe_sys::sysctl;
 /// The networks for which a planning failure is an error; for other networks it is only a warning.
 /// `None` means all networks.
 pub(crate) type NetworksWithFatalErrors<'a> = Option<&'a [NetworkName]>;
-
-/// One difference between the kernel and the desired state, with the steps that remove it.
-#[derive(Debug)]
-pub(crate) struct PlannedChange {
-    /// A description of the difference for the user. `None` if the description of an earlier change
-    /// already covers this change.
-    pub(crate) description: Option<String>,
-    /// The network whose bridge this change configures. `None` if the change is not to a network's
-    /// bridge.
-    pub(crate) network: Option<NetworkName>,
-    /// The steps to run, or the error that prevented planning them.
-    pub(crate) steps: Result<Vec<Step>>,
-}
-
-impl PlannedChange {
-    pub(crate) fn new(description: String, steps: Vec<Step>) -> Self {
-        Self {
-            description: Some(description),
-            network: None,
-            steps: Ok(steps),
-        }
-    }
-
-    /// Creates a change that consists of one step in a router's namespace or the host's namespace.
-    pub(crate) fn from_step(
-        description: String,
-        netns: &HostOrRouterNetns,
-        step: RouterStep,
-    ) -> Self {
-        Self::new(description, vec![netns.wrap_step(step)])
-    }
-
-    pub(crate) fn for_missing_object(netns: &HostOrRouterNetns, item: &NetnsConfigObject) -> Self {
-        Self::from_step(
-            item.format_missing_message(),
-            netns,
-            RouterStep::Add(item.clone()),
-        )
-    }
-
-    pub(crate) fn for_extra_object(netns: &HostOrRouterNetns, item: &NetnsConfigObject) -> Self {
-        let description = format!("no record requires {item}");
-        Self::from_step(description, netns, RouterStep::Del(item.clone()))
-    }
-
-    /// Creates a change to a network's bridge, from its steps or from the error that planning
-    /// returned. Returns `None` if there are no steps.
-    pub(crate) fn for_network(
-        name: &NetworkName,
-        description: String,
-        steps: Result<Vec<Step>>,
-    ) -> Option<Self> {
-        let description = match &steps {
-            Ok(steps) if steps.is_empty() => return None,
-            Ok(_) => description,
-            Err(error) => format!("network `{name}`: {error}"),
-        };
-        Some(Self {
-            description: Some(description),
-            network: Some(name.clone()),
-            steps,
-        })
-    }
-
-    pub(crate) fn writes_nft_table(&self) -> bool {
-        self.has_step(|step| matches!(step, RouterStep::WriteTable { .. }))
-    }
-
-    /// Returns whether this change creates the nftables table that holds the access lists.
-    pub(crate) fn creates_access_table(&self) -> bool {
-        self.has_step(
-            |step| matches!(step, RouterStep::PatchTable(patch, StaleFlowsAndSetElements::AddressOwners(_)) if patch.recreates_table),
-        )
-    }
-
-    fn has_step(&self, predicate: fn(&RouterStep) -> bool) -> bool {
-        self.steps
-            .iter()
-            .flatten()
-            .any(|step| matches!(step, Step::Router(_, step) if predicate(step)))
-    }
-
-    pub(crate) fn without_description(self) -> Self {
-        Self {
-            description: None,
-            ..self
-        }
-    }
-}
-
-/// Returns the sysctls in `desired` that already have the desired value in this thread's network
-/// namespace. An optional sysctl that cannot be read counts as set.
-pub(crate) fn find_sysctls_already_set(
-    desired: &BTreeSet<NetnsConfigObject>,
-) -> BTreeSet<NetnsConfigObject> {
-    let is_set = |item: &&NetnsConfigObject| match item {
-        NetnsConfigObject::Setting { key, value, .. } => sysctl::get(key).map_or_else(
-            || NetnsConfigObject::is_optional_sysctl(key),
-            |current| current == *value,
-        ),
-        _ => false,
-    };
-    desired.iter().filter(is_set).cloned().collect()
-}
 
 /// The changes that bring the kernel to the desired state, in the order in which they are applied.
 #[derive(Debug, Default)]
@@ -205,6 +104,99 @@ impl ConvergePlan {
     }
 }
 
+/// One difference between the kernel and the desired state, with the steps that remove it.
+#[derive(Debug)]
+pub(crate) struct PlannedChange {
+    /// A description of the difference for the user. `None` if the description of an earlier change
+    /// already covers this change.
+    pub(crate) description: Option<String>,
+    /// The network whose bridge this change configures. `None` if the change is not to a network's
+    /// bridge.
+    pub(crate) network: Option<NetworkName>,
+    /// The steps to run, or the error that prevented planning them.
+    pub(crate) steps: Result<Vec<Step>>,
+}
+
+impl PlannedChange {
+    pub(crate) fn new(description: String, steps: Vec<Step>) -> Self {
+        Self {
+            description: Some(description),
+            network: None,
+            steps: Ok(steps),
+        }
+    }
+
+    /// Creates a change that consists of one step in a router's namespace or the host's namespace.
+    pub(crate) fn from_step(
+        description: String,
+        netns: &HostOrRouterNetns,
+        step: RouterStep,
+    ) -> Self {
+        Self::new(description, vec![netns.wrap_step(step)])
+    }
+
+    pub(crate) fn for_missing_object(netns: &HostOrRouterNetns, item: &NetnsConfigObject) -> Self {
+        Self::from_step(
+            item.format_missing_message(),
+            netns,
+            RouterStep::Add(item.clone()),
+        )
+    }
+
+    pub(crate) fn for_extra_object(netns: &HostOrRouterNetns, item: &NetnsConfigObject) -> Self {
+        let description = format!("no record requires {item}");
+        Self::from_step(description, netns, RouterStep::Del(item.clone()))
+    }
+
+    /// Creates a change to a network's bridge, from its steps or from the error that planning
+    /// returned. Returns `None` if there are no steps.
+    pub(crate) fn for_network(
+        name: &NetworkName,
+        description: String,
+        steps: Result<Vec<Step>>,
+    ) -> Option<Self> {
+        let description = match &steps {
+            Ok(steps) if steps.is_empty() => return None,
+            Ok(_) => description,
+            Err(error) => format!("network `{name}`: {error}"),
+        };
+        Some(Self {
+            description: Some(description),
+            network: Some(name.clone()),
+            steps,
+        })
+    }
+
+    pub(crate) fn writes_nft_table(&self) -> bool {
+        self.has_step(|step| matches!(step, RouterStep::WriteTable { .. }))
+    }
+
+    /// Returns whether this change creates the nftables table that holds the access lists.
+    pub(crate) fn creates_access_table(&self) -> bool {
+        // Only the patches of the access list table carry `AddressOwners`.
+        self.has_step(|step| match step {
+            RouterStep::PatchTable(patch, StaleFlowsAndSetElements::AddressOwners(_)) => {
+                patch.recreates_table
+            }
+            _ => false,
+        })
+    }
+
+    fn has_step(&self, predicate: fn(&RouterStep) -> bool) -> bool {
+        self.steps
+            .iter()
+            .flatten()
+            .any(|step| matches!(step, Step::Router(_, step) if predicate(step)))
+    }
+
+    pub(crate) fn without_description(self) -> Self {
+        Self {
+            description: None,
+            ..self
+        }
+    }
+}
+
 /// Writes the connections that `changes` make stale to the journal, and then runs the changes in
 /// order, stopping at the first failed step. If a change could not be planned, its error is
 /// returned after the other changes have run, or is only a warning if the change is for a network
@@ -239,22 +231,50 @@ fn run_steps_of_changes(
     let mut host = ctx.open_host_netlink()?;
     let mut executor = Executor::new(&mut host, None, &ctx.interrupt);
 
-    let mut first_planning_error = Ok(());
-    for PlannedChange { network, steps, .. } in changes {
-        let only_warns = match (fatal_networks, network) {
-            (Some(fatal), Some(network)) => !fatal.contains(&network),
-            _ => false,
-        };
-        match steps {
-            Ok(steps) => match executor.run_steps(&steps) {
-                Err(_) if is_for_vanished_container_port(&steps) => {}
-                result => result?,
-            },
-            Err(error) if only_warns => ctx.warn_once(format!("{error}; see `netpipe check`")),
-            Err(error) => first_planning_error = first_planning_error.and(Err(error)),
+    let mut first_planning_error = None;
+    for change in changes {
+        match change.steps {
+            Ok(steps) => run_steps_unless_port_vanished(&mut executor, &steps)?,
+            Err(error) if is_fatal(change.network.as_ref(), fatal_networks) => {
+                first_planning_error.get_or_insert(error);
+            }
+            Err(error) => ctx.warn_once(format!("{error}; see `netpipe check`")),
         }
     }
-    first_planning_error
+    first_planning_error.map_or(Ok(()), Err)
+}
+
+/// Returns whether a failure to plan a change to `network` is an error rather than a warning.
+fn is_fatal(network: Option<&NetworkName>, fatal_networks: NetworksWithFatalErrors<'_>) -> bool {
+    let Some(network) = network else {
+        return true;
+    };
+    fatal_networks.is_none_or(|names| names.contains(network))
+}
+
+/// Runs `steps`, and ignores their failure if the port that they configure no longer exists.
+fn run_steps_unless_port_vanished(executor: &mut Executor<'_>, steps: &[Step]) -> Result<()> {
+    if let Err(error) = executor.run_steps(steps)
+        && !is_for_vanished_container_port(steps)
+    {
+        return Err(error);
+    }
+    Ok(())
+}
+
+/// Returns the sysctls in `desired` that already have the desired value in this thread's network
+/// namespace. An optional sysctl that cannot be read counts as set.
+pub(crate) fn find_sysctls_already_set(
+    desired: &BTreeSet<NetnsConfigObject>,
+) -> BTreeSet<NetnsConfigObject> {
+    let is_set = |item: &&NetnsConfigObject| match item {
+        NetnsConfigObject::Setting { key, value, .. } => sysctl::get(key).map_or_else(
+            || NetnsConfigObject::is_optional_sysctl(key),
+            |current| current == *value,
+        ),
+        _ => false,
+    };
+    desired.iter().filter(is_set).cloned().collect()
 }
 
 /// Returns whether the steps configure a container's port on a router, and that port no longer

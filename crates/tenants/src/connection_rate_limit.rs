@@ -3,10 +3,14 @@
 //! conntrack table for two minutes.
 //!
 //! Each tenant has a guaranteed rate, which the host measures on the tenant's uplink (the veth pair
-//! from the tenant's router to the host). Connections above that rate use a part of the conntrack
-//! table that all tenants share, so a tenant is slowed down only when the shared part is full. A
-//! connection with the same addresses and ports as an earlier connection reuses the earlier entry,
-//! both in the table and in the shared quota.
+//! from the tenant's router to the host). The rate follows from the tenant's *burst*: the number of
+//! connections that it may open at once, or within two minutes. The burst is the tenant's
+//! guaranteed share of the conntrack table, or its connection limit if that is larger.
+//!
+//! Connections above the rate use the *shared quota*, a part of the conntrack table that all
+//! tenants share, so a tenant is slowed down only when that part is full. A connection with the
+//! same addresses and ports as an earlier connection reuses the earlier entry, both in the table
+//! and in the shared quota. Start at `build_chains_and_sets`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -29,18 +33,23 @@ pub const SHARED_QUOTA_CHAIN: &str = "shared";
 const CONNTRACK_TIME_WAIT_SECS: u32 = 120;
 const TIME_WAIT_MINUTES: u32 = CONNTRACK_TIME_WAIT_SECS / 60;
 
-/// The size of each family's shared quota, as a multiple of a tenant's default burst.
+/// A tenant's default burst is one of this many equal parts of the conntrack table.
+const BURSTS_PER_TABLE: u32 = 8;
+
+/// The size of each family's shared quota, as a multiple of a tenant's default burst: three eighths
+/// of the conntrack table for IPv4, and a quarter for IPv6.
 const SHARED_QUOTA_IN_BURSTS: [(IpFamily, u32); 2] = [(IpFamily::V4, 3), (IpFamily::V6, 2)];
 
 /// How long the host keeps a tenant's count of dropped connections after the last drop.
 pub const DROP_HISTORY_TIMEOUT: Duration = Duration::from_hours(24);
 
+/// The figures from which each tenant's burst and the shared quota are computed.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct ConntrackSizeAndTenantShares {
     /// The maximum number of entries in the host's conntrack table.
     pub size: u32,
-    /// The connection limits of the tenants whose limit exceeds the default share, by the tenant's
-    /// uplink.
+    /// The connection limits that exceed the default burst, by the tenant's uplink. Such a limit is
+    /// that tenant's burst.
     pub larger_limits: BTreeMap<IfName, u32>,
 }
 
@@ -48,7 +57,7 @@ impl ConntrackSizeAndTenantShares {
     /// Returns how many connections a tenant may always open within two minutes, or in one burst,
     /// given the conntrack table's `size`.
     pub fn default_tenant_burst(size: u32) -> u32 {
-        size / 8
+        size / BURSTS_PER_TABLE
     }
 
     /// Returns the two chains that enforce the rates, and the sets that the chains use.
@@ -115,11 +124,13 @@ fn build_shared_quota_rules_and_sets(default_burst: u32) -> (Vec<NftRule>, Vec<N
         let set = NftSet::new_with_timeouts(name, &key, Some(bursts * default_burst));
 
         let tcp = NftExpr::Protocol(L4Protocol::Tcp as u8);
+        // Adding to a full set fails, so the rule matches only while the quota has room.
         let add_to_set = NftExpr::Track(set.name.clone(), endpoints, CONNTRACK_TIME_WAIT_SECS);
         rules.push(rule!("the table has room" => NftExpr::IsFamily(family), tcp, add_to_set, return_verdict()));
         sets.push(set);
     }
 
+    // No room is left: count the drop, which `netpipe doctor` reports, and drop the packet.
     let count_drop = NftExpr::TrackAndCount(
         drops_by_tenant_uplink_set().name,
         uplink_key(),
@@ -139,6 +150,7 @@ fn uplink_key() -> Vec<SetKeyField> {
     vec![SetKeyField::Link(Source)]
 }
 
+/// Returns the set that counts each uplink's dropped connections. Its nftables name is `refused`.
 fn drops_by_tenant_uplink_set() -> NftSet {
     NftSet::new_with_timeouts("refused", &[NftDataType::Link], None)
 }
@@ -163,19 +175,22 @@ pub fn read_drops_by_uplink() -> KernelResult<BTreeMap<String, u64>> {
 /// Records in the host's NAT table that a tenant's router has dropped connections, because the
 /// router's own counter is deleted with the router.
 pub(crate) fn add_uplink_to_dropped_set(uplink: &IfName) -> KernelResult<()> {
-    let element = SetElement::new(
+    let key = [NftValue::Link(uplink.to_string())];
+    let no_value = [];
+    let to_add = [SetElement::new(
         drops_by_tenant_uplink_set().name,
-        &[NftValue::Link(uplink.to_string())],
-        &[],
-    );
+        &key,
+        &no_value,
+    )];
+    let to_delete = [];
 
     let Some(table) = OpenNftTable::open(NAT_TABLE)? else {
         return Ok(());
     };
     netpipe_exec::access_lists::update_timed_set_elements(
         table,
-        &[element],
-        &[],
+        &to_add,
+        &to_delete,
         DROP_HISTORY_TIMEOUT,
     )
 }

@@ -37,6 +37,11 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{AttachRequest, NetworkName, NetworkSpec, TenantName};
 use netpipe_sys::lock::FileLock;
 
+/// A failure to plan any network's bridge is an error.
+const ALL_NETWORKS_FATAL: NetworksWithFatalErrors<'static> = None;
+/// A failure to plan a network's bridge is only a warning.
+const NO_NETWORK_FATAL: NetworksWithFatalErrors<'static> = Some(&[]);
+
 /// A part of the host's configuration that `netpipe check` reports on separately.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ConvergeComponentId {
@@ -44,13 +49,14 @@ pub enum ConvergeComponentId {
     Hub,
     /// The host's NAT table, its forwarding sysctls, and the gateway addresses on its bridges.
     Nat,
-    /// The nftables table and the routes that the host needs while it is connected to tenants'
-    /// networks.
+    /// The nftables table and the routes that the host needs while it is itself a member of
+    /// tenants' networks, like a container.
     Member,
     Router(TenantName),
 }
 
-/// Selects what `converge` updates.
+/// Selects what `converge` updates. The variants up to `ForRecord` name a part of the host. The
+/// later variants name a change, and select whatever that change affects.
 #[derive(Debug, Clone, Copy)]
 pub enum ConvergeScope<'a> {
     /// Every component on the host. A failure in a tenant's router, or in planning a network's
@@ -137,7 +143,7 @@ pub fn plan_convergence_to_depth(
     Ok(match component {
         ConvergeComponentId::Hub => hub::compare::plan_fabric_hub_netns_changes(ctx)?.into(),
         ConvergeComponentId::Nat => {
-            let mut plan = nat::compare::plan_nat_changes(ctx, &read_networks()?, true)?;
+            let mut plan = plan_full_nat_changes(ctx, &read_networks()?)?;
             if flow_cleanup_journal::has_entries_of_dead_processes(ctx) {
                 let description =
                     "an interrupted command has left connections with their old translation";
@@ -158,9 +164,9 @@ pub fn plan_convergence_to_depth(
 /// Makes the kernel match the records within `scope`, first creating whatever the scope depends on.
 /// Returns whether anything changed.
 ///
-/// To undo a call, restore the earlier records and converge again. The caller may hold target
-/// locks, but may hold link locks only with [`ConvergeScope::NewAttachments`],
-/// [`ConvergeScope::Linked`] and [`ConvergeScope::Attachments`].
+/// To undo a call, restore the earlier records and converge again. The caller may hold the locks of
+/// targets (the containers or namespaces being attached), but may hold link locks only with
+/// [`ConvergeScope::NewAttachments`], [`ConvergeScope::Linked`] and [`ConvergeScope::Attachments`].
 pub fn converge(ctx: &Context, scope: ConvergeScope<'_>) -> Result<bool> {
     // Finish abandoned conntrack cleanups first, so that no freed address or port is reused while
     // old flows still lead to it.
@@ -175,18 +181,16 @@ fn converge_without_journal_recovery(ctx: &Context, scope: ConvergeScope<'_>) ->
             let _lock = ctx.lock_routes()?;
             hub::compare::converge_fabric_hub_netns(ctx)
         }
-        ConvergeScope::Component(ConvergeComponentId::Nat) => converge_host_nat(ctx, None),
+        ConvergeScope::Component(ConvergeComponentId::Nat) => {
+            converge_host_nat(ctx, ALL_NETWORKS_FATAL)
+        }
         ConvergeScope::Component(ConvergeComponentId::Member) => {
             host_member::compare::converge_host_member(ctx)
         }
         ConvergeScope::Component(ConvergeComponentId::Router(name)) => {
-            converge_nat_and_router(ctx, Some(name), None, &[], RouterCreateOrRemovePolicy::None)
+            converge_gateway(ctx, GatewayUpdate::for_router(name))
         }
-        ConvergeScope::Leftovers => {
-            let changed =
-                converge_tenant_routers_or_warn(ctx, lookup::list_tenants_with_router(ctx)?)?;
-            Ok(changed | converge(ctx, ConvergeScope::HostRouting)?)
-        }
+        ConvergeScope::Leftovers => remove_leftovers(ctx),
         ConvergeScope::UnusedRouter { tenant, force } => {
             remove_router_if_unused(ctx, tenant, force)
         }
@@ -199,10 +203,7 @@ fn converge_without_journal_recovery(ctx: &Context, scope: ConvergeScope<'_>) ->
         ConvergeScope::NewAttachments(records) => converge_new_attachments(ctx, records),
         ConvergeScope::Linked(records) => converge_linked_attachments(ctx, records),
         ConvergeScope::Attachments(records) => converge_changed_attachments(ctx, records),
-        ConvergeScope::Renamed(before, after) => {
-            Ok(access::converge_renamed_attachment(ctx, before, after)?
-                | address_reuse::unblock_ip_traffic_if_same_owner(ctx, after)?)
-        }
+        ConvergeScope::Renamed(before, after) => converge_after_rename(ctx, before, after),
         ConvergeScope::Backends(records) => {
             services::sync_services_of_local_attachments(ctx, records)
         }
@@ -212,17 +213,34 @@ fn converge_without_journal_recovery(ctx: &Context, scope: ConvergeScope<'_>) ->
     }
 }
 
+fn remove_leftovers(ctx: &Context) -> Result<bool> {
+    let routers_changed =
+        converge_tenant_routers_or_warn(ctx, lookup::list_tenants_with_router(ctx)?)?;
+    let routing_changed = converge(ctx, ConvergeScope::HostRouting)?;
+    Ok(routers_changed || routing_changed)
+}
+
+fn converge_after_rename(
+    ctx: &Context,
+    before: &AttachmentRecord,
+    after: &AttachmentRecord,
+) -> Result<bool> {
+    let access_changed = access::converge_renamed_attachment(ctx, before, after)?;
+    let blocklist_changed = address_reuse::unblock_ip_traffic_if_same_owner(ctx, after)?;
+    Ok(access_changed || blocklist_changed)
+}
+
 fn remove_nat_if_unused(ctx: &Context) -> Result<bool> {
     let managed_networks = lookup::read_managed_networks(ctx)?;
     if managed_networks.nat_config().is_needed() || !has_nat_drift(ctx, &managed_networks)? {
         return Ok(false);
     }
-    converge_nat_and_router(ctx, None, None, &[], RouterCreateOrRemovePolicy::None)
+    converge_gateway(ctx, GatewayUpdate::NAT_ONLY)
 }
 
 fn converge_after_host_routing_change(ctx: &Context) -> Result<bool> {
     if nat_undo::state_file_exists(ctx) {
-        let nat_changed = converge_host_nat(ctx, Some(&[]))?;
+        let nat_changed = converge_host_nat(ctx, NO_NETWORK_FATAL)?;
         let sets_changed = access::converge_host_address_sets(ctx)?;
         Ok(nat_changed || sets_changed)
     } else if ctx.fabric_overlay().is_some() {
@@ -233,12 +251,13 @@ fn converge_after_host_routing_change(ctx: &Context) -> Result<bool> {
 }
 
 fn converge_new_attachments(ctx: &Context, records: &[&AttachmentRecord]) -> Result<bool> {
+    // For new attachments, their networks' default access lists count too.
+    let are_new = true;
     let changed = [
         create_missing_routers(ctx, records)?,
         converge_host_member_if_affected(ctx, records)?,
         address_reuse::block_for_lagging_hosts(ctx, records)?,
-        // `true` marks the attachments as new, so their networks' default access lists count too.
-        access::converge_attachment_access_lists(ctx, records, true)?,
+        access::converge_attachment_access_lists(ctx, records, are_new)?,
         services::sync_services_of_local_attachments(ctx, records)?,
         converge_port_forwards(ctx, records)?,
     ];
@@ -252,8 +271,9 @@ fn converge_linked_attachments(ctx: &Context, records: &[&AttachmentRecord]) -> 
 }
 
 fn converge_changed_attachments(ctx: &Context, records: &[&AttachmentRecord]) -> Result<bool> {
+    let are_new = false;
     let changed = [
-        access::converge_attachment_access_lists(ctx, records, false)?,
+        access::converge_attachment_access_lists(ctx, records, are_new)?,
         services::sync_services_of_local_attachments(ctx, records)?,
         converge_port_forwards(ctx, records)?,
         converge_host_member_if_affected(ctx, records)?,
@@ -324,7 +344,7 @@ pub fn wait_for_running_commands(ctx: &Context, component: &ConvergeComponentId)
 
 fn converge_whole_host(ctx: &Context) -> Result<bool> {
     let changed = [
-        converge_host_nat(ctx, Some(&[]))?,
+        converge_host_nat(ctx, NO_NETWORK_FATAL)?,
         converge_tenant_routers_or_warn(ctx, lookup::tenant_names_with_network_or_router(ctx)?)?,
         converge(ctx, ConvergeScope::Component(&ConvergeComponentId::Hub))?,
         host_member::compare::converge_host_member(ctx)?,
@@ -349,19 +369,14 @@ fn converge_docker_host_gateway_dnat(
     changed_records: &[&AttachmentRecord],
 ) -> Result<bool> {
     let _lock = ctx.lock_routes()?;
-    host_member::compare::plan_host_gateway_dnat_changes(ctx, changed_records)?.apply(ctx, None)
+    host_member::compare::plan_host_gateway_dnat_changes(ctx, changed_records)?
+        .apply(ctx, ALL_NETWORKS_FATAL)
 }
 
 fn converge_tenant_routers_or_warn(ctx: &Context, tenants: BTreeSet<TenantName>) -> Result<bool> {
     let mut changed = false;
     for tenant in tenants {
-        match converge_nat_and_router(
-            ctx,
-            Some(&tenant),
-            None,
-            &[],
-            RouterCreateOrRemovePolicy::None,
-        ) {
+        match converge_gateway(ctx, GatewayUpdate::for_router(&tenant)) {
             Err(error) if !matches!(error.kind(), ErrorKind::Interrupted(_)) => {
                 ctx.warn(format!("router of {tenant}: {error}"));
             }
@@ -382,13 +397,24 @@ fn remove_router_if_unused(ctx: &Context, tenant: &TenantName, force: bool) -> R
         } else {
             RouterCreateOrRemovePolicy::None
         };
-        return converge_nat_and_router(ctx, Some(tenant), None, &[], policy);
+        return converge_gateway(
+            ctx,
+            GatewayUpdate {
+                policy,
+                ..GatewayUpdate::for_router(tenant)
+            },
+        );
     }
 
     if !lookup::is_router_unused(ctx, &managed_networks, tenant)? {
         return Ok(false);
     }
 
+    remove_idle_router(ctx, tenant)
+}
+
+/// Removes the router of a tenant that has networks, but does not need a router on this host.
+fn remove_idle_router(ctx: &Context, tenant: &TenantName) -> Result<bool> {
     // Check again under the locks, because a container may have been attached in the meantime.
     let (mut managed_networks, _locks) = lock_and_read_networks(ctx, Some(tenant), &[])?;
     if !lookup::is_router_unused(ctx, &managed_networks, tenant)? {
@@ -418,7 +444,7 @@ fn remove_router_if_unused(ctx: &Context, tenant: &TenantName, force: bool) -> R
         return Ok(false);
     }
 
-    ConvergePlan::from(changes).apply(ctx, None)?;
+    ConvergePlan::from(changes).apply(ctx, ALL_NETWORKS_FATAL)?;
     vlan_link::delete_unused_bridges(ctx, &removed_networks).map(|()| true)
 }
 
@@ -426,47 +452,64 @@ fn remove_router_if_unused(ctx: &Context, tenant: &TenantName, force: bool) -> R
 /// Confirming an existing gateway takes only a few kernel requests, however many containers and
 /// tenants there are.
 fn ensure_gateway_for_request(ctx: &Context, request: &AttachRequest) -> Result<bool> {
-    // Without a network name, the request may still be for the bridge of a managed network.
-    let registry = ctx.registry()?;
-    let read_network = |name: &NetworkName| Some((name.clone(), registry.network(name).ok()??));
-    let candidates = match &request.network {
-        Some(name) => Vec::from_iter(read_network(name)),
-        None if nat_undo::state_file_exists(ctx) => registry.readable_networks()?,
-        None => Vec::new(),
-    };
-
-    let is_requested = |spec: &NetworkSpec| {
-        let is_on_link =
-            spec.bridge.as_ref() == Some(&request.link.name) && spec.vlan == request.vlan;
-        spec.is_managed() && (is_on_link || spec.is_routed() && request.network.is_some())
-    };
-
     let mut changed = false;
-    for (name, spec) in candidates
-        .into_iter()
-        .filter(|(_, spec)| is_requested(spec))
-    {
-        let managed_networks = lookup::read_managed_networks(ctx)?;
-        let tenant = spec.tenant.as_ref();
-        let has_router = match tenant {
-            Some(tenant) => {
-                router::compare::router_has_links_and_nft_table(ctx, &managed_networks, tenant)?
-            }
-            None => true,
-        };
-        if !has_router || has_nat_drift(ctx, &managed_networks)? {
-            changed |= converge_nat_and_router(
-                ctx,
-                tenant,
-                Some(&[name]),
-                &[],
-                RouterCreateOrRemovePolicy::Create,
-            )?;
+    for (name, spec) in read_candidate_networks(ctx, request)? {
+        if !is_requested_managed_network(request, &spec) {
+            continue;
         }
+        let tenant = spec.tenant.as_ref();
+        if is_gateway_in_place(ctx, tenant)? {
+            continue;
+        }
+        changed |= converge_gateway(
+            ctx,
+            GatewayUpdate {
+                tenant,
+                fatal_networks: Some(&[name]),
+                removed_networks: &[],
+                policy: RouterCreateOrRemovePolicy::Create,
+            },
+        )?;
     }
     Ok(changed)
 }
 
+/// Returns the networks that `request` may be for. Omits a network whose record is unreadable.
+fn read_candidate_networks(
+    ctx: &Context,
+    request: &AttachRequest,
+) -> Result<Vec<NamedNetworkSpec>> {
+    let registry = ctx.registry()?;
+    match &request.network {
+        Some(name) => match registry.network(name) {
+            Ok(Some(spec)) => Ok(vec![(name.clone(), spec)]),
+            Ok(None) | Err(_) => Ok(Vec::new()),
+        },
+        // Without a network name, the request may still be for the bridge of a managed network.
+        None if nat_undo::state_file_exists(ctx) => registry.readable_networks(),
+        None => Ok(Vec::new()),
+    }
+}
+
+/// Returns whether `request` attaches to the candidate `spec`, and netpipe provides its gateway.
+fn is_requested_managed_network(request: &AttachRequest, spec: &NetworkSpec) -> bool {
+    let is_on_link = spec.bridge.as_ref() == Some(&request.link.name) && spec.vlan == request.vlan;
+    let is_named_routed_network = spec.is_routed() && request.network.is_some();
+    spec.is_managed() && (is_on_link || is_named_routed_network)
+}
+
+/// Returns whether NAT has no drift and, with a `tenant`, its router has its links and its table.
+fn is_gateway_in_place(ctx: &Context, tenant: Option<&TenantName>) -> Result<bool> {
+    let managed_networks = lookup::read_managed_networks(ctx)?;
+    if let Some(tenant) = tenant
+        && !router::compare::router_has_links_and_nft_table(ctx, &managed_networks, tenant)?
+    {
+        return Ok(false);
+    }
+    Ok(!has_nat_drift(ctx, &managed_networks)?)
+}
+
+/// Repairs the gateway of an attachment's managed network, and then the attachment's own rules.
 fn converge_router_and_nat_for_attachment(
     ctx: &Context,
     record: &AttachmentRecord,
@@ -484,32 +527,35 @@ fn converge_router_and_nat_for_attachment(
         return Ok(false);
     }
 
-    // In the agent, skip a router that has its links and its nftables table, because other events
-    // make the agent check routers in full. Only the agent has a record cache, which identifies it
-    // here.
-    let is_agent = ctx.records.config().cache.is_some();
-    let skips_router = match tenant {
-        Some(tenant) if is_agent => router::compare::router_has_links_and_nft_table(
-            ctx,
-            &lookup::read_managed_networks(ctx)?,
-            tenant,
-        )?,
-        _ => false,
-    };
-    let gateway_changed = if skips_router {
+    let gateway_changed = if can_skip_router_repair(ctx, tenant)? {
         false
     } else {
-        converge_nat_and_router(
+        converge_gateway(
             ctx,
-            tenant,
-            Some(from_ref(name)),
-            &[],
-            RouterCreateOrRemovePolicy::Repair,
+            GatewayUpdate {
+                tenant,
+                fatal_networks: Some(from_ref(name)),
+                removed_networks: &[],
+                policy: RouterCreateOrRemovePolicy::Repair,
+            },
         )?
     };
-
     let attachment_changed = converge(ctx, ConvergeScope::Attachments(&[record]))?;
     Ok(gateway_changed || attachment_changed)
+}
+
+/// Returns whether this process is the agent, and the router has its links and its nftables table.
+/// Other events make the agent check routers in full.
+fn can_skip_router_repair(ctx: &Context, tenant: Option<&TenantName>) -> Result<bool> {
+    // Only the agent has a record cache.
+    let is_agent = ctx.records.config().cache.is_some();
+    match tenant {
+        Some(tenant) if is_agent => {
+            let managed_networks = lookup::read_managed_networks(ctx)?;
+            router::compare::router_has_links_and_nft_table(ctx, &managed_networks, tenant)
+        }
+        _ => Ok(false),
+    }
 }
 
 /// Converges NAT and the routers after network records have changed. A network that moves to
@@ -529,24 +575,29 @@ fn converge_changed_networks(
     if let Some((_, old)) = removed_networks.first()
         && Some(&old.tenant) != new_tenant
     {
-        changed = converge_nat_and_router(
+        changed = converge_gateway(
             ctx,
-            old.tenant.as_ref(),
-            Some(&[]),
-            &removed_networks,
-            RouterCreateOrRemovePolicy::Force,
+            GatewayUpdate {
+                tenant: old.tenant.as_ref(),
+                fatal_networks: NO_NETWORK_FATAL,
+                removed_networks: &removed_networks,
+                policy: RouterCreateOrRemovePolicy::Force,
+            },
         )?;
         removed_networks.clear();
     }
+
     // Update the router or the NAT that has the networks now.
     if let Some(tenant) = new_tenant {
         let names = Vec::from_iter(new_networks.iter().map(|(name, _)| name.clone()));
-        changed |= converge_nat_and_router(
+        changed |= converge_gateway(
             ctx,
-            tenant.as_ref(),
-            Some(&names),
-            &removed_networks,
-            RouterCreateOrRemovePolicy::Force,
+            GatewayUpdate {
+                tenant: tenant.as_ref(),
+                fatal_networks: Some(&names),
+                removed_networks: &removed_networks,
+                policy: RouterCreateOrRemovePolicy::Force,
+            },
         )?;
     }
 
@@ -571,7 +622,8 @@ fn converge_changed_networks(
 fn create_missing_routers(ctx: &Context, records: &[&AttachmentRecord]) -> Result<bool> {
     let mut changed = false;
     for record in records.iter().filter(|record| !record.detaching) {
-        if let (Some(tenant), Some(_)) = (&record.tenant, ctx.fabric_overlay())
+        if let Some(tenant) = &record.tenant
+            && ctx.fabric_overlay().is_some()
             && lookup::open_router_netns(ctx, tenant)?.is_none()
         {
             let _locks = [ctx.lock_routes()?, ctx.lock_services()?];
@@ -582,7 +634,7 @@ fn create_missing_routers(ctx: &Context, records: &[&AttachmentRecord]) -> Resul
                 &[],
                 RouterCreateOrRemovePolicy::Create,
             )?;
-            changed |= apply_tenant_router_changes(ctx, tenant, changes, Some(&[]))?;
+            changed |= apply_tenant_router_changes(ctx, tenant, changes, NO_NETWORK_FATAL)?;
         }
     }
     Ok(changed)
@@ -629,17 +681,17 @@ fn converge_port_forwards(ctx: &Context, records: &[&AttachmentRecord]) -> Resul
     // Update the sockets that reserve the ports on the host, and plan the DNAT for containers that
     // reach a published port through the host's address.
     reservation_sockets::sync_sockets_with_published_ports(ctx, &published)?;
-    if nft_diff::read_table(host_member::desired::TABLE_NAME, false)?.is_some() {
+    let with_elements = false;
+    if nft_diff::read_table(host_member::desired::TABLE_NAME, with_elements)?.is_some() {
         changes.extend(host_member::compare::plan_host_gateway_dnat_changes(ctx, &[])?.changes);
     }
 
-    // If a change writes an nftables table, first converge the hub, the namespace that holds the
-    // fabric's probe link and its GRE or WireGuard links. A router's new rules may depend on the
-    // host's rules for that namespace.
+    // A router's new nftables rules may depend on the host's rules for the hub, so converge the hub
+    // before writing a table.
     let changed = if changes.iter().any(PlannedChange::writes_nft_table) {
-        converge_hub_then_apply_changes(ctx, changes, None)?
+        converge_hub_then_apply_changes(ctx, changes, ALL_NETWORKS_FATAL)?
     } else {
-        ConvergePlan::from(changes).apply(ctx, None)?
+        ConvergePlan::from(changes).apply(ctx, ALL_NETWORKS_FATAL)?
     };
     let nat_plan = nat::compare::plan_published_port_changes(
         ctx,
@@ -647,37 +699,60 @@ fn converge_port_forwards(ctx: &Context, records: &[&AttachmentRecord]) -> Resul
         &published,
         forwards.host,
     )?;
-    let nat_changed = nat_plan.apply(ctx, None)?;
+    let nat_changed = nat_plan.apply(ctx, ALL_NETWORKS_FATAL)?;
     Ok(changed || nat_changed)
 }
 
-/// Converges the host's NAT and, if `tenant` is given, that tenant's router. NAT is skipped if only
-/// its published ports or tunnels differ. `removed_networks` are networks whose links and bridges
-/// may still have to be deleted.
-fn converge_nat_and_router(
-    ctx: &Context,
-    tenant: Option<&TenantName>,
-    fatal_networks: NetworksWithFatalErrors<'_>,
-    removed_networks: &[NamedNetworkSpec],
+/// What `converge_gateway` updates. A managed network's gateway is the host's NAT and, for a
+/// tenant's network, that tenant's router.
+#[derive(Clone, Copy)]
+struct GatewayUpdate<'a> {
+    /// The tenant whose router is updated besides NAT.
+    tenant: Option<&'a TenantName>,
+    /// The networks that the caller is setting up, whose planning failures are errors. With
+    /// `ALL_NETWORKS_FATAL`, no network is being set up, and only the router's failures are errors.
+    fatal_networks: NetworksWithFatalErrors<'a>,
+    /// The networks whose links and bridges may still have to be deleted.
+    removed_networks: &'a [NamedNetworkSpec],
     policy: RouterCreateOrRemovePolicy,
-) -> Result<bool> {
+}
+
+impl<'a> GatewayUpdate<'a> {
+    const NAT_ONLY: Self = Self {
+        tenant: None,
+        fatal_networks: ALL_NETWORKS_FATAL,
+        removed_networks: &[],
+        policy: RouterCreateOrRemovePolicy::None,
+    };
+
+    fn for_router(tenant: &'a TenantName) -> Self {
+        Self {
+            tenant: Some(tenant),
+            ..Self::NAT_ONLY
+        }
+    }
+}
+
+/// Converges the host's NAT and, if `update` has a tenant, that tenant's router. NAT is skipped if
+/// only its published ports or tunnels differ.
+fn converge_gateway(ctx: &Context, update: GatewayUpdate<'_>) -> Result<bool> {
+    let GatewayUpdate {
+        tenant,
+        fatal_networks,
+        removed_networks,
+        policy,
+    } = update;
     let (mut managed_networks, _locks) = lock_and_read_networks(ctx, tenant, removed_networks)?;
     let range_changed = uplink_addressing::choose_and_store_range(ctx, &mut managed_networks)?;
 
     let new_networks = fatal_networks.unwrap_or_default();
-    for name in new_networks
-        .iter()
-        .filter(|name| managed_networks.is_host_local_vlan(name))
-    {
-        ctx.warn(format!(
-            "the fabric does not carry the VLAN of `{name}`, for trunks may join its bridges; \
-             if none do, add it with --layer2"
-        ));
-    }
+    warn_of_host_local_vlans(ctx, &managed_networks, new_networks);
 
     let converge_nat = || -> Result<bool> {
-        Ok((range_changed || has_nat_drift(ctx, &managed_networks)?)
-            && converge_hub_and_nat(ctx, &managed_networks, Some(new_networks))?)
+        if !range_changed && !has_nat_drift(ctx, &managed_networks)? {
+            return Ok(false);
+        }
+        converge_hub_and_nat(ctx, &managed_networks, Some(new_networks))
     };
     let converge_router = |name| {
         let changes = router::compare::plan_router_changes(
@@ -689,27 +764,50 @@ fn converge_nat_and_router(
         )?;
         apply_tenant_router_changes(ctx, name, changes, fatal_networks)
     };
-    // NAT's rules protect the host from the uplinks. So they are installed before a router is
-    // created, and removed after a router is deleted.
-    let is_nat_first = |name: &TenantName| {
-        managed_networks.tenants.contains_key(name) && managed_networks.nat_config().is_needed()
-    };
+
+    // `|` runs both sides, from left to right.
     let changed = match tenant {
         None => converge_nat()?,
-        Some(name) if is_nat_first(name) => converge_nat()? | converge_router(name)?,
+        Some(name) if must_nat_precede_router(&managed_networks, name) => {
+            converge_nat()? | converge_router(name)?
+        }
         Some(name) => converge_router(name)? | converge_nat()?,
     };
 
-    // Release what the removed networks no longer need.
     uplink_addressing::release_range_if_unused(ctx, &managed_networks)?;
-    vlan_link::delete_unused_bridges(ctx, removed_networks)?;
-    for bridge in removed_networks
-        .iter()
-        .filter_map(|(_, spec)| spec.bridge.as_ref())
-    {
+    delete_bridges_of_removed_networks(ctx, removed_networks)?;
+    Ok(changed)
+}
+
+/// Warns about each of `new_networks` whose VLAN does not reach the fabric's other hosts.
+fn warn_of_host_local_vlans(
+    ctx: &Context,
+    managed_networks: &ManagedNetworks,
+    new_networks: &[NetworkName],
+) {
+    for name in new_networks {
+        if managed_networks.is_host_local_vlan(name) {
+            ctx.warn(format!(
+                "the fabric does not carry the VLAN of `{name}`, for trunks may join its bridges; \
+                 if none do, add it with --layer2"
+            ));
+        }
+    }
+}
+
+/// Returns whether NAT is converged before the tenant's router. NAT's rules protect the host from
+/// the uplinks, so they are installed before a router is created, and removed after it is deleted.
+fn must_nat_precede_router(managed_networks: &ManagedNetworks, tenant: &TenantName) -> bool {
+    managed_networks.tenants.contains_key(tenant) && managed_networks.nat_config().is_needed()
+}
+
+/// Deletes the unused bridges of `networks`, and the records of automatic bridges that are gone.
+fn delete_bridges_of_removed_networks(ctx: &Context, networks: &[NamedNetworkSpec]) -> Result<()> {
+    vlan_link::delete_unused_bridges(ctx, networks)?;
+    for bridge in networks.iter().filter_map(|(_, spec)| spec.bridge.as_ref()) {
         netpipe_host::bridge::bridge_record::delete_if_auto_bridge_gone(ctx, bridge)?;
     }
-    Ok(changed)
+    Ok(())
 }
 
 /// Converges the host's NAT, including the forwards of all published ports.
@@ -757,7 +855,18 @@ fn lock_and_read_networks(
 /// Returns whether NAT differs from the desired state, ignoring published ports and tunnels. Reads
 /// no attachment records.
 fn has_nat_drift(ctx: &Context, managed_networks: &ManagedNetworks) -> Result<bool> {
-    Ok(!nat::compare::plan_nat_changes(ctx, managed_networks, false)?.has_nothing_to_apply())
+    let full_comparison = false;
+    let plan = nat::compare::plan_nat_changes(ctx, managed_networks, full_comparison)?;
+    Ok(!plan.has_nothing_to_apply())
+}
+
+/// Plans all changes to NAT, including those for published ports and tunnels.
+fn plan_full_nat_changes(
+    ctx: &Context,
+    managed_networks: &ManagedNetworks,
+) -> Result<ConvergePlan> {
+    let full_comparison = true;
+    nat::compare::plan_nat_changes(ctx, managed_networks, full_comparison)
 }
 
 fn apply_tenant_router_changes(
@@ -782,6 +891,7 @@ fn apply_tenant_router_changes(
     Ok(changed)
 }
 
+/// Applies a router's `changes`. In a fabric, the hub is converged first if there are any.
 fn converge_hub_then_apply_changes(
     ctx: &Context,
     changes: Vec<PlannedChange>,
@@ -793,6 +903,7 @@ fn converge_hub_then_apply_changes(
     ConvergePlan::from(changes).apply(ctx, fatal_networks)
 }
 
+/// Converges the hub of a fabric, and then NAT. The caller holds the locks.
 fn converge_hub_and_nat(
     ctx: &Context,
     managed_networks: &ManagedNetworks,
@@ -800,14 +911,12 @@ fn converge_hub_and_nat(
 ) -> Result<bool> {
     let mut changed =
         ctx.fabric_overlay().is_some() && hub::compare::converge_fabric_hub_netns(ctx)?;
-    changed |=
-        nat::compare::plan_nat_changes(ctx, managed_networks, true)?.apply(ctx, fatal_networks)?;
+    changed |= plan_full_nat_changes(ctx, managed_networks)?.apply(ctx, fatal_networks)?;
 
     // Run a second round: a bridge whose gateway was removed in the first round no longer needs
     // forwarding.
     if has_nat_drift(ctx, managed_networks)? {
-        changed |= nat::compare::plan_nat_changes(ctx, managed_networks, true)?
-            .apply(ctx, fatal_networks)?;
+        changed |= plan_full_nat_changes(ctx, managed_networks)?.apply(ctx, fatal_networks)?;
     }
     Ok(changed)
 }

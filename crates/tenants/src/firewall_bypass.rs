@@ -2,8 +2,9 @@
 //! a tenant's published port.
 //!
 //! For a Docker container, the host forwards a connection to the container's own address and port.
-//! For a tenant's container, the host sees only the router's uplink address and the published port,
-//! because tenants' addresses may overlap.
+//! A tenant is an isolated group of networks behind its own router, whose uplink is a veth pair to
+//! the host. For a tenant's container, the host sees only the router's uplink address and the
+//! published port, because tenants' addresses may overlap.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -36,16 +37,41 @@ pub(crate) fn find_chain_with_bypassed_rule(
     flow: &SimulatedFlow,
     router_forward: &PortForward,
 ) -> Result<Option<String>> {
-    // Search for drop rules twice. With `false`, the search finds only the rules that the flow can
-    // reach. With `true`, it also finds matching rules that come after a rule that accepts the
-    // flow.
     let flow = SimulatedFlow {
         has_any_source: true,
         ..flow.clone()
     };
-    let reached_chains = simulator.find_chains_that_may_drop(&flow, false)?;
-    let matching_chains = simulator.find_chains_that_may_drop(&flow, true)?;
+    let published_drops = DropRules {
+        reachable: find_reachable_drops(simulator, &flow)?,
+        matching: find_matching_drops(simulator, &flow)?,
+    };
 
+    let Some(chain) = find_direct_only_drop(simulator, &flow, router_forward, &published_drops)?
+    else {
+        return Ok(None);
+    };
+    if has_rule_for_uplinks(simulator, flow, published_drops.matching)? {
+        return Ok(None);
+    }
+    Ok(Some(chain))
+}
+
+/// The rules that may drop a flow. Each list has the name of a rule's chain once per rule.
+struct DropRules {
+    /// The rules that the flow can reach.
+    reachable: Vec<String>,
+    /// The reachable rules, and those that come after a rule that accepts the flow.
+    matching: Vec<String>,
+}
+
+/// Returns the chain of a rule that may drop a connection addressed directly to the container, but
+/// is not among `published_drops`, the rules for `flow`.
+fn find_direct_only_drop(
+    simulator: &mut FirewallSimulator,
+    flow: &SimulatedFlow,
+    router_forward: &PortForward,
+    published_drops: &DropRules,
+) -> Result<Option<String>> {
     // The administrator's rule may name the container's address, or an address on Docker's bridge.
     let container_ip = router_forward.to.ip();
     let mut destinations = vec![container_ip];
@@ -59,36 +85,55 @@ pub(crate) fn find_chain_with_bypassed_rule(
             service: translated_protocol_and_port(router_forward),
             ..flow.clone()
         };
-
-        // Count a rule as bypassed only if it cannot match the published port at all. A final
-        // REJECT matches both flows, even though an earlier rule accepts the published port.
-        let reached_by_direct = simulator.find_chains_that_may_drop(&direct_flow, false)?;
-        if find_chain_not_in_others(reached_by_direct, &reached_chains).is_none() {
+        let reachable = find_reachable_drops(simulator, &direct_flow)?;
+        if find_chain_with_extra_rule(reachable, &published_drops.reachable).is_none() {
             continue;
         }
-        let matching_direct = simulator.find_chains_that_may_drop(&direct_flow, true)?;
-        let Some(chain) = find_chain_not_in_others(matching_direct, &matching_chains) else {
-            continue;
-        };
 
-        // Detect drop rules that are specific to the routers' uplinks: such a rule stops matching
-        // when the flow's output link is replaced by a dummy name.
-        let output = PLACEHOLDER_LINK_NAME.to_owned();
-        let chains_for_any_link =
-            simulator.find_chains_that_may_drop(&SimulatedFlow { output, ..flow }, true)?;
-        let has_rule_for_uplinks =
-            find_chain_not_in_others(matching_chains, &chains_for_any_link).is_some();
-        return Ok(if has_rule_for_uplinks {
-            None
-        } else {
-            Some(chain)
-        });
+        // Reachable rules alone would mislead. Only the direct flow reaches a final REJECT if an
+        // earlier rule accepts the published port. That REJECT matches both flows, so it is not
+        // bypassed.
+        let matching = find_matching_drops(simulator, &direct_flow)?;
+        if let Some(chain) = find_chain_with_extra_rule(matching, &published_drops.matching) {
+            return Ok(Some(chain));
+        }
     }
     Ok(None)
 }
 
-/// Returns a chain that occurs more often in `chains` than in `others`.
-fn find_chain_not_in_others(mut chains: Vec<String>, others: &[String]) -> Option<String> {
+/// Returns whether one of `matching_drops`, the rules for `flow`, is specific to the routers'
+/// uplinks. Such a rule stops matching when the flow's output link is replaced by a dummy name.
+fn has_rule_for_uplinks(
+    simulator: &mut FirewallSimulator,
+    flow: SimulatedFlow,
+    matching_drops: Vec<String>,
+) -> Result<bool> {
+    let output = PLACEHOLDER_LINK_NAME.to_owned();
+    let drops_for_any_link = find_matching_drops(simulator, &SimulatedFlow { output, ..flow })?;
+    Ok(find_chain_with_extra_rule(matching_drops, &drops_for_any_link).is_some())
+}
+
+/// Returns the chain of each rule that `flow` can reach and that may drop it.
+fn find_reachable_drops(
+    simulator: &mut FirewallSimulator,
+    flow: &SimulatedFlow,
+) -> Result<Vec<String>> {
+    let past_accepts = false;
+    simulator.find_chains_that_may_drop(flow, past_accepts)
+}
+
+/// Returns the chain of each rule that may drop `flow`, even if an earlier rule accepts the flow.
+fn find_matching_drops(
+    simulator: &mut FirewallSimulator,
+    flow: &SimulatedFlow,
+) -> Result<Vec<String>> {
+    let past_accepts = true;
+    simulator.find_chains_that_may_drop(flow, past_accepts)
+}
+
+/// Returns a chain that occurs more often in `chains` than in `others`. Both lists name a chain
+/// once per rule, so `chains` has a rule in that chain that `others` lacks.
+fn find_chain_with_extra_rule(mut chains: Vec<String>, others: &[String]) -> Option<String> {
     for other in others {
         if let Some(position) = chains.iter().position(|chain| chain == other) {
             chains.swap_remove(position);

@@ -1,6 +1,9 @@
 //! Finds what the host's firewall must allow for the outbound traffic and published ports of
-//! managed networks, whose gateway netpipe provides. Each check runs sample flows through a
-//! simulation of the firewall, and adds its findings to a collector.
+//! managed networks, whose gateway netpipe provides.
+//!
+//! Each `check_*` function runs sample flows through a simulation of the firewall, and adds its
+//! findings to a collector. A finding is advice about one rule that blocks a flow. The host sees a
+//! tenant's traffic on the uplink, the veth pair to the tenant's router.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -52,9 +55,90 @@ pub fn read_managed_network(ctx: &Context, name: &NetworkName) -> Result<Managed
     })
 }
 
+/// Checks that the host's firewall allows a network's outbound traffic, if netpipe provides NAT for
+/// the network.
+pub fn check_outbound_access(
+    collector: &mut FirewallBlockerCollector<'_>,
+    managed_networks: &ManagedNetworks,
+    name: &NetworkName,
+) -> Result<()> {
+    for flow in build_outbound_sample_flows(collector, managed_networks, name)? {
+        let findings = collector.find_blocking_rules(&flow)?;
+        let is_blocked = !findings.is_empty();
+        collector.add_findings(findings);
+        collector.check_flow(&flow.reply_flow())?;
+
+        // A container engine shows no warning when it publishes a port, so suggest the rule for
+        // published ports together with the outbound rules.
+        if is_blocked {
+            collector.check_flow(&build_published_port_sample_flow(&flow, name))?;
+        }
+    }
+    Ok(())
+}
+
+/// Checks that the host's firewall allows connections from other hosts to the ports that an
+/// attachment publishes. Does nothing if the attachment was made with `--no-firewall`.
+pub fn check_published_ports(
+    collector: &mut FirewallBlockerCollector<'_>,
+    managed_networks: &ManagedNetworks,
+    record: &AttachmentRecord,
+) -> Result<()> {
+    if !record.firewall {
+        return Ok(());
+    }
+    let Some(name) = &record.network else {
+        return Ok(());
+    };
+
+    // On this host, a port that is published on all hosts passes the same firewall rules as an
+    // ordinary published port, so check it as an ordinary port.
+    let mut record = record.clone();
+    for port in &mut record.publish {
+        port.fabric = false;
+    }
+
+    check_port_forwards(
+        collector,
+        managed_networks,
+        name,
+        &managed_networks.build_port_forwards(&[record]),
+    )
+}
+
+/// Checks that the host's firewall allows connections to the fabric-wide ports, which this host
+/// forwards to backends on any host.
+pub fn check_ports_published_on_all_hosts(
+    collector: &mut FirewallBlockerCollector<'_>,
+    managed_networks: &ManagedNetworks,
+    open_ports: &BTreeSet<PortForward>,
+) -> Result<()> {
+    for (name, spec) in &managed_networks.networks {
+        let Some(tenant_number) = managed_networks.tenant_number_of(spec) else {
+            continue;
+        };
+        let leads_to_tenant = |port: &PortForward| {
+            let family = IpFamily::from_ip(port.to.ip());
+            port.to.ip()
+                == managed_networks
+                    .snat_range
+                    .tenant_address(tenant_number, family)
+        };
+
+        let forwards = PortForwardMaps {
+            host: open_ports.iter().copied().filter(leads_to_tenant).collect(),
+            ..PortForwardMaps::default()
+        };
+        if !forwards.host.is_empty() {
+            check_port_forwards(collector, managed_networks, name, &forwards)?;
+        }
+    }
+    Ok(())
+}
+
 /// Returns, for each subnet of a managed network, a sample outbound flow as the host's firewall
 /// sees it. Returns no flows if the network has no outbound NAT.
-fn build_outbound_test_flows(
+fn build_outbound_sample_flows(
     collector: &mut FirewallBlockerCollector<'_>,
     managed_networks: &ManagedNetworks,
     name: &NetworkName,
@@ -116,14 +200,7 @@ fn build_outbound_flow(
     ipv6: bool,
 ) -> Result<SimulatedFlow> {
     let destination = sample_external_address(ipv6);
-    let family_index = usize::from(ipv6);
-    if collector.default_route_links[family_index].is_none() {
-        let (link, _) = collector.look_up_route(destination)?;
-        collector.default_route_links[family_index] = Some(link);
-    }
-    let output = collector.default_route_links[family_index]
-        .as_deref()
-        .unwrap_or_default();
+    let output = look_up_default_route_link(collector, ipv6)?;
 
     let source_description = &source.description;
     Ok(SimulatedFlow {
@@ -136,36 +213,31 @@ fn build_outbound_flow(
             source: Some(source.rule_subnet),
             ..AllowRuleLinksAndSubnets::default()
         },
+        // netpipe adds its own accept rule for this flow if the FORWARD policy is DROP.
         gets_rule: true,
-        ..SimulatedFlow::new_routed(source.link.as_str(), source.address, output, destination)
+        ..SimulatedFlow::new_routed(source.link.as_str(), source.address, &output, destination)
     })
 }
 
-/// Checks that the host's firewall allows a network's outbound traffic, if netpipe provides NAT for
-/// the network.
-pub fn check_outbound_access(
+/// Returns the name of the link of a family's default route, which `collector` caches.
+fn look_up_default_route_link(
     collector: &mut FirewallBlockerCollector<'_>,
-    managed_networks: &ManagedNetworks,
-    name: &NetworkName,
-) -> Result<()> {
-    for flow in build_outbound_test_flows(collector, managed_networks, name)? {
-        let findings = collector.find_blocking_rules(&flow)?;
-        let is_blocked = !findings.is_empty();
-        collector.add_findings(findings);
-        collector.check_flow(&flow.reply_flow())?;
-
-        // A container engine shows no warning when it publishes a port, so suggest the rule for
-        // published ports together with the outbound rules.
-        if is_blocked {
-            collector.check_flow(&build_published_port_test_flow(&flow, name))?;
-        }
+    ipv6: bool,
+) -> Result<String> {
+    // The cache has the link for IPv4 first.
+    let cache_index = usize::from(ipv6);
+    if let Some(link) = &collector.default_route_links[cache_index] {
+        return Ok(link.clone());
     }
-    Ok(())
+
+    let (link, _) = collector.look_up_route(sample_external_address(ipv6))?;
+    collector.default_route_links[cache_index] = Some(link.clone());
+    Ok(link)
 }
 
 /// Returns a sample flow to any published port of a network, derived from the network's `outbound`
 /// flow.
-fn build_published_port_test_flow(outbound: &SimulatedFlow, name: &NetworkName) -> SimulatedFlow {
+fn build_published_port_sample_flow(outbound: &SimulatedFlow, name: &NetworkName) -> SimulatedFlow {
     let family = IpFamily::from_ip(outbound.source);
     let description = format!("{family} to the published ports of network `{name}`");
     SimulatedFlow {
@@ -174,112 +246,73 @@ fn build_published_port_test_flow(outbound: &SimulatedFlow, name: &NetworkName) 
     }
 }
 
-/// Checks that the host's firewall allows connections from other hosts to the ports that an
-/// attachment publishes. Does nothing unless `record.firewall` is set.
-pub fn check_published_ports(
-    collector: &mut FirewallBlockerCollector<'_>,
-    managed_networks: &ManagedNetworks,
-    record: &AttachmentRecord,
-) -> Result<()> {
-    let Some(name) = record.network.as_ref().filter(|_| record.firewall) else {
-        return Ok(());
-    };
-
-    // On this host, a port that is published on all hosts passes the same firewall rules as an
-    // ordinary published port, so check it as an ordinary port.
-    let mut record = record.clone();
-    for port in &mut record.publish {
-        port.fabric = false;
-    }
-
-    collect_port_forward_blockers(
-        collector,
-        managed_networks,
-        name,
-        &managed_networks.build_port_forwards(&[record]),
-    )
-}
-
-/// Checks that the host's firewall allows connections to the fabric-wide ports, which this host
-/// forwards to backends on any host.
-pub fn check_ports_published_on_all_hosts(
-    collector: &mut FirewallBlockerCollector<'_>,
-    managed_networks: &ManagedNetworks,
-    open_ports: &BTreeSet<PortForward>,
-) -> Result<()> {
-    for (name, spec) in &managed_networks.networks {
-        let tenant_number = managed_networks.tenant_number_of(spec);
-        let leads_to_tenant = |port: &PortForward| {
-            tenant_number.is_some_and(|tenant_number| {
-                managed_networks
-                    .snat_range
-                    .tenant_address(tenant_number, IpFamily::from_ip(port.to.ip()))
-                    == port.to.ip()
-            })
-        };
-
-        let forwards = PortForwardMaps {
-            host: open_ports.iter().copied().filter(leads_to_tenant).collect(),
-            ..PortForwardMaps::default()
-        };
-        if !forwards.host.is_empty() {
-            collect_port_forward_blockers(collector, managed_networks, name, &forwards)?;
-        }
-    }
-    Ok(())
-}
-
 /// Adds a finding for each rule that blocks one of the host's `forwards` to the network `name`, or
 /// that seems meant to block it but misses. Checks at most `MAX_CHECKED_PORTS` forwards, and skips
 /// those on a loopback address.
-fn collect_port_forward_blockers(
+fn check_port_forwards(
     collector: &mut FirewallBlockerCollector<'_>,
     managed_networks: &ManagedNetworks,
     name: &NetworkName,
     forwards: &PortForwardMaps,
 ) -> Result<()> {
-    let outbound_flows = build_outbound_test_flows(collector, managed_networks, name)?;
+    let outbound_flows = build_outbound_sample_flows(collector, managed_networks, name)?;
     let public_forwards = forwards
         .host
         .iter()
         .filter(|port| !port.address.is_some_and(|address| address.is_loopback()));
     for forward in public_forwards.take(MAX_CHECKED_PORTS) {
-        let destination_ip = forward.to.ip();
-        let covers_destination = |flow: &&SimulatedFlow| {
-            flow.scope
-                .source
-                .is_some_and(|subnet| subnet.contains(destination_ip))
-        };
-        let Some(flow) = outbound_flows.iter().find(covers_destination) else {
+        let Some(flow) = build_forwarded_flow(&outbound_flows, forward, name) else {
             continue;
         };
-
-        let flow = SimulatedFlow {
-            destination: destination_ip,
-            service: firewall_bypass::translated_protocol_and_port(forward),
-            ..build_published_port_test_flow(flow, name)
-        };
         let mut findings = collector.find_blocking_rules(&flow)?;
-
-        // If no rule blocks the port, look for a rule that was meant to block it but does not match.
-        if findings.is_empty()
-            && let Some(router_forward) = find_router_forward(forwards, forward)
-            && let Some(chain) = firewall_bypass::find_chain_with_bypassed_rule(
-                &mut collector.simulator,
-                &flow,
-                router_forward,
-            )?
-        {
-            findings.push(FirewallBlockerAdvice::from_bypassed_rule(
-                &flow,
-                &chain,
-                forward.port,
-            ));
+        if findings.is_empty() {
+            findings.extend(find_bypassed_rule(collector, &flow, forwards, forward)?);
         }
-
         collector.add_findings(findings);
     }
     Ok(())
+}
+
+/// Returns a sample flow through `forward`. It is the reverse of the outbound flow whose source
+/// subnet contains the forward's destination. Returns `None` if there is no such outbound flow.
+fn build_forwarded_flow(
+    outbound_flows: &[SimulatedFlow],
+    forward: &PortForward,
+    name: &NetworkName,
+) -> Option<SimulatedFlow> {
+    let destination = forward.to.ip();
+    for outbound in outbound_flows {
+        if let Some(source_subnet) = outbound.scope.source
+            && source_subnet.contains(destination)
+        {
+            return Some(SimulatedFlow {
+                destination,
+                service: firewall_bypass::translated_protocol_and_port(forward),
+                ..build_published_port_sample_flow(outbound, name)
+            });
+        }
+    }
+    None
+}
+
+/// Returns a finding if a rule seems meant to block `flow`, the flow through `host_forward`, but
+/// does not match it.
+fn find_bypassed_rule(
+    collector: &mut FirewallBlockerCollector<'_>,
+    flow: &SimulatedFlow,
+    forwards: &PortForwardMaps,
+    host_forward: &PortForward,
+) -> Result<Option<FirewallBlockerAdvice>> {
+    let Some(router_forward) = find_router_forward(forwards, host_forward) else {
+        return Ok(None);
+    };
+    let chain = firewall_bypass::find_chain_with_bypassed_rule(
+        &mut collector.simulator,
+        flow,
+        router_forward,
+    )?;
+    Ok(chain
+        .map(|chain| FirewallBlockerAdvice::from_bypassed_rule(flow, &chain, host_forward.port)))
 }
 
 /// Returns the DNAT entry by which a router passes the connections of `host_forward` on.

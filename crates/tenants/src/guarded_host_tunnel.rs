@@ -2,8 +2,8 @@
 //! from sending packets into it. The rules are needed only on a host with NAT, which gives
 //! containers' packets the host's address.
 //!
-//! The rules are written after the tunnel's record and before its link. If writing the rules fails,
-//! the operation fails and is rolled back.
+//! Each public function wraps one operation of `tunnel`. The rules are written after the tunnel's
+//! record and before its link. If writing the rules fails, the operation fails and is rolled back.
 
 use std::net::IpAddr;
 
@@ -18,40 +18,37 @@ use netpipe_spec::{IfName, TunnelSpec};
 /// Adds a tunnel with [`tunnel::add`], and installs the rules that keep containers' packets out of
 /// it.
 pub fn add_with_container_drop_rules(ctx: &Context, spec: &TunnelSpec) -> Result<TunnelAddOutcome> {
-    delete_stale_tunnel_drop_rules(ctx, tunnel::add(ctx, spec, write_container_drop_nft_rules))
+    let outcome = tunnel::add(ctx, spec, write_container_drop_nft_rules);
+    resync_rules_after(ctx, outcome)
 }
 
 /// Creates or reconfigures a tunnel with [`tunnel::exact::create_or_reconfigure_tunnel`], and
 /// updates the rules that keep containers' packets out of it.
 pub fn apply_exact_options(ctx: &Context, spec: &TunnelSpec) -> Result<TunnelAddOutcome> {
-    delete_stale_tunnel_drop_rules(
-        ctx,
-        tunnel::exact::create_or_reconfigure_tunnel(ctx, spec, write_container_drop_nft_rules),
-    )
+    let outcome =
+        tunnel::exact::create_or_reconfigure_tunnel(ctx, spec, write_container_drop_nft_rules);
+    resync_rules_after(ctx, outcome)
 }
 
 /// Deletes a tunnel with [`tunnel::delete`], and removes its drop rules from the NAT table. Returns
 /// whether the tunnel existed.
 pub fn delete_and_update_nat(ctx: &Context, name: &IfName) -> Result<bool> {
-    delete_stale_tunnel_drop_rules(ctx, tunnel::delete(ctx, name))
+    let outcome = tunnel::delete(ctx, name);
+    resync_rules_after(ctx, outcome)
 }
 
 /// Adds a tunnel peer with [`tunnel::add_peer`], and updates the rules that keep containers'
-/// packets out of the tunnel.
+/// packets out of the tunnel. Returns whether anything changed.
 pub fn add_peer(ctx: &Context, name: &IfName, host: IpAddr) -> Result<bool> {
-    delete_stale_tunnel_drop_rules(
-        ctx,
-        tunnel::add_peer(ctx, name, host, write_container_drop_nft_rules),
-    )
+    let outcome = tunnel::add_peer(ctx, name, host, write_container_drop_nft_rules);
+    resync_rules_after(ctx, outcome)
 }
 
 /// Deletes a tunnel peer with [`tunnel::delete_peer`], and updates the rules that keep containers'
 /// packets out of the tunnel. Returns whether the peer existed.
 pub fn delete_peer(ctx: &Context, name: &IfName, host: IpAddr) -> Result<bool> {
-    delete_stale_tunnel_drop_rules(
-        ctx,
-        tunnel::delete_peer(ctx, name, host, write_container_drop_nft_rules),
-    )
+    let outcome = tunnel::delete_peer(ctx, name, host, write_container_drop_nft_rules);
+    resync_rules_after(ctx, outcome)
 }
 
 /// Completes a tunnel command whose process was killed. Then installs the rules that keep
@@ -62,6 +59,7 @@ pub fn finish_killed_change_and_add_rules(ctx: &Context, record: &TunnelRecord) 
     write_container_drop_nft_rules(ctx)
 }
 
+/// Makes the drop rules match the tunnels' records.
 fn write_container_drop_nft_rules(ctx: &Context) -> Result<()> {
     // Without NAT, no container can send packets from the host's address, so no drop rules are
     // needed.
@@ -70,15 +68,18 @@ fn write_container_drop_nft_rules(ctx: &Context) -> Result<()> {
     }
 
     let _lock = ctx.lock_routes()?;
+    // `None` makes every planning failure an error.
+    let fatal_networks = None;
     nat::compare::plan_container_to_tunnel_drop_rules(ctx)
-        .and_then(|plan| plan.apply(ctx, None))
+        .and_then(|plan| plan.apply(ctx, fatal_networks))
         .map(drop)
         .map_err(|error| error.with_prefix("cannot keep containers out of the tunnel"))
 }
 
-/// Deletes the drop rules of tunnel endpoints that were removed or rolled back, and returns
-/// `outcome`. A leftover drop rule is harmless, so a failure is only a warning.
-fn delete_stale_tunnel_drop_rules<T>(ctx: &Context, outcome: Result<T>) -> Result<T> {
+/// Brings the rules up to date after a tunnel operation, and returns the operation's `outcome`.
+/// This removes the drop rules of endpoints that were deleted or rolled back. A leftover drop rule
+/// is harmless, so a failure is only a warning.
+fn resync_rules_after<T>(ctx: &Context, outcome: Result<T>) -> Result<T> {
     if outcome.is_ok() {
         sync_nat_with_host_routing(ctx);
     } else if nat_undo::state_file_exists(ctx) {

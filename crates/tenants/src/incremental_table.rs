@@ -1,7 +1,10 @@
 //! Plans patches for a router's access list table and service table, which are too large to be
 //! replaced on each change.
+//!
+//! A router is a tenant's network namespace. A patch changes only the chains and set elements that
+//! differ. `plan_full_sync` compares a whole table, and `plan_patch` only the part that was read.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::change_plan::PlannedChange;
 use netpipe_base::{Result, ResultExt as _};
@@ -30,7 +33,17 @@ pub(crate) struct PatchableNftTableDefinition {
     pub stale: fn(&NftTablePatch) -> StaleFlowsAndSetElements,
 }
 
+/// The condition of a table in the kernel.
+#[derive(Clone, Copy)]
+enum TableCondition {
+    Missing,
+    /// The table's fixed part differs from its layout.
+    Damaged,
+    Intact,
+}
+
 impl PatchableNftTableDefinition {
+    /// Returns a function that builds the message for a failed read of the table.
     pub fn read_error_message(&self) -> impl Fn() -> String {
         || format!("cannot read the nftables table `{}`", self.name)
     }
@@ -73,7 +86,8 @@ impl PatchableNftTableDefinition {
 
     /// Reads the whole table, and compares it with the result of `build_desired`, which returns
     /// `None` if no table is needed. The kernel is read first, so the records that `build_desired`
-    /// reads are at least as new as the table.
+    /// reads are at least as new as the table. `build_desired` gets the table's contents, which are
+    /// empty unless the table is intact, and may edit them before the comparison.
     pub fn plan_full_sync(
         &self,
         store: StoreId,
@@ -82,45 +96,57 @@ impl PatchableNftTableDefinition {
         build_desired: impl FnOnce(&mut NftTableSnapshot) -> Result<Option<DesiredChainsAndElements>>,
     ) -> Result<Option<PlannedChange>> {
         let layout = (self.layout)(store);
-        let Self { name, noun, .. } = self;
+        let (condition, mut snapshot) = self.read_whole_table(table, &layout)?;
 
-        let (exists, snapshot) = match table {
-            Some(mut table) => (
-                true,
-                table
-                    .read_snapshot(&layout)
-                    .or_fail_with(self.read_error_message())?,
-            ),
-            None => (false, None),
+        let Some(desired) = build_desired(&mut snapshot)? else {
+            return Ok(match condition {
+                TableCondition::Missing => None,
+                TableCondition::Damaged | TableCondition::Intact => {
+                    Some(self.plan_deletion(store, tenant))
+                }
+            });
         };
-        // There is no snapshot if the table is missing or differs from the layout.
-        let has_layout = snapshot.is_some();
-        let mut snapshot = snapshot.unwrap_or_default();
+        let problem = match condition {
+            TableCondition::Intact => return Ok(self.plan_patch(store, tenant, &snapshot, desired)),
+            TableCondition::Damaged => "is damaged",
+            TableCondition::Missing => "is missing",
+        };
 
-        Ok(match build_desired(&mut snapshot)? {
-            None => exists.then(|| self.plan_deletion(store, tenant)),
-            Some(desired) if has_layout => self.plan_patch(store, tenant, &snapshot, desired),
-            Some(desired) => {
-                let problem = if exists { "is damaged" } else { "is missing" };
-                let description = format!("the nftables table `{name}` of the {noun}s {problem}");
-                Some(self.patch_to_change(
-                    store,
-                    tenant,
-                    description,
-                    NftTablePatch::new_replacement(layout, desired),
-                ))
-            }
+        let Self { name, noun, .. } = self;
+        let description = format!("the nftables table `{name}` of the {noun}s {problem}");
+        let replacement = NftTablePatch::new_replacement(layout, desired);
+        Ok(Some(self.patch_to_change(
+            store,
+            tenant,
+            description,
+            replacement,
+        )))
+    }
+
+    /// Returns the table's condition and its contents, which are empty unless the table is intact.
+    fn read_whole_table(
+        &self,
+        table: Option<OpenNftTable>,
+        layout: &NftTable,
+    ) -> Result<(TableCondition, NftTableSnapshot)> {
+        let Some(mut table) = table else {
+            return Ok((TableCondition::Missing, NftTableSnapshot::default()));
+        };
+        let snapshot = table
+            .read_snapshot(layout)
+            .or_fail_with(self.read_error_message())?;
+        Ok(match snapshot {
+            Some(snapshot) => (TableCondition::Intact, snapshot),
+            None => (TableCondition::Damaged, NftTableSnapshot::default()),
         })
     }
 
     pub fn plan_deletion(&self, store: StoreId, tenant: &TenantName) -> PlannedChange {
         let description = format!("no {} needs the nftables table `{}`", self.noun, self.name);
         let netns = HostOrRouterNetns::Router(names::router_netns_name(tenant, store));
-        PlannedChange::from_step(
-            description,
-            &netns,
-            RouterStep::DelTable(self.name, [].into()),
-        )
+        let known_elements = BTreeSet::new();
+        let step = RouterStep::DelTable(self.name, known_elements);
+        PlannedChange::from_step(description, &netns, step)
     }
 
     /// Wraps `patch` in a change to the tenant's router that also deletes what the patch makes
@@ -138,8 +164,8 @@ impl PatchableNftTableDefinition {
     }
 }
 
-/// Groups `records`, and the attachments that they replace, by tenant. Skips attachments that have
-/// no tenant.
+/// Groups `records`, and the attachments that they replace, by tenant, because each tenant's router
+/// has tables of its own to patch. Skips attachments that have no tenant.
 pub(crate) fn group_attachments_by_tenant<'r>(
     records: &[&'r AttachmentRecord],
 ) -> BTreeMap<&'r TenantName, Vec<&'r AttachmentRecord>> {

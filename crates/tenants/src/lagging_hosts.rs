@@ -1,8 +1,12 @@
 //! Detects routers that have not yet applied a change: checks this host's routers, and warns about
 //! other hosts that lag behind.
+//!
+//! A router is a tenant's network namespace. In a fabric, hosts share a store of records, and each
+//! host's agent (netpipe's daemon) applies the records to that host's routers.
 
 use std::collections::BTreeSet;
 
+use crate::router_snapshot::RouterSnapshot;
 use crate::{
     ConvergeComponentId, access, lookup, mesh, plan_component_convergence, router_snapshot,
     services,
@@ -19,18 +23,23 @@ pub fn routers_have_names_and_backends(ctx: &Context) -> Result<bool> {
         let differs = router_snapshot::with_freshly_read_snapshot(
             ctx,
             managed_networks.for_tenant(&tenant),
-            |snapshot| {
-                Ok(
-                    access::plan_access_table_change(ctx, snapshot, true)?.is_some()
-                        || !services::plan_service_changes(ctx, snapshot, true)?.is_empty(),
-                )
-            },
+            |snapshot| do_names_or_backends_differ(ctx, snapshot),
         )?;
         if differs {
             return Ok(false);
         }
     }
     Ok(true)
+}
+
+/// Returns whether the router's access list table or its services need a change.
+fn do_names_or_backends_differ(ctx: &Context, router: &RouterSnapshot<'_>) -> Result<bool> {
+    let full_comparison = true;
+    if access::plan_access_table_change(ctx, router, full_comparison)?.is_some() {
+        return Ok(true);
+    }
+    let service_changes = services::plan_service_changes(ctx, router, full_comparison)?;
+    Ok(!service_changes.is_empty())
 }
 
 /// Returns whether this host's existing routers for `tenants` match the network records, and, if
@@ -63,13 +72,13 @@ pub fn has_this_host_applied_networks(
 /// tenant's networks, and warns about each host that has not. The change is kept either way.
 pub(crate) fn wait_and_warn_of_lagging_hosts(ctx: &Context, tenant: &TenantName) {
     // Do not wait in the agent: the agent changes networks on behalf of a container engine, which
-    // must not be delayed.
+    // must not be delayed. Only the agent has a record cache.
     let is_agent = ctx.records.config().cache.is_some();
     if ctx.fabric_overlay().is_none() || is_agent || netpipe_exec::dry_run::is_enabled() {
         return;
     }
 
-    match wait_for_hosts_to_apply(ctx, tenant) {
+    match wait_for_hosts_of_tenant(ctx, tenant) {
         Ok(hosts) => {
             for host in &hosts {
                 ctx.warn_once(format!(
@@ -87,7 +96,7 @@ pub(crate) fn wait_and_warn_of_lagging_hosts(ctx: &Context, tenant: &TenantName)
 
 /// Waits for the hosts that run the tenant's containers to apply the latest write to the tenant's
 /// existing networks. Returns the hosts that have not done so in time.
-fn wait_for_hosts_to_apply(ctx: &Context, tenant: &TenantName) -> Result<BTreeSet<String>> {
+fn wait_for_hosts_of_tenant(ctx: &Context, tenant: &TenantName) -> Result<BTreeSet<String>> {
     let managed_networks = lookup::read_managed_networks(ctx)?;
     let names = Vec::from_iter(
         managed_networks
@@ -102,12 +111,12 @@ fn wait_for_hosts_to_apply(ctx: &Context, tenant: &TenantName) -> Result<BTreeSe
         }
     }
 
+    // The mesh says which host runs the container behind each address.
     let mesh = mesh::read_hosts_and_container_locations(ctx, &names)?.mesh;
-    let hosts = mesh
-        .locations
-        .into_values()
-        .flat_map(|hosts_by_ip| hosts_by_ip.into_values())
-        .collect();
+    let mut hosts = BTreeSet::new();
+    for hosts_by_ip in mesh.locations.into_values() {
+        hosts.extend(hosts_by_ip.into_values());
+    }
     ctx.records
         .wait_for_hosts_to_apply(hosts, latest_revision, &ctx.interrupt)
 }

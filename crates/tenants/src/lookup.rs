@@ -14,12 +14,18 @@ use netpipe_lookup::router::{RouterAttachPoint, RouterNetlinkDump, open_named_ne
 use netpipe_plan::link_kind::DEFAULT_MTU;
 use netpipe_plan::router::names;
 use netpipe_registry::record::{AttachmentRecord, is_auto_bridge_mark};
-use netpipe_spec::{IPV6_MIN_MTU, IfName, NetworkName, TenantName};
-use netpipe_sys::firewall::ConntrackHelper;
+use netpipe_spec::{IPV6_MIN_MTU, IfName, NetworkName, NetworkSpec, TenantName};
+use netpipe_sys::firewall::{ConntrackHelper, IpFamily};
 use netpipe_sys::netns::Netns;
 use netpipe_sys::netns::named_netns;
 use netpipe_sys::route::route_get;
 use netpipe_sys::{conntrack, link};
+
+// These prefixes rule out a router or a hub without reading the store's ID.
+/// How the name of each router's namespace starts.
+const ROUTER_NETNS_PREFIX: &str = "netpipe-";
+/// How the name of the hub's namespace starts.
+const HUB_NETNS_PREFIX: &str = "netpipe.";
 
 /// Reads the managed networks from the store. Skips unreadable records, such as those written by a
 /// newer netpipe.
@@ -40,26 +46,38 @@ pub fn read_managed_networks(ctx: &Context) -> Result<ManagedNetworks> {
         managed_networks.helpers = ConntrackHelper::list_loaded();
     }
 
-    for (name, spec) in &managed_networks.networks {
-        // Do not extend a user-created VLAN bridge across the fabric: a trunk may already connect
-        // the hosts' bridges, and a second path would form a loop.
-        if managed_networks.overlay.is_some()
-            && spec.vlan.is_some()
-            && !spec.layer2
-            && let Some(bridge) = &spec.bridge
-            && is_user_created_bridge(ctx, bridge)?
-        {
-            managed_networks.segments.remove(name);
+    if managed_networks.overlay.is_some() {
+        // `segments` lists the layer 2 networks that the fabric carries between the hosts.
+        for (name, spec) in &managed_networks.networks {
+            if must_stay_on_host(ctx, spec)? {
+                managed_networks.segments.remove(name);
+            }
         }
     }
 
     Ok(managed_networks)
 }
 
+/// Returns whether a network is a VLAN on a user-created bridge, and lacks `--layer2`. The fabric
+/// does not carry such a network: a trunk may already connect the hosts' bridges, and a second path
+/// would form a loop.
+fn must_stay_on_host(ctx: &Context, spec: &NetworkSpec) -> Result<bool> {
+    if spec.vlan.is_none() || spec.layer2 {
+        return Ok(false);
+    }
+    let Some(bridge) = &spec.bridge else {
+        return Ok(false);
+    };
+    is_user_created_bridge(ctx, bridge)
+}
+
 /// Returns the tenants that have a router on this host, whether or not they have networks.
 pub fn list_tenants_with_router(ctx: &Context) -> Result<BTreeSet<TenantName>> {
     let netns_names = named_netns::list_names()?;
-    if !netns_names.iter().any(|name| name.starts_with("netpipe-")) {
+    if !netns_names
+        .iter()
+        .any(|name| name.starts_with(ROUTER_NETNS_PREFIX))
+    {
         return Ok(BTreeSet::new());
     }
 
@@ -81,7 +99,7 @@ pub fn open_router_netns(ctx: &Context, tenant: &TenantName) -> Result<Option<Ne
     open_named_netns_if_exists(&names::router_netns_name(tenant, ctx.store_id()?))
 }
 
-/// Returns whether this host currently needs the tenant's router.
+/// Like `host_needs_router_for_networks`, but reads the networks itself.
 pub fn host_needs_tenant_router(ctx: &Context, tenant: &TenantName) -> Result<bool> {
     Ok(ctx.fabric_overlay().is_none()
         || host_needs_router_for_networks(ctx, &read_managed_networks(ctx)?, tenant)?)
@@ -172,39 +190,52 @@ pub fn open_fabric_hub_netns(ctx: &Context) -> Result<Option<Netns>> {
 /// left.
 pub fn is_in_fabric_or_has_leftover_hub(ctx: &Context) -> Result<bool> {
     let netns_names = named_netns::list_names()?;
-    let may_have_hub = netns_names.iter().any(|name| name.starts_with("netpipe."));
+    let may_have_hub = netns_names
+        .iter()
+        .any(|name| name.starts_with(HUB_NETNS_PREFIX));
     Ok(ctx.fabric_overlay().is_some()
         || may_have_hub && netns_names.contains(&names::fabric_hub_netns_name(ctx.store_id()?)))
 }
 
-/// Returns the name of the host's uplink to a routed network's router, and the router's attach
-/// point. The network's attachments are locked and looked up by the uplink's name.
+/// Returns the name of the host's uplink (veth pair) to a routed network's router, and the attach
+/// point, which describes the router as the object to attach a container to. The network's
+/// attachments are locked and looked up by the uplink's name.
 pub fn require_router_attach_point(
     ctx: &Context,
     network: Option<&NetworkName>,
 ) -> Result<(IfName, RouterAttachPoint)> {
-    if let Some(name) = network
-        && let Some(record) = ctx.registry()?.network_record(name)?
-        && record.spec.is_routed()
-        && let Some(number) = record.router
-        && let Some(gateway) = managed_network::network_to_router_attach_point(
-            name,
-            record.spec,
-            ctx.store_id()?,
-            ctx.fabric_overlay(),
-        )
-    {
-        let mtu = gateway.mtu.or_else(|| host_route_mtu_if_below_1500(ctx));
-        return Ok((
-            names::host_uplink_ifname(number),
-            RouterAttachPoint { mtu, ..gateway },
-        ));
-    }
-
-    Err(
+    let not_routed = || {
         Error::usage("a routed link needs a routed network of a tenant")
-            .with_hint("specify it as the link, `net:NAME`; see `netpipe network list`"),
+            .with_hint("specify it as the link, `net:NAME`; see `netpipe network list`")
+    };
+    let name = network.ok_or_else(not_routed)?;
+    let record = ctx
+        .registry()?
+        .network_record(name)?
+        .ok_or_else(not_routed)?;
+    if !record.spec.is_routed() {
+        return Err(not_routed());
+    }
+    let tenant_number = record.router.ok_or_else(not_routed)?;
+
+    let attach_point = managed_network::network_to_router_attach_point(
+        name,
+        record.spec,
+        ctx.store_id()?,
+        ctx.fabric_overlay(),
     )
+    .ok_or_else(not_routed)?;
+    let mtu = attach_point
+        .mtu
+        .or_else(|| host_route_mtu_if_below_1500(ctx));
+    let uplink = names::host_uplink_ifname(tenant_number);
+    Ok((
+        uplink,
+        RouterAttachPoint {
+            mtu,
+            ..attach_point
+        },
+    ))
 }
 
 /// Returns the MTU of the host's default route, raised to at least IPv6's minimum. Returns `None`
@@ -212,10 +243,14 @@ pub fn require_router_attach_point(
 /// so a container must announce a TCP segment size that fits.
 fn host_route_mtu_if_below_1500(ctx: &Context) -> Option<u32> {
     let mut host = ctx.open_host_netlink().ok()?;
-    let [ipv4_destination, ipv6_destination] = [false, true].map(sample_external_address);
-    let route = route_get::lookup_route_to_ip(&mut host, ipv4_destination, None)
-        .or_else(|_| route_get::lookup_route_to_ip(&mut host, ipv6_destination, None))
+    let mut route_to_internet = |family: IpFamily| {
+        let destination = sample_external_address(family == IpFamily::V6);
+        route_get::lookup_route_to_ip(&mut host, destination, None)
+    };
+    let route = route_to_internet(IpFamily::V4)
+        .or_else(|_| route_to_internet(IpFamily::V6))
         .ok()?;
+
     let link = link::get_by_index(&mut host, route.link).ok()??;
     let mtu = route
         .mtu
@@ -226,6 +261,9 @@ fn host_route_mtu_if_below_1500(ctx: &Context) -> Option<u32> {
 /// Returns whether a bridge exists and was created deliberately, not automatically for its
 /// attachments. A user-created bridge may have a trunk port.
 pub(crate) fn is_user_created_bridge(ctx: &Context, name: &IfName) -> Result<bool> {
-    let bridge = links::find(&mut ctx.open_host_netlink()?, name)?;
-    Ok(bridge.is_some_and(|link| !link.alias.as_deref().is_some_and(is_auto_bridge_mark)))
+    let Some(bridge) = links::find(&mut ctx.open_host_netlink()?, name)? else {
+        return Ok(false);
+    };
+    let is_automatic = bridge.alias.as_deref().is_some_and(is_auto_bridge_mark);
+    Ok(!is_automatic)
 }

@@ -1,12 +1,15 @@
-//! Builds the routes for a container that is attached to a managed network and to other networks
-//! too.
+//! Builds the routes for a container that is attached to a managed network, whose gateway netpipe
+//! provides, and to other networks too.
 //!
-//! Replies from a published port must leave through the link that publishes the port, because a
-//! router drops packets that arrive through another link. Container engines connect networks one at
-//! a time, so their attachments get a reply table: a separate routing table for replies. For other
-//! attachments, later default routes get a higher metric than the default route of the publishing
-//! link. A service backend gets a reply table too, because its clients may be in the subnet of a
-//! link that is added later.
+//! A tenant's router drops replies that arrive through the wrong link. Three kinds of route keep
+//! packets on the right link:
+//!
+//! - A *reply table* is a separate routing table for replies. A link with published ports gets one
+//!   if a container engine made it, because engines connect networks one at a time. So does a
+//!   service backend, because its clients may be in the subnet of a link that is added later.
+//! - A *service route* leads a backend to the address of its own service.
+//! - A *backup default route* has a high metric. A later link gets one if an earlier link publishes
+//!   ports without a reply table.
 
 use std::net::IpAddr;
 
@@ -27,6 +30,17 @@ const REPLY_ROUTING_TABLE: u32 = 0x6e70;
 /// The metric of an internal network's default routes. These routes only reach the tenant's other
 /// networks, so the default routes of a network with outbound access take precedence.
 pub const INTERNAL_DEFAULT_ROUTE_METRIC: u32 = 2048;
+
+/// The highest metric of a backend's routes to its own service addresses: again the ASCII bytes of
+/// `np`. Each later link of the container gets the next lower metric.
+const MAX_SERVICE_ROUTE_METRIC: u32 = 0x6e70;
+/// The lowest metric by which a service route is recognised, which leaves room for 256 later links.
+const MIN_SERVICE_ROUTE_METRIC: u32 = MAX_SERVICE_ROUTE_METRIC - 256;
+
+/// The metric of default routes that must rank behind the default route of a link with published
+/// ports. It is higher than the kernel's default metric for IPv6, and lower than the metric of
+/// internal networks.
+pub const BACKUP_DEFAULT_ROUTE_METRIC: u32 = 1536;
 
 /// Returns the highest metric among a container's default routes, plus one. Ignores routes whose
 /// metric is `INTERNAL_DEFAULT_ROUTE_METRIC` or more. Returns `None` if there is no other default
@@ -78,7 +92,8 @@ pub fn build_backend_reply_routes(
         return Vec::new();
     }
 
-    // The upper half of the table's ID marks it as netpipe's. The lower half is a hash.
+    // The upper half of the table's ID marks it as netpipe's. The lower half is a hash, for which
+    // the function for link groups is reused: the low bits of its result come from an MD5 digest.
     let link_hash = link_creation_group_for_owner_mark(&format!("{name} {first_address}"));
     let table = (REPLY_ROUTING_TABLE << 16) | (link_hash & 0xffff);
     build_default_routes_for_table(record.addresses.iter().copied(), network, table)
@@ -93,11 +108,6 @@ pub fn add_reply_routes_to_record(record: &mut AttachmentRecord, network: &Netwo
             .extend(build_backend_reply_routes(record, network));
     }
 }
-
-/// The highest metric of a backend's routes to its own service addresses. Each later link of the
-/// container gets the next lower metric.
-const MAX_SERVICE_ROUTE_METRIC: u32 = 0x6e70;
-const MIN_SERVICE_ROUTE_METRIC: u32 = MAX_SERVICE_ROUTE_METRIC - 256;
 
 /// Returns whether `route` looks like one from [`add_service_routes_to_record`]: a route to a
 /// single address, with a metric in the range reserved for services.
@@ -132,49 +142,64 @@ pub fn add_service_routes_to_record(
     record
         .routes
         .retain(|route| !is_host_route_to_service_ip(route));
-    for address in service_ips {
-        let link_address = record
-            .addresses
-            .iter()
-            .find(|ip| ip.is_ipv4() == address.is_ipv4());
-        // Add no route for a service address inside the link's subnet, unless an earlier link has a
-        // service route that must be overridden.
-        let subnet_route_suffices =
-            lowest_metric.is_none() && link_address.is_some_and(|ip| ip.contains(*address));
-        if !subnet_route_suffices
-            && let Some(via) = link_address.and_then(|ip| network.gateway_for(*ip))
-        {
-            let route = RouteSpec::new((*address).into(), Some(via));
+    for &service_ip in service_ips {
+        let Some(link_address) = find_address_of_same_family(&record.addresses, service_ip) else {
+            continue;
+        };
+        // The subnet's route covers a service address inside the link's subnet, unless an earlier
+        // link has a service route that must be overridden.
+        if lowest_metric.is_none() && link_address.contains(service_ip) {
+            continue;
+        }
+        if let Some(gateway) = network.gateway_for(link_address) {
+            let route = RouteSpec::new(service_ip.into(), Some(gateway));
             record.routes.push(RouteSpec { metric, ..route });
         }
     }
 }
 
-/// Replaces the routes in `updated` that netpipe derived from the `old` network's subnets and
-/// gateways with those derived from `new`. `before` is the attachment's record before the change.
-pub(crate) fn update_derived_routes_in_record(
-    updated: &mut AttachmentRecord,
-    before: &AttachmentRecord,
-    old: &NetworkSpec,
-    new: &NetworkSpec,
-) {
-    let old_tables = build_reply_tables(before, old);
-    let new_tables = build_reply_tables(updated, new);
-    for (old_table, new_table) in old_tables.into_iter().zip(new_tables) {
-        replace_routes_in_place(&mut updated.routes, &old_table, new_table);
-    }
-
-    replace_ipv6_subnet_routes(updated, old, new);
-    update_gateways_of_service_routes(updated, new);
+fn find_address_of_same_family(addresses: &[IpNetwork], ip: IpAddr) -> Option<IpNetwork> {
+    addresses
+        .iter()
+        .copied()
+        .find(|address| address.is_ipv4() == ip.is_ipv4())
 }
 
-/// Returns the routes of both kinds of reply table: for published ports, and for a service backend.
-fn build_reply_tables(record: &AttachmentRecord, network: &NetworkSpec) -> [Vec<RouteSpec>; 2] {
+/// Replaces the routes in `new_record` that netpipe derived from the subnets and gateways of
+/// `old_network` with those derived from `new_network`. `old_record` is the attachment's record
+/// before the change.
+pub(crate) fn update_derived_routes_in_record(
+    new_record: &mut AttachmentRecord,
+    old_record: &AttachmentRecord,
+    old_network: &NetworkSpec,
+    new_network: &NetworkSpec,
+) {
+    let old_tables = build_reply_tables(old_record, old_network);
+    let new_tables = build_reply_tables(new_record, new_network);
+    let routes = &mut new_record.routes;
+    replace_routes_in_place(
+        routes,
+        &old_tables.published_ports,
+        new_tables.published_ports,
+    );
+    replace_routes_in_place(routes, &old_tables.backend, new_tables.backend);
+
+    replace_ipv6_subnet_routes(new_record, old_network, new_network);
+    update_gateways_of_service_routes(new_record, new_network);
+}
+
+/// The routes of both kinds of reply table.
+struct ReplyTables {
+    published_ports: Vec<RouteSpec>,
+    backend: Vec<RouteSpec>,
+}
+
+fn build_reply_tables(record: &AttachmentRecord, network: &NetworkSpec) -> ReplyTables {
     let addresses = record.addresses.iter().copied();
-    [
-        build_default_routes_for_table(addresses, network, REPLY_ROUTING_TABLE),
-        build_backend_reply_routes(record, network),
-    ]
+    ReplyTables {
+        published_ports: build_default_routes_for_table(addresses, network, REPLY_ROUTING_TABLE),
+        backend: build_backend_reply_routes(record, network),
+    }
 }
 
 /// Puts `new` in the place of the `old` routes. Does nothing if `routes` contains none of `old`.
@@ -195,8 +220,10 @@ fn replace_ipv6_subnet_routes(record: &mut AttachmentRecord, old: &NetworkSpec, 
             .any(|address| address.contains(route.destination.ip()))
     });
 
+    // The new routes go first.
     record.routes.retain(|route| !old_routes.contains(route));
-    record.routes.splice(..0, new_routes);
+    new_routes.append(&mut record.routes);
+    record.routes = new_routes;
 }
 
 /// Points each service route at the network's gateway, and deletes those that have no gateway.
@@ -206,10 +233,8 @@ fn update_gateways_of_service_routes(record: &mut AttachmentRecord, network: &Ne
         if !is_host_route_to_service_ip(route) {
             return true;
         }
-        let link_address = addresses
-            .iter()
-            .find(|address| address.is_ipv4() == route.destination.is_ipv4());
-        route.via = link_address.and_then(|address| network.gateway_for(*address));
+        let link_address = find_address_of_same_family(addresses, route.destination.ip());
+        route.via = link_address.and_then(|address| network.gateway_for(address));
         route.via.is_some()
     });
 }
@@ -243,11 +268,6 @@ fn build_default_routes_for_table(
     let table = Some(table);
     Vec::from_iter(routes.into_iter().map(|route| RouteSpec { table, ..route }))
 }
-
-/// The metric of default routes that must rank behind the default route of a link with published
-/// ports. It is higher than the kernel's default metric for IPv6, and lower than the metric of
-/// internal networks.
-pub const BACKUP_DEFAULT_ROUTE_METRIC: u32 = 1536;
 
 /// Returns the attachments that publish ports but have no reply table, and so depend on the main
 /// table's default route.

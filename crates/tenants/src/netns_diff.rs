@@ -1,8 +1,14 @@
 //! Compares the links, addresses, routes and sysctls in a router's or the hub's namespace with the
-//! desired state. Both sides are sets of `NetnsConfigObject`, each of which is one fact, such as
-//! "this link is up" or "this route exists".
+//! desired state. A router is a tenant's namespace, and the hub is the namespace through which a
+//! fabric's hosts reach each other.
+//!
+//! Both sides are sets of `NetnsConfigObject`, each of which is one fact, such as "this link is up"
+//! or "this route exists". Two objects with the same *replacement key*, such as two routes to one
+//! destination, cannot coexist: adding one replaces the other. Start at `NetnsDiff`.
 
 use std::collections::BTreeSet;
+
+use ipnetwork::IpNetwork;
 
 use crate::change_plan::{self, PlannedChange};
 use netpipe_base::Result;
@@ -15,127 +21,8 @@ use netpipe_sys::link::MulticastSnooping;
 use netpipe_sys::netns::Netns;
 use netpipe_sys::netns::named_netns;
 
-pub(crate) fn is_not_loopback_or_link_local6(address: &InterfaceAddress) -> bool {
-    !address.is_ipv6_link_local() && !address.ip.ip().is_loopback()
-}
-
-/// Plans the creation of a missing network namespace, first deleting a leftover name that no longer
-/// refers to a namespace.
-pub(crate) fn plan_empty_netns_creation(name: &str) -> PlannedChange {
-    let mut steps = Vec::new();
-    if named_netns::exists(name) {
-        steps.push(Step::DelNetns { name: name.into() });
-    }
-    steps.push(Step::AddNetns { name: name.into() });
-
-    let description = format!("its network namespace `{name}` is missing");
-    PlannedChange::new(description, steps)
-}
-
-/// Returns the names of the links for which `predicate` is true.
-pub(crate) fn link_names_matching(
-    router_state: &RouterNetlinkDump,
-    predicate: fn(&str) -> bool,
-) -> BTreeSet<IfName> {
-    router_state
-        .links
-        .values()
-        .filter(|link| predicate(&link.name))
-        .filter_map(|link| link.name.parse().ok())
-        .collect()
-}
-
-fn netlink_dump_to_config_objects(router_state: &RouterNetlinkDump) -> BTreeSet<NetnsConfigObject> {
-    let name_of = |index: u32| router_state.links.get(&index)?.name.parse::<IfName>().ok();
-    let mut objects = BTreeSet::new();
-
-    for link in router_state.links.values() {
-        let Some(ifname) = name_of(link.index) else {
-            continue;
-        };
-        if let Some(bridge) = link.master.and_then(name_of) {
-            objects.insert(NetnsConfigObject::Master(ifname.clone(), bridge));
-        }
-        if link.is_bridge() {
-            objects.insert(NetnsConfigObject::Bridge(ifname.clone()));
-        }
-        if link.is_bridge() && link.snooping == MulticastSnooping::Off {
-            objects.insert(NetnsConfigObject::NoSnooping(ifname.clone()));
-        }
-        if link.name == names::ROUTER_UPLINK_IFNAME {
-            objects.insert(NetnsConfigObject::Mtu(ifname.clone(), link.mtu));
-        }
-        if link.up {
-            objects.insert(NetnsConfigObject::Up(ifname));
-        }
-    }
-
-    for address in &router_state.addresses {
-        if is_not_loopback_or_link_local6(address)
-            && let Some(link) = name_of(address.link)
-        {
-            objects.insert(NetnsConfigObject::Address(link, address.ip));
-        }
-    }
-
-    for route in &router_state.routes {
-        let link = route.link.and_then(name_of);
-        let has_unknown_link = route.link.is_some() && link.is_none();
-        if !has_unknown_link {
-            objects.insert(NetnsConfigObject::Route(route.with_link(link)));
-        }
-    }
-    for (mark, route) in &router_state.marked {
-        if let Some(link) = route.link.and_then(name_of) {
-            objects.insert(NetnsConfigObject::MarkedRoute(
-                *mark,
-                route.with_link(Some(link)),
-            ));
-        }
-    }
-
-    for (index, mac, destination) in &router_state.fdb {
-        if let Some(link) = name_of(*index) {
-            objects.insert(NetnsConfigObject::Fdb(link, *mac, *destination));
-        }
-    }
-    for (index, ip, mac) in &router_state.neighbours {
-        if let Some(link) = name_of(*index) {
-            objects.insert(NetnsConfigObject::Neighbour(link, *ip, *mac));
-        }
-    }
-    objects
-}
-
-/// Returns whether `object` must be deleted before one of the `desired` addresses can be added.
-fn blocks_adding_desired_address(
-    object: &NetnsConfigObject,
-    desired: &BTreeSet<NetnsConfigObject>,
-) -> bool {
-    let obstructs = |other: &NetnsConfigObject| match (object, other) {
-        // Delete the old address first in two cases. A link cannot have the same IPv6 address with
-        // two prefix lengths. And deleting the primary IPv4 address of a subnet later would also
-        // delete the new, secondary address (`__inet_del_ifa` in net/ipv4/devinet.c).
-        (NetnsConfigObject::Address(link, old), NetnsConfigObject::Address(new_link, new)) => {
-            let is_same_ipv6_address = old.is_ipv6() && new.ip() == old.ip();
-            let is_same_ipv4_subnet =
-                old.is_ipv4() && old.prefix() == new.prefix() && old.contains(new.ip());
-            new_link == link && (is_same_ipv6_address || is_same_ipv4_subnet)
-        }
-        // Delete an old route to the new address's subnet first. Otherwise the new route to that
-        // subnet would replace it, and the kernel's own subnet route would remain as well.
-        (NetnsConfigObject::Route(old), NetnsConfigObject::Address(_, new)) => {
-            old.link.is_none() && old.to == names::build_ip_network(new.network(), new.prefix())
-        }
-        _ => false,
-    };
-
-    let may_obstruct =
-        matches!(object, NetnsConfigObject::Address(..)) || object.link_name().is_none();
-    may_obstruct && !desired.contains(object) && desired.iter().any(obstructs)
-}
-
-/// The desired and the actual configuration of one namespace, from which changes are planned.
+/// The desired and the actual configuration of one namespace, from which changes are planned. Call
+/// `plan_global_sysctls`, `plan_tunnel_changes` and `plan_remaining_changes`, in that order.
 pub(crate) struct NetnsDiff {
     netns: HostOrRouterNetns,
     pub desired: BTreeSet<NetnsConfigObject>,
@@ -244,22 +131,25 @@ impl NetnsDiff {
     }
 
     /// Plans the changes for all differences except namespace-wide sysctls and tunnels.
-    /// `is_current` says whether the records of the other hosts are up to date; if not, the
-    /// existing routes, neighbours and FDB entries on tunnels are kept.
-    pub fn plan_remaining_changes(mut self, is_current: bool) -> Vec<PlannedChange> {
+    /// If the records of the other hosts are not up to date, the existing routes, neighbours and
+    /// FDB entries on tunnels are kept.
+    pub fn plan_remaining_changes(
+        mut self,
+        are_remote_records_current: bool,
+    ) -> Vec<PlannedChange> {
         self.actual
             .retain(|object| !is_on_any_link(object, &self.recreated_links));
 
         let mut changes = self.plan_address_conflict_removal();
-        changes.extend(self.plan_additions(is_current));
-        changes.extend(self.plan_deletions(is_current));
+        changes.extend(self.plan_additions(are_remote_records_current));
+        changes.extend(self.plan_deletions(are_remote_records_current));
         changes
     }
 
     /// Plans to add the missing objects, except namespace-wide sysctls.
-    fn plan_additions(&self, is_current: bool) -> Vec<PlannedChange> {
+    fn plan_additions(&self, are_remote_records_current: bool) -> Vec<PlannedChange> {
         // Outdated records must not replace an existing entry on a tunnel.
-        let protected_keys: BTreeSet<_> = if is_current {
+        let protected_keys: BTreeSet<_> = if are_remote_records_current {
             BTreeSet::new()
         } else {
             self.actual
@@ -289,7 +179,7 @@ impl NetnsDiff {
     }
 
     /// Plans to delete the surplus objects, except those that adding a desired object replaces.
-    fn plan_deletions(&self, is_current: bool) -> Vec<PlannedChange> {
+    fn plan_deletions(&self, are_remote_records_current: bool) -> Vec<PlannedChange> {
         let desired_links: BTreeSet<_> = self
             .desired
             .iter()
@@ -311,7 +201,7 @@ impl NetnsDiff {
             let is_replaced = object
                 .replacement_key()
                 .is_some_and(|key| replaced_keys.contains(&key));
-            let may_be_newer_than_records = !is_current && is_on_tunnel(object);
+            let may_be_newer_than_records = !are_remote_records_current && is_on_tunnel(object);
             if is_on_unrecorded_port || is_replaced || may_be_newer_than_records {
                 continue;
             }
@@ -319,6 +209,157 @@ impl NetnsDiff {
         }
         changes
     }
+}
+
+pub(crate) fn is_not_loopback_or_link_local6(address: &InterfaceAddress) -> bool {
+    !address.is_ipv6_link_local() && !address.ip.ip().is_loopback()
+}
+
+/// Plans the creation of a missing network namespace, first deleting a leftover name that no longer
+/// refers to a namespace.
+pub(crate) fn plan_empty_netns_creation(name: &str) -> PlannedChange {
+    let mut steps = Vec::new();
+    if named_netns::exists(name) {
+        steps.push(Step::DelNetns { name: name.into() });
+    }
+    steps.push(Step::AddNetns { name: name.into() });
+
+    let description = format!("its network namespace `{name}` is missing");
+    PlannedChange::new(description, steps)
+}
+
+/// Returns the names of the links for which `predicate` is true.
+pub(crate) fn link_names_matching(
+    router_state: &RouterNetlinkDump,
+    predicate: fn(&str) -> bool,
+) -> BTreeSet<IfName> {
+    router_state
+        .links
+        .values()
+        .filter(|link| predicate(&link.name))
+        .filter_map(|link| link.name.parse().ok())
+        .collect()
+}
+
+/// Returns the objects that exist in a namespace, except its sysctls.
+fn netlink_dump_to_config_objects(router_state: &RouterNetlinkDump) -> BTreeSet<NetnsConfigObject> {
+    let mut objects = BTreeSet::new();
+    insert_link_settings(&mut objects, router_state);
+    insert_addresses(&mut objects, router_state);
+    insert_routes(&mut objects, router_state);
+    insert_fdb_and_neighbour_entries(&mut objects, router_state);
+    objects
+}
+
+fn link_name_by_index(router_state: &RouterNetlinkDump, index: u32) -> Option<IfName> {
+    router_state.links.get(&index)?.name.parse().ok()
+}
+
+fn insert_link_settings(
+    objects: &mut BTreeSet<NetnsConfigObject>,
+    router_state: &RouterNetlinkDump,
+) {
+    let name_of = |index| link_name_by_index(router_state, index);
+    for link in router_state.links.values() {
+        let Some(ifname) = name_of(link.index) else {
+            continue;
+        };
+        if let Some(bridge) = link.master.and_then(name_of) {
+            objects.insert(NetnsConfigObject::Master(ifname.clone(), bridge));
+        }
+        if link.is_bridge() {
+            objects.insert(NetnsConfigObject::Bridge(ifname.clone()));
+        }
+        if link.is_bridge() && link.snooping == MulticastSnooping::Off {
+            objects.insert(NetnsConfigObject::NoSnooping(ifname.clone()));
+        }
+        if link.name == names::ROUTER_UPLINK_IFNAME {
+            objects.insert(NetnsConfigObject::Mtu(ifname.clone(), link.mtu));
+        }
+        if link.up {
+            objects.insert(NetnsConfigObject::Up(ifname));
+        }
+    }
+}
+
+fn insert_addresses(objects: &mut BTreeSet<NetnsConfigObject>, router_state: &RouterNetlinkDump) {
+    for address in &router_state.addresses {
+        if is_not_loopback_or_link_local6(address)
+            && let Some(link) = link_name_by_index(router_state, address.link)
+        {
+            objects.insert(NetnsConfigObject::Address(link, address.ip));
+        }
+    }
+}
+
+/// Inserts the ordinary routes, and the routes for packets with a firewall mark.
+fn insert_routes(objects: &mut BTreeSet<NetnsConfigObject>, router_state: &RouterNetlinkDump) {
+    let name_of = |index| link_name_by_index(router_state, index);
+    for route in &router_state.routes {
+        let link = route.link.and_then(name_of);
+        let has_unknown_link = route.link.is_some() && link.is_none();
+        if !has_unknown_link {
+            objects.insert(NetnsConfigObject::Route(route.with_link(link)));
+        }
+    }
+    for (mark, route) in &router_state.marked {
+        if let Some(link) = route.link.and_then(name_of) {
+            objects.insert(NetnsConfigObject::MarkedRoute(
+                *mark,
+                route.with_link(Some(link)),
+            ));
+        }
+    }
+}
+
+fn insert_fdb_and_neighbour_entries(
+    objects: &mut BTreeSet<NetnsConfigObject>,
+    router_state: &RouterNetlinkDump,
+) {
+    for (index, mac, destination) in &router_state.fdb {
+        if let Some(link) = link_name_by_index(router_state, *index) {
+            objects.insert(NetnsConfigObject::Fdb(link, *mac, *destination));
+        }
+    }
+    for (index, ip, mac) in &router_state.neighbours {
+        if let Some(link) = link_name_by_index(router_state, *index) {
+            objects.insert(NetnsConfigObject::Neighbour(link, *ip, *mac));
+        }
+    }
+}
+
+/// Returns whether `object` must be deleted before one of the `desired` addresses can be added.
+fn blocks_adding_desired_address(
+    object: &NetnsConfigObject,
+    desired: &BTreeSet<NetnsConfigObject>,
+) -> bool {
+    if desired.contains(object) {
+        return false;
+    }
+    let mut desired_addresses = desired.iter().filter_map(|object| match object {
+        NetnsConfigObject::Address(link, address) => Some((link, *address)),
+        _ => None,
+    });
+
+    match object {
+        NetnsConfigObject::Address(old_link, old) => desired_addresses
+            .any(|(link, new)| link == old_link && do_addresses_conflict(*old, new)),
+        // Delete a route without a link to the new address's subnet first. Otherwise the new route
+        // to that subnet would replace it, and the kernel's own subnet route would remain as well.
+        NetnsConfigObject::Route(route) if route.link.is_none() => desired_addresses
+            .any(|(_, new)| route.to == names::build_ip_network(new.network(), new.prefix())),
+        _ => false,
+    }
+}
+
+/// Returns whether a link's `old` address must be deleted before `new` is added. A link cannot have
+/// the same IPv6 address with two prefix lengths. And deleting the primary IPv4 address of a subnet
+/// later would also delete the new, secondary address (`__inet_del_ifa` in net/ipv4/devinet.c).
+fn do_addresses_conflict(old: IpNetwork, new: IpNetwork) -> bool {
+    let is_same_ipv6_address = old.is_ipv6() && new.ip() == old.ip();
+    let is_same_ipv4_subnet =
+        old.is_ipv4() && old.prefix() == new.prefix() && old.contains(new.ip());
+    is_same_ipv6_address || is_same_ipv4_subnet
 }
 
 fn is_ipv4_address(object: &NetnsConfigObject) -> bool {

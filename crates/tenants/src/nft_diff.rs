@@ -1,4 +1,7 @@
-//! Compares an nftables table in the kernel with the desired table.
+//! Compares an nftables table in the kernel with the desired table, and plans the change that
+//! removes the difference. Start at `plan_table_change`. A router is a tenant's network namespace.
+
+use std::collections::BTreeSet;
 
 use ipnetwork::IpNetwork;
 
@@ -27,27 +30,35 @@ pub(crate) fn read_table(
         .or_fail_with(|| format!("cannot read the nftables table `{name}`"))
 }
 
-/// Plans the change to a router's table that has rules but no set elements. `netns` is `None` for a
-/// router that does not exist yet. Plans nothing for an existing router if the kernel does not
-/// support the table's family.
+/// Plans the change to a router's table that has rules but no set elements. `router` names the
+/// router for the change's step. `open_netns` is its namespace, or `None` if that does not exist
+/// yet. Plans nothing for an existing router if the kernel does not support the table's family.
 pub(crate) fn plan_rules_only_table_change(
-    step_netns: &HostOrRouterNetns,
-    netns: Option<&Netns>,
+    router: &HostOrRouterNetns,
+    open_netns: Option<&Netns>,
     table: NftTable,
 ) -> Result<Option<PlannedChange>> {
     let family = table.family;
     let name = table.name;
-    let Some(netns) = netns else {
-        return Ok(plan_table_change(step_netns, None, table, Vec::new()));
+    let existing = match open_netns {
+        Some(netns) => netns
+            .run_inside(|| NftTableSnapshot::read(family, name, NftReadScope::Chains))?
+            .or_fail_with(|| format!("cannot read the nftables table `{name}`"))?,
+        None => None,
     };
 
-    let existing = netns
-        .run_inside(|| NftTableSnapshot::read(family, name, NftReadScope::Chains))?
-        .or_fail_with(|| format!("cannot read the nftables table `{name}`"))?;
-    if existing.is_none() && family != NftFamily::Inet && !family.is_supported() {
+    let router_lacks_table = open_netns.is_some() && existing.is_none();
+    if router_lacks_table && family != NftFamily::Inet && !family.is_supported() {
         return Ok(None);
     }
-    Ok(plan_table_change(step_netns, existing, table, Vec::new()))
+
+    let translated_subnets = Vec::new();
+    Ok(plan_table_change(
+        router,
+        existing,
+        table,
+        translated_subnets,
+    ))
 }
 
 /// Plans to replace the table, or to edit its set elements if only those differ. Returns `None` if
@@ -59,36 +70,48 @@ pub(crate) fn plan_table_change(
     translated: Vec<IpNetwork>,
 ) -> Option<PlannedChange> {
     let name = table.name;
-    let (problem, old_elements) = match existing {
-        None => ("is missing", [].into()),
-        Some(existing) => match existing.diff_against_desired(&table)? {
-            NftTableDiff::Definition => ("has other rules", existing.elements),
-            NftTableDiff::Elements(edit) => {
-                let description = describe_element_edit(name, &edit)?;
-                // Edit a router's table without an nftables event: an event would make the agent
-                // compare all of the router's access lists.
-                let is_quiet = name == ROUTER_TABLE;
-                let step = RouterStep::EditTable {
-                    name,
-                    edit,
-                    is_quiet,
-                };
-                return Some(PlannedChange::from_step(description, netns, step));
-            }
-        },
+    let plan_write = |problem: &str, table, old_elements| {
+        let description = format!("the nftables table `{name}` {problem}");
+        let step = RouterStep::WriteTable {
+            table,
+            before: old_elements,
+            translated,
+        };
+        PlannedChange::from_step(description, netns, step)
     };
 
-    let description = format!("the nftables table `{name}` {problem}");
-    let step = RouterStep::WriteTable {
-        table,
-        before: old_elements,
-        translated,
+    let Some(existing) = existing else {
+        return Some(plan_write("is missing", table, BTreeSet::new()));
+    };
+    match existing.diff_against_desired(&table) {
+        None => None,
+        Some(NftTableDiff::Elements(edit)) => plan_element_edit(netns, name, edit),
+        Some(NftTableDiff::Definition) => {
+            Some(plan_write("has other rules", table, existing.elements))
+        }
+    }
+}
+
+/// Plans to apply `edit` to the set elements of the table `name`. Returns `None` if it is empty.
+fn plan_element_edit(
+    netns: &HostOrRouterNetns,
+    name: &'static str,
+    edit: SetElementChanges,
+) -> Option<PlannedChange> {
+    let description = describe_element_edit(name, &edit)?;
+    // Edit a router's table without an nftables event: an event would make the agent compare all of
+    // the router's access lists.
+    let is_quiet = name == ROUTER_TABLE;
+    let step = RouterStep::EditTable {
+        name,
+        edit,
+        is_quiet,
     };
     Some(PlannedChange::from_step(description, netns, step))
 }
 
-/// Plans the deletion of an unneeded nftables table on the host. `subject` is the start of the
-/// change's description, which continues with "needs the nftables table".
+/// Plans the deletion of an unneeded nftables table on the host. `subject` starts the change's
+/// description: "no network" gives "no network needs the nftables table …".
 pub(crate) fn plan_host_table_deletion(
     name: &'static str,
     existing: NftTableSnapshot,
@@ -99,13 +122,15 @@ pub(crate) fn plan_host_table_deletion(
     PlannedChange::from_step(description, &HostOrRouterNetns::Host, step)
 }
 
-/// Returns the error for a table on the host that belongs to another store.
+/// Returns the error for a table on the host that belongs to another store. `verb` says what that
+/// store does with the table, and completes "another state directory … the nftables table".
 pub(crate) fn table_owned_by_other_store_error(name: &str, verb: &str) -> Error {
     let hint = format!("use that one; if it no longer exists: nft delete table inet {name}");
     let message = format!("another state directory {verb} the nftables table `{name}`");
     Error::conflict(message).with_hint(hint)
 }
 
+/// Describes the first differing element, and counts the others. Returns `None` for an empty edit.
 fn describe_element_edit(table: &str, edit: &SetElementChanges) -> Option<String> {
     let first = edit.added.first().or(edit.removed.first())?;
     let description = match PortForward::from_element(first) {

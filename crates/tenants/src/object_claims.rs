@@ -1,6 +1,10 @@
-//! Tracks who uses a network, bridge or tunnel. Commands, topologies, Compose services and Docker
-//! networks can all claim the same object, which is kept until its last user has released it. An
-//! object that a command has claimed is kept until a command removes it.
+//! Tracks who uses a network, bridge or tunnel, all of which are called objects here. Commands,
+//! topologies (files that declare a host's network), Compose services and Docker networks can all
+//! claim the same object, which is kept until its last user has released it.
+//!
+//! An object that a command has claimed is *permanent*: it is kept until a command removes it. An
+//! object is *inherited* once its creator no longer needs it, and then its last user removes it.
+//! Start at `claim_for_topology_or_command` and `release_and_delete_if_last_user`.
 
 pub use crate::object_usage::ownership::{
     NetworkBridgeOrTunnelName, ObjectUsage, ObjectUser, RecordedObjectUsers,
@@ -16,6 +20,9 @@ use netpipe_context::Context;
 use netpipe_host::bridge::{self, ovs_bridge};
 use netpipe_host::setup;
 use netpipe_registry::MAX_CAS_ATTEMPTS;
+use netpipe_registry::Registry;
+use netpipe_registry::record::NetworkRecord;
+use netpipe_spec::NetworkName;
 use netpipe_sys::lock::{self, FileLock};
 
 /// Takes the host-wide lock on changing who uses a network, bridge or tunnel. Take it before the
@@ -61,8 +68,8 @@ pub fn claim_for_topology_or_command(
     Ok(())
 }
 
-/// Allows the last user of a temporary object to remove it, even if that user did not create it.
-/// The caller must hold [`lock_all_claims_on_host`].
+/// Marks an object as inherited, so that its last user removes it even if that user did not create
+/// it. The caller must hold [`lock_all_claims_on_host`].
 pub(crate) fn mark_removable_by_last_user(
     ctx: &Context,
     object: &NetworkBridgeOrTunnelName,
@@ -121,57 +128,92 @@ pub fn release_and_delete_if_last_user(
     }
 
     for _ in 0..MAX_CAS_ATTEMPTS {
-        // A user that did not create the object has nothing to release unless the object is shared.
-        let record = NetworkBridgeOrTunnelRecord::find(ctx, object)?;
-        let recorded_users = record
-            .as_ref()
-            .map(NetworkBridgeOrTunnelRecord::recorded_users)
-            .unwrap_or_default();
-        if !is_creator && recorded_users.sharing.is_empty() {
-            return Ok(false);
-        }
-
-        let mut usage_reader = ObjectUsageReader::new(ctx);
-        let usage = usage_reader.read_usage_for_record(object, record.as_ref())?;
-
-        // If the object stays, only remove `user` from its record.
-        if !usage.is_removed_when_released_by(user, is_creator) {
-            let remaining_users = usage.users_after_release(user, is_creator);
-            let Some(record) = record else {
-                return Ok(false);
-            };
-            if remaining_users == recorded_users {
-                return Ok(false);
-            }
-            // Loop again after the write, to notice a user on another host that has left in the
-            // meantime.
-            write_object_users_if_unchanged(ctx, &record, remaining_users)?;
-            continue;
-        }
-
-        // An unmanaged network is only a record. Deleting it fails, and is retried, if any host has
-        // started to use the network since its usage was read.
-        let is_network = matches!(object, NetworkBridgeOrTunnelName::Network(_));
-        match (record, usage_reader.all_hosts_records) {
-            (
-                Some(NetworkBridgeOrTunnelRecord::Network(name, record)),
-                Some(usage_on_all_hosts),
-            ) if !record.spec.is_managed() => {
-                let is_deleted = ctx.registry()?.delete_network_if_unused(
-                    &name,
-                    &record,
-                    &usage_on_all_hosts,
-                )?;
-                if is_deleted {
-                    setup::sync_cdi_and_podman_networks_or_warn(ctx);
-                    return Ok(true);
-                }
-            }
-            (None, _) if is_network => return Ok(false),
-            _ => return delete_object_despite_claims(ctx, object),
+        match attempt_release(ctx, object, user, is_creator)? {
+            ReleaseAttempt::Removed => return Ok(true),
+            ReleaseAttempt::NothingRemoved => return Ok(false),
+            ReleaseAttempt::ReadAgain => {}
         }
     }
     Err(concurrent_change_error(object))
+}
+
+/// The outcome of one attempt to release a claim.
+enum ReleaseAttempt {
+    Removed,
+    /// The object stays, or did not exist.
+    NothingRemoved,
+    /// The records have changed, so another attempt must decide.
+    ReadAgain,
+}
+
+/// Reads who uses `object`, and then removes either the object or only the claim of `user`.
+fn attempt_release(
+    ctx: &Context,
+    object: &NetworkBridgeOrTunnelName,
+    user: &ObjectUser,
+    is_creator: bool,
+) -> Result<ReleaseAttempt> {
+    // A user that did not create the object has nothing to release unless the object is shared.
+    let record = NetworkBridgeOrTunnelRecord::find(ctx, object)?;
+    let recorded_users = record
+        .as_ref()
+        .map(NetworkBridgeOrTunnelRecord::recorded_users)
+        .unwrap_or_default();
+    if !is_creator && recorded_users.sharing.is_empty() {
+        return Ok(ReleaseAttempt::NothingRemoved);
+    }
+
+    let mut usage_reader = ObjectUsageReader::new(ctx);
+    let usage = usage_reader.read_usage_for_record(object, record.as_ref())?;
+    if usage.is_removed_when_released_by(user, is_creator) {
+        return attempt_removal(ctx, object, record.as_ref(), &usage_reader);
+    }
+
+    let remaining_users = usage.users_after_release(user, is_creator);
+    if let Some(record) = record
+        && remaining_users != recorded_users
+    {
+        // Read again even if the write succeeds, to notice a user on another host that has left in
+        // the meantime.
+        write_object_users_if_unchanged(ctx, &record, remaining_users)?;
+        return Ok(ReleaseAttempt::ReadAgain);
+    }
+    Ok(ReleaseAttempt::NothingRemoved)
+}
+
+/// Removes an object in which `usage_reader` has found no other user.
+fn attempt_removal(
+    ctx: &Context,
+    object: &NetworkBridgeOrTunnelName,
+    record: Option<&NetworkBridgeOrTunnelRecord>,
+    usage_reader: &ObjectUsageReader<'_>,
+) -> Result<ReleaseAttempt> {
+    if record.is_none() && matches!(object, NetworkBridgeOrTunnelName::Network(_)) {
+        return Ok(ReleaseAttempt::NothingRemoved);
+    }
+
+    // A network whose gateway netpipe does not provide is only a record. Deleting it fails if any
+    // host has started to use the network since its usage was read.
+    if let Some(NetworkBridgeOrTunnelRecord::Network(name, network)) = record
+        && !network.spec.is_managed()
+        && let Some(usage_on_all_hosts) = &usage_reader.all_hosts_records
+    {
+        let is_deleted =
+            ctx.registry()?
+                .delete_network_if_unused(name, network, usage_on_all_hosts)?;
+        if !is_deleted {
+            return Ok(ReleaseAttempt::ReadAgain);
+        }
+        setup::sync_cdi_and_podman_networks_or_warn(ctx);
+        return Ok(ReleaseAttempt::Removed);
+    }
+
+    let has_existed = delete_object_despite_claims(ctx, object)?;
+    Ok(if has_existed {
+        ReleaseAttempt::Removed
+    } else {
+        ReleaseAttempt::NothingRemoved
+    })
 }
 
 /// Removes an object regardless of who has claimed it, and returns whether it existed.
@@ -190,8 +232,8 @@ pub fn delete_object_despite_claims(
     }
 }
 
-/// Writes `users` into the object's record. Returns false if the record has changed since it was
-/// read.
+/// Writes `users` into the object's record, whose field `topology` holds the owner. Returns false
+/// if the record has changed since it was read.
 fn write_object_users_if_unchanged(
     ctx: &Context,
     record: &NetworkBridgeOrTunnelRecord,
@@ -200,30 +242,7 @@ fn write_object_users_if_unchanged(
     let registry = ctx.registry()?;
     match record {
         NetworkBridgeOrTunnelRecord::Network(name, before) => {
-            let mut after = before.clone();
-            after.topology = users.owner;
-            after.sharing = users.sharing;
-            // The `compose` flag makes a Compose service of an earlier release remove the network
-            // regardless of other users, so set it only if no command or topology uses the network.
-            after.compose = after.sharing.inherited
-                && !after.sharing.permanent
-                && after.sharing.topologies.is_empty()
-                && after.topology.is_none();
-
-            // If a command or topology now uses a network that Docker declared, clear `users`,
-            // which marks the network as Docker's. netpipe creates a matching Docker network only
-            // for records without that mark.
-            let needs_copy = after.is_declared_by_docker()
-                && (after.sharing.permanent || after.topology.is_some());
-            if needs_copy {
-                after.users.clear();
-            }
-
-            let is_written = registry.update_network_users(name, before, &after)?;
-            if needs_copy {
-                setup::sync_cdi_and_podman_networks_or_warn(ctx);
-            }
-            Ok(is_written)
+            write_network_users_if_unchanged(ctx, &registry, name, before, users)
         }
         NetworkBridgeOrTunnelRecord::Bridge(before) => {
             let _lock = ctx.lock_bridge(&before.name)?;
@@ -240,6 +259,39 @@ fn write_object_users_if_unchanged(
             registry.update_record_users(&**before, &after)
         }
     }
+}
+
+/// Writes `new_users` into a network's record, and updates the fields that depend on them.
+fn write_network_users_if_unchanged(
+    ctx: &Context,
+    registry: &Registry<'_>,
+    name: &NetworkName,
+    before: &NetworkRecord,
+    new_users: RecordedObjectUsers,
+) -> Result<bool> {
+    let mut after = before.clone();
+    after.topology = new_users.owner;
+    after.sharing = new_users.sharing;
+    let is_permanent_or_owned = after.sharing.permanent || after.topology.is_some();
+
+    // The `compose` flag makes a Compose service of an earlier release remove the network
+    // regardless of other users, so set it only if no command or topology uses the network.
+    after.compose =
+        after.sharing.inherited && !is_permanent_or_owned && after.sharing.topologies.is_empty();
+
+    // The record's field `users` marks a network as declared by Docker, and netpipe creates the
+    // container engines' matching networks only for records without that mark. So clear the mark
+    // once a command or a topology has taken the network over.
+    let is_taken_over_from_docker = after.is_declared_by_docker() && is_permanent_or_owned;
+    if is_taken_over_from_docker {
+        after.users.clear();
+    }
+
+    let is_written = registry.update_network_users(name, before, &after)?;
+    if is_taken_over_from_docker {
+        setup::sync_cdi_and_podman_networks_or_warn(ctx);
+    }
+    Ok(is_written)
 }
 
 fn concurrent_change_error(object: &NetworkBridgeOrTunnelName) -> Error {

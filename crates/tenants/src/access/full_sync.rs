@@ -1,5 +1,9 @@
-//! Compares a router's whole access list table with the records of all hosts. The table's base
-//! ruleset is the part that belongs to no single attachment.
+//! Compares a router's whole access list table with the records of all hosts. A router is a
+//! tenant's network namespace. Start at `plan_access_table_change`.
+//!
+//! The table's *skeleton* is its base chain and its sets without elements. The *base ruleset* is
+//! the further chains and elements that belong to no single attachment. It includes the `lan` and
+//! `host` sets, which hold the subnets of the host's LANs and the host's own addresses.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -33,13 +37,13 @@ pub(crate) fn plan_access_table_change(
         tenant,
         ..
     } = router;
-    let needs_no_change = match &mut table {
+    let needs_comparison = match &mut table {
         Some(table) => {
-            !full_comparison && is_base_ruleset_intact(ctx, table, managed_networks, tenant)?
+            full_comparison || !is_base_ruleset_intact(ctx, table, managed_networks, tenant)?
         }
-        None => !has_access_lists(managed_networks, tenant, router.routed_attachments),
+        None => has_access_lists(managed_networks, tenant, router.routed_attachments),
     };
-    if needs_no_change {
+    if !needs_comparison {
         return Ok(None);
     }
 
@@ -58,12 +62,10 @@ pub(super) fn is_base_ruleset_intact(
     managed_networks: &ManagedNetworks,
     tenant: &TenantName,
 ) -> Result<bool> {
-    let desired = access::desired::build_base_ruleset(
-        managed_networks,
-        tenant,
-        &read_host_lan_addresses_by_netlink()?,
-        &[],
-    );
+    let lan = read_host_lan_addresses_by_netlink()?;
+    let kept_default_lists = [];
+    let desired =
+        access::desired::build_base_ruleset(managed_networks, tenant, &lan, &kept_default_lists);
 
     let mut actual = NftTableSnapshot::default();
     for chain in desired.chains.keys() {
@@ -140,7 +142,7 @@ fn router_ports_by_address(router_state: &RouterNetlinkDump) -> BTreeMap<IpAddr,
 /// Converges the whole access list table of an existing router. The caller must hold the routes
 /// lock.
 pub(super) fn converge_tenant_access_table(ctx: &Context, tenant: &TenantName) -> Result<bool> {
-    let change = plan_tenant_access_table_sync(ctx, tenant)?;
+    let change = read_router_and_compare_in_full(ctx, tenant)?;
     let creates_table = change
         .as_ref()
         .is_some_and(PlannedChange::creates_access_table);
@@ -156,20 +158,23 @@ pub(super) fn converge_tenant_access_table(ctx: &Context, tenant: &TenantName) -
 /// that has no table, without taking a lock. So the first comparison may have missed container
 /// names that were recorded while it ran.
 pub fn reconverge_new_access_table(ctx: &Context, tenant: &TenantName) -> Result<bool> {
-    let change =
-        plan_tenant_access_table_sync(ctx, tenant)?.filter(|change| !change.creates_access_table());
+    // Leave out a change that would create the table once more: it would need another pass itself.
+    let change = read_router_and_compare_in_full(ctx, tenant)?
+        .filter(|change| !change.creates_access_table());
     ConvergePlan::from(Vec::from_iter(change)).apply(ctx, None)
 }
 
-fn plan_tenant_access_table_sync(
+/// Reads the tenant's router afresh, and returns the change that its access list table needs.
+fn read_router_and_compare_in_full(
     ctx: &Context,
     tenant: &TenantName,
 ) -> Result<Option<PlannedChange>> {
+    let full_comparison = true;
     let managed_networks = lookup::read_managed_networks(ctx)?;
     router_snapshot::with_freshly_read_snapshot(
         ctx,
         managed_networks.for_tenant(tenant),
-        |router| plan_access_table_change(ctx, router, true),
+        |router| plan_access_table_change(ctx, router, full_comparison),
     )
 }
 
@@ -193,6 +198,7 @@ pub fn recheck_open_connections(ctx: &Context) -> Result<()> {
         let store = ctx.store_id()?;
         let _lock = ctx.lock_routes()?;
         if router_has_access_table(ctx, &tenant)? {
+            // This patch changes no list. It only invalidates the marks of allowed connections.
             let patch = NftTablePatch::new_generation_bump(
                 access::desired::build_nft_table_skeleton(store),
             );

@@ -1,7 +1,10 @@
 //! Updates the chains and set elements of individual addresses in a router's access list table. The
-//! cost does not grow with the size of the table, unless the table is missing or damaged. The table
-//! records each address's owner, which is an attachment, and the names by which access lists may
-//! refer to that owner.
+//! cost does not grow with the size of the table, unless the table is missing or damaged.
+//!
+//! The table records each address's *ownership*: the attachment (a container's interface) that owns
+//! the address, and the names by which access lists may refer to that owner.
+//! `converge_attachment_access_lists` handles this host's attachments, and
+//! `apply_remote_container_name_changes` those of other hosts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -23,39 +26,9 @@ use netpipe_spec::TenantName;
 use netpipe_sys::firewall::{DesiredChainsAndElements, NftTableSnapshot, OpenNftTable};
 use netpipe_sys::netlink::KernelResult;
 
-/// Returns the owner and names of `ip` according to the table, and the chains and elements that the
-/// table has for `ip`.
-fn read_nft_entries_for_ip(
-    table: &mut OpenNftTable,
-    ip: IpAddr,
-) -> KernelResult<(Option<AddressOwnerAndNames>, NftTableSnapshot)> {
-    let mut actual = NftTableSnapshot::default();
-    for position in 0.. {
-        let (set, key) = access::desired::owner_map_key_at_position(ip, position);
-        let Some(element) = table.get_element(&set, &key)? else {
-            break;
-        };
-        actual.elements.insert(element);
-    }
-
-    let ownership = AddressOwnerAndNames::parse_map_elements(&actual.elements).remove(&ip);
-    let name_keys = ownership
-        .iter()
-        .flat_map(|ownership| ownership.name_set_keys(ip));
-    for (set, key) in name_keys.chain(access::desired::nft_set_keys_for_address(ip)) {
-        if let Some(element) = table.get_element(&set, &key)? {
-            actual.elements.insert(element);
-        }
-    }
-
-    for chain in access::desired::chain_names_for_address(ip) {
-        if let Some(comments) = table.read_rule_comments(&chain)? {
-            actual.chains.insert(chain, comments);
-        }
-    }
-
-    Ok((ownership, actual))
-}
+/// Values for the `is_local` argument of the functions that hash an address's owner.
+const ON_THIS_HOST: bool = true;
+const ON_OTHER_HOST: bool = false;
 
 /// Converges the access lists and names of `records`, and of the attachments that they replace.
 /// `are_new` says whether the attachments are being created. Returns whether a table changed.
@@ -125,7 +98,8 @@ pub(crate) fn converge_renamed_attachment(
     {
         return Ok(false);
     }
-    converge_attachment_access_lists(ctx, &[before, after], false)
+    let are_new = false;
+    converge_attachment_access_lists(ctx, &[before, after], are_new)
 }
 
 /// Returns whether any of `records` has access lists and is not being detached. If `are_new`, the
@@ -193,94 +167,116 @@ fn patch_table_for_attachments(
     };
 
     let current_records = read_current_attachment_records(ctx, tenant, records)?;
-    let mut managed_networks = ManagedNetworks::default();
-    if !current_records.is_empty() {
-        managed_networks = lookup::read_managed_networks(ctx)?;
-        if managed_networks.tenants.contains_key(tenant)
-            && !full_sync::is_base_ruleset_intact(ctx, &mut table, &managed_networks, tenant)?
-        {
-            return full_sync::converge_tenant_access_table(ctx, tenant);
-        }
+    // Only current records need the networks, to build their entries.
+    let managed_networks = if current_records.is_empty() {
+        ManagedNetworks::default()
+    } else {
+        lookup::read_managed_networks(ctx)?
+    };
+    if managed_networks.tenants.contains_key(tenant)
+        && !full_sync::is_base_ruleset_intact(ctx, &mut table, &managed_networks, tenant)?
+    {
+        return full_sync::converge_tenant_access_table(ctx, tenant);
     }
 
-    let (actual, desired) = read_and_build_entries(
+    let entries = read_and_build_entries(
         ctx,
         &mut table,
         &managed_networks,
         records,
         &current_records,
     )?;
-
-    // Work out whether this patch removes the table's last access list, so that the table can be
-    // deleted. Consult the old records too (`had_lists`), because an interrupted change may have
-    // removed the chains but not the table.
-    let had_lists = records
-        .iter()
-        .filter_map(|record| record.record_before_update())
-        .any(|record| !record.own_access_lists().is_empty());
-    let was_last_list = desired.chains.is_empty()
-        && (had_lists || !actual.chains.is_empty())
-        && table.size <= access::desired::base_chain_and_set_count() + actual.chains.len();
+    let removes_last_list = removes_last_access_list(&table, &entries, records);
     drop(table);
 
     // Apply the patch even if the table is about to be deleted, because the patch deletes the
     // tracked connections of its addresses.
     let store = ctx.store_id()?;
-    let mut changes = Vec::from_iter(ACCESS_TABLE.plan_patch(store, tenant, &actual, desired));
-    if was_last_list && tenant_has_no_access_lists(ctx, tenant)? {
+    let mut changes =
+        Vec::from_iter(ACCESS_TABLE.plan_patch(store, tenant, &entries.actual, entries.desired));
+    if removes_last_list && tenant_has_no_access_lists(ctx, tenant)? {
         changes.push(ACCESS_TABLE.plan_deletion(store, tenant));
     }
     ConvergePlan::from(changes).apply(ctx, None)
 }
 
-/// Returns the access list table's actual and desired entries for the addresses in `records` and
-/// `current_records`. Skips addresses that now belong to other attachments.
+/// The chains and set elements of some addresses: as the table has them, and as they should be.
+#[derive(Default)]
+struct ComparedEntries {
+    actual: NftTableSnapshot,
+    desired: DesiredChainsAndElements,
+}
+
+/// Returns whether patching `entries`, which belong to `records`, removes the table's last list.
+fn removes_last_access_list(
+    table: &OpenNftTable,
+    entries: &ComparedEntries,
+    records: &[&AttachmentRecord],
+) -> bool {
+    // Consult the old records too, because an interrupted change may have removed the chains but
+    // not the table.
+    let records_had_lists = records
+        .iter()
+        .filter_map(|record| record.record_before_update())
+        .any(|record| !record.own_access_lists().is_empty());
+    let had_lists = records_had_lists || !entries.actual.chains.is_empty();
+
+    // The table's size counts its chains and sets, so a list of another address would add to it.
+    let size_without_other_lists =
+        access::desired::base_chain_and_set_count() + entries.actual.chains.len();
+    had_lists && entries.desired.chains.is_empty() && table.size <= size_without_other_lists
+}
+
+/// Returns the entries for the addresses in `former_records`, the records as the caller knows them,
+/// and in `current_records`, as reread from the store. Skips addresses that now belong to other
+/// attachments.
 fn read_and_build_entries(
     ctx: &Context,
     table: &mut OpenNftTable,
     managed_networks: &ManagedNetworks,
-    records: &[&AttachmentRecord],
+    former_records: &[&AttachmentRecord],
     current_records: &[AttachmentRecord],
-) -> Result<(NftTableSnapshot, DesiredChainsAndElements)> {
-    // `true` means that the attachment is on this host.
-    let is_among_records = |owner_hash: &AddressOwnerHash| {
-        records
-            .iter()
-            .any(|record| owner_hash.matches_attachment(&record.owner, true))
-    };
-    let mut actual = NftTableSnapshot::default();
-    let mut desired = DesiredChainsAndElements::default();
-
-    for (ip, record) in current_record_by_address(records, current_records) {
-        let (ownership, mut entries) =
-            read_nft_entries_for_ip(table, ip).or_fail_with(ACCESS_TABLE.read_error_message())?;
-        let other_owner = ownership
-            .map(|ownership| ownership.owner)
-            .filter(|owner_hash| !is_among_records(owner_hash));
-        let has_passed_to_other_owner = match (other_owner, record) {
-            (None, _) => false,
-            (Some(_), None) => true,
-            (Some(owner), Some(record)) => {
-                store_confirms_ip_has_other_owner(ctx, record, ip, owner)?
-            }
-        };
-        if has_passed_to_other_owner {
+) -> Result<ComparedEntries> {
+    let mut compared = ComparedEntries::default();
+    for (ip, current_record) in current_record_by_address(former_records, current_records) {
+        let AddressEntries {
+            ownership,
+            mut entries,
+        } = read_nft_entries_for_ip(table, ip).or_fail_with(ACCESS_TABLE.read_error_message())?;
+        if let Some(ownership) = ownership
+            && has_passed_to_other_owner(ctx, ip, ownership.owner, former_records, current_record)?
+        {
             continue;
         }
 
-        if let Some(record) = record {
-            collect_desired_nft_entries_for_ip(
-                &mut desired,
-                &mut entries,
-                managed_networks,
-                record,
-                ip,
-            );
+        if let Some(record) = current_record {
+            add_desired_entries_for_ip(&mut compared.desired, managed_networks, record, ip);
+            hide_entries_to_keep(&mut entries, managed_networks, record, ip);
         }
-        actual.chains.extend(entries.chains);
-        actual.elements.extend(entries.elements);
+        compared.actual.chains.extend(entries.chains);
+        compared.actual.elements.extend(entries.elements);
     }
-    Ok((actual, desired))
+    Ok(compared)
+}
+
+/// Returns whether `table_owner`, whom the table names as the owner of `ip`, has taken the address
+/// over from `former_records`. `current_record` is the record that still lists `ip`, if any.
+fn has_passed_to_other_owner(
+    ctx: &Context,
+    ip: IpAddr,
+    table_owner: AddressOwnerHash,
+    former_records: &[&AttachmentRecord],
+    current_record: Option<&AttachmentRecord>,
+) -> Result<bool> {
+    let is_table_owner =
+        |record: &&AttachmentRecord| table_owner.matches_attachment(&record.owner, ON_THIS_HOST);
+    if former_records.iter().any(is_table_owner) {
+        return Ok(false);
+    }
+    match current_record {
+        Some(record) => store_confirms_ip_has_other_owner(ctx, record, ip, table_owner),
+        None => Ok(true),
+    }
 }
 
 /// Maps each address of `current_records` to its record. Maps to `None` each address that only
@@ -303,21 +299,27 @@ fn current_record_by_address<'r>(
     by_address
 }
 
-/// Adds the desired chains and elements for one address of a local attachment to `desired`. Removes
-/// from `snapshot` the entries that must not be deleted.
-fn collect_desired_nft_entries_for_ip(
+/// Adds the desired chains and elements for one address of a local attachment to `desired`.
+fn add_desired_entries_for_ip(
     desired: &mut DesiredChainsAndElements,
-    snapshot: &mut NftTableSnapshot,
     managed_networks: &ManagedNetworks,
     record: &AttachmentRecord,
     ip: IpAddr,
 ) {
-    // `true` means that the attachment is on this host.
-    let ownership =
-        AddressOwnerAndNames::new(&AttachmentIdAndAccessListNames::from_record(record), true);
+    let member = AttachmentIdAndAccessListNames::from_record(record);
+    let ownership = AddressOwnerAndNames::new(&member, ON_THIS_HOST);
     desired.elements.extend(ownership.build_set_elements(ip));
     access::desired::add_desired_chains_for_attachment_ip(desired, managed_networks, record, ip);
-    access::desired::preserve_lost_network_chains(snapshot, managed_networks, record, ip);
+}
+
+/// Removes from `actual` the entries of `ip` that must stay. A patch deletes only what it sees.
+fn hide_entries_to_keep(
+    actual: &mut NftTableSnapshot,
+    managed_networks: &ManagedNetworks,
+    record: &AttachmentRecord,
+    ip: IpAddr,
+) {
+    access::desired::preserve_lost_network_chains(actual, managed_networks, record, ip);
 }
 
 /// Returns whether the router's access lists or names for an attachment differ from its record.
@@ -328,22 +330,20 @@ pub fn attachment_has_access_list_drift(ctx: &Context, record: &AttachmentRecord
     };
     let store = ctx.store_id()?;
     let Some(mut table) = ACCESS_TABLE.open_for_tenant(ctx, tenant)? else {
-        return needs_access_table(ctx, &[record], false);
+        let are_new = false;
+        return needs_access_table(ctx, &[record], are_new);
     };
 
     let managed_networks = lookup::read_managed_networks(ctx)?;
     for address in record.routed_addresses() {
         let ip = address.ip();
-        let (_, mut actual) = read_nft_entries_for_ip(&mut table, ip)
-            .or_fail_with(ACCESS_TABLE.read_error_message())?;
+        let mut actual = read_nft_entries_for_ip(&mut table, ip)
+            .or_fail_with(ACCESS_TABLE.read_error_message())?
+            .entries;
         let mut desired = DesiredChainsAndElements::default();
-        collect_desired_nft_entries_for_ip(
-            &mut desired,
-            &mut actual,
-            &managed_networks,
-            record,
-            ip,
-        );
+        add_desired_entries_for_ip(&mut desired, &managed_networks, record, ip);
+        hide_entries_to_keep(&mut actual, &managed_networks, record, ip);
+
         let patch = ACCESS_TABLE.plan_patch(store, tenant, &actual, desired);
         if patch.is_some() {
             return Ok(true);
@@ -372,8 +372,12 @@ fn store_confirms_ip_has_other_owner(
 
 fn tenant_has_no_access_lists(ctx: &Context, tenant: &TenantName) -> Result<bool> {
     let managed_networks = lookup::read_managed_networks(ctx)?;
-    let routed =
-        router_snapshot::list_routed_attachments(ctx, managed_networks.for_tenant(tenant), true)?;
+    let has_router = true;
+    let routed = router_snapshot::list_routed_attachments(
+        ctx,
+        managed_networks.for_tenant(tenant),
+        has_router,
+    )?;
     let remaining = routed.iter().filter(|record| !record.detaching);
     Ok(!access::desired::has_access_lists(
         &managed_networks,
@@ -403,67 +407,126 @@ pub(crate) fn apply_remote_container_name_changes(
         return Ok(false);
     };
 
-    // Read each address's entries once, and replay the changes on its owner and names.
-    let mut actual = NftTableSnapshot::default();
-    let mut ownerships = BTreeMap::new();
-    let mut disputed_ip = None;
-    for change in changes {
-        let (MeshChange::Named(ip, _) | MeshChange::Unnamed(ip, _)) = change else {
-            continue;
-        };
-
-        if !ownerships.contains_key(ip) {
-            let (ownership_in_table, entries) = read_nft_entries_for_ip(&mut table, *ip)
-                .or_fail_with(ACCESS_TABLE.read_error_message())?;
-            let is_local_address = !entries.chains.is_empty()
-                || ownership_in_table
-                    .as_ref()
-                    .is_some_and(|entry| entry.owner.is_local());
-            if is_local_address {
-                if disputed_ip.is_none() && matches!(change, MeshChange::Named(..)) {
-                    disputed_ip = Some(ip);
-                }
-                continue;
-            }
-            actual.elements.extend(entries.elements);
-            ownerships.insert(*ip, ownership_in_table);
-        }
-
-        apply_name_change(ownerships.entry(*ip).or_default(), change);
-    }
+    let replay = replay_name_changes(&mut table, changes)?;
     drop(table);
 
-    // Build the set elements for each address's updated owner and names, and patch the table to
-    // match.
     let mut desired = DesiredChainsAndElements::default();
-    for (ip, ownership) in ownerships {
+    for (ip, ownership) in replay.ownerships {
         if let Some(ownership) = ownership {
             desired.elements.extend(ownership.build_set_elements(ip));
         }
     }
 
-    let change = ACCESS_TABLE.plan_patch(ctx.store_id()?, tenant, &actual, desired);
+    let change = ACCESS_TABLE.plan_patch(ctx.store_id()?, tenant, &replay.actual, desired);
     let changed = ConvergePlan::from(Vec::from_iter(change)).apply(ctx, None)?;
-    match disputed_ip {
+    match replay.first_disputed_ip {
         Some(ip) => Err(Error::conflict(format!("this host has {ip} too"))),
         None => Ok(changed),
     }
 }
 
+/// The result of replaying other hosts' name changes on what the table records.
+#[derive(Default)]
+struct NameReplay {
+    /// The table's set elements for the addresses in `ownerships`.
+    actual: NftTableSnapshot,
+    /// Each changed address with its ownership after the changes. `None` if it has no owner.
+    ownerships: BTreeMap<IpAddr, Option<AddressOwnerAndNames>>,
+    /// The first address of a local attachment to which another host gives names.
+    first_disputed_ip: Option<IpAddr>,
+}
+
+/// Replays the name changes among `changes` in memory. Skips the addresses of local attachments.
+fn replay_name_changes(table: &mut OpenNftTable, changes: &[MeshChange]) -> Result<NameReplay> {
+    let mut replay = NameReplay::default();
+    for change in changes {
+        let (MeshChange::Named(ip, _) | MeshChange::Unnamed(ip, _)) = change else {
+            continue;
+        };
+
+        // An address's first change starts from what the table records.
+        if !replay.ownerships.contains_key(ip) {
+            let in_table = read_nft_entries_for_ip(table, *ip)
+                .or_fail_with(ACCESS_TABLE.read_error_message())?;
+            if in_table.is_local_address() {
+                if matches!(change, MeshChange::Named(..)) {
+                    replay.first_disputed_ip.get_or_insert(*ip);
+                }
+                continue;
+            }
+            replay.actual.elements.extend(in_table.entries.elements);
+            replay.ownerships.insert(*ip, in_table.ownership);
+        }
+
+        apply_name_change(replay.ownerships.entry(*ip).or_default(), change);
+    }
+    Ok(replay)
+}
+
 /// Applies a change on another host to the owner and names of the change's address.
 fn apply_name_change(ownership: &mut Option<AddressOwnerAndNames>, change: &MeshChange) {
     match change {
-        MeshChange::Named(_, member) => *ownership = Some(AddressOwnerAndNames::new(member, false)),
+        MeshChange::Named(_, member) => {
+            *ownership = Some(AddressOwnerAndNames::new(member, ON_OTHER_HOST));
+        }
         MeshChange::Unnamed(_, owner) => {
             // Clear the names only if this attachment still owns the address: a renamed record is
             // written before its former key is deleted.
             let is_owner = ownership
                 .as_ref()
-                .is_some_and(|entry| entry.owner.matches_attachment(owner, false));
+                .is_some_and(|entry| entry.owner.matches_attachment(owner, ON_OTHER_HOST));
             if is_owner {
                 *ownership = None;
             }
         }
         _ => {}
     }
+}
+
+/// What the table has for one address.
+struct AddressEntries {
+    ownership: Option<AddressOwnerAndNames>,
+    /// The address's chains and set elements, including those that record `ownership`.
+    entries: NftTableSnapshot,
+}
+
+impl AddressEntries {
+    /// Returns whether the address belongs to this host. Only such addresses have chains.
+    fn is_local_address(&self) -> bool {
+        !self.entries.chains.is_empty()
+            || self
+                .ownership
+                .as_ref()
+                .is_some_and(|ownership| ownership.owner.is_local())
+    }
+}
+
+fn read_nft_entries_for_ip(table: &mut OpenNftTable, ip: IpAddr) -> KernelResult<AddressEntries> {
+    // The owner map stores an ownership in several elements, at consecutive positions from 0.
+    let mut entries = NftTableSnapshot::default();
+    for position in 0.. {
+        let (set, key) = access::desired::owner_map_key_at_position(ip, position);
+        let Some(element) = table.get_element(&set, &key)? else {
+            break;
+        };
+        entries.elements.insert(element);
+    }
+
+    let ownership = AddressOwnerAndNames::parse_map_elements(&entries.elements).remove(&ip);
+    let name_keys = ownership
+        .iter()
+        .flat_map(|ownership| ownership.name_set_keys(ip));
+    for (set, key) in name_keys.chain(access::desired::nft_set_keys_for_address(ip)) {
+        if let Some(element) = table.get_element(&set, &key)? {
+            entries.elements.insert(element);
+        }
+    }
+
+    for chain in access::desired::chain_names_for_address(ip) {
+        if let Some(comments) = table.read_rule_comments(&chain)? {
+            entries.chains.insert(chain, comments);
+        }
+    }
+
+    Ok(AddressEntries { ownership, entries })
 }

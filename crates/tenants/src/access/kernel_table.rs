@@ -1,6 +1,9 @@
 //! Opens a router's access list table, and reads and writes the parts that do not come from
-//! records: the addresses resolved from the DNS names in lists, the log of denied flows, and
+//! records: the host's own addresses, the resolved addresses, the log of denied flows, and
 //! counters.
+//!
+//! A router is a tenant's network namespace. A resolved address comes from a DNS answer for a name
+//! in an access list; messages call it "learnt".
 
 use ipnetwork::IpNetwork;
 
@@ -16,6 +19,7 @@ use netpipe_plan::router::names;
 use netpipe_plan::router::stale::StaleFlowsAndSetElements;
 use netpipe_spec::TenantName;
 use netpipe_sys::addr::InterfaceAddress;
+use netpipe_sys::firewall::{OpenNftTable, SetElement};
 use netpipe_sys::netlink::NetlinkSocket;
 
 pub(super) const ACCESS_TABLE: PatchableNftTableDefinition = PatchableNftTableDefinition {
@@ -37,8 +41,9 @@ pub fn router_has_access_table(ctx: &Context, tenant: &TenantName) -> Result<boo
 /// Reads the addresses that the keywords `lan` and `host` in access lists refer to. The calling
 /// thread must be in the host's network namespace.
 pub fn read_host_lan_addresses_by_netlink() -> Result<HostLanAddresses> {
-    let netlink = NetlinkSocket::open().or_fail_with(|| "cannot read the host's addresses".into());
-    let addresses = links::list_non_tenant_addresses(&mut netlink?)?;
+    let mut netlink =
+        NetlinkSocket::open().or_fail_with(|| "cannot read the host's addresses".into())?;
+    let addresses = links::list_non_tenant_addresses(&mut netlink)?;
     Ok(HostLanAddresses::new(
         addresses.iter().map(widen_dhcpv6_address_to_subnet),
     ))
@@ -54,34 +59,24 @@ fn widen_dhcpv6_address_to_subnet(address: &InterfaceAddress) -> IpNetwork {
     }
 }
 
-/// Adds or renews the `new` resolved addresses in the named router, and deletes the `expired`
-/// addresses that are not in use. Takes no lock, and does nothing if the router has no access
-/// lists.
+/// Adds or renews the `new` resolved addresses in a router, and deletes the `expired` addresses
+/// that are not in use. Takes no lock, and does nothing if the router has no access lists.
 pub fn update_resolved_ips(
-    router: &str,
+    router_netns_name: &str,
     new: &[AllowedDnsAnswer],
     expired: &[AllowedDnsAnswer],
 ) -> Result<()> {
-    let [new, mut expired] = [new, expired]
-        .map(|answers| Vec::from_iter(answers.iter().filter_map(AllowedDnsAnswer::to_set_element)));
-    let Some(mut table) =
-        ACCESS_TABLE.open_in_netns(open_named_netns_if_exists(router)?.as_ref())?
-    else {
+    let to_add = to_set_elements(new);
+    let mut to_delete = to_set_elements(expired);
+    let Some(mut table) = open_table_by_netns_name(router_netns_name)? else {
         return Ok(());
     };
 
-    // Keep an address whose timeout exceeds that of a newly written element, because it is in use.
-    // Also keep an address whose timeout cannot be read.
-    expired.retain(|element| {
-        matches!(
-            table.expires_later_than(element, RESOLVED_IP_TIMEOUT),
-            Ok(false)
-        )
-    });
+    to_delete.retain(|element| is_safe_to_delete(&mut table, element));
     netpipe_exec::access_lists::update_timed_set_elements(
         table,
-        &new,
-        &expired,
+        &to_add,
+        &to_delete,
         RESOLVED_IP_TIMEOUT,
     )
     .or_fail_with(|| {
@@ -89,13 +84,31 @@ pub fn update_resolved_ips(
     })
 }
 
-/// Returns the `answers` that are in the named router's set of resolved addresses.
+fn to_set_elements(answers: &[AllowedDnsAnswer]) -> Vec<SetElement> {
+    answers
+        .iter()
+        .filter_map(AllowedDnsAnswer::to_set_element)
+        .collect()
+}
+
+fn open_table_by_netns_name(name: &str) -> Result<Option<OpenNftTable>> {
+    ACCESS_TABLE.open_in_netns(open_named_netns_if_exists(name)?.as_ref())
+}
+
+/// Returns whether a resolved address is known to be unused. An address in use has a longer timeout
+/// than a newly written element. An address whose timeout cannot be read may be in use too.
+fn is_safe_to_delete(table: &mut OpenNftTable, element: &SetElement) -> bool {
+    table
+        .expires_later_than(element, RESOLVED_IP_TIMEOUT)
+        .is_ok_and(|is_in_use| !is_in_use)
+}
+
+/// Returns the `answers` that are in a router's set of resolved addresses.
 pub fn filter_dns_answers_in_nft_set(
-    router: &str,
+    router_netns_name: &str,
     mut answers: Vec<AllowedDnsAnswer>,
 ) -> Result<Vec<AllowedDnsAnswer>> {
-    let mut table = ACCESS_TABLE.open_in_netns(open_named_netns_if_exists(router)?.as_ref())?;
-    let Some(table) = &mut table else {
+    let Some(mut table) = open_table_by_netns_name(router_netns_name)? else {
         return Ok(Vec::new());
     };
 

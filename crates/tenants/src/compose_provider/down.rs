@@ -1,5 +1,8 @@
 //! Removes the objects of a Compose service. An object is a bridge, a network or a tunnel, and a
-//! claim is the entry in a service's record which says that the service uses the object.
+//! claim is the entry in a service's record which says that the service uses the object. Start at
+//! `delete_unused_objects_and_record`.
+
+use ipnetwork::IpNetwork;
 
 use super::is_bridge_created_by_service;
 use crate::object_claims::{
@@ -22,21 +25,33 @@ pub struct ComposeDownOutcome {
     pub handed_over: Vec<String>,
 }
 
+/// What becomes of a claim after the attempt to release its object.
+#[derive(PartialEq, Eq)]
+enum ClaimFate {
+    Dropped,
+    /// The object must be removed but is still in use, so the claim stays for a later attempt.
+    Kept,
+}
+
 impl ComposeDownOutcome {
-    /// Records the result of removing one object, and returns whether its claim can be dropped. A
+    /// Records the result of releasing one object, which says whether the object was removed. A
     /// conflict error means that the object is still in use.
-    fn record_removal_result(&mut self, description: String, result: Result<bool>) -> Result<bool> {
+    fn record_removal_result(
+        &mut self,
+        description: String,
+        result: Result<bool>,
+    ) -> Result<ClaimFate> {
         match result {
             Ok(was_removed) => {
                 if was_removed {
                     self.removed.push(description);
                 }
                 fault_injection::inject_if_due("a removal")?;
-                Ok(true)
+                Ok(ClaimFate::Dropped)
             }
             Err(error) if error.kind() == ErrorKind::Conflict => {
                 self.still_in_use.push(error.to_string());
-                Ok(false)
+                Ok(ClaimFate::Kept)
             }
             Err(error) => Err(error),
         }
@@ -68,6 +83,7 @@ pub(super) fn delete_objects_no_longer_declared(
     record: &ComposeServiceRecord,
     is_dropped: impl Fn(&NetworkBridgeOrTunnelName) -> bool,
 ) -> Result<(ComposeServiceRecord, Vec<String>)> {
+    // Split the claims between two copies of the record, and release those of one copy.
     let mut kept = record.clone();
     let dropped = ComposeServiceRecord {
         bridge: kept
@@ -113,16 +129,19 @@ fn release_claims_and_delete_unused(
     // Remove the tunnel before the bridge, because the tunnel may be a port of the bridge.
     if let Some(claim) = &record.tunnel
         && release_tunnel_and_delete_if_unused(ctx, record, claim, &others, &mut outcome)?
+            == ClaimFate::Dropped
     {
         remaining.tunnel = None;
     }
     if let Some(claim) = &record.network
         && release_network_and_delete_if_unused(ctx, record, claim, &others, &mut outcome)?
+            == ClaimFate::Dropped
     {
         remaining.network = None;
     }
     if let Some(claim) = &record.bridge
         && release_bridge_and_delete_if_unused(ctx, record, claim, &others, &mut outcome)?
+            == ClaimFate::Dropped
     {
         remaining.bridge = None;
     }
@@ -137,34 +156,21 @@ fn transfer_ownership_to_other_services(
     record: &ComposeServiceRecord,
     others: &[ComposeServiceRecord],
 ) -> Result<()> {
+    let bridge_heir = find_heir(record, others, claimed_bridge_name);
+    let network_heir = find_heir(record, others, claimed_network_name);
+    let tunnel_heir = find_heir(record, others, claimed_tunnel_name);
+
+    // A service that inherits several objects gets them in one write.
     for other in others {
         let mut updated = other.clone();
-        if let (Some(claim), Some(other_claim)) = (&record.bridge, &mut updated.bridge)
-            && claim.created
-            && claim.name == other_claim.name
-            && is_first_in_list_sharing_object(others, other, claimed_bridge_name)
-        {
-            other_claim.created = true;
-            other_claim.index = claim.index;
-            // An interface index identifies the bridge only together with the boot ID.
-            updated.boot_id.clone_from(&record.boot_id);
+        if bridge_heir == Some(other) {
+            inherit_bridge(&mut updated, record);
         }
-
-        if let (Some(claim), Some(other_claim)) = (&record.network, &mut updated.network)
-            && claim.created
-            && claim.name == other_claim.name
-            && is_first_in_list_sharing_object(others, other, claimed_network_name)
-        {
-            other_claim.created = true;
+        if network_heir == Some(other) {
+            inherit_network(&mut updated, record);
         }
-
-        if let (Some(claim), Some(other_claim)) = (&record.tunnel, &mut updated.tunnel)
-            && claim.created
-            && claim.name == other_claim.name
-            && is_first_in_list_sharing_object(others, other, claimed_tunnel_name)
-        {
-            other_claim.created = true;
-            other_claim.encap.clone_from(&claim.encap);
+        if tunnel_heir == Some(other) {
+            inherit_tunnel(&mut updated, record);
         }
 
         if updated != *other {
@@ -173,6 +179,40 @@ fn transfer_ownership_to_other_services(
         }
     }
     Ok(())
+}
+
+/// Makes `heir` the creator of the bridge, if it was created for `leaving`.
+fn inherit_bridge(heir: &mut ComposeServiceRecord, leaving: &ComposeServiceRecord) {
+    if let Some(claim) = &leaving.bridge
+        && claim.created
+        && let Some(heir_claim) = &mut heir.bridge
+    {
+        heir_claim.created = true;
+        heir_claim.index = claim.index;
+        // An interface index identifies the bridge only together with the boot ID.
+        heir.boot_id.clone_from(&leaving.boot_id);
+    }
+}
+
+/// Makes `heir` the creator of the network, if it was created for `leaving`.
+fn inherit_network(heir: &mut ComposeServiceRecord, leaving: &ComposeServiceRecord) {
+    if let Some(claim) = &leaving.network
+        && claim.created
+        && let Some(heir_claim) = &mut heir.network
+    {
+        heir_claim.created = true;
+    }
+}
+
+/// Makes `heir` the creator of the tunnel, if it was created for `leaving`.
+fn inherit_tunnel(heir: &mut ComposeServiceRecord, leaving: &ComposeServiceRecord) {
+    if let Some(claim) = &leaving.tunnel
+        && claim.created
+        && let Some(heir_claim) = &mut heir.tunnel
+    {
+        heir_claim.created = true;
+        heir_claim.encap.clone_from(&claim.encap);
+    }
 }
 
 /// A function that returns the name of a record's claimed bridge, network or tunnel.
@@ -190,17 +230,15 @@ fn claimed_tunnel_name(record: &ComposeServiceRecord) -> Option<&str> {
     record.tunnel.as_ref().map(|claim| claim.name.as_str())
 }
 
-/// Returns whether `record` is the first of `records` to claim the object that `claim_name`
-/// selects.
-fn is_first_in_list_sharing_object(
-    records: &[ComposeServiceRecord],
+/// Returns the first of `others` that claims the same object as `record`. `claim_name` selects the
+/// kind of object.
+fn find_heir<'r>(
     record: &ComposeServiceRecord,
+    others: &'r [ComposeServiceRecord],
     claim_name: ClaimNameGetter,
-) -> bool {
-    records
-        .iter()
-        .find(|other| claim_name(other) == claim_name(record))
-        == Some(record)
+) -> Option<&'r ComposeServiceRecord> {
+    let name = claim_name(record)?;
+    others.iter().find(|other| claim_name(other) == Some(name))
 }
 
 fn is_claimed_by_others(
@@ -238,22 +276,22 @@ fn release_reserved_addresses(
     Ok(())
 }
 
-/// Releases a service's tunnel, and deletes the tunnel if nothing else uses it. Returns whether the
-/// claim can be dropped.
+/// Releases a service's tunnel, and deletes the tunnel if nothing else uses it.
 fn release_tunnel_and_delete_if_unused(
     ctx: &Context,
     record: &ComposeServiceRecord,
     claim: &TunnelClaim,
     others: &[ComposeServiceRecord],
     outcome: &mut ComposeDownOutcome,
-) -> Result<bool> {
+) -> Result<ClaimFate> {
     let name = &claim.name;
     if is_claimed_by_others(others, claimed_tunnel_name, name.as_str()) {
-        return Ok(true);
+        return Ok(ClaimFate::Dropped);
     }
 
     // If the tunnel's encapsulation differs from the one in the service's claim, someone has
-    // replaced the tunnel. The service then no longer counts as its creator.
+    // replaced the tunnel. The service then no longer counts as its creator. During an edit of the
+    // service's options, the edit itself may have caused the difference.
     let tunnel = ctx.registry()?.tunnel(name)?;
     let is_replaced = record.edit.is_none()
         && tunnel
@@ -270,23 +308,23 @@ fn release_tunnel_and_delete_if_unused(
     outcome.record_removal_result(object.to_string(), removal)
 }
 
-/// Releases a service's network, and unregisters the network if nothing else uses it. Returns
-/// whether the claim can be dropped.
+/// Releases a service's network, and unregisters the network if nothing else uses it.
 fn release_network_and_delete_if_unused(
     ctx: &Context,
     record: &ComposeServiceRecord,
     claim: &NetworkClaim,
     others: &[ComposeServiceRecord],
     outcome: &mut ComposeDownOutcome,
-) -> Result<bool> {
+) -> Result<ClaimFate> {
     let name = &claim.name;
     if is_claimed_by_others(others, claimed_network_name, name.as_str()) {
-        return Ok(true);
+        return Ok(ClaimFate::Dropped);
     }
 
     // If the network's spec differs from the one in the service's claim, someone has replaced the
-    // network, and the service no longer counts as its creator. The spec may also differ because a
-    // Docker address pool has added its gateway and exclusions, which is no replacement.
+    // network, and the service no longer counts as its creator. It is no replacement if the
+    // service's options are being edited, or if a Docker address pool has added its gateway and
+    // exclusions.
     let network = ctx.registry()?.network_record(name)?;
     let is_replaced = record.edit.is_none()
         && network.is_some_and(|network| {
@@ -304,15 +342,14 @@ fn release_network_and_delete_if_unused(
 }
 
 /// Releases a service's bridge, and deletes the bridge if nothing else uses it. From a bridge that
-/// other services use, removes only the addresses that they do not need. Returns whether the claim
-/// can be dropped.
+/// other services use, removes only the addresses that they do not need.
 fn release_bridge_and_delete_if_unused(
     ctx: &Context,
     record: &ComposeServiceRecord,
     claim: &BridgeClaim,
     others: &[ComposeServiceRecord],
     outcome: &mut ComposeDownOutcome,
-) -> Result<bool> {
+) -> Result<ClaimFate> {
     let name = &claim.name;
     let is_user = |other: &&ComposeServiceRecord| claimed_bridge_name(other) == Some(name.as_str());
     let other_services: Vec<_> = others.iter().filter(is_user).collect();
@@ -324,7 +361,7 @@ fn release_bridge_and_delete_if_unused(
     let lock = ctx.lock_bridge(name)?;
     let existing = super::find_claimed_bridge(ctx, claim)?;
     if existing.is_none() && usage.is_removed_when_released_by(&record.into(), claim.created) {
-        return bridge_record::delete(ctx, name).map(|_| true);
+        return bridge_record::delete(ctx, name).map(|_| ClaimFate::Dropped);
     }
     drop(lock);
 
@@ -337,17 +374,30 @@ fn release_bridge_and_delete_if_unused(
         {
             remove_unshared_bridge_addresses(ctx, record, claim, &other_services, &existing)?;
         }
-        return Ok(true);
+        return Ok(ClaimFate::Dropped);
     }
 
-    // Otherwise release the bridge, which deletes it if no other user remains.
-    let is_creator = match &existing {
+    release_bridge_as_last_service(ctx, record, claim, existing.as_ref(), outcome)
+}
+
+/// Releases a bridge that no other service uses, which deletes it if no other user remains.
+fn release_bridge_as_last_service(
+    ctx: &Context,
+    record: &ComposeServiceRecord,
+    claim: &BridgeClaim,
+    existing: Option<&super::ObservedBridge>,
+    outcome: &mut ComposeDownOutcome,
+) -> Result<ClaimFate> {
+    let name = &claim.name;
+    let is_creator = match existing {
         Some(existing) => is_bridge_created_by_service(ctx, record, claim, existing)?,
         None => claim.created,
     };
-    if is_creator && !claim.ovs && existing.is_some_and(|existing| !existing.is_permanent) {
-        // The bridge is not marked as permanent: `up` was killed before marking it, or an
-        // attachment created it. Finish creating the bridge as `up` would.
+
+    // The bridge lacks its permanent mark if `up` was killed before marking it, or if an attachment
+    // created it. Finish creating the bridge as `up` would, so that the release finds it complete.
+    let lacks_permanent_mark = existing.is_some_and(|existing| !existing.is_permanent);
+    if is_creator && !claim.ovs && lacks_permanent_mark {
         let config = DesiredBridgeConfig {
             compose: true,
             ..DesiredBridgeConfig::with_defaults(name)
@@ -355,6 +405,7 @@ fn release_bridge_and_delete_if_unused(
         bridge::add(ctx, &config)?;
     }
 
+    let object = NetworkBridgeOrTunnelName::Bridge(name.clone());
     let removal = release_and_delete_if_last_user(ctx, &object, &record.into(), is_creator);
     outcome.record_removal_result(format!("bridge {name}"), removal)
 }
@@ -377,23 +428,34 @@ fn remove_unshared_bridge_addresses(
         return Ok(());
     }
 
-    let requests_address = |service: &ComposeServiceRecord, ip: &ipnetwork::IpNetwork| {
-        service
-            .raw_options
-            .contains(&format!("bridge-address={ip}"))
+    let is_unshared = |ip: &IpNetwork| {
+        requests_bridge_address(record, *ip)
+            && !users.iter().any(|user| requests_bridge_address(user, *ip))
     };
-    let is_unshared = |ip: &ipnetwork::IpNetwork| {
-        requests_address(record, ip) && !users.iter().any(|user| requests_address(user, ip))
-    };
-
-    // Collect the addresses to remove, both from the bridge's record and from the bridge itself.
-    // Keep those that other services need.
-    let recorded = bridge_record::find(ctx, &claim.name)?.and_then(|bridge| bridge.config);
-    let mut to_remove = recorded.map(|config| config.addresses).unwrap_or_default();
-    to_remove.retain(|ip| !existing.addresses.contains(ip));
-    to_remove.extend(&existing.addresses);
+    let mut to_remove = list_recorded_and_actual_addresses(ctx, claim, existing)?;
     to_remove.retain(is_unshared);
     bridge::addresses::remove_from_record_and_bridge(ctx, &claim.name, &to_remove)
+}
+
+/// Returns whether a service's options, which are stored as `option=value`, give its bridge `ip`.
+fn requests_bridge_address(service: &ComposeServiceRecord, ip: IpNetwork) -> bool {
+    service
+        .raw_options
+        .contains(&format!("bridge-address={ip}"))
+}
+
+/// Returns the addresses that only the bridge's record has, followed by those on the bridge.
+fn list_recorded_and_actual_addresses(
+    ctx: &Context,
+    claim: &BridgeClaim,
+    existing: &super::ObservedBridge,
+) -> Result<Vec<IpNetwork>> {
+    let config = bridge_record::find(ctx, &claim.name)?.and_then(|bridge| bridge.config);
+    let recorded = config.map(|config| config.addresses).unwrap_or_default();
+    let only_recorded = recorded
+        .iter()
+        .filter(|ip| !existing.addresses.contains(ip));
+    Ok(only_recorded.chain(&existing.addresses).copied().collect())
 }
 
 /// Marks the service's record as `leaving` in the store, and returns the marked record.

@@ -1,7 +1,12 @@
 //! Changes a Compose service from its recorded options to edited ones.
 //!
 //! The service's record holds both the old and the new options until the edit is complete. After a
-//! failure or a crash, the edit is undone by running it in the opposite direction.
+//! failure or a crash, the edit is undone by running it in the opposite direction. Start at
+//! `apply_changed_options_or_roll_back`; `ServiceEdit::apply` does the work.
+//!
+//! An *object* is a bridge, a network or a tunnel, and a *claim* is the record's entry for an
+//! object that the service uses. A *leaving* service is being taken down. A *sibling* is another
+//! service of the same project. An `auto` address is one that netpipe chooses.
 
 use std::net::IpAddr;
 
@@ -104,114 +109,6 @@ pub(super) fn restore_options_after_killed_edit(
     Ok(edit.apply(record)?.record)
 }
 
-/// Returns a service's recorded options, with the addresses that `auto` has chosen, and without the
-/// objects that `down` has already removed.
-fn read_recorded_service_options(
-    ctx: &Context,
-    updater: &dyn OptionParserAndNetworkUpdater,
-    record: &ComposeServiceRecord,
-) -> Result<DeclaredNetworkResources> {
-    let mut options = resolve_link_altnames(ctx, updater.parse_options(&record.raw_options)?)?;
-    options.raw_options.clone_from(&record.raw_options);
-    if let Some(((name, spec), claim)) = options.network.as_mut().zip(record.network.as_ref())
-        && *name == claim.name
-    {
-        spec.clone_from(&claim.spec);
-    }
-
-    if record.leaving {
-        if record.bridge.is_none() {
-            options.bridge = None;
-        }
-        if record.network.is_none() {
-            options.network = None;
-        }
-        if record.tunnel.is_none() {
-            options.tunnel = None;
-        }
-        options.addresses.clear();
-    }
-
-    fill_in_auto_addresses(ctx, record, &mut options)?;
-    Ok(options)
-}
-
-/// Replaces each `auto` address in `options` with the address that is reserved under its label.
-fn fill_in_auto_addresses(
-    ctx: &Context,
-    record: &ComposeServiceRecord,
-    options: &mut DeclaredNetworkResources,
-) -> Result<()> {
-    let Some((name, _)) = &options.network else {
-        return Ok(());
-    };
-    let mut reservations = ctx.registry()?.compose_reservations(record, name)?;
-    reservations.retain(|(ip, _)| options.addresses.iter().all(|fixed| fixed.ip != Some(*ip)));
-
-    for address in &mut options.addresses {
-        if address.ip.is_none()
-            && let Some(position) = reservations
-                .iter()
-                .position(|(_, label)| *label == address.label)
-        {
-            let (ip, _) = reservations.remove(position);
-            address.ip = Some(ip);
-        }
-    }
-    Ok(())
-}
-
-/// Returns whether `object` is a bridge that `declared` declares without any options.
-fn is_bridge_without_options(
-    object: &NetworkBridgeOrTunnelName,
-    declared: &DeclaredNetworkResources,
-) -> bool {
-    let NetworkBridgeOrTunnelName::Bridge(name) = object else {
-        return false;
-    };
-    let default_config = DesiredBridgeConfig {
-        compose: true,
-        ..DesiredBridgeConfig::with_defaults(name)
-    };
-    declared_bridge_config(declared) == Some(default_config)
-}
-
-/// Returns the configuration of the bridge that a service declares. Returns `None` if the service
-/// declares no bridge, or if the options are invalid, which `up` reports later.
-fn declared_bridge_config(declared: &DeclaredNetworkResources) -> Option<DesiredBridgeConfig> {
-    let bridge = declared.bridge.as_ref()?;
-    build_bridge_request(bridge, bridge.is_ovs()).ok()
-}
-
-/// Returns whether `object` has the same options in `a` and `b`. The order of list items is
-/// ignored, because a service's record stores them sorted.
-fn object_has_same_options_in_both(
-    object: &NetworkBridgeOrTunnelName,
-    a: &DeclaredNetworkResources,
-    b: &DeclaredNetworkResources,
-) -> bool {
-    let sorted_bridge = |declared| {
-        let mut bridge = declared_bridge_config(declared)?;
-        bridge.addresses.sort();
-        bridge.ports.sort();
-        Some(bridge)
-    };
-    let sorted_tunnel = |declared: &DeclaredNetworkResources| {
-        let mut tunnel = declared.tunnel.clone()?;
-        tunnel.peers.extend(tunnel.remote.take());
-        tunnel.peers.sort();
-        tunnel.addresses.sort_by_key(|address| address.ip);
-        tunnel.routes.sort();
-        Some(tunnel)
-    };
-
-    match object {
-        NetworkBridgeOrTunnelName::Bridge(_) => sorted_bridge(a) == sorted_bridge(b),
-        NetworkBridgeOrTunnelName::Network(_) => a.network == b.network,
-        NetworkBridgeOrTunnelName::Tunnel(_) => sorted_tunnel(a) == sorted_tunnel(b),
-    }
-}
-
 /// A change of one service's objects from the options `from` to the options `to`.
 struct ServiceEdit<'a> {
     ctx: &'a Context,
@@ -221,6 +118,78 @@ struct ServiceEdit<'a> {
 }
 
 impl ServiceEdit<'_> {
+    /// Releases the objects that the new options drop, changes those that stay, creates the new
+    /// ones, and commits the service's record.
+    fn apply(&self, record: ComposeServiceRecord) -> Result<ComposeUpOutcome> {
+        let repaired = self.recreate_missing_bridge(record)?;
+        let is_dropped =
+            |object: &NetworkBridgeOrTunnelName| self.would_release_object(&repaired, object);
+        let (kept, removed) =
+            down::delete_objects_no_longer_declared(self.ctx, &repaired, is_dropped)?;
+        let changed = self.change_kept_objects(&kept)?;
+        let completed = up::create_objects_and_commit_edit(self.ctx, &kept, self.to)?;
+        Ok(ComposeUpOutcome {
+            changed,
+            removed,
+            ..completed
+        })
+    }
+
+    /// Recreates a bridge that a reboot has removed. Returns the record as reread afterwards,
+    /// because the repair writes the bridge's new index into the claim.
+    fn recreate_missing_bridge(
+        &self,
+        record: ComposeServiceRecord,
+    ) -> Result<ComposeServiceRecord> {
+        if let Some(claim) = &record.bridge {
+            bridge::repair::recreate_if_missing(self.ctx, &claim.name)?;
+        }
+        let reread = super::find_service_record(self.ctx, &record.project, &record.service)?;
+        Ok(reread.unwrap_or(record))
+    }
+
+    /// Changes the objects whose options differ and that no other user protects. Returns their
+    /// descriptions.
+    fn change_kept_objects(&self, record: &ComposeServiceRecord) -> Result<Vec<String>> {
+        // Reverse the order of removal, so that the bridge changes first. The network and the
+        // tunnel depend on it.
+        let in_removal_order = network_objects_of_compose_service(record);
+
+        let mut changed = Vec::new();
+        for (object, is_creator) in in_removal_order.into_iter().rev() {
+            self.ctx.interrupt.fail_if_interrupted()?;
+            if object_has_same_options_in_both(&object, self.from, self.to)
+                || !self.find_blocking_users(record, &object)?.is_empty()
+            {
+                continue;
+            }
+
+            if !is_creator {
+                // The service that created the object would not recognise the object after the
+                // change, so allow the last user to remove it.
+                mark_removable_by_last_user(self.ctx, &object)?;
+            }
+            self.change_object(record, &object)?;
+            changed.push(object.to_string());
+        }
+        Ok(changed)
+    }
+
+    /// Returns whether the edit replaces or drops the claimed bridge.
+    fn would_release_bridge(&self, record: &ComposeServiceRecord) -> bool {
+        let Some(claim) = &record.bridge else {
+            return false;
+        };
+
+        // A bridge cannot change between Linux and Open vSwitch in place. But a new kind in the
+        // options is no change if the claimed bridge already has that kind.
+        let is_ovs = |declared| declared_bridge_config(declared).map(|bridge| bridge.ovs);
+        let declares_new_kind = is_ovs(self.to) != is_ovs(self.from);
+        let bridge_has_new_kind = is_ovs(self.to) == Some(claim.ovs);
+        let keeps_name = self.to.bridge_name() == Some(&claim.name);
+        !keeps_name || (declares_new_kind && !bridge_has_new_kind)
+    }
+
     /// Returns whether the edit releases `object`, as opposed to keeping it or changing it in
     /// place.
     fn would_release_object(
@@ -228,12 +197,7 @@ impl ServiceEdit<'_> {
         record: &ComposeServiceRecord,
         object: &NetworkBridgeOrTunnelName,
     ) -> bool {
-        let is_ovs = |declared| declared_bridge_config(declared).map(|bridge| bridge.ovs);
-        let drops_bridge = record.bridge.as_ref().is_some_and(|claim| {
-            let changes_kind =
-                is_ovs(self.from) != is_ovs(self.to) && is_ovs(self.to) != Some(claim.ovs);
-            changes_kind || self.to.bridge_name() != Some(&claim.name)
-        });
+        let drops_bridge = self.would_release_bridge(record);
 
         match object {
             NetworkBridgeOrTunnelName::Bridge(_) => drops_bridge,
@@ -248,10 +212,10 @@ impl ServiceEdit<'_> {
         }
     }
 
-    /// Returns the other users of `object`, which prevent this edit from changing it. Services of
-    /// the same project count only if their options conflict with the edit. If the object is meant
-    /// to outlive its last user, returns just `ObjectUser::Command`.
-    fn find_other_users(
+    /// Returns the users of `object` that prevent this edit from changing it. Siblings count only
+    /// if their options conflict with the edit. An object that outlives its last user belongs to
+    /// the command that added it, so that command is then the only user returned.
+    fn find_blocking_users(
         &self,
         record: &ComposeServiceRecord,
         object: &NetworkBridgeOrTunnelName,
@@ -339,25 +303,25 @@ impl ServiceEdit<'_> {
         object: &NetworkBridgeOrTunnelName,
     ) -> Result<()> {
         let ctx = self.ctx;
-        let others = self.find_other_users(record, object)?;
+        let others = self.find_blocking_users(record, object)?;
         if others.is_empty() {
-            return self.validate_change_of_unshared_object(record, object);
+            return self.validate_change_of_project_object(record, object);
         }
 
         // An object that has other users is never changed, so it must match the new options already.
-        let already_matches = match (object, &self.to.network, &self.to.tunnel) {
-            (NetworkBridgeOrTunnelName::Network(name), Some((_, spec)), _) => {
-                let network = ctx.registry()?.network_record(name)?;
-                if network.is_none_or(|network| network.spec == *spec) {
+        // The service keeps the object, so the new options declare it.
+        let already_matches = match object {
+            NetworkBridgeOrTunnelName::Network(name) => {
+                // A network that matches needs no warning.
+                if self.find_network_with_other_spec(name)?.is_none() {
                     return Ok(());
                 }
                 false
             }
-            (NetworkBridgeOrTunnelName::Tunnel(_), _, Some(spec)) => {
-                tunnel::dry_run_add(ctx, spec, tunnel::ExistingTunnelPolicy::Respect)
-                    .is_ok_and(|steps| steps.is_empty())
+            NetworkBridgeOrTunnelName::Tunnel(_) => self.shared_tunnel_needs_no_change(),
+            NetworkBridgeOrTunnelName::Bridge(_) => {
+                self.shared_bridge_needs_no_change(record, &others)
             }
-            _ => self.shared_bridge_needs_no_change(record, &others),
         };
 
         let others = join_with_commas(&others);
@@ -380,7 +344,7 @@ impl ServiceEdit<'_> {
 
     /// Validates a change to an object that only services of this project use, and warns if other
     /// services are affected.
-    fn validate_change_of_unshared_object(
+    fn validate_change_of_project_object(
         &self,
         record: &ComposeServiceRecord,
         object: &NetworkBridgeOrTunnelName,
@@ -397,14 +361,31 @@ impl ServiceEdit<'_> {
         }
 
         if let NetworkBridgeOrTunnelName::Network(name) = object
-            && let Some((_, spec)) = &self.to.network
-            && let Some(network) = ctx.registry()?.network_record(name)?
-            && network.spec != *spec
+            && let Some((_, new_spec)) = &self.to.network
+            && let Some(network) = self.find_network_with_other_spec(name)?
         {
-            validate_network_change(ctx, name, &network, spec, &[])
+            let moving_attachments = [];
+            validate_network_change(ctx, name, &network, new_spec, &moving_attachments)
                 .map_err(|error| error.with_hint(format!("or {COMPOSE_DOWN_FIRST_HINT}")))?;
         }
         Ok(())
+    }
+
+    /// Returns the record of the network `name` if its spec differs from the new options.
+    fn find_network_with_other_spec(&self, name: &NetworkName) -> Result<Option<NetworkRecord>> {
+        let Some((_, new_spec)) = &self.to.network else {
+            return Ok(None);
+        };
+        let network = self.ctx.registry()?.network_record(name)?;
+        Ok(network.filter(|network| network.spec != *new_spec))
+    }
+
+    fn shared_tunnel_needs_no_change(&self) -> bool {
+        let Some(spec) = &self.to.tunnel else {
+            return false;
+        };
+        tunnel::dry_run_add(self.ctx, spec, tunnel::ExistingTunnelPolicy::Respect)
+            .is_ok_and(|steps| steps.is_empty())
     }
 
     fn shared_bridge_needs_no_change(
@@ -433,50 +414,7 @@ impl ServiceEdit<'_> {
         })
     }
 
-    /// Releases the objects that the new options drop, changes those that stay, creates the new
-    /// ones, and commits the service's record.
-    fn apply(&self, mut record: ComposeServiceRecord) -> Result<ComposeUpOutcome> {
-        // Recreate a bridge that a reboot has removed, and reread the record: the repair writes the
-        // bridge's new index into the claim.
-        if let Some(claim) = &record.bridge {
-            bridge::repair::recreate_if_missing(self.ctx, &claim.name)?;
-        }
-        record = super::find_service_record(self.ctx, &record.project, &record.service)?
-            .unwrap_or(record);
-
-        let (record, removed) =
-            down::delete_objects_no_longer_declared(self.ctx, &record, |object| {
-                self.would_release_object(&record, object)
-            })?;
-
-        // Change the bridge first, because the network and the tunnel depend on it.
-        let mut changed = Vec::new();
-        for (object, is_creator) in network_objects_of_compose_service(&record)
-            .into_iter()
-            .rev()
-        {
-            self.ctx.interrupt.fail_if_interrupted()?;
-            if !object_has_same_options_in_both(&object, self.from, self.to)
-                && self.find_other_users(&record, &object)?.is_empty()
-            {
-                if !is_creator {
-                    // The service that created the object would not recognise the object after the
-                    // change, so allow the last user to remove it.
-                    mark_removable_by_last_user(self.ctx, &object)?;
-                }
-                self.change_object(&record, &object)?;
-                changed.push(object.to_string());
-            }
-        }
-
-        let completed = up::create_objects_and_commit_edit(self.ctx, &record, self.to)?;
-        Ok(ComposeUpOutcome {
-            changed,
-            removed,
-            ..completed
-        })
-    }
-
+    /// Gives one object its new options.
     fn change_object(
         &self,
         record: &ComposeServiceRecord,
@@ -566,5 +504,119 @@ impl ServiceEdit<'_> {
             down::mark_service_record_for_removal(self.ctx, &restored)?;
         }
         Ok(())
+    }
+}
+
+/// Returns a service's recorded options, with the addresses that `auto` has chosen, and without the
+/// objects that `down` has already removed.
+fn read_recorded_service_options(
+    ctx: &Context,
+    updater: &dyn OptionParserAndNetworkUpdater,
+    record: &ComposeServiceRecord,
+) -> Result<DeclaredNetworkResources> {
+    let mut options = resolve_link_altnames(ctx, updater.parse_options(&record.raw_options)?)?;
+    options.raw_options.clone_from(&record.raw_options);
+    if let Some((name, spec)) = &mut options.network
+        && let Some(claim) = &record.network
+        && *name == claim.name
+    {
+        spec.clone_from(&claim.spec);
+    }
+    if record.leaving {
+        drop_released_objects(&mut options, record);
+    }
+
+    fill_in_auto_addresses(ctx, record, &mut options)?;
+    Ok(options)
+}
+
+/// Removes from `options` what a leaving service has released: its addresses, and each object for
+/// which its record has no claim left.
+fn drop_released_objects(options: &mut DeclaredNetworkResources, record: &ComposeServiceRecord) {
+    if record.bridge.is_none() {
+        options.bridge = None;
+    }
+    if record.network.is_none() {
+        options.network = None;
+    }
+    if record.tunnel.is_none() {
+        options.tunnel = None;
+    }
+    options.addresses.clear();
+}
+
+/// Replaces each `auto` address in `options` with the address that is reserved under its label.
+fn fill_in_auto_addresses(
+    ctx: &Context,
+    record: &ComposeServiceRecord,
+    options: &mut DeclaredNetworkResources,
+) -> Result<()> {
+    let Some((name, _)) = &options.network else {
+        return Ok(());
+    };
+    let mut reservations = ctx.registry()?.compose_reservations(record, name)?;
+    reservations.retain(|(ip, _)| options.addresses.iter().all(|fixed| fixed.ip != Some(*ip)));
+
+    for address in &mut options.addresses {
+        if address.ip.is_none()
+            && let Some(position) = reservations
+                .iter()
+                .position(|(_, label)| *label == address.label)
+        {
+            let (ip, _) = reservations.remove(position);
+            address.ip = Some(ip);
+        }
+    }
+    Ok(())
+}
+
+/// Returns whether `object` is a bridge that `declared` declares without any options.
+fn is_bridge_without_options(
+    object: &NetworkBridgeOrTunnelName,
+    declared: &DeclaredNetworkResources,
+) -> bool {
+    let NetworkBridgeOrTunnelName::Bridge(name) = object else {
+        return false;
+    };
+    let default_config = DesiredBridgeConfig {
+        compose: true,
+        ..DesiredBridgeConfig::with_defaults(name)
+    };
+    declared_bridge_config(declared) == Some(default_config)
+}
+
+/// Returns the configuration of the bridge that a service declares. Returns `None` if the service
+/// declares no bridge, or if the options are invalid, which `up` reports later.
+fn declared_bridge_config(declared: &DeclaredNetworkResources) -> Option<DesiredBridgeConfig> {
+    let bridge = declared.bridge.as_ref()?;
+    build_bridge_request(bridge, bridge.is_ovs()).ok()
+}
+
+/// Returns whether `object` has the same options in `a` and `b`. The order of list items is
+/// ignored, because a service's record stores them sorted.
+fn object_has_same_options_in_both(
+    object: &NetworkBridgeOrTunnelName,
+    a: &DeclaredNetworkResources,
+    b: &DeclaredNetworkResources,
+) -> bool {
+    let sorted_bridge = |declared| {
+        let mut bridge = declared_bridge_config(declared)?;
+        bridge.addresses.sort();
+        bridge.ports.sort();
+        Some(bridge)
+    };
+    let sorted_tunnel = |declared: &DeclaredNetworkResources| {
+        let mut tunnel = declared.tunnel.clone()?;
+        tunnel.peers.extend(tunnel.remote.take());
+        tunnel.peers.sort();
+        tunnel.addresses.sort_by_key(|address| address.ip);
+        tunnel.routes.sort();
+        Some(tunnel)
+    };
+
+    match object {
+        NetworkBridgeOrTunnelName::Bridge(_) => sorted_bridge(a) == sorted_bridge(b),
+        NetworkBridgeOrTunnelName::Network(_) => a.network == b.network,
+        NetworkBridgeOrTunnelName::Tunnel(_) => sorted_tunnel(a) == sorted_tunnel(b),
     }
 }

@@ -1,11 +1,16 @@
-//! netpipe as a Compose provider: `up` creates a bridge, a network, a tunnel and reserved
-//! addresses, and `down` removes them.
+//! netpipe as a Compose provider. For `up`, `ensure_service_network_objects` creates a bridge, a
+//! network, a tunnel and reserved addresses. For `down`, `remove_service_network_objects` removes
+//! them.
 //!
 //! Services may share a bridge, a network or a tunnel. Each service's record lists the objects that
 //! the service uses (its claims), and which of them were created for it. A service that goes down
 //! transfers the objects created for it to another user, and the last user removes them. If an
 //! object is still in use at that point, usually by attachments, the record stays as `leaving`
 //! until the last detach or `gc` removes the object and the record.
+//!
+//! A record is *unfinished* while its service is leaving, or has not come up completely. An *edit*
+//! is an `up` that changes a running service's options; the record's `edit` holds the new options
+//! until it ends.
 //!
 //! Objects may also have users other than this host's services: see [`crate::object_claims`].
 //!
@@ -49,7 +54,7 @@ pub fn ensure_service_network_objects(
     with_error_context(&format!("cannot bring up `{project}/{service}`"), || {
         let _lock = lock_all_claims_on_host(ctx)?;
         let existing = match find_service_or_reject_other_netns(ctx, project, service)? {
-            Some(record) => undo_unfinished_operation(ctx, updater, record, declared)?,
+            Some(record) => clean_up_interrupted_command(ctx, updater, record, declared)?,
             None => None,
         };
         if let Some(existing) = &existing
@@ -70,7 +75,7 @@ pub fn ensure_service_network_objects(
 
 /// Cleans up after an interrupted `up` or `down` of a Compose service. Does nothing if that command
 /// had the same options as `declared`. Returns the service's record if it still exists.
-fn undo_unfinished_operation(
+fn clean_up_interrupted_command(
     ctx: &Context,
     updater: &dyn OptionParserAndNetworkUpdater,
     record: ComposeServiceRecord,
@@ -81,18 +86,26 @@ fn undo_unfinished_operation(
         return Ok(Some(record));
     }
 
-    let mut remaining = Some(record.clone());
-    if record.is_unfinished() {
-        down::delete_unused_objects_and_record(
-            &ctx.to_uninterruptible(),
-            &down::mark_service_record_for_removal(ctx, &record)?,
-        )?;
-        remaining = find_service_record(ctx, &record.project, &record.service)?;
-    }
-    match remaining {
-        Some(record) => edit::restore_options_after_killed_edit(ctx, updater, record).map(Some),
-        None => Ok(None),
-    }
+    let remaining = if record.is_unfinished() {
+        take_down_unfinished_service(ctx, &record)?
+    } else {
+        Some(record)
+    };
+    let Some(record) = remaining else {
+        return Ok(None);
+    };
+    edit::restore_options_after_killed_edit(ctx, updater, record).map(Some)
+}
+
+/// Removes what an unfinished service has left. Returns its record if an object is still in use.
+fn take_down_unfinished_service(
+    ctx: &Context,
+    record: &ComposeServiceRecord,
+) -> Result<Option<ComposeServiceRecord>> {
+    let uninterruptible = ctx.to_uninterruptible();
+    let leaving = down::mark_service_record_for_removal(ctx, record)?;
+    down::delete_unused_objects_and_record(&uninterruptible, &leaving)?;
+    find_service_record(ctx, &record.project, &record.service)
 }
 
 /// Restores the options that a service had before a killed command began to change them. Returns
@@ -250,7 +263,7 @@ pub fn delete_stopped_service_leftovers(
 }
 
 /// Returns a service's record. Fails if the service is up in another network namespace of this
-/// host.
+/// host, which the record identifies by its boot ID and the namespace's cookie.
 fn find_service_or_reject_other_netns(
     ctx: &Context,
     project: &ComposeName,
@@ -265,10 +278,13 @@ fn find_service_or_reject_other_netns(
     }
 }
 
+/// The interface index of a bridge whose index is not known. The kernel's indexes start at 1.
+const UNKNOWN_INDEX: u32 = 0;
+
 /// The current state of a Linux or Open vSwitch bridge on the host.
 #[derive(Debug)]
 pub(super) struct ObservedBridge {
-    /// The bridge's interface index, or zero if it is unknown.
+    /// The bridge's interface index, or `UNKNOWN_INDEX`.
     pub index: u32,
     /// Whether netpipe created the bridge.
     pub is_created_by_netpipe: bool,
@@ -287,7 +303,7 @@ pub(super) fn find_claimed_bridge(
         let existing = ovs_bridge::find(ctx, &claim.name)?;
         return Ok(existing.map(|existing| ObservedBridge {
             // ovs-vswitchd recreates the link at each start, so the index identifies nothing.
-            index: 0,
+            index: UNKNOWN_INDEX,
             is_created_by_netpipe: ovs_port_owner::is_netpipe_bridge(&existing.bridge),
             is_permanent: existing.bridge.owner_mark() == Some(PERMANENT_BRIDGE_OWNER_MARK),
             addresses: existing
@@ -342,9 +358,10 @@ pub(super) fn is_bridge_created_by_service(
         return Ok(true);
     }
 
-    let index_is_unknown =
-        claim.index == 0 && (record.state == RecordState::Pending || record.edit.is_some());
-    Ok(record.boot_id == ctx.boot_id()? && (index_is_unknown || claim.index == bridge.index))
+    // An `up` or an edit that was killed may have created the bridge without recording its index.
+    let is_up_unfinished = record.state == RecordState::Pending || record.edit.is_some();
+    let is_index_unrecorded = claim.index == UNKNOWN_INDEX && is_up_unfinished;
+    Ok(record.boot_id == ctx.boot_id()? && (is_index_unrecorded || claim.index == bridge.index))
 }
 
 /// Returns this host's Compose services that are not going down, other than the service in

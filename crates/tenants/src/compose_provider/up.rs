@@ -1,12 +1,15 @@
 //! Creates the objects of a Compose service: its bridge, network, tunnel and reserved addresses. A
 //! claim is the entry in a service's record which says that the service uses an object, and whether
 //! the object was created for the service.
+//!
+//! Start at `create_missing_network_objects`. It first records the claims, then creates the
+//! objects, and finally commits the record together with the reserved addresses.
 
 use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
-use super::{down, is_bridge_created_by_service};
+use super::{UNKNOWN_INDEX, down, is_bridge_created_by_service};
 use crate::ipam::network;
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
@@ -20,7 +23,8 @@ use netpipe_registry::compose::{
 use netpipe_registry::record::{RECORD_VERSION, RecordState};
 use netpipe_registry::{Registry, pool};
 use netpipe_spec::{
-    ComposeName, DeclaredNetworkResources, NetworkName, NetworkSpec, ProviderBridge, TunnelSpec,
+    ComposeName, DeclaredNetworkResources, IfName, NetworkName, NetworkSpec, ProviderBridge,
+    TunnelSpec,
 };
 
 /// The result of `up`. `created`, `changed` and `removed` describe objects for the user.
@@ -45,34 +49,46 @@ pub(super) fn create_missing_network_objects(
     service: &ComposeName,
     declared: &DeclaredNetworkResources,
 ) -> Result<ComposeUpOutcome> {
-    let was_up = existing.is_some_and(|old| old.state == RecordState::Active && !old.leaving);
+    let running = existing.filter(|old| old.state == RecordState::Active && !old.leaving);
     let mut record = restore_bridge_and_build_record(ctx, existing, project, service, declared)?;
-    if was_up && let Some(existing) = existing {
+    if let Some(running) = running {
         // The record keeps the old options until all new objects exist.
-        record.raw_options.clone_from(&existing.raw_options);
+        record.raw_options.clone_from(&running.raw_options);
     }
     if existing != Some(&record) {
         ctx.registry()?.upsert_record(existing, &record)?;
     }
 
     let mut operation = UpOperation::new(ctx, record);
-    if let Err(error) = operation.create_and_commit(declared, was_up) {
-        let record_to_restore = if was_up { existing } else { None };
-        return Err(operation.roll_back(record_to_restore, error));
+    let result = match running {
+        Some(_) => operation.create_and_commit(declared),
+        // Only a service that was not running can be rolled back after the commit, so only then is
+        // a fault injected there.
+        None => operation
+            .create_and_commit(declared)
+            .and_then(|()| fault_injection::inject_if_due("the commit")),
+    };
+    if let Err(error) = result {
+        return Err(operation.roll_back(running, error));
     }
 
-    // Warn if hosts behind a tunnel may choose the same `auto` addresses.
+    warn_if_auto_addresses_may_collide(ctx, declared);
+    Ok(operation.outcome)
+}
+
+/// Warns if hosts behind a tunnel may choose the same `auto` addresses as this host.
+fn warn_if_auto_addresses_may_collide(ctx: &Context, declared: &DeclaredNetworkResources) {
     let has_auto_address = declared
         .addresses
         .iter()
         .any(|address| address.ip.is_none());
     if has_auto_address
-        && let (Some(bridge), Some((_, spec))) = (&declared.bridge, &declared.network)
+        && let Some(bridge) = &declared.bridge
+        && let Some((_, spec)) = &declared.network
     {
         let segment = netpipe_registry::segment::Segment::new(&bridge.link.name, declared.vlan);
         netpipe_host::ipam_warning::warn_if_tunnel_peers_may_reuse_ip(ctx, &segment, spec);
     }
-    Ok(operation.outcome)
 }
 
 /// Creates the objects that an edit adds, and commits the edit. On failure, the caller undoes the
@@ -102,7 +118,7 @@ pub(super) fn create_objects_and_commit_edit(
     ctx.registry()?.update_record(existing, &record)?;
 
     let mut operation = UpOperation::new(ctx, record);
-    operation.create_and_commit(declared, true)?;
+    operation.create_and_commit(declared)?;
     Ok(operation.outcome)
 }
 
@@ -151,11 +167,8 @@ fn restore_bridge_and_build_record(
     };
 
     if let Some(declared_bridge) = &declared.bridge {
-        record.bridge = Some(restore_bridge_and_build_claim(
-            ctx,
-            existing,
-            declared_bridge,
-        )?);
+        recreate_bridge_of_other_user(ctx, existing, &declared_bridge.link.name)?;
+        record.bridge = Some(build_bridge_claim(ctx, existing, declared_bridge)?);
     }
     if let Some((name, spec)) = &declared.network {
         let claim = existing.and_then(|existing| existing.network.as_ref());
@@ -191,23 +204,28 @@ fn build_tunnel_claim(
     })
 }
 
+/// Recreates the bridge if a reboot has removed it, unless it was created for the service
+/// `existing`. Otherwise the service would claim to have created another user's bridge.
+fn recreate_bridge_of_other_user(
+    ctx: &Context,
+    existing: Option<&ComposeServiceRecord>,
+    name: &IfName,
+) -> Result<()> {
+    let old_claim = existing.and_then(|existing| existing.bridge.as_ref());
+    if old_claim.is_none_or(|claim| !claim.created) {
+        bridge::repair::recreate_if_missing(ctx, name)?;
+    }
+    Ok(())
+}
+
 /// Builds the claim for the declared bridge, which says whether the bridge counts as created by
 /// this service.
-fn restore_bridge_and_build_claim(
+fn build_bridge_claim(
     ctx: &Context,
     existing: Option<&ComposeServiceRecord>,
     declared_bridge: &ProviderBridge,
 ) -> Result<BridgeClaim> {
     let name = &declared_bridge.link.name;
-    // Recreate another user's bridge that a reboot has removed, so that the missing bridge is not
-    // claimed as created by this service.
-    let was_created_by_service = existing
-        .and_then(|existing| existing.bridge.as_ref())
-        .is_some_and(|claim| claim.created);
-    if !was_created_by_service {
-        bridge::repair::recreate_if_missing(ctx, name)?;
-    }
-
     let ovs = match declared_bridge.link.kind {
         None if super::is_ifname_used_on_host(ctx, name)? => ovs_bridge::exists(ctx, name)?,
         _ => declared_bridge.is_ovs(),
@@ -216,29 +234,40 @@ fn restore_bridge_and_build_claim(
         name: name.clone(),
         ovs,
         created: false,
-        index: 0,
+        index: UNKNOWN_INDEX,
     };
 
-    let Some(observed) = super::find_claimed_bridge(ctx, &claim)? else {
-        claim.created = true;
-        return Ok(claim);
-    };
-
-    claim.index = observed.index;
-    let previous = existing.and_then(|existing| Some((existing, existing.bridge.as_ref()?)));
-    let is_created_by_service = match previous {
-        Some((record, claim)) => is_bridge_created_by_service(ctx, record, claim, &observed)?,
-        None => false,
-    };
-    // An automatically created bridge becomes permanent, as with `netpipe bridge add`, and then
-    // counts as created by the service.
-    claim.created =
-        is_created_by_service || (observed.is_created_by_netpipe && !observed.is_permanent);
+    match super::find_claimed_bridge(ctx, &claim)? {
+        None => claim.created = true,
+        Some(observed) => {
+            claim.index = observed.index;
+            claim.created = counts_as_created_by_service(ctx, existing, &observed)?;
+        }
+    }
     Ok(claim)
 }
 
+/// Returns whether an existing bridge was created for the service `existing`, or was created
+/// automatically. The latter becomes permanent, as with `netpipe bridge add`, and then counts as
+/// created by the service.
+fn counts_as_created_by_service(
+    ctx: &Context,
+    existing: Option<&ComposeServiceRecord>,
+    observed: &super::ObservedBridge,
+) -> Result<bool> {
+    if let Some(record) = existing
+        && let Some(old_claim) = &record.bridge
+        && is_bridge_created_by_service(ctx, record, old_claim, observed)?
+    {
+        return Ok(true);
+    }
+    Ok(observed.is_created_by_netpipe && !observed.is_permanent)
+}
+
+/// One run of `up`, after the service's claims have been recorded.
 struct UpOperation<'a> {
     ctx: &'a Context,
+    /// The result so far. Its record is the working copy, which only the commit stores.
     outcome: ComposeUpOutcome,
     /// The service's record as currently stored, for compare-and-swap.
     stored: ComposeServiceRecord,
@@ -260,25 +289,12 @@ impl<'a> UpOperation<'a> {
         }
     }
 
-    /// Creates the declared objects, and then commits the record. `was_up` says whether the service
-    /// was active before this operation.
-    fn create_and_commit(
-        &mut self,
-        declared: &DeclaredNetworkResources,
-        was_up: bool,
-    ) -> Result<()> {
+    /// Creates the declared objects, and then commits the record.
+    fn create_and_commit(&mut self, declared: &DeclaredNetworkResources) -> Result<()> {
         fault_injection::inject_if_due("the reservation")?;
         self.create_objects(declared)?;
         self.ctx.interrupt.fail_if_interrupted()?;
-        self.commit_record_and_addresses(declared)?;
-
-        // Skip the fault injection point for a service that was already up, because such a service
-        // cannot be rolled back after the commit.
-        if was_up {
-            Ok(())
-        } else {
-            fault_injection::inject_if_due("the commit")
-        }
+        self.commit_record_and_addresses(declared)
     }
 
     fn create_objects(&mut self, declared: &DeclaredNetworkResources) -> Result<()> {
@@ -332,8 +348,8 @@ impl<'a> UpOperation<'a> {
             self.outcome.created.push(format!("bridge {}", claim.name));
         }
 
-        let index =
-            super::find_claimed_bridge(self.ctx, &claim)?.map_or(0, |observed| observed.index);
+        let index = super::find_claimed_bridge(self.ctx, &claim)?
+            .map_or(UNKNOWN_INDEX, |observed| observed.index);
         if let Some(claim) = &mut self.outcome.record.bridge {
             claim.index = index;
         }
@@ -421,13 +437,13 @@ impl<'a> UpOperation<'a> {
         let ctx = self.ctx.to_uninterruptible();
         let registry = ctx.registry()?;
         if let Some(before) = before {
-            registry.roll_back_record(before, Some(before))?;
+            overwrite_record(&registry, before)?;
             return Ok(Vec::new());
         }
 
         let mut leaving = self.outcome.record.clone();
         if let Some(claim) = &mut leaving.bridge
-            && claim.index != 0
+            && claim.index != UNKNOWN_INDEX
         {
             // A bridge that existed before and is still automatic belongs to its attachments, so do
             // not remove it.
@@ -438,9 +454,14 @@ impl<'a> UpOperation<'a> {
         }
 
         leaving.leaving = true;
-        registry.roll_back_record(&leaving, Some(&leaving))?;
+        overwrite_record(&registry, &leaving)?;
         Ok(down::delete_unused_objects_and_record(&ctx, &leaving)?.still_in_use)
     }
+}
+
+/// Writes `record` whatever the store holds, by "rolling back" to the record itself.
+fn overwrite_record(registry: &Registry<'_>, record: &ComposeServiceRecord) -> Result<()> {
+    registry.roll_back_record(record, Some(record))
 }
 
 /// The addresses chosen for a service.
@@ -476,69 +497,96 @@ impl AddressSelection {
         declared: &DeclaredNetworkResources,
     ) -> Result<Self> {
         let registry = &ctx.registry()?;
-        let mut reservations = registry.compose_reservations(record, name)?;
-        let mut chosen = Self::default();
-        let fixed_ips: Vec<IpAddr> = declared
-            .addresses
-            .iter()
-            .filter_map(|request| request.ip)
-            .collect();
+        let mut unmatched = ExistingReservations::read(registry, record, name, declared)?;
         let mut excluded_ips = addresses_excluded_from_auto(declared);
         excluded_ips.extend(ip_and_mac_in_use::list_host_and_gateway_ips(
             ctx,
             &mut ctx.open_host_netlink()?,
         )?);
 
+        let mut chosen = Self::default();
         for request in &declared.addresses {
-            let reserved_ip = take_matching_reservation(
-                &mut reservations,
-                request.ip,
-                request.label.as_deref(),
-                &fixed_ips,
-            );
-            let ip = match (reserved_ip, request.ip) {
-                (Some(ip), _) => ip,
-                (None, Some(ip)) => reclaim_and_require_ip_free(ctx, record, name, spec, ip)?,
-                (None, None) => find_free_address(registry, name, spec, &excluded_ips)?,
+            let label = request.label.as_deref();
+            let ip = if let Some(reserved_ip) = unmatched.take_matching(request.ip, label) {
+                reserved_ip
+            } else {
+                let new_ip = match request.ip {
+                    Some(fixed_ip) => {
+                        reclaim_and_require_ip_free(ctx, record, name, spec, fixed_ip)?
+                    }
+                    None => find_free_address(registry, name, spec, &excluded_ips)?,
+                };
+                chosen.to_reserve.push((
+                    NetworkAndIp::new(name, new_ip),
+                    record.reservation_note(label),
+                ));
+                new_ip
             };
-
-            if reserved_ip.is_none() {
-                let annotation = record.reservation_note(request.label.as_deref());
-                chosen
-                    .to_reserve
-                    .push((NetworkAndIp::new(name, ip), annotation));
-            }
             excluded_ips.push(ip);
             chosen.addresses.push((request.label.clone(), ip));
         }
 
-        // An address whose label changed is overwritten, not freed.
-        reservations.retain(|(ip, _)| !chosen.to_reserve.iter().any(|(key, _)| key.ip == *ip));
-        chosen.to_free = reservations
-            .into_iter()
-            .map(|(ip, _)| NetworkAndIp::new(name, ip))
-            .collect();
+        for Reservation { ip, .. } in unmatched.reservations {
+            // An address whose label changed is overwritten, not freed.
+            let is_reserved_anew = chosen.to_reserve.iter().any(|(key, _)| key.ip == ip);
+            if !is_reserved_anew {
+                chosen.to_free.push(NetworkAndIp::new(name, ip));
+            }
+        }
         Ok(chosen)
     }
 }
 
-/// Removes the reservation that satisfies a request from `reservations`, and returns its address. A
-/// request for `auto` never takes one of the service's `fixed` addresses.
-fn take_matching_reservation(
-    reservations: &mut Vec<(IpAddr, Option<String>)>,
-    requested_ip: Option<IpAddr>,
-    requested_label: Option<&str>,
-    fixed: &[IpAddr],
-) -> Option<IpAddr> {
-    let position = reservations.iter().position(|(ip, label)| {
-        let ip_matches = match requested_ip {
-            Some(requested_ip) => requested_ip == *ip,
-            None => !fixed.contains(ip),
-        };
-        ip_matches && label.as_deref() == requested_label
-    })?;
-    let (ip, _) = reservations.swap_remove(position);
-    Some(ip)
+/// An address that a service has reserved.
+struct Reservation {
+    ip: IpAddr,
+    label: Option<String>,
+}
+
+/// The reservations that a service already has, from which its requests are satisfied first.
+struct ExistingReservations {
+    reservations: Vec<Reservation>,
+    /// The addresses that the service requests explicitly, which an `auto` request never takes.
+    fixed_ips: Vec<IpAddr>,
+}
+
+impl ExistingReservations {
+    fn read(
+        registry: &Registry<'_>,
+        record: &ComposeServiceRecord,
+        network: &NetworkName,
+        declared: &DeclaredNetworkResources,
+    ) -> Result<Self> {
+        let reserved = registry.compose_reservations(record, network)?;
+        Ok(Self {
+            reservations: reserved
+                .into_iter()
+                .map(|(ip, label)| Reservation { ip, label })
+                .collect(),
+            fixed_ips: declared
+                .addresses
+                .iter()
+                .filter_map(|request| request.ip)
+                .collect(),
+        })
+    }
+
+    /// Removes the reservation that satisfies a request, and returns its address. `requested_ip` is
+    /// `None` for `auto`.
+    fn take_matching(
+        &mut self,
+        requested_ip: Option<IpAddr>,
+        requested_label: Option<&str>,
+    ) -> Option<IpAddr> {
+        let position = self.reservations.iter().position(|reservation| {
+            let ip_matches = match requested_ip {
+                Some(requested_ip) => requested_ip == reservation.ip,
+                None => !self.fixed_ips.contains(&reservation.ip),
+            };
+            ip_matches && reservation.label.as_deref() == requested_label
+        })?;
+        Some(self.reservations.swap_remove(position).ip)
+    }
 }
 
 fn find_free_address(
@@ -554,7 +602,8 @@ fn find_free_address(
         ..pool::AddressPool::new(name, spec, used)
     };
 
-    let free = pool.find_free_addresses(registry, 0)?;
+    let lost_races = 0;
+    let free = pool.find_free_addresses(registry, lost_races)?;
     let no_free_address = || Error::conflict(format!("network `{name}` has no free address"));
     free.first().map(IpNetwork::ip).ok_or_else(no_free_address)
 }
@@ -567,13 +616,13 @@ fn reclaim_and_require_ip_free(
     spec: &NetworkSpec,
     ip: IpAddr,
 ) -> Result<IpAddr> {
-    // Check that `ip` is free, unless this service has already reserved it in this network. The
-    // service's reservation in another address space of the same segment still counts as taken:
-    // either that address is in use, or a separate change frees it.
+    // Only the service's reservation in this very network exempts `ip` from the check. Its
+    // reservation in another network on the same layer 2 segment still counts as taken: either that
+    // address is in use, or a separate change frees it.
     let address_record = ctx.registry()?.address_record(name, ip)?;
-    if address_record
-        .is_none_or(|address_record| record.reservation_label(&address_record).is_none())
-    {
+    let is_reserved_by_service = address_record
+        .is_some_and(|address_record| record.reservation_label(&address_record).is_some());
+    if !is_reserved_by_service {
         network::reclaim_and_require_ips_free(
             ctx,
             name,

@@ -1,9 +1,11 @@
-//! Finds the clients that still have connections to the containers of a drained host.
+//! Finds the clients that still have connections to the containers of a drained host, whose
+//! containers are being taken out of service. A backend is a container to which a service balances
+//! connections.
 //!
-//! A proxy that uses discovery (netpipe's list of the containers that can serve it) sends no
-//! further requests to a drained container, but keeps its idle connections for minutes. Only the
-//! container's own sockets distinguish an idle connection from one with a pending request, so this
-//! module reads the sockets too.
+//! A proxy, here, is a client that uses discovery (netpipe's list of the containers that can serve
+//! it). It sends no further requests to a drained container, but keeps its idle connections for
+//! minutes. Only the container's own sockets distinguish an idle connection from one with a pending
+//! request, so this module reads the sockets too. Start at `count_connections_blocking_host_drain`.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -51,6 +53,69 @@ pub struct OpenAndIdleCounts {
     pub uses_discovery: bool,
 }
 
+/// Returns the connections that delay this host's drain. `tracked` has the backends' connection
+/// counts from their routers' conntrack tables.
+pub(super) fn count_connections_blocking_host_drain(
+    ctx: &Context,
+    tracked: &[BackendConnectionCounts],
+) -> Result<Vec<BackendConnectionCounts>> {
+    let mut counts = Vec::new();
+    visit_drain_relevant_tcp_sockets(ctx, |record, _, connections| {
+        let tracked_backend = tracked.iter().find(|backend| backend.owner == record.owner);
+        let open = count_awaited_connections(&connections, tracked_backend);
+        if open > 0 {
+            counts.push(BackendConnectionCounts {
+                owner: record.owner.clone(),
+                open,
+                clients: count_connections_of_first_clients(&connections),
+            });
+        }
+        Ok(())
+    })?;
+    Ok(counts)
+}
+
+/// Returns how many connections of one container the drain waits for: all but the idle ones of
+/// proxies. `tracked` is conntrack's count, if the container is a backend.
+fn count_awaited_connections(
+    connections: &[ClientConnection],
+    tracked: Option<&BackendConnectionCounts>,
+) -> usize {
+    let from_proxies = connections
+        .iter()
+        .filter(|connection| connection.client_uses_discovery)
+        .count();
+    let idle_from_proxies = connections
+        .iter()
+        .filter(|connection| connection.is_idle_proxy_connection())
+        .count();
+
+    let total = match tracked {
+        // Count at least the proxies' sockets: a router that has lost a connection's conntrack
+        // entry recreates it only at the next packet.
+        Some(backend) => backend.open.max(from_proxies),
+        None => connections.len(),
+    };
+    total.saturating_sub(idle_from_proxies)
+}
+
+/// Resets the connections that delay this host's drain, and returns how many were reset.
+pub(super) fn close_connections_blocking_host_drain(ctx: &Context) -> Result<usize> {
+    let mut count = 0;
+    visit_drain_relevant_tcp_sockets(ctx, |_, netns, connections| {
+        let to_reset: Vec<_> = connections
+            .into_iter()
+            .filter(|connection| !connection.is_idle_proxy_connection())
+            .map(|connection| connection.socket)
+            .collect();
+        if let Some(netns) = netns {
+            count += netpipe_exec::connections::reset_tcp_connections(netns, &to_reset)?;
+        }
+        Ok(())
+    })?;
+    Ok(count)
+}
+
 fn is_connection_idle(connection: &AcceptedConnection) -> bool {
     match connection.awaits_answer {
         Some(true) => false,
@@ -81,20 +146,15 @@ fn open_attachment_netns(ctx: &Context, record: &AttachmentRecord, boot_id: &str
     record.is_in_netns(boot_id, cookie).then_some(netns)
 }
 
-/// Calls `visit` for each health-tracked container on this host, with the connections that matter
-/// for a drain: all inbound connections of a backend, and otherwise only those from discovery
-/// clients. If the container's namespace cannot be found, `visit` gets `None` and no connections.
+/// Calls `visit` for each container on this host that is a backend or is listed in discovery, with
+/// the connections that matter for a drain. If the container's namespace cannot be found, `visit`
+/// gets `None` and no connections. Only one namespace is open at a time.
 fn visit_drain_relevant_tcp_sockets(
     ctx: &Context,
     mut visit: impl FnMut(&AttachmentRecord, Option<&Netns>, Vec<ClientConnection>) -> Result<()>,
 ) -> Result<()> {
-    let mut discovery_clients = ctx.registry()?.attachments_with_listing()?;
-    discovery_clients.retain(|attachment| {
-        attachment
-            .listing
-            .as_ref()
-            .is_some_and(|listing| listing.uses_discovery)
-    });
+    let mut proxies = ctx.registry()?.attachments_with_listing()?;
+    proxies.retain(uses_discovery);
 
     for record in ctx.registry()?.health_tracked_attachments()? {
         let netns = open_attachment_netns(ctx, &record, ctx.boot_id()?);
@@ -105,64 +165,47 @@ fn visit_drain_relevant_tcp_sockets(
             None => Vec::new(),
         };
 
-        let has_address =
-            |attachment: &AttachmentRecord, ip| attachment.has_address(record.network.as_ref(), ip);
-        let mut connections = Vec::new();
-        for socket in sockets {
-            let is_inbound =
-                has_address(&record, socket.server) && !has_address(&record, socket.client);
-            if !is_inbound {
-                continue;
-            }
-            let client_uses_discovery = discovery_clients
-                .iter()
-                .any(|client| has_address(client, socket.client));
-            if client_uses_discovery || record.backend.is_some() {
-                connections.push(ClientConnection {
-                    socket,
-                    client_uses_discovery,
-                });
-            }
-        }
-
+        let connections = select_drain_relevant_connections(&record, sockets, &proxies);
         visit(&record, netns.as_ref(), connections)?;
     }
     Ok(())
 }
 
-/// Returns the connections that delay this host's drain. `tracked` has the backends' connection
-/// counts from their routers' conntrack tables.
-pub(super) fn count_connections_blocking_host_drain(
-    ctx: &Context,
-    tracked: &[BackendConnectionCounts],
-) -> Result<Vec<BackendConnectionCounts>> {
-    let mut counts = Vec::new();
-    visit_drain_relevant_tcp_sockets(ctx, |record, _, connections| {
-        let idle_proxy_connections = connections
-            .iter()
-            .filter(|connection| connection.is_idle_proxy_connection())
-            .count();
+/// Returns whether the container is a proxy. Its listing is what discovery records about it.
+fn uses_discovery(attachment: &AttachmentRecord) -> bool {
+    attachment
+        .listing
+        .as_ref()
+        .is_some_and(|listing| listing.uses_discovery)
+}
 
-        let tracked_backend = tracked.iter().find(|backend| backend.owner == record.owner);
-        // Count at least the discovery clients' sockets: a router that has lost a connection's
-        // conntrack entry recreates it only at the next packet.
-        let proxy_connections = connections
+/// Returns the connections of `server` that matter for a drain: all inbound connections of a
+/// backend, and otherwise only those from `proxies`.
+fn select_drain_relevant_connections(
+    server: &AttachmentRecord,
+    sockets: Vec<AcceptedConnection>,
+    proxies: &[AttachmentRecord],
+) -> Vec<ClientConnection> {
+    let has_address =
+        |attachment: &AttachmentRecord, ip| attachment.has_address(server.network.as_ref(), ip);
+
+    let mut connections = Vec::new();
+    for socket in sockets {
+        let is_inbound = has_address(server, socket.server) && !has_address(server, socket.client);
+        if !is_inbound {
+            continue;
+        }
+        let client_uses_discovery = proxies
             .iter()
-            .filter(|connection| connection.client_uses_discovery)
-            .count();
-        let open = tracked_backend.map_or(connections.len(), |backend| {
-            backend.open.max(proxy_connections)
-        });
-        if open > idle_proxy_connections {
-            counts.push(BackendConnectionCounts {
-                owner: record.owner.clone(),
-                open: open - idle_proxy_connections,
-                clients: count_connections_of_first_clients(&connections),
+            .any(|proxy| has_address(proxy, socket.client));
+        if client_uses_discovery || server.backend.is_some() {
+            connections.push(ClientConnection {
+                socket,
+                client_uses_discovery,
             });
         }
-        Ok(())
-    })?;
-    Ok(counts)
+    }
+    connections
 }
 
 /// Counts the connections of up to `MAX_REPORTED_CLIENTS` clients, except idle proxy connections.
@@ -181,21 +224,4 @@ fn count_connections_of_first_clients(
         }
     }
     clients
-}
-
-/// Resets the connections that delay this host's drain, and returns how many were reset.
-pub(super) fn close_connections_blocking_host_drain(ctx: &Context) -> Result<usize> {
-    let mut count = 0;
-    visit_drain_relevant_tcp_sockets(ctx, |_, netns, connections| {
-        let to_reset: Vec<_> = connections
-            .into_iter()
-            .filter(|connection| !connection.is_idle_proxy_connection())
-            .map(|connection| connection.socket)
-            .collect();
-        if let Some(netns) = netns {
-            count += netpipe_exec::connections::reset_tcp_connections(netns, &to_reset)?;
-        }
-        Ok(())
-    })?;
-    Ok(count)
 }

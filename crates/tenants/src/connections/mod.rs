@@ -1,10 +1,14 @@
 //! Reports the open connections and port conflicts of a host's services. Only the host's own kernel
-//! has this information, so other hosts query it through the store. A drained host is one whose
+//! has this information, so other hosts query it through the store: start at
+//! `ask_hosts_to_count_or_close_flows`.
+//!
+//! A backend is a container to which a service balances connections. A drained host is one whose
 //! containers are being taken out of service.
 
 mod clients;
 
 pub use clients::BackendConnectionCounts;
+pub(crate) use clients::OpenAndIdleCounts;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -39,17 +43,18 @@ pub struct HostConnectionCountsReport {
 }
 
 impl HostConnectionCountsReport {
-    fn collect_and_close_if_requested(ctx: &Context, query_kind: HostQueryKind) -> Result<Self> {
+    /// Answers a query about this host. A `Close` query first closes the connections that delay the
+    /// host's drain.
+    fn answer_query(ctx: &Context, query_kind: HostQueryKind) -> Result<Self> {
         let is_drained = ctx.registry()?.drained_hosts()?.contains_key(&ctx.host);
-        let closed =
-            if is_drained && query_kind == HostQueryKind::Close {
-                let result = clients::close_connections_blocking_host_drain(ctx);
-                Some(result.map_err(|error: Error| {
-                    [&[error.to_string()], error.hints()].concat().join("; ")
-                }))
-            } else {
-                None
-            };
+        let closed = if is_drained && query_kind == HostQueryKind::Close {
+            Some(
+                clients::close_connections_blocking_host_drain(ctx)
+                    .map_err(|error| format_with_hints(&error)),
+            )
+        } else {
+            None
+        };
 
         let connections = count_backend_connections(ctx)?;
         // If the kernel cannot list sockets, report `None`, so that the drain waits for all tracked
@@ -68,6 +73,13 @@ impl HostConnectionCountsReport {
             conflicts: fabric_ports::find_ports_taken_on_this_host(ctx)?,
         })
     }
+}
+
+/// Returns an error's message and its hints as one line, for the report.
+fn format_with_hints(error: &Error) -> String {
+    let mut parts = vec![error.to_string()];
+    parts.extend_from_slice(error.hints());
+    parts.join("; ")
 }
 
 /// Counts the connections of this host's backends, with one conntrack dump for each router.
@@ -108,7 +120,7 @@ fn count_router_flows_by_server(
 /// Closes the connections that delay a drain if the query asks for that, and writes this host's
 /// report to the store for the querying hosts.
 pub fn close_if_asked_and_publish_report(ctx: &Context, query_kind: HostQueryKind) -> Result<()> {
-    let report = HostConnectionCountsReport::collect_and_close_if_requested(ctx, query_kind)?;
+    let report = HostConnectionCountsReport::answer_query(ctx, query_kind)?;
     ctx.records
         .publish_query_response(query_kind, encode(&report)?)
 }
@@ -126,7 +138,7 @@ pub fn ask_hosts_to_count_or_close_flows(
     if others.remove(&ctx.host) {
         reports.insert(
             ctx.host.clone(),
-            HostConnectionCountsReport::collect_and_close_if_requested(ctx, query_kind)?,
+            HostConnectionCountsReport::answer_query(ctx, query_kind)?,
         );
     }
     if others.is_empty() {
@@ -134,15 +146,24 @@ pub fn ask_hosts_to_count_or_close_flows(
     }
 
     let agents = host::list_running_agents(ctx.records.kv()?)?;
-    others.retain(|host| agents.contains_key(host) && !ctx.records.is_offline());
-    let responses = ctx
+    others.retain(|host| agents.contains_key(host));
+    if ctx.records.is_offline() {
+        // No host can answer without the store.
+        others.clear();
+    }
+    let result = ctx
         .records
         .publish_query_and_wait(query_kind, &others, &ctx.interrupt);
     ctx.interrupt.fail_if_interrupted()?;
 
-    let responses =
-        responses.inspect_err(|error| tracing::info!(%error, "cannot query other hosts"));
-    for (host, value) in responses.unwrap_or_default() {
+    let responses = match result {
+        Ok(responses) => responses,
+        Err(error) => {
+            tracing::info!(%error, "cannot query other hosts");
+            return Ok(reports);
+        }
+    };
+    for (host, value) in responses {
         if let Ok(report) = decode(&query_kind.response_key(&host), &value) {
             reports.insert(host, report);
         }

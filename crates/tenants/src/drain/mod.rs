@@ -17,15 +17,19 @@ use netpipe_context::Context;
 use netpipe_registry::keys;
 use netpipe_registry::record::{RECORD_VERSION, decode, encode};
 use netpipe_registry::service::HostDrainRecord;
-use netpipe_store::{Compare, Op, Txn};
+use netpipe_store::{Compare, Kv, Op, Revision, Txn};
+
+/// The modification revision of a key that does not exist.
+const MISSING_KEY_REVISION: Revision = 0;
 
 /// Returns the drain record of each drained host, by host name.
 pub fn list_drained_hosts(ctx: &Context) -> Result<BTreeMap<String, HostDrainRecord>> {
     ctx.registry()?.drained_hosts()
 }
 
-/// Marks a host as drained. The drain lasts until it is explicitly ended or, if the boot ID `boot`
-/// is given, until the host reboots. Returns whether anything changed.
+/// Marks a host as drained, and returns whether anything changed. Without `boot`, this is an
+/// administrator's drain, which lasts until it is explicitly ended. With the boot ID `boot`, it is
+/// the drain of a shutdown, which ends when the host reboots.
 pub fn begin_host_drain(ctx: &Context, host: &str, boot: Option<&str>) -> Result<bool> {
     write_host_drain_and_converge(ctx, host, |before| {
         Some(build_drain_record(before, boot, unix_now_secs()))
@@ -69,49 +73,23 @@ fn write_host_drain_and_converge(
 ) -> Result<bool> {
     let kv = ctx.records.kv()?;
     let key = keys::drained_host_key(host);
-    let write_op = |value: Option<Vec<u8>>| match value {
-        Some(value) => Op::put(key.clone(), value),
-        None => Op::delete(key.clone()),
+
+    let Some(write) = write_drain_record(ctx, kv, &key, update)? else {
+        // Converge although the record is unchanged: an earlier command may have been killed after
+        // writing the record but before updating the routers.
+        converge(ctx, ConvergeScope::Services)?;
+        return Ok(false);
     };
-    let unchanged_since =
-        |revision| Txn::when([Compare::mod_revision_equals(key.clone(), revision)]);
-
-    // Write the record by compare-and-swap, and retry if another command gets there first.
-    let (previous_entry, written_revision) = loop {
-        let entry = kv.get(&key)?;
-        let before = entry
-            .as_ref()
-            .and_then(|entry| decode(&key, &entry.value).ok());
-        let after = update(before.as_ref());
-        let is_unreadable = entry.is_some() && before.is_none();
-        if after == before && !is_unreadable {
-            // Converge although the record is unchanged: an earlier command may have been killed
-            // after writing the record but before updating the routers.
-            return converge(ctx, ConvergeScope::Services).map(|_| false);
-        }
-
-        let value = after.as_ref().map(encode).transpose()?;
-        let txn = unchanged_since(entry.as_ref().map_or(0, |entry| entry.mod_revision));
-        let response = kv.txn(&txn.then([write_op(value)]))?;
-        if response.succeeded {
-            // The revision of a key that does not exist is 0.
-            let written_revision = if after.is_some() {
-                response.revision
-            } else {
-                0
-            };
-            break (entry, written_revision);
-        }
-        ctx.interrupt.fail_if_interrupted()?;
-    };
-
     let Err(error) = converge(ctx, ConvergeScope::Services) else {
         return Ok(true);
     };
 
     // Roll back, unless another command has changed the record since.
-    let restore = write_op(previous_entry.map(|entry| entry.value));
-    kv.txn(&unchanged_since(written_revision).then([restore]))?;
+    kv.txn(&replace_if_unchanged(
+        &key,
+        write.revision,
+        write.previous_value,
+    ))?;
     // Ignore a failure here: a router that rejected the change may reject the rollback too, but
     // then it still has the earlier backends.
     let _ = converge(&ctx.to_uninterruptible(), ConvergeScope::Services);
@@ -119,14 +97,74 @@ fn write_host_drain_and_converge(
         .with_hint("nothing has changed; `netpipe check` shows what is wrong with the routers"))
 }
 
+/// What is needed to undo a write of a drain record.
+struct DrainRecordWrite {
+    /// The key's value before the write. `None` if the key did not exist.
+    previous_value: Option<Vec<u8>>,
+    /// The key's modification revision after the write.
+    revision: Revision,
+}
+
+/// Replaces the record at `key` with the result of `update`, and retries if another command gets
+/// there first. Returns `None` if the record needs no change.
+fn write_drain_record(
+    ctx: &Context,
+    kv: &dyn Kv,
+    key: &[u8],
+    update: impl Fn(Option<&HostDrainRecord>) -> Option<HostDrainRecord>,
+) -> Result<Option<DrainRecordWrite>> {
+    loop {
+        let entry = kv.get(key)?;
+        let before = entry
+            .as_ref()
+            .and_then(|entry| decode(key, &entry.value).ok());
+        let after = update(before.as_ref());
+        let is_unreadable = entry.is_some() && before.is_none();
+        if after == before && !is_unreadable {
+            return Ok(None);
+        }
+
+        let value = after.as_ref().map(encode).transpose()?;
+        let read_revision = entry
+            .as_ref()
+            .map_or(MISSING_KEY_REVISION, |entry| entry.mod_revision);
+        let response = kv.txn(&replace_if_unchanged(key, read_revision, value))?;
+        if response.succeeded {
+            let revision = if after.is_some() {
+                response.revision
+            } else {
+                MISSING_KEY_REVISION
+            };
+            let previous_value = entry.map(|entry| entry.value);
+            return Ok(Some(DrainRecordWrite {
+                previous_value,
+                revision,
+            }));
+        }
+        ctx.interrupt.fail_if_interrupted()?;
+    }
+}
+
+/// Builds the transaction that sets `key` to `value`, or deletes it for `None`, provided that the
+/// key still has the modification revision `revision`.
+fn replace_if_unchanged(key: &[u8], revision: Revision, value: Option<Vec<u8>>) -> Txn {
+    let write = match value {
+        Some(value) => Op::put(key, value),
+        None => Op::delete(key),
+    };
+    Txn::when([Compare::mod_revision_equals(key, revision)]).then([write])
+}
+
 #[cfg(test)]
 mod tests {
     use super::build_drain_record;
 
     #[test]
-    fn an_administrators_drain_outlasts_a_shutdown_and_replaces_its_drain() {
-        let admin_drain = build_drain_record(None, None, 1);
-        let shutdown_drain = build_drain_record(None, Some("a"), 1);
+    fn an_administrators_drain_wins_over_a_shutdown_drain() {
+        let no_earlier_drain = None;
+        let no_boot_id = None;
+        let admin_drain = build_drain_record(no_earlier_drain, no_boot_id, 1);
+        let shutdown_drain = build_drain_record(no_earlier_drain, Some("a"), 1);
 
         assert_eq!(
             build_drain_record(Some(&admin_drain), Some("a"), 2),

@@ -1,11 +1,16 @@
 //! Works out how draining a host affects its services, and waits for the host's connections to
 //! close. A backend is a container behind a service's address. Discovery is netpipe's list of
 //! containers for proxies, which connect to the containers directly.
+//!
+//! Start at `HostDrainImpactOnServices::read` and `DrainWaitOptions::wait_until_drained`.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use crate::connections::{BackendConnectionCounts, ask_hosts_to_count_or_close_flows};
+use crate::connections::{
+    BackendConnectionCounts, OpenAndIdleCounts, ask_hosts_to_count_or_close_flows,
+};
 use crate::mesh::{self, unreachable_hosts};
 use netpipe_base::{Error, ErrorKind, Result};
 use netpipe_context::Context;
@@ -22,8 +27,8 @@ pub const DEFAULT_DRAIN_TIMEOUT: Duration = Duration::from_mins(1);
 const CONNECTION_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long a drain waits for proxies even if no connection is open, unless its timeout is shorter.
-/// Traefik sends requests for up to 2.6 s after an event, and other proxies do so until they
-/// resolve `tasks.NAME` again.
+/// Traefik sends requests for up to 2.6 s after an event. Other proxies do so until they again
+/// resolve `tasks.NAME`, the DNS name for the healthy backends of the service NAME.
 pub const PROXY_GRACE_PERIOD: Duration = Duration::from_secs(4);
 
 /// The maximum number of backends that a message lists by name.
@@ -52,43 +57,13 @@ impl HostDrainImpactOnServices {
         let catalog = ServiceCatalog::read(ctx.records.kv()?)?;
         let mut impact = Self::default();
         let unreachable = unreachable_hosts::read_from_state_file(&ctx.state_dir);
-        let state_of = |backend: &&AttachmentRecord| catalog.backend_state(backend, &unreachable);
-
-        for (name, entry) in &catalog.services {
-            let (on_host, others): (Vec<_>, Vec<_>) = entry
+        for (name, service) in &catalog.services {
+            let (on_host, elsewhere) = service
                 .backends
                 .iter()
                 .partition(|backend| backend.owner.host == host);
-            let running_backends: Vec<_> = on_host
-                .iter()
-                .filter(|backend| state_of(backend) != BackendState::Stopped)
-                .map(|backend| backend.owner.clone())
-                .collect();
-
-            // Treat every host as reachable (the empty set): even if this host cannot reach a
-            // replica, clients elsewhere may.
-            let is_healthy = |backend: &&AttachmentRecord| {
-                catalog.backend_state(backend, &BTreeSet::new()) == BackendState::Healthy
-            };
-            if others.iter().any(is_healthy) {
-                impact.replaced.extend(running_backends.iter().cloned());
-            }
-
-            let was_serving = |backend| {
-                matches!(
-                    state_of(backend),
-                    BackendState::Healthy | BackendState::Drained
-                )
-            };
-            let has_reachable_replica = || {
-                others
-                    .iter()
-                    .any(|backend| state_of(backend) == BackendState::Healthy)
-            };
-            if on_host.iter().any(was_serving) && !has_reachable_replica() {
-                impact.services_without_backend.push(name.clone());
-            }
-            impact.backends.extend(running_backends);
+            let backends = SplitBackends { on_host, elsewhere };
+            impact.include_service(name, &backends, &catalog, &unreachable);
         }
 
         impact.awaited.clone_from(&impact.backends);
@@ -98,6 +73,38 @@ impl HostDrainImpactOnServices {
             &catalog,
         );
         Ok(impact)
+    }
+
+    /// Adds the host's backends of the service `name`, and notes whether the service has replicas
+    /// elsewhere. `unreachable` lists the hosts that this host cannot reach.
+    fn include_service(
+        &mut self,
+        name: &ServiceId,
+        backends: &SplitBackends<'_>,
+        catalog: &ServiceCatalog,
+        unreachable: &BTreeSet<String>,
+    ) {
+        // A replica counts even if this host cannot reach it, because clients elsewhere may.
+        let no_hosts = BTreeSet::new();
+        let has_replica = has_healthy_backend(catalog, &backends.elsewhere, &no_hosts);
+        let has_reachable_replica = has_healthy_backend(catalog, &backends.elsewhere, unreachable);
+
+        let mut was_serving = false;
+        for backend in &backends.on_host {
+            let state = catalog.backend_state(backend, unreachable);
+            was_serving |= matches!(state, BackendState::Healthy | BackendState::Drained);
+            if state == BackendState::Stopped {
+                continue;
+            }
+            self.backends.insert(backend.owner.clone());
+            if has_replica {
+                self.replaced.insert(backend.owner.clone());
+            }
+        }
+
+        if was_serving && !has_reachable_replica {
+            self.services_without_backend.push(name.clone());
+        }
     }
 
     /// Adds the containers of `host` that discovery lists, and notes which have a replica on a host
@@ -160,6 +167,23 @@ impl HostDrainImpactOnServices {
     }
 }
 
+/// The backends of one service, on the drained host and on the other hosts.
+struct SplitBackends<'r> {
+    on_host: Vec<&'r AttachmentRecord>,
+    elsewhere: Vec<&'r AttachmentRecord>,
+}
+
+/// Returns whether one of `backends` is healthy, as seen by a host that cannot reach `unreachable`.
+fn has_healthy_backend(
+    catalog: &ServiceCatalog,
+    backends: &[&AttachmentRecord],
+    unreachable: &BTreeSet<String>,
+) -> bool {
+    backends
+        .iter()
+        .any(|backend| catalog.backend_state(backend, unreachable) == BackendState::Healthy)
+}
+
 fn format_truncated_list(items: impl ExactSizeIterator<Item = String>) -> String {
     let more = (items.len() > MAX_NAMES_IN_MESSAGE)
         .then(|| format!("{} more", items.len() - MAX_NAMES_IN_MESSAGE));
@@ -167,11 +191,16 @@ fn format_truncated_list(items: impl ExactSizeIterator<Item = String>) -> String
 }
 
 /// The connection counts of a drained host's backends that still have connections. The inner value
-/// is `None` if the host does not respond, unless the host is known to be unreachable.
+/// is `None` if the counts are unknown, because the host's agent does not respond. A host that is
+/// known to be unreachable counts as having no connections.
 #[derive(Debug)]
 pub struct ConnectionsLeftOnDrainedHost(pub Option<Vec<BackendConnectionCounts>>);
 
 impl ConnectionsLeftOnDrainedHost {
+    const UNKNOWN: Self = Self(None);
+    const EMPTY: Self = Self(Some(Vec::new()));
+
+    /// Returns the number of open connections, or `None` if it is unknown.
     pub fn count(&self) -> Option<usize> {
         Some(self.0.as_ref()?.iter().map(|backend| backend.open).sum())
     }
@@ -207,27 +236,13 @@ impl ConnectionsLeftOnDrainedHost {
 
         let mut sentences = Vec::new();
         for BackendConnectionCounts { owner, clients, .. } in self.0.iter().flatten() {
-            let server = attachments
-                .iter()
-                .find(|attachment| attachment.owner == *owner);
-            let tenant = server.map(|attachment| &attachment.tenant);
-            let same_tenant = attachments
-                .iter()
-                .filter(|attachment| Some(&attachment.tenant) == tenant);
-            for (ip, client) in clients {
-                let client_record = same_tenant
-                    .clone()
-                    .find(|attachment| attachment.has_address(attachment.network.as_ref(), *ip));
-                let client_name = client_record.map_or(ip.to_string(), describe_container);
-
-                let open = client.open;
-                let reason = if client.idle == open {
-                    "idle, and kept for reuse; shorten that client's keep-alive time"
-                } else if client.uses_discovery {
-                    "a request is running or has just ended; raise --timeout"
-                } else {
-                    "in use; if that client is a proxy, point it at `tasks.SERVICE`"
+            for (&ip, client) in clients {
+                let client_name = match find_client(&attachments, owner, ip) {
+                    Some(record) => describe_container(record),
+                    None => ip.to_string(),
                 };
+                let open = client.open;
+                let reason = explain_open_connections(client);
                 sentences.push(format!(
                     "{open} from {client_name} to `{}`: {reason}",
                     owner.target
@@ -237,6 +252,32 @@ impl ConnectionsLeftOnDrainedHost {
 
         sentences.truncate(MAX_NAMES_IN_MESSAGE);
         sentences
+    }
+}
+
+/// Returns the attachment that has `client_ip` in the tenant of `server`.
+fn find_client<'r>(
+    attachments: &'r [AttachmentRecord],
+    server: &AttachmentId,
+    client_ip: IpAddr,
+) -> Option<&'r AttachmentRecord> {
+    let server = attachments
+        .iter()
+        .find(|attachment| attachment.owner == *server)?;
+    attachments.iter().find(|attachment| {
+        attachment.tenant == server.tenant
+            && attachment.has_address(attachment.network.as_ref(), client_ip)
+    })
+}
+
+/// Says why a client's connections are still open, and what the user can do about it.
+fn explain_open_connections(client: &OpenAndIdleCounts) -> &'static str {
+    if client.idle == client.open {
+        "idle, and kept for reuse; shorten that client's keep-alive time"
+    } else if client.uses_discovery {
+        "a request is running or has just ended; raise --timeout"
+    } else {
+        "in use; if that client is a proxy, point it at `tasks.SERVICE`"
     }
 }
 
@@ -267,41 +308,50 @@ impl DrainWaitOptions<'_> {
         backends: &BTreeSet<AttachmentId>,
     ) -> Result<ConnectionsLeftOnDrainedHost> {
         if backends.is_empty() {
-            return Ok(ConnectionsLeftOnDrainedHost(Some(Vec::new())));
+            return Ok(ConnectionsLeftOnDrainedHost::EMPTY);
         }
 
         let deadline = Instant::now() + self.timeout;
-        let mut last_message = String::new();
-        let unaware = find_hosts_unaware_of_drain(ctx, host)?;
-        if !unaware.is_empty() {
-            let names = join_with_commas(
-                unaware
-                    .iter()
-                    .map(|name| format!("`{}`", escape_and_truncate(name))),
-            );
-            (self.progress)(&format!(
-                "warning: no agent responds on {names}, so new connections may still come from \
-                 there"
-            ));
-        }
+        self.warn_of_hosts_unaware_of_drain(ctx, host)?;
 
         let grace_end = Instant::now() + PROXY_GRACE_PERIOD;
+        let mut last_message = String::new();
         loop {
             ctx.interrupt.sleep_for(CONNECTION_POLL_INTERVAL)?;
             let remaining = query_remaining_connections(ctx, host, backends)?;
             let now = Instant::now();
-            let message = match remaining.count() {
-                _ if now >= deadline => return Ok(remaining),
-                Some(0) if now >= grace_end => return Ok(remaining),
-                Some(0) => "waiting: for proxies to notice the drain".to_owned(),
-                _ => format!("waiting: {}", remaining.describe()),
-            };
+            let are_all_closed = remaining.count() == Some(0);
+            if now >= deadline || (are_all_closed && now >= grace_end) {
+                return Ok(remaining);
+            }
 
+            let message = if are_all_closed {
+                "waiting: for proxies to notice the drain".to_owned()
+            } else {
+                format!("waiting: {}", remaining.describe())
+            };
             if message != last_message {
                 (self.progress)(&message);
                 last_message = message;
             }
         }
+    }
+
+    fn warn_of_hosts_unaware_of_drain(self, ctx: &Context, host: &str) -> Result<()> {
+        let unaware = find_hosts_unaware_of_drain(ctx, host)?;
+        if unaware.is_empty() {
+            return Ok(());
+        }
+
+        let names = join_with_commas(
+            unaware
+                .iter()
+                .map(|name| format!("`{}`", escape_and_truncate(name))),
+        );
+        (self.progress)(&format!(
+            "warning: no agent responds on {names}, so new connections may still come from there"
+        ));
+        Ok(())
     }
 }
 
@@ -339,7 +389,8 @@ fn find_hosts_unaware_of_drain(ctx: &Context, drained: &str) -> Result<BTreeSet<
         return Ok(BTreeSet::new());
     }
 
-    let mut others = BTreeSet::from_iter(mesh::read_fabric_hosts(ctx)?.0.into_keys());
+    let hosts_by_name = mesh::read_fabric_hosts(ctx)?.0;
+    let mut others = BTreeSet::from_iter(hosts_by_name.into_keys());
     others.retain(|host| *host != ctx.host && host != drained);
     let responses = ask_hosts_to_count_or_close_flows(ctx, HostQueryKind::Services, &others)?;
     others.retain(|host| !responses.contains_key(host));
@@ -366,7 +417,11 @@ fn query_remaining_connections(
         // Do not wait for an unreachable host: its connections will never close by themselves, and
         // no request on them can succeed.
         let is_dead = unreachable_hosts::read_from_state_file(&ctx.state_dir).contains(host);
-        return Ok(ConnectionsLeftOnDrainedHost(is_dead.then(Vec::new)));
+        return Ok(if is_dead {
+            ConnectionsLeftOnDrainedHost::EMPTY
+        } else {
+            ConnectionsLeftOnDrainedHost::UNKNOWN
+        });
     };
 
     let mut counts = report.awaited.unwrap_or(report.connections);

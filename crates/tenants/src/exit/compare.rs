@@ -1,6 +1,6 @@
 //! Compares the host's nftables table, routing rules and routes for the tenants' exits with the
 //! desired state. An exit is the source address or the link that all of a tenant's outbound traffic
-//! must use.
+//! must use. Start at `plan_exit_changes`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,76 +15,12 @@ use netpipe_host::firewall_check::sample_external_address;
 use netpipe_plan::router::{names, tenant_snat_range};
 use netpipe_plan::{HostOrRouterNetns, RouterStep, TenantExitRoutingStep};
 use netpipe_spec::{IfName, TenantExitSelector};
-use netpipe_sys::firewall::IpFamily;
-use netpipe_sys::firewall::SetElement;
-use netpipe_sys::link;
+use netpipe_sys::addr::InterfaceAddress;
+use netpipe_sys::firewall::{IpFamily, NftTableSnapshot, SetElement};
+use netpipe_sys::link::{self, Link};
+use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::route::policy_routing::{self, NonMainTableRoute};
 use netpipe_sys::route::{route_get, tenant_exit_rule};
-
-/// Reads the host's links, addresses and routes that the exits depend on. Also returns the routes
-/// that are currently in the exits' own routing tables.
-pub(crate) fn read_host_routing_state(
-    ctx: &Context,
-    managed_networks: &ManagedNetworks,
-) -> Result<(HostRoutingState, Vec<NonMainTableRoute>)> {
-    let mut host = ctx.open_host_netlink()?;
-    let (mut routes, non_main) = policy_routing::list_routes_and_rules(&mut host)
-        .or_fail_with(|| "cannot read the host's routes".into())?;
-    let (exit_routes, non_main): (Vec<_>, Vec<_>) = non_main
-        .routes
-        .into_iter()
-        .partition(|route| exit::desired::is_exit_routing_table(route.table));
-    if managed_networks.exits.is_empty() {
-        return Ok((HostRoutingState::default(), exit_routes));
-    }
-
-    routes.extend(non_main.into_iter().map(|route| route.route));
-    let default_links = [false, true].map(|ipv6| {
-        let route = route_get::lookup_route_to_ip(&mut host, sample_external_address(ipv6), None);
-        route.ok().map(|route| route.link)
-    });
-
-    let addresses = links::list_non_tenant_addresses(&mut host)?;
-    // Look up the links that exits name, and then the links that have an exit's address.
-    let selectors = managed_networks.exits.values();
-    let link_names = BTreeSet::from_iter(selectors.clone().filter_map(TenantExitSelector::link));
-    let mut exit_links = Vec::new();
-    for name in link_names {
-        if let Some(link) = links::find(&mut host, name)? {
-            exit_links.push(link);
-        }
-    }
-
-    let exit_ips = BTreeSet::from_iter(selectors.flat_map(TenantExitSelector::addresses));
-    let exit_addresses = addresses
-        .iter()
-        .filter(|address| exit_ips.contains(&address.ip.ip()));
-    for index in BTreeSet::from_iter(exit_addresses.map(|address| address.link)) {
-        let link = link::get_by_index(&mut host, index);
-        exit_links.extend(link.or_fail_with(|| "cannot look up the host's links".into())?);
-    }
-
-    let state = HostRoutingState {
-        links: exit_links,
-        addresses,
-        routes,
-        default_links,
-    };
-    Ok((state, exit_routes))
-}
-
-/// Resolves the exit of every tenant that has one against the host's current links, addresses and
-/// routes.
-pub fn read_and_resolve_exits(
-    ctx: &Context,
-    managed_networks: &ManagedNetworks,
-) -> Result<Vec<ResolvedExit>> {
-    if managed_networks.exits.is_empty() {
-        return Ok(Vec::new());
-    }
-    let (state, _) = read_host_routing_state(ctx, managed_networks)?;
-    Ok(managed_networks.resolve_exits(&state))
-}
 
 /// The changes for the tenants' exits, which become part of the NAT plan.
 #[derive(Default)]
@@ -106,49 +42,171 @@ pub(crate) fn plan_exit_changes(
     nat: &HostNatConfig,
     full_comparison: bool,
 ) -> Result<ExitPlan> {
-    let existing = nft_diff::read_table(TABLE_NAME, true)?;
+    let with_elements = true;
+    let existing = nft_diff::read_table(TABLE_NAME, with_elements)?;
     if managed_networks.exits.is_empty() && existing.is_none() && !full_comparison {
         return Ok(ExitPlan::default());
     }
 
-    // Plan the nftables table, and the deletion of the connections that its changes make stale.
-    let (state, routes) = read_host_routing_state(ctx, managed_networks)?;
+    let (state, existing_routes) = read_host_routing_state(ctx, managed_networks)?;
     let exits = managed_networks.resolve_exits(&state);
-    let old_elements = existing
-        .as_ref()
-        .map_or_else(BTreeSet::new, |table| table.elements.clone());
-    let (change, new_elements) = if exits.is_empty() {
-        let removal = existing
-            .map(|existing| nft_diff::plan_host_table_deletion(TABLE_NAME, existing, "no exit"));
-        (removal, BTreeSet::new())
-    } else {
-        let table = exit::desired::build_exit_nft_table(&exits, nat, ctx.store_id()?);
-        let new_elements = table.elements.clone();
-        let change =
-            nft_diff::plan_table_change(&HostOrRouterNetns::Host, existing, table, Vec::new());
-        (change, new_elements)
-    };
-    let changed_elements = &old_elements ^ &new_elements;
-    let flow_deletion = plan_stale_flow_deletion(managed_networks, &exits, &changed_elements);
+    let table_changes = plan_exit_table_changes(ctx, managed_networks, nat, &exits, existing)?;
 
-    // Set `src_valid_mark` on each link through which a tenant's IPv4 traffic must leave. Without
-    // it, `rp_filter` would ignore the fwmark and look up the reverse path in the main table.
-    let src_valid_mark_sysctl =
-        |link: &IfName| (format!("net/ipv4/conf/{link}/src_valid_mark"), link.clone());
-    let egress_links = exits
-        .iter()
-        .filter(|exit| exit.address.is_ipv4())
-        .filter_map(ResolvedExit::required_egress_link);
     // Plan the routes, and then the rules that select their tables.
-    let mut routing = plan_exit_route_changes(&exits, &routes);
+    let mut routing = plan_exit_route_changes(&exits, &existing_routes);
     routing.extend(plan_exit_ip_rule_changes(ctx, &exits)?);
     Ok(ExitPlan {
-        table_changes: change.into_iter().chain(flow_deletion).collect(),
-        sysctls: egress_links
-            .map(|egress| src_valid_mark_sysctl(&egress.link))
-            .collect(),
+        table_changes,
+        sysctls: list_required_sysctls(&exits),
         routing,
     })
+}
+
+/// Plans the nftables table, and the deletion of the connections that its change makes stale.
+fn plan_exit_table_changes(
+    ctx: &Context,
+    managed_networks: &ManagedNetworks,
+    nat: &HostNatConfig,
+    exits: &[ResolvedExit],
+    existing: Option<NftTableSnapshot>,
+) -> Result<Vec<PlannedChange>> {
+    let desired = if exits.is_empty() {
+        None
+    } else {
+        Some(exit::desired::build_exit_nft_table(
+            exits,
+            nat,
+            ctx.store_id()?,
+        ))
+    };
+
+    let no_elements = BTreeSet::new();
+    let old_elements = existing
+        .as_ref()
+        .map_or(&no_elements, |table| &table.elements);
+    let new_elements = desired
+        .as_ref()
+        .map_or(&no_elements, |table| &table.elements);
+    let changed_elements = old_elements
+        .symmetric_difference(new_elements)
+        .cloned()
+        .collect();
+    let flow_deletion = plan_stale_flow_deletion(managed_networks, exits, &changed_elements);
+
+    let translated_subnets = Vec::new();
+    let table_change = match desired {
+        Some(table) => nft_diff::plan_table_change(
+            &HostOrRouterNetns::Host,
+            existing,
+            table,
+            translated_subnets,
+        ),
+        None => {
+            existing.map(|table| nft_diff::plan_host_table_deletion(TABLE_NAME, table, "no exit"))
+        }
+    };
+    Ok(table_change.into_iter().chain(flow_deletion).collect())
+}
+
+/// Returns `src_valid_mark` for each link through which a tenant's IPv4 traffic must leave. Without
+/// it, `rp_filter` would ignore the fwmark and look up the reverse path in the main table.
+fn list_required_sysctls(exits: &[ResolvedExit]) -> BTreeMap<String, IfName> {
+    let mut sysctls = BTreeMap::new();
+    for exit in exits.iter().filter(|exit| exit.address.is_ipv4()) {
+        if let Some(egress) = exit.required_egress_link() {
+            let link = &egress.link;
+            sysctls.insert(format!("net/ipv4/conf/{link}/src_valid_mark"), link.clone());
+        }
+    }
+    sysctls
+}
+
+/// Reads the host's links, addresses and routes that the exits depend on. Also returns the routes
+/// that are currently in the exits' own routing tables.
+pub(crate) fn read_host_routing_state(
+    ctx: &Context,
+    managed_networks: &ManagedNetworks,
+) -> Result<(HostRoutingState, Vec<NonMainTableRoute>)> {
+    let mut host = ctx.open_host_netlink()?;
+    let (mut routes, outside_main_table) = policy_routing::list_routes_and_rules(&mut host)
+        .or_fail_with(|| "cannot read the host's routes".into())?;
+    let (exit_routes, other_routes): (Vec<_>, Vec<_>) = outside_main_table
+        .routes
+        .into_iter()
+        .partition(|route| exit::desired::is_exit_routing_table(route.table));
+    if managed_networks.exits.is_empty() {
+        return Ok((HostRoutingState::default(), exit_routes));
+    }
+
+    routes.extend(other_routes.into_iter().map(|route| route.route));
+    let default_links =
+        [IpFamily::V4, IpFamily::V6].map(|family| look_up_default_link(&mut host, family));
+    let addresses = links::list_non_tenant_addresses(&mut host)?;
+    let mut exit_links = find_links_named_by_exits(&mut host, managed_networks)?;
+    exit_links.extend(find_links_with_exit_address(
+        &mut host,
+        managed_networks,
+        &addresses,
+    )?);
+
+    let state = HostRoutingState {
+        links: exit_links,
+        addresses,
+        routes,
+        default_links,
+    };
+    Ok((state, exit_routes))
+}
+
+/// Returns the index of the link through which the host reaches external addresses of `family`.
+fn look_up_default_link(host: &mut NetlinkSocket, family: IpFamily) -> Option<u32> {
+    let destination = sample_external_address(family == IpFamily::V6);
+    let route = route_get::lookup_route_to_ip(host, destination, None).ok()?;
+    Some(route.link)
+}
+
+fn find_links_named_by_exits(
+    host: &mut NetlinkSocket,
+    managed_networks: &ManagedNetworks,
+) -> Result<Vec<Link>> {
+    let selectors = managed_networks.exits.values();
+    let mut found = Vec::new();
+    for name in BTreeSet::from_iter(selectors.filter_map(TenantExitSelector::link)) {
+        found.extend(links::find(host, name)?);
+    }
+    Ok(found)
+}
+
+fn find_links_with_exit_address(
+    host: &mut NetlinkSocket,
+    managed_networks: &ManagedNetworks,
+    host_addresses: &[InterfaceAddress],
+) -> Result<Vec<Link>> {
+    let selectors = managed_networks.exits.values();
+    let exit_ips = BTreeSet::from_iter(selectors.flat_map(TenantExitSelector::addresses));
+    let exit_addresses = host_addresses
+        .iter()
+        .filter(|address| exit_ips.contains(&address.ip.ip()));
+
+    let mut found = Vec::new();
+    for index in BTreeSet::from_iter(exit_addresses.map(|address| address.link)) {
+        let link = link::get_by_index(host, index);
+        found.extend(link.or_fail_with(|| "cannot look up the host's links".into())?);
+    }
+    Ok(found)
+}
+
+/// Resolves the exit of every tenant that has one against the host's current links, addresses and
+/// routes.
+pub fn read_and_resolve_exits(
+    ctx: &Context,
+    managed_networks: &ManagedNetworks,
+) -> Result<Vec<ResolvedExit>> {
+    if managed_networks.exits.is_empty() {
+        return Ok(Vec::new());
+    }
+    let (state, _) = read_host_routing_state(ctx, managed_networks)?;
+    Ok(managed_networks.resolve_exits(&state))
 }
 
 fn routing_step_to_planned_change(
@@ -177,6 +235,7 @@ fn plan_stale_flow_deletion(
     );
 
     // Map each tenant address to the source address that its connections must have from now on.
+    // Connections that have that source are kept, so `None` deletes them all.
     let mut sources = BTreeMap::new();
     for &number in managed_networks.tenants.values() {
         if !changed_uplinks.contains(names::host_uplink_ifname(number).as_str()) {
@@ -187,6 +246,7 @@ fn plan_stale_flow_deletion(
             let exit = exits.iter().find(|exit| exit.address == address);
             let source = exit.and_then(|exit| Some(exit.egress_path.as_ref().ok()?.source));
             sources.insert(address, source);
+            // Connections from before an upgrade still use the tenant's link-local address.
             if let Some(old_address) = tenant_snat_range::private_to_link_local(address) {
                 sources.insert(old_address, None);
             }
@@ -197,7 +257,9 @@ fn plan_stale_flow_deletion(
         return None;
     }
     let step = TenantExitRoutingStep::DeleteConnections(sources);
-    Some(routing_step_to_planned_change(String::new(), step).without_description())
+    // The description of the table's change covers this change too.
+    let change = routing_step_to_planned_change(String::new(), step);
+    Some(change.without_description())
 }
 
 fn plan_exit_route_changes(
@@ -254,7 +316,7 @@ fn plan_exit_route_changes(
 fn plan_exit_ip_rule_changes(ctx: &Context, exits: &[ResolvedExit]) -> Result<Vec<PlannedChange>> {
     let mut host = ctx.open_host_netlink()?;
     let read_error = || "cannot read the routing rules".to_owned();
-    let mut surplus =
+    let mut unmatched_rules =
         BTreeSet::from_iter(tenant_exit_rule::list(&mut host).or_fail_with(read_error)?);
     let other_rules = if exits.is_empty() {
         Vec::new()
@@ -265,7 +327,7 @@ fn plan_exit_ip_rule_changes(ctx: &Context, exits: &[ResolvedExit]) -> Result<Ve
     let mut changes = Vec::new();
     for exit in exits {
         for rule in exit.desired_routing_rules(&other_rules) {
-            if !surplus.remove(&rule) {
+            if !unmatched_rules.remove(&rule) {
                 let description = format!(
                     "the exit of tenant `{}` does not have the routing rule `{rule}`",
                     exit.tenant
@@ -278,7 +340,7 @@ fn plan_exit_ip_rule_changes(ctx: &Context, exits: &[ResolvedExit]) -> Result<Ve
         }
     }
 
-    for rule in surplus {
+    for rule in unmatched_rules {
         let description = format!("no exit needs the routing rule `{rule}`");
         changes.push(routing_step_to_planned_change(
             description,

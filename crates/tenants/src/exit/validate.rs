@@ -1,7 +1,11 @@
 //! Validates a tenant's exit (the address or link for its outbound traffic), and keeps the exit
 //! identical in the records of all the tenant's networks.
+//!
+//! A tenant has no record of its own, so each of its networks stores the exit. Start at
+//! `validate_network_exit`.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 
 use super::diagnose;
 use crate::access::validate::{find_hosts_on_older_release, reject_outdated_agent};
@@ -11,14 +15,105 @@ use netpipe_plan::router::names;
 use netpipe_registry::fabric::FabricHosts;
 use netpipe_registry::record::NetworkRecord;
 use netpipe_spec::{
-    NetworkName, NetworkSpec, TenantExitSelector, TenantName, escape_and_truncate, join_with_commas,
+    IfName, NetworkName, NetworkSpec, TenantExitSelector, TenantName, escape_and_truncate,
+    join_with_commas,
 };
+use netpipe_sys::addr::InterfaceAddress;
 use netpipe_sys::firewall::IpFamily;
+use netpipe_sys::netlink::NetlinkSocket;
 
 /// The maximum number of links or addresses that a hint suggests.
 const MAX_CANDIDATES_IN_HINT: usize = 12;
 
 type NamedNetworkRecord = (NetworkName, NetworkRecord);
+
+/// Rejects a network's exit if it is new to the tenant and cannot be enforced. Changes nothing.
+pub(crate) fn validate_network_exit(
+    ctx: &Context,
+    name: &NetworkName,
+    spec: &NetworkSpec,
+) -> Result<()> {
+    let Some((tenant, exit)) = spec.tenant.as_ref().zip(spec.exit.as_ref()) else {
+        return Ok(());
+    };
+    if read_tenant_exit(ctx, tenant)?.as_ref() == Some(exit) {
+        return Ok(());
+    }
+
+    // A host on an older release would not enforce the exit, just as with an access list.
+    FabricHosts::require_access_list_support(&find_hosts_on_older_release(ctx)?, name)?;
+    reject_outdated_agent(ctx, "exits")?;
+    require_host_has_exit_link_or_ip(ctx, exit)
+}
+
+/// Rejects a tenant's exit (the link or source address for its outbound traffic) if this host lacks
+/// that link or address. Skips this check if the store is shared with other hosts, since the exit
+/// may be meant for them. Always rejects a link that leads into a tenant.
+pub fn require_host_has_exit_link_or_ip(ctx: &Context, exit: &TenantExitSelector) -> Result<()> {
+    if let Some(name) = exit
+        .link()
+        .filter(|name| is_tenant_link_name(name.as_str()))
+    {
+        let message = format!("`{name}` leads into a tenant, so it cannot be an exit");
+        return Err(Error::usage(message)
+            .with_hint("specify a link that leads to external networks, such as wg0"));
+    }
+    if ctx.fabric_overlay().is_some() || ctx.records.has_other_hosts_records() {
+        return Ok(());
+    }
+
+    let mut host = ctx.open_host_netlink()?;
+    let mut usable_addresses = links::list_non_tenant_addresses(&mut host)?;
+    usable_addresses.retain(is_usable_as_exit);
+
+    match exit {
+        TenantExitSelector::Link(name) => require_link(&mut host, name, &usable_addresses),
+        TenantExitSelector::Addresses(exit_ips) => require_addresses(exit_ips, &usable_addresses),
+    }
+}
+
+fn is_usable_as_exit(address: &InterfaceAddress) -> bool {
+    let ip = address.ip.ip();
+    !address.link_scope
+        && !ip.is_loopback()
+        && !names::uplink_supernet(IpFamily::from_ip(ip)).contains(ip)
+}
+
+/// Fails if the host has no link `name`. The hint suggests the links that have a usable address.
+fn require_link(
+    host: &mut NetlinkSocket,
+    name: &IfName,
+    usable_addresses: &[InterfaceAddress],
+) -> Result<()> {
+    if links::find(host, name)?.is_some() {
+        return Ok(());
+    }
+
+    let has_address = |index| usable_addresses.iter().any(|address| address.link == index);
+    let candidates = links::list(host)?
+        .iter()
+        .filter(|link| !link.is_loopback() && has_address(link.index))
+        .map(|link| escape_and_truncate(&link.name))
+        .collect();
+    let message = format!("this host has no link `{name}`");
+    Err(missing_exit_error(&message, "links", &candidates))
+}
+
+/// Fails if the host lacks one of `exit_ips`. The hint suggests its addresses of the same family.
+fn require_addresses(exit_ips: &[IpAddr], usable_addresses: &[InterfaceAddress]) -> Result<()> {
+    let host_ips = Vec::from_iter(usable_addresses.iter().map(|address| address.ip.ip()));
+    let Some(ip) = exit_ips.iter().find(|ip| !host_ips.contains(ip)) else {
+        return Ok(());
+    };
+
+    let candidates = host_ips
+        .iter()
+        .filter(|host_ip| host_ip.is_ipv6() == ip.is_ipv6())
+        .map(ToString::to_string)
+        .collect();
+    let message = format!("this host has no address {ip}");
+    Err(missing_exit_error(&message, "addresses", &candidates))
+}
 
 fn find_exit_in_networks<'a>(
     networks: &'a [NamedNetworkRecord],
@@ -43,10 +138,12 @@ pub fn reject_conflicting_exit(
     tenant: &TenantName,
     requested: Option<&TenantExitSelector>,
 ) -> Result<()> {
-    let Some(current) = read_tenant_exit(ctx, tenant)?.filter(|current| Some(current) != requested)
-    else {
+    let Some(current) = read_tenant_exit(ctx, tenant)? else {
         return Ok(());
     };
+    if requested == Some(&current) {
+        return Ok(());
+    }
 
     let option = requested.map_or("--no-exit".into(), |exit| format!("--exit {exit}"));
     Err(Error::conflict(format!(
@@ -57,88 +154,9 @@ pub fn reject_conflicting_exit(
     )))
 }
 
-/// Rejects a network's exit if it is new to the tenant and cannot be enforced. Changes nothing.
-pub(crate) fn validate_network_exit(
-    ctx: &Context,
-    name: &NetworkName,
-    spec: &NetworkSpec,
-) -> Result<()> {
-    let Some((tenant, exit)) = spec.tenant.as_ref().zip(spec.exit.as_ref()) else {
-        return Ok(());
-    };
-    if read_tenant_exit(ctx, tenant)?.as_ref() == Some(exit) {
-        return Ok(());
-    }
-
-    FabricHosts::require_access_list_support(&find_hosts_on_older_release(ctx)?, name)?;
-    reject_outdated_agent(ctx, "exits")?;
-    require_host_has_exit_link_or_ip(ctx, exit)
-}
-
 fn is_tenant_link_name(name: &str) -> bool {
     name.starts_with(names::UPLINK_IFNAME_PATTERN.trim_end_matches('*'))
         || names::is_host_member_ifname(name)
-}
-
-/// Rejects a tenant's exit (the link or source address for its outbound traffic) if this host lacks
-/// that link or address. Skips this check if the store is shared with other hosts, since the exit
-/// may be meant for them. Always rejects a link that leads into a tenant.
-pub fn require_host_has_exit_link_or_ip(ctx: &Context, exit: &TenantExitSelector) -> Result<()> {
-    if let Some(name) = exit
-        .link()
-        .filter(|name| is_tenant_link_name(name.as_str()))
-    {
-        let message = format!("`{name}` leads into a tenant, so it cannot be an exit");
-        return Err(Error::usage(message)
-            .with_hint("specify a link that leads to external networks, such as wg0"));
-    }
-    if ctx.fabric_overlay().is_some() || ctx.records.has_other_hosts_records() {
-        return Ok(());
-    }
-
-    // Collect the host's addresses that an exit could use.
-    let mut host = ctx.open_host_netlink()?;
-    let mut host_addresses = links::list_non_tenant_addresses(&mut host)?;
-    host_addresses.retain(|address| {
-        let ip = address.ip.ip();
-        !address.link_scope
-            && !ip.is_loopback()
-            && !names::uplink_supernet(IpFamily::from_ip(ip)).contains(ip)
-    });
-
-    match exit {
-        TenantExitSelector::Link(name) => {
-            if links::find(&mut host, name)?.is_some() {
-                return Ok(());
-            }
-
-            let has_address = |index| host_addresses.iter().any(|address| address.link == index);
-            let candidates = links::list(&mut host)?
-                .iter()
-                .filter(|link| !link.is_loopback() && has_address(link.index))
-                .map(|link| escape_and_truncate(&link.name))
-                .collect();
-            let message = format!("this host has no link `{name}`");
-            Err(missing_exit_error(&message, "links", &candidates))
-        }
-        TenantExitSelector::Addresses(exit_ips) => {
-            let host_ips: Vec<_> = host_addresses
-                .iter()
-                .map(|address| address.ip.ip())
-                .collect();
-            let Some(ip) = exit_ips.iter().find(|ip| !host_ips.contains(ip)) else {
-                return Ok(());
-            };
-
-            let candidates = host_ips
-                .iter()
-                .filter(|host_ip| host_ip.is_ipv6() == ip.is_ipv6())
-                .map(ToString::to_string)
-                .collect();
-            let message = format!("this host has no address {ip}");
-            Err(missing_exit_error(&message, "addresses", &candidates))
-        }
-    }
 }
 
 /// Returns the error for an exit that this host lacks. `kind` is the plural noun for `candidates`.
@@ -158,7 +176,8 @@ pub(crate) fn inherit_exit_find_stale_networks(
     before: Option<&NetworkRecord>,
     networks: &[NamedNetworkRecord],
 ) -> Vec<NamedNetworkRecord> {
-    if spec.exit.is_none() && before.is_none_or(|record| record.spec.tenant != spec.tenant) {
+    let is_joining_tenant = before.is_none_or(|record| record.spec.tenant != spec.tenant);
+    if is_joining_tenant && spec.exit.is_none() {
         spec.exit = find_exit_in_networks(networks, spec.tenant.as_ref()).cloned();
     }
 

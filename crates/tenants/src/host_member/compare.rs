@@ -1,5 +1,6 @@
 //! Compares the nftables table and the routes that the host needs as a member of tenants' networks
-//! with the desired state. Here a `member` is an attachment whose target is the host itself.
+//! with the desired state. Here a `member` is an attachment whose target is the host itself. Start
+//! at `converge_host_member`.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -19,9 +20,10 @@ use netpipe_plan::HostOrRouterNetns;
 use netpipe_plan::router::NetnsConfigObject;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{IfName, Target, escape_and_truncate, subnets_overlap};
-use netpipe_sys::firewall::IpFamily;
+use netpipe_sys::firewall::{IpFamily, NftTableSnapshot};
 use netpipe_sys::netlink::NetlinkSocket;
-use netpipe_sys::route::{policy_routing, route_get, static_route};
+use netpipe_sys::route::static_route::{self, StaticRoute};
+use netpipe_sys::route::{policy_routing, route_get};
 
 /// The shortest prefix that is a route to a specific subnet. A shorter prefix is a default route,
 /// or one half of a VPN's split default route.
@@ -30,6 +32,93 @@ const MIN_NON_DEFAULT_PREFIX_LEN: u8 = 8;
 /// A subnet or address that the host already uses outside the tenant's network, and a description
 /// of that use for error messages.
 pub type SubnetHostRoutesElsewhere = (IpNetwork, String);
+
+/// Converges the host's table and routes for its membership in tenants' networks, and returns
+/// whether anything changed. Takes the routes lock only if there is something to change.
+pub(crate) fn converge_host_member(ctx: &Context) -> Result<bool> {
+    if plan_host_filter_and_route_changes(ctx)?.is_empty() {
+        return Ok(false);
+    }
+    let _lock = ctx.lock_routes()?;
+    ConvergePlan::from(plan_host_filter_and_route_changes(ctx)?).apply(ctx, None)
+}
+
+/// Plans the host's nftables table, and then its routes into tenants' networks. The table is kept
+/// as long as the host has any link into a tenant's network, even a link without a record.
+pub(crate) fn plan_host_filter_and_route_changes(ctx: &Context) -> Result<Vec<PlannedChange>> {
+    let mut members = list_host_attachments(ctx)?;
+    members.retain(|member| !member.detaching);
+    let with_elements = true;
+    let existing = nft_diff::read_table(TABLE_NAME, with_elements);
+    if members.is_empty() {
+        // Ignore a read error on a host that is in no tenant's network: it may lack the permission
+        // to read nftables.
+        let Ok(Some(table)) = existing else {
+            return Ok(Vec::new());
+        };
+        return Ok(Vec::from_iter(plan_leftover_table_deletion(ctx, table)?));
+    }
+
+    let mut changes = Vec::from_iter(plan_filter_table_change(ctx, existing?, &members)?);
+    let managed_networks = lookup::read_managed_networks(ctx)?;
+    let mut planned_subnets = Vec::new();
+    for member in &members {
+        changes.extend(plan_host_routes_to_tenant_subnets(
+            ctx,
+            &managed_networks,
+            member,
+            &mut planned_subnets,
+        )?);
+    }
+    Ok(changes)
+}
+
+/// Plans to delete the table of a host that is attached to no network. Keeps the table if it
+/// belongs to another store, or if the host still has a link into a tenant's network.
+fn plan_leftover_table_deletion(
+    ctx: &Context,
+    table: NftTableSnapshot,
+) -> Result<Option<PlannedChange>> {
+    let store = ctx.store_id()?;
+    let mut host = ctx.open_host_netlink()?;
+    let addresses = links::list_addresses(&mut host)?;
+    if table.has_other_owner(&table_owner_comment(store))
+        || !links::find_host_ifindexes_in_tenants(&mut host, &addresses)?.is_empty()
+    {
+        return Ok(None);
+    }
+
+    let deletion =
+        nft_diff::plan_host_table_deletion(TABLE_NAME, table, "no attachment of the host");
+    Ok(Some(deletion))
+}
+
+/// Plans the table for the host's `members`. Fails if the existing table belongs to another store.
+fn plan_filter_table_change(
+    ctx: &Context,
+    existing: Option<NftTableSnapshot>,
+    members: &[AttachmentRecord],
+) -> Result<Option<PlannedChange>> {
+    let store = ctx.store_id()?;
+    // Fail here, before the other checks, if netlink is unavailable.
+    ctx.open_host_netlink()?;
+    if let Some(table) = &existing
+        && table.has_other_owner(&table_owner_comment(store))
+    {
+        // The error reads "another state directory VERB the nftables table".
+        let verb = "has made this host a member of a network, and has";
+        return Err(nft_diff::table_owned_by_other_store_error(TABLE_NAME, verb));
+    }
+
+    let desired = build_host_filter_table(store, members);
+    let translated_subnets = Vec::new();
+    Ok(nft_diff::plan_table_change(
+        &HostOrRouterNetns::Host,
+        existing,
+        desired,
+        translated_subnets,
+    ))
+}
 
 /// Returns the attachments that connect the host itself to a network.
 pub fn list_host_attachments(ctx: &Context) -> Result<Vec<AttachmentRecord>> {
@@ -86,7 +175,8 @@ pub fn list_destinations_used_by_host(
 
     // In a fabric, the other hosts must stay reachable.
     if ctx.fabric_overlay().is_some() {
-        for (name, (_, vtep)) in mesh::read_fabric_hosts(ctx)?.0 {
+        let records_by_name = mesh::read_fabric_hosts(ctx)?.0;
+        for (name, (_, vtep)) in records_by_name {
             let description = format!(
                 "the address {} of host `{}`",
                 vtep.address,
@@ -102,66 +192,6 @@ fn is_routed_via_link(host: &mut NetlinkSocket, ip: IpAddr, link: Option<u32>) -
     route_get::lookup_route_to_ip(host, ip, None).is_ok_and(|route| Some(route.link) == link)
 }
 
-/// Plans the host's nftables table, and then its routes into tenants' networks. The table is kept
-/// as long as the host has any link into a tenant's network, even a link without a record.
-pub(crate) fn plan_host_filter_and_route_changes(ctx: &Context) -> Result<Vec<PlannedChange>> {
-    let mut members = list_host_attachments(ctx)?;
-    members.retain(|member| !member.detaching);
-    let existing = match nft_diff::read_table(TABLE_NAME, true) {
-        // Ignore a read error on a host that is in no tenant's network: it may lack the permission
-        // to read nftables.
-        Err(_) if members.is_empty() => None,
-        existing => existing?,
-    };
-    if members.is_empty() && existing.is_none() {
-        return Ok(Vec::new());
-    }
-
-    let store = ctx.store_id()?;
-    let mut host = ctx.open_host_netlink()?;
-    let is_foreign = existing
-        .as_ref()
-        .is_some_and(|table| table.has_other_owner(&table_owner_comment(store)));
-    // If the host is attached to no network, delete the table. Keep it if it belongs to another
-    // store, or if the host still has a link into a tenant's network.
-    if members.is_empty() {
-        let addresses = links::list_addresses(&mut host)?;
-        let must_keep =
-            is_foreign || !links::find_host_ifindexes_in_tenants(&mut host, &addresses)?.is_empty();
-        if !must_keep && let Some(table) = existing {
-            let deletion =
-                nft_diff::plan_host_table_deletion(TABLE_NAME, table, "no attachment of the host");
-            return Ok(vec![deletion]);
-        }
-        return Ok(Vec::new());
-    }
-
-    if is_foreign {
-        let verb = "has made this host a member of a network, and has";
-        return Err(nft_diff::table_owned_by_other_store_error(TABLE_NAME, verb));
-    }
-
-    let table_change = nft_diff::plan_table_change(
-        &HostOrRouterNetns::Host,
-        existing,
-        build_host_filter_table(store, &members),
-        Vec::new(),
-    );
-    let mut changes = Vec::from_iter(table_change);
-
-    let managed_networks = lookup::read_managed_networks(ctx)?;
-    let mut planned_subnets = Vec::new();
-    for member in &members {
-        changes.extend(plan_host_routes_to_tenant_subnets(
-            ctx,
-            &managed_networks,
-            member,
-            &mut planned_subnets,
-        )?);
-    }
-    Ok(changes)
-}
-
 /// Plans the `host-gateway` DNAT table in the router of each tenant to which the host is attached,
 /// and of each tenant in `changed_records`, which the host may have left. Skips routers that do not
 /// exist.
@@ -172,6 +202,7 @@ pub fn plan_host_gateway_dnat_changes(
     let members = list_host_attachments(ctx)?;
     let managed_networks = lookup::read_managed_networks(ctx)?;
 
+    let is_check = false;
     let mut changes = Vec::new();
     let records = members.iter().chain(changed_records.iter().copied());
     for tenant in BTreeSet::from_iter(records.flat_map(|record| &record.tenant)) {
@@ -180,7 +211,7 @@ pub fn plan_host_gateway_dnat_changes(
                 ctx,
                 managed_networks.for_tenant(tenant),
                 &members,
-                false,
+                is_check,
             )?);
         }
     }
@@ -209,60 +240,64 @@ fn plan_host_routes_to_tenant_subnets(
     // Plan no routes while the host's attachment lacks one of its recorded addresses or routes,
     // because the gateways are reached through them.
     let addresses = links::list_addresses(&mut host)?;
-    let has_address = |ip| {
-        addresses
-            .iter()
-            .any(|address| address.link == link.index && address.ip == ip)
-    };
-    let has_route = |destination| existing.iter().any(|route| route.to == destination);
-    let has_all_addresses = member.addresses.iter().copied().all(has_address);
-    let has_all_routes = member
-        .routes
+    let link_addresses = addresses
         .iter()
-        .all(|recorded| has_route(recorded.destination));
-    if !has_all_addresses || !has_all_routes {
+        .filter(|address| address.link == link.index);
+    let link_ips = Vec::from_iter(link_addresses.map(|address| address.ip));
+    if !has_recorded_addresses_and_routes(member, &link_ips, &existing) {
         return Ok(Vec::new());
     }
 
     // The routes in the attachment's record belong to the attachment, and are not compared here.
-    let is_recorded = |destination| {
-        member
-            .routes
-            .iter()
-            .any(|recorded| recorded.destination == destination)
-    };
-    existing.retain(|route| !is_recorded(route.to));
+    let recorded = Vec::from_iter(member.routes.iter().map(|route| route.destination));
+    existing.retain(|route| !recorded.contains(&route.to));
 
     let mut desired = managed_networks.host_routes_to_tenant_subnets(member, link.index);
     if !desired.is_empty() {
         let used_destinations = list_destinations_used_by_host(ctx, member)?;
-        let mut taken_subnets = planned_subnets.clone();
-        taken_subnets.extend(
-            used_destinations
-                .iter()
-                .map(|(destination, _)| *destination),
-        );
-        desired.retain(|route| {
-            !taken_subnets
-                .iter()
-                .any(|taken| subnets_overlap(*taken, route.to))
-        });
+        desired.retain(|route| is_subnet_free(route.to, planned_subnets, &used_destinations));
         planned_subnets.extend(desired.iter().map(|route| route.to));
     }
 
     Ok(plan_route_differences(name, &existing, &desired))
 }
 
+/// Returns whether a link with `ips` and `routes` has everything that `member` records.
+fn has_recorded_addresses_and_routes(
+    member: &AttachmentRecord,
+    ips: &[IpNetwork],
+    routes: &[StaticRoute<u32>],
+) -> bool {
+    let has_route = |destination| routes.iter().any(|route| route.to == destination);
+    member.addresses.iter().all(|ip| ips.contains(ip))
+        && member
+            .routes
+            .iter()
+            .all(|recorded| has_route(recorded.destination))
+}
+
+/// Returns whether `subnet` overlaps neither a `planned` subnet nor a `used` destination.
+fn is_subnet_free(
+    subnet: IpNetwork,
+    planned: &[IpNetwork],
+    used: &[SubnetHostRoutesElsewhere],
+) -> bool {
+    let used_subnets = used.iter().map(|(destination, _)| destination);
+    !planned
+        .iter()
+        .chain(used_subnets)
+        .any(|taken| subnets_overlap(*taken, subnet))
+}
+
 /// Plans to delete the surplus routes on the host's `link`, and then to add the missing routes.
 fn plan_route_differences(
     link: &IfName,
-    existing: &[static_route::StaticRoute<u32>],
-    desired: &[static_route::StaticRoute<u32>],
+    existing: &[StaticRoute<u32>],
+    desired: &[StaticRoute<u32>],
 ) -> Vec<PlannedChange> {
     let host = HostOrRouterNetns::Host;
-    let to_object = |route: &static_route::StaticRoute<u32>| {
-        NetnsConfigObject::Route(route.with_link(Some(link.clone())))
-    };
+    let to_object =
+        |route: &StaticRoute<u32>| NetnsConfigObject::Route(route.with_link(Some(link.clone())));
 
     let mut changes = Vec::new();
     for surplus in existing.iter().filter(|route| !desired.contains(route)) {
@@ -275,14 +310,4 @@ fn plan_route_differences(
         ));
     }
     changes
-}
-
-/// Converges the host's table and routes for its membership in tenants' networks, and returns
-/// whether anything changed. Takes the routes lock only if there is something to change.
-pub(crate) fn converge_host_member(ctx: &Context) -> Result<bool> {
-    if plan_host_filter_and_route_changes(ctx)?.is_empty() {
-        return Ok(false);
-    }
-    let _lock = ctx.lock_routes()?;
-    ConvergePlan::from(plan_host_filter_and_route_changes(ctx)?).apply(ctx, None)
 }

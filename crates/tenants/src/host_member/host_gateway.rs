@@ -2,9 +2,13 @@
 //! host at Docker's `host-gateway` address from /etc/hosts, or at their default gateway. For the
 //! ports that the host's inbound list opens, the table redirects both addresses to the host's
 //! address in the tenant's network, where that list applies.
+//!
+//! A `member` is the attachment that connects the host itself to the tenant's network. Start at
+//! `plan_router_dnat_table_change`.
 
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
+use std::ops::RangeInclusive;
 
 use crate::change_plan::PlannedChange;
 use crate::managed_network::TenantNameAndManagedNetworks;
@@ -29,6 +33,7 @@ use netpipe_sys::firewall::{
 const TABLE_NAME: &str = "netpipe-host-gateway";
 /// The set of published ports, which are not redirected.
 const PUBLISHED_PORTS_SET: &str = "published";
+
 /// A range of ports, with both ends included.
 struct OpenPortRange {
     /// The IP protocol number.
@@ -57,40 +62,53 @@ pub(crate) fn plan_router_dnat_table_change(
     let netns = HostOrRouterNetns::Router(names::router_netns_name(tenant.name, ctx.store_id()?));
     let existing = read_dnat_table_in_router(ctx, tenant.name)?;
 
+    let Some(member) = find_member_with_open_ports(records, tenant.name) else {
+        return Ok(existing.is_some().then(|| plan_table_deletion(&netns)));
+    };
+
+    let mut desired = build_host_gateway_dnat_table(ctx, tenant, member)?;
+    let agent_syncs_ports = is_check && agent::running_pid(&ctx.state_dir).is_some();
+    let published_ports = match &existing {
+        Some(existing) if agent_syncs_ports => copy_published_ports(existing),
+        _ => list_published_ports_exempt_from_dnat(ctx, member)?,
+    };
+    desired.elements.extend(published_ports);
+
+    let translated_subnets = Vec::new();
+    Ok(nft_diff::plan_table_change(
+        &netns,
+        existing,
+        desired,
+        translated_subnets,
+    ))
+}
+
+/// Returns the host's attachment to `tenant`, if its inbound list opens any port.
+fn find_member_with_open_ports<'r>(
+    records: &'r [AttachmentRecord],
+    tenant: &TenantName,
+) -> Option<&'r AttachmentRecord> {
     let member = records
         .iter()
         .filter(|record| record.is_host_target() && !record.detaching)
-        .find(|record| record.tenant.as_ref() == Some(tenant.name));
-    if let Some(member) = member.filter(|record| !allowed_inbound_port_ranges(record).is_empty()) {
-        let mut desired = build_host_gateway_dnat_table(ctx, tenant, member)?;
-        let agent_syncs_ports = is_check && agent::running_pid(&ctx.state_dir).is_some();
-        if agent_syncs_ports && let Some(existing) = &existing {
-            let ports = existing
-                .elements
-                .iter()
-                .filter(|element| element.set == PUBLISHED_PORTS_SET);
-            desired.elements.extend(ports.cloned());
-        } else {
-            desired
-                .elements
-                .extend(list_published_ports_exempt_from_dnat(ctx, member)?);
-        }
-        return Ok(nft_diff::plan_table_change(
-            &netns,
-            existing,
-            desired,
-            Vec::new(),
-        ));
-    }
+        .find(|record| record.tenant.as_ref() == Some(tenant))?;
+    let has_open_ports = !allowed_inbound_port_ranges(member).is_empty();
+    has_open_ports.then_some(member)
+}
 
+fn plan_table_deletion(netns: &HostOrRouterNetns) -> PlannedChange {
     let description = format!("no open port of the host needs the nftables table `{TABLE_NAME}`");
-    Ok(existing.map(|_| {
-        PlannedChange::from_step(
-            description,
-            &netns,
-            RouterStep::DelTable(TABLE_NAME, [].into()),
-        )
-    }))
+    let known_elements = [].into();
+    let step = RouterStep::DelTable(TABLE_NAME, known_elements);
+    PlannedChange::from_step(description, netns, step)
+}
+
+fn copy_published_ports(table: &NftTableSnapshot) -> Vec<SetElement> {
+    let elements = table.elements.iter();
+    elements
+        .filter(|element| element.set == PUBLISHED_PORTS_SET)
+        .cloned()
+        .collect()
 }
 
 /// Returns the address of the host's attachment if the tenant's router currently redirects TCP
@@ -115,10 +133,12 @@ pub fn find_dnat_destination(
     let elements = read_dnat_table_in_router(ctx, tenant)?
         .map(|table| table.elements)
         .unwrap_or_default();
+    // Only the redirect maps are keyed by an address, and only the set of published ports by a
+    // protocol and a port.
     let has_key = |key: &[NftValue]| elements.iter().any(|element| element.key == key);
-    let is_redirected = has_key(&[NftValue::Address(destination.ip())])
-        && !has_key(&[NftValue::Protocol(tcp), NftValue::Port(port)]);
-    if !is_redirected {
+    let is_redirected_ip = has_key(&[NftValue::Address(destination.ip())]);
+    let is_published_port = has_key(&[NftValue::Protocol(tcp), NftValue::Port(port)]);
+    if !is_redirected_ip || is_published_port {
         return Ok(None);
     }
 
@@ -133,8 +153,9 @@ fn read_dnat_table_in_router(
     ctx: &Context,
     tenant: &TenantName,
 ) -> Result<Option<NftTableSnapshot>> {
+    let with_elements = true;
     match lookup::open_router_netns(ctx, tenant)? {
-        Some(netns) => netns.run_inside(|| nft_diff::read_table(TABLE_NAME, true))?,
+        Some(netns) => netns.run_inside(|| nft_diff::read_table(TABLE_NAME, with_elements))?,
         None => Ok(None),
     }
 }
@@ -170,34 +191,54 @@ fn list_published_ports_exempt_from_dnat(
     ctx: &Context,
     member: &AttachmentRecord,
 ) -> Result<Vec<SetElement>> {
-    let engine_ports = firewall::list_dnat_ports()?.into_iter();
-    let mut published =
-        Vec::from_iter(engine_ports.map(|(protocol, first, last)| (protocol, first..=last)));
-    let netpipe_ports = ctx
-        .registry()?
-        .attachments_publishing_ports()?
-        .into_iter()
-        .filter(|record| !record.detaching)
-        .flat_map(|record| record.publish);
-    published
-        .extend(netpipe_ports.map(|port| (to_l4_protocol(port.protocol) as u8, port.host_ports())));
-    let fabric_ports = port_claims::read_fabric_port_claims(ctx)?.0.into_keys();
-    published
-        .extend(fabric_ports.map(|(protocol, port)| (to_l4_protocol(protocol) as u8, port..=port)));
+    let published = list_published_port_ranges(ctx)?;
 
     let mut elements = Vec::new();
     for open_range in allowed_inbound_port_ranges(member) {
-        for (protocol, ports) in &published {
-            for port in ports
-                .clone()
-                .filter(|port| open_range.contains(*protocol, *port))
-            {
-                let key = [NftValue::Protocol(*protocol), NftValue::Port(port)];
+        for published_range in &published {
+            let protocol = published_range.protocol;
+            let is_open = |port: &u16| open_range.contains(protocol, *port);
+            for port in published_range.ports.clone().filter(is_open) {
+                let key = [NftValue::Protocol(protocol), NftValue::Port(port)];
                 elements.push(SetElement::new(PUBLISHED_PORTS_SET, &key, &[]));
             }
         }
     }
     Ok(elements)
+}
+
+/// Consecutive ports that the host publishes.
+struct PublishedPortRange {
+    /// The IP protocol number.
+    protocol: u8,
+    ports: RangeInclusive<u16>,
+}
+
+/// Returns the ports that container engines, this host's attachments or the whole fabric publish.
+fn list_published_port_ranges(ctx: &Context) -> Result<Vec<PublishedPortRange>> {
+    let mut ranges = Vec::new();
+    for (protocol, first, last) in firewall::list_dnat_ports()? {
+        ranges.push(PublishedPortRange {
+            protocol,
+            ports: first..=last,
+        });
+    }
+
+    let mut add_range = |protocol, ports| {
+        let protocol = to_l4_protocol(protocol) as u8;
+        ranges.push(PublishedPortRange { protocol, ports });
+    };
+    let records = ctx.registry()?.attachments_publishing_ports()?;
+    for record in records.into_iter().filter(|record| !record.detaching) {
+        for port in record.publish {
+            add_range(port.protocol, port.host_ports());
+        }
+    }
+    let claims_by_port = port_claims::read_fabric_port_claims(ctx)?.0;
+    for (protocol, port) in claims_by_port.into_keys() {
+        add_range(protocol, port..=port);
+    }
+    Ok(ranges)
 }
 
 fn build_host_gateway_dnat_table(
@@ -215,14 +256,7 @@ fn build_host_gateway_dnat_table(
     let port_key = [NftDataType::Protocol, NftDataType::Port];
     table.sets = vec![NftSet::new(PUBLISHED_PORTS_SET, &port_key, &[])];
 
-    // Collect the addresses to redirect: the tenant's gateways, and those of Docker's
-    // `host-gateway` addresses that lie outside the tenant's subnets.
-    let mut redirected_ips = find_docker_host_gateway_ips(ctx)?;
-    for (_, spec) in tenant.managed_networks.networks_of_tenant(tenant.name) {
-        redirected_ips.retain(|ip| !spec.subnets.iter().any(|subnet| subnet.contains(*ip)));
-        redirected_ips.extend(&spec.gateways);
-    }
-
+    let redirected_ips = list_redirected_ips(ctx, tenant)?;
     for family in IpFamily::ALL {
         let map = redirect_map_name(family);
         let data_type = [NftDataType::Address(family)];
@@ -243,6 +277,21 @@ fn build_host_gateway_dnat_table(
         }
     }
     Ok(table)
+}
+
+/// Returns the addresses to redirect: the tenant's gateways, and those of Docker's `host-gateway`
+/// addresses that lie outside the tenant's subnets.
+fn list_redirected_ips(
+    ctx: &Context,
+    tenant: TenantNameAndManagedNetworks<'_>,
+) -> Result<Vec<IpAddr>> {
+    let mut ips = find_docker_host_gateway_ips(ctx)?;
+    for (_, spec) in tenant.managed_networks.networks_of_tenant(tenant.name) {
+        // Within a network's subnets, only its gateways are redirected.
+        ips.retain(|ip| !spec.subnets.iter().any(|subnet| subnet.contains(*ip)));
+        ips.extend(&spec.gateways);
+    }
+    Ok(ips)
 }
 
 /// Returns the name of the map from a redirected address to the host's address in the tenant.
@@ -278,8 +327,10 @@ fn build_dnat_rules(member: &AttachmentRecord) -> Vec<firewall::NftRule> {
 /// that address.
 fn find_docker_host_gateway_ips(ctx: &Context) -> Result<Vec<IpAddr>> {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
-    let cmdline = read(&format!("/proc/{}/cmdline", read("/run/docker.pid").trim()));
-    let configured_ips = parse_host_gateway_ips(&(cmdline + &read("/etc/docker/daemon.json")));
+    let dockerd_pid = read("/run/docker.pid");
+    let cmdline = read(&format!("/proc/{}/cmdline", dockerd_pid.trim()));
+    let config_file = read("/etc/docker/daemon.json");
+    let configured_ips = parse_host_gateway_ips(&(cmdline + &config_file));
 
     let mut host = ctx.open_host_netlink()?;
     let bridge = links::find(&mut host, &"docker0".parse()?)?.map(|link| link.index);
@@ -294,14 +345,16 @@ fn find_docker_host_gateway_ips(ctx: &Context) -> Result<Vec<IpAddr>> {
 /// Parses the values of `host-gateway-ip` and `host-gateway-ips` from dockerd's command line or
 /// JSON configuration.
 fn parse_host_gateway_ips(text: &str) -> Vec<IpAddr> {
-    text.split("host-gateway-ip")
-        .skip(1)
-        .flat_map(|rest| {
-            rest.split(|c: char| !c.is_alphanumeric() && !".:".contains(c))
-                .filter(|word| word.len() > 1)
-                .map_while(|word| word.parse::<IpAddr>().ok())
-        })
-        .collect()
+    let text_after_each_option = text.split("host-gateway-ip").skip(1);
+    text_after_each_option.flat_map(parse_leading_ips).collect()
+}
+
+/// Parses the addresses at the start of `text`, up to the first word that is no address.
+fn parse_leading_ips(text: &str) -> Vec<IpAddr> {
+    let is_separator = |c: char| !c.is_alphanumeric() && !".:".contains(c);
+    // Skip words of one character, such as JSON's colon and the `s` of `host-gateway-ips`.
+    let words = text.split(is_separator).filter(|word| word.len() > 1);
+    words.map_while(|word| word.parse().ok()).collect()
 }
 
 #[cfg(test)]

@@ -1,16 +1,21 @@
 //! Compares the hub namespace with the desired state. The hub holds the tunnels between a fabric's
 //! hosts. Also compares the host's nftables rules that protect those tunnels.
+//!
+//! The hub is read and changed through the same `Router*` types as a tenant's router namespace. The
+//! TTL of the hub's ping replies tells other hosts whether this host is *ready*: whether they may
+//! trust what its records say about the health of its containers.
 
 use super::desired::DesiredHub;
 use super::wireguard_sync;
 use crate::change_plan::{ConvergePlan, PlannedChange};
+use crate::mesh::MeshSnapshot;
 use crate::netns_diff::{self, NetnsDiff};
 use crate::services::readiness;
 use crate::{lookup, mesh, underlay_firewall};
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_lookup::router::{RouterNetlinkDump, RouterNetnsHandle};
-use netpipe_plan::router::{DesiredOverlayLink, names};
+use netpipe_plan::router::{DesiredOverlayLink, LocalOverlayConfig, names};
 use netpipe_plan::{HostOrRouterNetns, RouterStep, Step};
 use netpipe_spec::{FabricTransport, IfName};
 use netpipe_sys::netns::Netns;
@@ -42,71 +47,89 @@ pub(crate) fn plan_fabric_hub_netns_changes(ctx: &Context) -> Result<Vec<Planned
         return plan_hub_netns_and_tunnel_removal(ctx, name, &hub_state);
     };
 
-    // Compute the desired hub from the records of the fabric's hosts.
     let mesh_snapshot = mesh::read_hosts_and_container_locations(ctx, &[])?;
-    let is_current = mesh_snapshot.is_current;
-    let mut hub = super::desired::build_desired_hub_netns_config(
-        &overlay,
-        &mesh_snapshot.mesh.hosts,
-        ctx.store_id()?,
-    );
-
-    // The hub namespace's ping replies tell other hosts whether this host is ready. Recompute that
-    // only if the namespace is new or still signals "not ready". A ready host stays ready until its
-    // next boot, so most plans need not read any attachments.
-    let is_new_or_not_ready = match &handle {
-        Some(handle) => is_advertising_not_ready(&handle.netns)?,
-        None => true,
-    };
-    if is_new_or_not_ready {
-        hub.set_readiness_ttl(readiness::has_no_stale_pre_reboot_health(ctx)?);
-    }
+    let netns = handle.as_ref().map(|handle| &handle.netns);
+    let desired = build_desired_hub(ctx, &overlay, &mesh_snapshot, netns)?;
 
     // Create the namespace before the host's nftables table, because cleanup looks for the table
     // only if the namespace exists. Create the table before the tunnels, because it protects their
     // ports.
     let mut changes = Vec::new();
-    if handle.is_none() {
+    if netns.is_none() {
         changes.push(netns_diff::plan_empty_netns_creation(&name));
     }
+    let are_host_records_current = mesh_snapshot.is_current;
     changes.extend(underlay_firewall::compare::plan_host_table_change(
         ctx,
         &mesh_snapshot.mesh.hosts,
-        is_current,
+        are_host_records_current,
     )?);
-    if is_current {
-        changes.extend(plan_extra_tunnel_deletion(&name, &hub_state, &hub.tunnels));
+    if are_host_records_current {
+        changes.extend(plan_extra_tunnel_deletion(
+            &name,
+            &hub_state,
+            &desired.tunnels,
+        ));
     }
 
-    // Plan the contents of the namespace.
-    let netns = handle.as_ref().map(|handle| &handle.netns);
-    let mut diff = NetnsDiff::new(&name, hub.items.clone(), netns, &hub_state)?;
-    let mut netns_changes = diff.plan_global_sysctls();
-    netns_changes.extend(diff.plan_tunnel_changes(&hub.tunnels, &hub_state));
+    let contents = plan_hub_contents(ctx, &overlay, &mesh_snapshot, &desired, netns, &hub_state)?;
+    if netns.is_some() {
+        changes.extend(contents);
+    } else {
+        // The namespace is already reported as missing, so do not describe the changes inside it.
+        changes.extend(contents.into_iter().map(PlannedChange::without_description));
+    }
+    Ok(changes)
+}
+
+/// Computes the desired hub from the records of the fabric's hosts. `netns` is the existing hub.
+fn build_desired_hub(
+    ctx: &Context,
+    overlay: &LocalOverlayConfig,
+    mesh_snapshot: &MeshSnapshot,
+    netns: Option<&Netns>,
+) -> Result<DesiredHub> {
+    let hosts = &mesh_snapshot.mesh.hosts;
+    let mut hub = super::desired::build_desired_hub_netns_config(overlay, hosts, ctx.store_id()?);
+
+    // A ready host stays ready until its next boot, so most plans need not read any attachments.
+    let is_new_or_not_ready = match netns {
+        Some(netns) => is_advertising_not_ready(netns)?,
+        None => true,
+    };
+    if is_new_or_not_ready {
+        // The host is ready once no record from before its reboot still claims to be healthy.
+        let is_ready = readiness::has_no_stale_pre_reboot_health(ctx)?;
+        hub.set_readiness_ttl(is_ready);
+    }
+    Ok(hub)
+}
+
+/// Plans the sysctls, tunnels, WireGuard peers, addresses and routes inside the hub. `netns` is
+/// `None` if the hub does not exist yet.
+fn plan_hub_contents(
+    ctx: &Context,
+    overlay: &LocalOverlayConfig,
+    mesh_snapshot: &MeshSnapshot,
+    desired: &DesiredHub,
+    netns: Option<&Netns>,
+    hub_state: &RouterNetlinkDump,
+) -> Result<Vec<PlannedChange>> {
+    let mut diff = NetnsDiff::new(&desired.netns, desired.items.clone(), netns, hub_state)?;
+    let mut changes = diff.plan_global_sysctls();
+    changes.extend(diff.plan_tunnel_changes(&desired.tunnels, hub_state));
     if overlay.transport == FabricTransport::Wireguard {
         let is_link_recreated = diff.recreated_links.contains(&names::wireguard_ifname());
         let netns_with_link = if is_link_recreated { None } else { netns };
-        netns_changes.extend(wireguard_sync::plan_wireguard_change(
+        changes.extend(wireguard_sync::plan_wireguard_change(
             ctx,
-            &overlay,
-            &hub,
+            overlay,
+            desired,
             netns_with_link,
-            &mesh_snapshot,
+            mesh_snapshot,
         )?);
     }
-    netns_changes.extend(diff.plan_remaining_changes(is_current));
-
-    if handle.is_some() {
-        changes.extend(netns_changes);
-    } else {
-        // The namespace does not exist yet and is already reported as missing, so drop the
-        // descriptions of the changes inside it.
-        changes.extend(
-            netns_changes
-                .into_iter()
-                .map(PlannedChange::without_description),
-        );
-    }
+    changes.extend(diff.plan_remaining_changes(mesh_snapshot.is_current));
     Ok(changes)
 }
 
@@ -140,14 +163,15 @@ fn plan_hub_netns_and_tunnel_removal(
         return Ok(Vec::new());
     }
 
-    let mut changes = plan_extra_tunnel_deletion(&name, hub_state, &[]);
+    let no_tunnels = [];
+    let mut changes = plan_extra_tunnel_deletion(&name, hub_state, &no_tunnels);
     for tenant in lookup::list_tenants_with_router(ctx)? {
         let router = names::router_netns_name(&tenant, ctx.store_id()?);
         if let Some(mut handle) = RouterNetnsHandle::open(&router)? {
             changes.extend(plan_extra_tunnel_deletion(
                 &router,
                 &handle.read_snapshot()?,
-                &[],
+                &no_tunnels,
             ));
         }
     }

@@ -1,8 +1,12 @@
 //! Computes the desired state of the hub: a namespace with the link on which hosts probe each
 //! other, and with the GRE or WireGuard links that carry VXLAN.
 //!
-//! With GRE or WireGuard, the routers' VXLAN packets leave from the hub. The GRE or WireGuard links
-//! are the hub's only way out, so no fault can send VXLAN outside them.
+//! With GRE or WireGuard, the routers' VXLAN packets leave from the hub. The GRE or WireGuard
+//! links, called *outer tunnels*, are the hub's only way out, so no fault can send VXLAN outside
+//! them.
+//!
+//! Each host has a `node` record with its number, and a `vtep` record with its tunnel endpoint. A
+//! *relay* is a host that forwards WireGuard traffic between two hosts behind NAT.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,6 +37,8 @@ impl DesiredHub {
     /// to set.
     pub const TTL_NOT_READY: u8 = 128;
 
+    /// Sets the hub's default TTL: to Linux's usual 64 if the host is ready, and otherwise to
+    /// `TTL_NOT_READY`, which the sysctl needs as text.
     pub fn set_readiness_ttl(&mut self, is_ready: bool) {
         let ttl = if is_ready { "64" } else { "128" };
         self.items.insert(NetnsConfigObject::new_global_sysctl(
@@ -42,6 +48,7 @@ impl DesiredHub {
     }
 }
 
+/// Returns the hub that this host needs to reach `hosts`, without the TTL that signals readiness.
 pub fn build_desired_hub_netns_config(
     overlay: &LocalOverlayConfig,
     hosts: &FabricHosts,
@@ -72,19 +79,21 @@ pub fn build_desired_hub_netns_config(
         FabricTransport::Wireguard => add_desired_wireguard_tunnel(overlay, &mut hub, hosts),
     }
 
-    let carriers_up = hub
+    let outer_tunnels_up = hub
         .tunnels
         .iter()
         .map(|tunnel| NetnsConfigObject::Up(tunnel.name.clone()));
-    hub.items.extend(carriers_up);
+    hub.items.extend(outer_tunnels_up);
 
     // Add the VXLAN link on which the hosts probe each other. It is built like a tenant's routed
     // VXLAN link, with the unused tenant number 0.
-    let (probe_tunnel, probe_objects) = overlay.desired_routed_vxlan(0, store);
+    let unused_tenant_number = 0;
+    let (probe_tunnel, probe_objects) = overlay.desired_routed_vxlan(unused_tenant_number, store);
     hub.tunnels.push(probe_tunnel);
     hub.items.extend(probe_objects);
+    let has_ipv6 = false;
     hub.items
-        .extend(overlay.desired_next_hop_entries(&names::hub_probe_ifname(), hosts, false));
+        .extend(overlay.desired_next_hop_entries(&names::hub_probe_ifname(), hosts, has_ipv6));
     hub
 }
 
@@ -127,40 +136,60 @@ fn add_desired_wireguard_tunnel(
     hub.tunnels
         .push(outer_tunnel_spec(overlay, link.clone(), None));
     hub.peers = super::wireguard_peers::build_desired_peers(overlay, hosts);
-    // A host behind NAT gets a second address, for pings that bypass relays. Any other host may
-    // have to relay traffic between its peers, so enable forwarding there.
-    hub.items.insert(if overlay.behind_nat {
-        NetnsConfigObject::Address(
-            names::lo_ifname(),
-            names::unrelayed_path_probe_ip(overlay.number).into(),
-        )
+    if overlay.behind_nat {
+        // Add a second address, for pings that bypass relays.
+        let probe_ip = names::unrelayed_path_probe_ip(overlay.number).into();
+        hub.items
+            .insert(NetnsConfigObject::Address(names::lo_ifname(), probe_ip));
     } else {
-        // Enabling forwarding is safe: only WireGuard peers can inject packets through this link,
-        // so the hub relays for nobody else.
-        NetnsConfigObject::new_link_sysctl("ipv4/conf", &link, "forwarding", "1")
-    });
+        // This host may have to relay traffic between its peers. Enabling forwarding is safe: only
+        // WireGuard peers can inject packets through this link, so the hub relays for nobody else.
+        hub.items.insert(NetnsConfigObject::new_link_sysctl(
+            "ipv4/conf",
+            &link,
+            "forwarding",
+            "1",
+        ));
+    }
 
+    add_routes_to_wireguard_peers(overlay, hub, hosts, &link);
+}
+
+/// Adds the routes through the WireGuard `link` to each host in `hub.peers`.
+fn add_routes_to_wireguard_peers(
+    overlay: &LocalOverlayConfig,
+    hub: &mut DesiredHub,
+    hosts: &FabricHosts,
+    link: &IfName,
+) {
     let local_host = overlay.find_own_host_records(hosts);
     let relays = relay_candidate_hosts(hosts);
-    for host @ (node, vtep) in overlay.peer_hosts(hosts) {
+    for remote_host in overlay.peer_hosts(hosts) {
+        let (node, vtep) = remote_host;
         let Some(peer) = hub.peers.get(&node.number) else {
             continue;
         };
 
-        let relay =
-            local_host.and_then(|local_host| choose_relay_between_hosts(local_host, host, &relays));
-        let path = [vtep].into_iter().chain(relay.map(|(_, vtep)| vtep));
+        let mut path = vec![vtep];
+        if let Some(local_host) = local_host
+            && let Some((_, relay_vtep)) =
+                choose_relay_between_hosts(local_host, remote_host, &relays)
+        {
+            path.push(relay_vtep);
+        }
         hub.items.insert(route_to_host_via_outer_tunnel(
             overlay,
             node.number,
             link.clone(),
             path,
         ));
+
+        // A peer that may need a relay is pinged at its second address, which needs a route too.
         let (_, ping_destination) = peer.ping;
         if ping_destination != names::host_inner_tunnel_ip(node.number) {
             hub.items.insert(build_route_object(
                 ping_destination.into(),
-                Some(&link),
+                Some(link),
                 None,
             ));
         }
@@ -186,11 +215,11 @@ fn route_to_host_via_outer_tunnel<'v>(
         via: None,
         to: names::host_inner_tunnel_ip(host).into(),
         link: Some(link),
-        mtu: narrowest.map(|mtu| gre_or_wireguard_mtu(overlay, mtu)),
+        mtu: narrowest.map(|mtu| outer_tunnel_mtu(overlay, mtu)),
     })
 }
 
-fn gre_or_wireguard_mtu(overlay: &LocalOverlayConfig, path_mtu: u32) -> u32 {
+fn outer_tunnel_mtu(overlay: &LocalOverlayConfig, path_mtu: u32) -> u32 {
     path_mtu.saturating_sub(
         overlay
             .transport
@@ -207,7 +236,7 @@ fn outer_tunnel_spec(
         name,
         encap,
         mac: None,
-        mtu: gre_or_wireguard_mtu(overlay, overlay.mtu),
+        mtu: outer_tunnel_mtu(overlay, overlay.mtu),
         underlay_netns: None,
     }
 }

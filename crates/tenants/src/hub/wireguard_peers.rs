@@ -1,6 +1,7 @@
 //! Computes the peers of the hub's WireGuard link, and the path between two hosts that are both
-//! behind NAT. That path is either direct, or through a relay: a host that is not behind NAT. A
-//! host's `vtep` record has its tunnel endpoint and key.
+//! behind NAT. That path is either direct, or through a relay: a host that is not behind NAT. The
+//! hub is the namespace with the fabric's tunnels. A host's `node` record has its number, and its
+//! `vtep` record has its tunnel endpoint and key. Start at `build_desired_peers`.
 //!
 //! WireGuard accepts a source address from one peer only, so both hosts must choose the same path.
 //! Both compute the path from the same two records, in which each host lists the hosts that answer
@@ -15,6 +16,8 @@ use netpipe_sys::wireguard::KernelWireguardPeer;
 
 /// The interval, in seconds, of the keepalive packets that keep NAT and firewall mappings open.
 const KEEPALIVE_INTERVAL_SECS: u16 = 25;
+/// The interval that turns keepalives off.
+const NO_KEEPALIVE: u16 = 0;
 
 /// The maximum number of hosts that act as relays. Each host behind NAT pings every relay.
 const MAX_RELAYS: usize = 3;
@@ -31,59 +34,6 @@ pub struct WireguardPeer {
     /// Whether this peer must be pinged regularly, because the result decides the path to a host
     /// behind NAT.
     pub is_watched: bool,
-}
-
-/// Returns the hosts that can act as relays, in order of preference. A host whose record has no
-/// port runs a release that cannot relay.
-pub fn relay_candidate_hosts(hosts: &FabricHosts) -> Vec<&NodeAndVtepRecords> {
-    let mut relays: Vec<_> = hosts
-        .0
-        .values()
-        .filter(|(_, vtep)| !vtep.behind_nat && vtep.port.is_some())
-        .collect();
-    relays.sort_unstable_by_key(|(node, _)| node.number);
-    relays.truncate(MAX_RELAYS);
-    relays
-}
-
-/// Returns whether both hosts are behind NAT, so that they may be unable to reach each other, and
-/// both run a release that supports relays.
-fn may_need_relay(a: &VtepRecord, b: &VtepRecord) -> bool {
-    [a, b]
-        .iter()
-        .all(|vtep| vtep.behind_nat && vtep.port.is_some())
-}
-
-/// Returns the relay between two hosts, or `None` if they communicate directly or no relay exists.
-/// Until both hosts reach a common relay, the first relay is the best guess.
-pub fn choose_relay_between_hosts<'h>(
-    a: &NodeAndVtepRecords,
-    b: &NodeAndVtepRecords,
-    relays: &[&'h NodeAndVtepRecords],
-) -> Option<&'h NodeAndVtepRecords> {
-    let reaches = |(_, vtep): &NodeAndVtepRecords, (target, _): &NodeAndVtepRecords| {
-        vtep.reachable_hosts.contains(&target.number)
-    };
-    let ((_, a_vtep), (_, b_vtep)) = (a, b);
-    let has_direct_path = reaches(a, b) && reaches(b, a);
-    if !may_need_relay(a_vtep, b_vtep) || has_direct_path {
-        return None;
-    }
-
-    let common_relay = relays
-        .iter()
-        .find(|relay| reaches(a, relay) && reaches(b, relay));
-    common_relay.or(relays.first()).copied()
-}
-
-/// Returns the peer's address in a LAN that both hosts may share. Many home networks use the same
-/// subnet, so this is only a guess.
-fn guess_peer_lan_address(local: &VtepRecord, peer: &VtepRecord) -> Option<IpAddr> {
-    let (local_ip, peer_ip) = local.local.zip(peer.local)?;
-    let has_subnet_for =
-        |vtep: &VtepRecord, ip| vtep.subnets.iter().any(|subnet| subnet.contains(ip));
-    (local_ip != peer_ip && has_subnet_for(local, peer_ip) && has_subnet_for(peer, local_ip))
-        .then_some(peer_ip)
 }
 
 /// Returns the desired WireGuard peers, by host number.
@@ -131,46 +81,136 @@ fn build_peer(
 ) -> Option<WireguardPeer> {
     let key = vtep.wireguard?;
     let port = vtep.port.or(overlay.fabric_port)?;
-    // A peer behind NAT has no known endpoint, unless it may be in this host's LAN.
-    let lan_address = match local_vtep {
-        Some(local_vtep) if vtep.behind_nat => guess_peer_lan_address(local_vtep, vtep),
-        _ => None,
-    };
-    let address = if vtep.behind_nat {
-        lan_address
-    } else {
-        Some(vtep.address)
-    };
-
-    // A host on a non-default port must send keepalives too: no firewall has opened a port that the
-    // host chose itself, and older releases do not know the port.
-    let sends_keepalives =
-        overlay.behind_nat || lan_address.is_some() || overlay.port != overlay.fabric_port;
-    let keepalive = if sends_keepalives {
-        KEEPALIVE_INTERVAL_SECS
-    } else {
-        0
-    };
+    let endpoint = Endpoint::choose(local_vtep, vtep);
 
     // If the peer may need a relay, its tunnel address may be routed to the relay. So put a
     // separate probe address in the peer's allowed IPs, on which the direct path can still be
     // tested.
-    let may_be_unreachable = local_vtep.is_some_and(|local_vtep| may_need_relay(local_vtep, vtep));
-    let inner_ip = if may_be_unreachable {
-        names::unrelayed_path_probe_ip
-    } else {
-        names::host_inner_tunnel_ip
+    let may_be_relayed = local_vtep.is_some_and(|local_vtep| may_need_relay(local_vtep, vtep));
+    let direct_ip_of = |host_number| {
+        if may_be_relayed {
+            names::unrelayed_path_probe_ip(host_number)
+        } else {
+            names::host_inner_tunnel_ip(host_number)
+        }
     };
-    let may_have_lan_path = may_be_unreachable && lan_address.is_some();
+    let ping_source = direct_ip_of(overlay.number);
+    let ping_destination = direct_ip_of(node.number);
 
+    // Pings decide which relay this host uses, and whether a guessed LAN address avoids the relay.
+    let ping_decides_path = is_relay || (may_be_relayed && endpoint.is_lan_guess());
     Some(WireguardPeer {
         settings: KernelWireguardPeer {
             key,
-            allowed: BTreeSet::from([inner_ip(node.number).into()]),
-            endpoint: address.map(|ip| SocketAddr::new(ip, port)),
-            keepalive,
+            allowed: BTreeSet::from([ping_destination.into()]),
+            endpoint: endpoint.ip().map(|ip| SocketAddr::new(ip, port)),
+            keepalive: choose_keepalive(overlay, endpoint),
         },
-        ping: (inner_ip(overlay.number), inner_ip(node.number)),
-        is_watched: overlay.behind_nat && (is_relay || may_have_lan_path),
+        ping: (ping_source, ping_destination),
+        is_watched: overlay.behind_nat && ping_decides_path,
     })
+}
+
+/// The address at which this host tries to reach a peer.
+#[derive(Clone, Copy)]
+enum Endpoint {
+    /// The peer is not behind NAT.
+    Public(IpAddr),
+    /// The peer is behind NAT, but may be in this host's LAN.
+    LanGuess(IpAddr),
+    /// The peer is behind NAT, and must connect first.
+    Unknown,
+}
+
+impl Endpoint {
+    fn choose(this_host: Option<&VtepRecord>, peer: &VtepRecord) -> Self {
+        if !peer.behind_nat {
+            return Self::Public(peer.address);
+        }
+        let lan_address = this_host.and_then(|this_host| guess_peer_lan_address(this_host, peer));
+        lan_address.map_or(Self::Unknown, Self::LanGuess)
+    }
+
+    fn ip(self) -> Option<IpAddr> {
+        match self {
+            Self::Public(ip) | Self::LanGuess(ip) => Some(ip),
+            Self::Unknown => None,
+        }
+    }
+
+    fn is_lan_guess(self) -> bool {
+        matches!(self, Self::LanGuess(_))
+    }
+}
+
+/// Returns the interval, in seconds, at which this host sends keepalives to the peer at `endpoint`.
+fn choose_keepalive(overlay: &LocalOverlayConfig, endpoint: Endpoint) -> u16 {
+    // A host on another port than the fabric's default must send keepalives too: no firewall has
+    // opened a port that the host chose itself, and older releases do not know the port.
+    let uses_own_port = overlay.port != overlay.fabric_port;
+    if overlay.behind_nat || endpoint.is_lan_guess() || uses_own_port {
+        KEEPALIVE_INTERVAL_SECS
+    } else {
+        NO_KEEPALIVE
+    }
+}
+
+/// Returns the hosts that can act as relays, in order of preference.
+pub fn relay_candidate_hosts(hosts: &FabricHosts) -> Vec<&NodeAndVtepRecords> {
+    let FabricHosts(records_by_name) = hosts;
+    let mut relays: Vec<_> = records_by_name
+        .values()
+        .filter(|(_, vtep)| !vtep.behind_nat && supports_relays(vtep))
+        .collect();
+    relays.sort_unstable_by_key(|(node, _)| node.number);
+    relays.truncate(MAX_RELAYS);
+    relays
+}
+
+/// Returns whether the host's release can relay and be relayed. Earlier releases record no port.
+fn supports_relays(vtep: &VtepRecord) -> bool {
+    vtep.port.is_some()
+}
+
+/// Returns whether both hosts are behind NAT, so that they may be unable to reach each other, and
+/// both run a release that supports relays.
+fn may_need_relay(a: &VtepRecord, b: &VtepRecord) -> bool {
+    [a, b]
+        .iter()
+        .all(|vtep| vtep.behind_nat && supports_relays(vtep))
+}
+
+/// Returns the relay between two hosts, or `None` if they communicate directly or no relay exists.
+/// Until both hosts reach a common relay, the first relay is the best guess.
+pub fn choose_relay_between_hosts<'h>(
+    a: &NodeAndVtepRecords,
+    b: &NodeAndVtepRecords,
+    relays: &[&'h NodeAndVtepRecords],
+) -> Option<&'h NodeAndVtepRecords> {
+    let reaches = |(_, vtep): &NodeAndVtepRecords, (target, _): &NodeAndVtepRecords| {
+        vtep.reachable_hosts.contains(&target.number)
+    };
+    let ((_, a_vtep), (_, b_vtep)) = (a, b);
+    let has_direct_path = reaches(a, b) && reaches(b, a);
+    if !may_need_relay(a_vtep, b_vtep) || has_direct_path {
+        return None;
+    }
+
+    let common_relay = relays
+        .iter()
+        .find(|relay| reaches(a, relay) && reaches(b, relay));
+    common_relay.or(relays.first()).copied()
+}
+
+/// Returns the peer's address in a LAN that both hosts may share. Many home networks use the same
+/// subnet, so this is only a guess.
+fn guess_peer_lan_address(this_host: &VtepRecord, peer: &VtepRecord) -> Option<IpAddr> {
+    // `local` is a host's address on its own side of the NAT.
+    let own_ip = this_host.local?;
+    let peer_ip = peer.local?;
+    let has_subnet_for =
+        |vtep: &VtepRecord, ip| vtep.subnets.iter().any(|subnet| subnet.contains(ip));
+    let may_share_lan =
+        own_ip != peer_ip && has_subnet_for(this_host, peer_ip) && has_subnet_for(peer, own_ip);
+    may_share_lan.then_some(peer_ip)
 }

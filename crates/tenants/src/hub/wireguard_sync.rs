@@ -1,5 +1,7 @@
 //! Compares the hub's WireGuard link with the desired state, and keeps the link's key consistent
-//! between the kernel, the state directory and the store.
+//! between the kernel, the state directory and the store. The hub is the namespace with the
+//! fabric's tunnels, and a host's `vtep` record publishes its endpoint and key. Start at
+//! `plan_wireguard_change`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read as _;
@@ -20,10 +22,139 @@ use netpipe_spec::{FabricTransport, HexBytes32};
 use netpipe_store::{Compare, Op, Txn};
 use netpipe_sys::netns::Netns;
 use netpipe_sys::reachability;
-use netpipe_sys::wireguard::{self, WireguardDevice};
+use netpipe_sys::wireguard::{self, KernelWireguardPeer, WireguardDevice};
 
 /// The maximum number of peers that are pinged concurrently.
 const MAX_CONCURRENT_PINGS: usize = 64;
+
+/// Plans the changes to the WireGuard link's key, port and peers. `netns` is the hub's namespace,
+/// or `None` if the link does not exist yet or is about to be recreated.
+pub(crate) fn plan_wireguard_change(
+    ctx: &Context,
+    overlay: &LocalOverlayConfig,
+    hub: &DesiredHub,
+    netns: Option<&Netns>,
+    mesh_snapshot: &mesh::MeshSnapshot,
+) -> Result<Option<PlannedChange>> {
+    let device = read_wireguard_device(netns)?;
+    let peer_changes = if mesh_snapshot.is_current {
+        PeerChanges::for_all_differences(netns, hub, &device)?
+    } else {
+        PeerChanges::for_missing_peers(hub, &device)
+    };
+
+    let port = overlay.port.unwrap_or_default();
+    let description = match describe_key_problem(ctx, overlay, &device, mesh_snapshot) {
+        Some(problem) => problem,
+        None if device.port == port && peer_changes.is_empty() => return Ok(None),
+        None => "its WireGuard link has other keys or peers".into(),
+    };
+
+    let step = RouterStep::SetWireguard {
+        key_file: FabricFileName::WireguardKey.path(&ctx.state_dir),
+        port,
+        removed_peers: peer_changes.to_remove,
+        new_peers: peer_changes.to_set,
+    };
+    let step_netns = HostOrRouterNetns::Router(hub.netns.clone());
+    Ok(Some(PlannedChange::from_step(
+        description,
+        &step_netns,
+        step,
+    )))
+}
+
+/// The peers to add or update, and the public keys of the peers to remove.
+#[derive(Default)]
+struct PeerChanges {
+    to_set: Vec<KernelWireguardPeer>,
+    to_remove: Vec<HexBytes32>,
+}
+
+impl PeerChanges {
+    /// Only adds the missing peers, which is safe even if the hosts' records are outdated.
+    fn for_missing_peers(hub: &DesiredHub, device: &WireguardDevice) -> Self {
+        let mut unmatched = BTreeSet::from_iter(device.peers.keys());
+        let mut changes = Self::default();
+        for peer in hub.peers.values() {
+            if !unmatched.remove(&peer.settings.key) {
+                changes.to_set.push(peer.settings.clone());
+            }
+        }
+        changes
+    }
+
+    /// Adds the missing peers, updates those that differ, and removes the surplus ones.
+    fn for_all_differences(
+        netns: Option<&Netns>,
+        hub: &DesiredHub,
+        device: &WireguardDevice,
+    ) -> Result<Self> {
+        let roaming = match netns {
+            Some(netns) => find_roaming_peers(netns, hub, device)?,
+            None => BTreeSet::new(),
+        };
+
+        let mut unmatched = BTreeMap::from_iter(&device.peers);
+        let mut to_set = Vec::new();
+        for (number, peer) in &hub.peers {
+            let mut desired = peer.settings.clone();
+            let Some(actual) = unmatched.remove(&desired.key) else {
+                to_set.push(desired);
+                continue;
+            };
+
+            // A peer that is set without an endpoint keeps the one that the kernel has.
+            if actual.endpoint == desired.endpoint || roaming.contains(number) {
+                desired.endpoint = None;
+            }
+            let needs_update = desired.endpoint.is_some()
+                || actual.allowed != desired.allowed
+                || actual.keepalive != desired.keepalive;
+            if needs_update {
+                to_set.push(desired);
+            }
+        }
+
+        let to_remove = unmatched.into_keys().copied().collect();
+        Ok(Self { to_set, to_remove })
+    }
+
+    fn is_empty(&self) -> bool {
+        self.to_set.is_empty() && self.to_remove.is_empty()
+    }
+}
+
+/// Describes how the key file, the link and the store disagree about this host's key. Returns
+/// `None` if they agree.
+fn describe_key_problem(
+    ctx: &Context,
+    overlay: &LocalOverlayConfig,
+    device: &WireguardDevice,
+    mesh_snapshot: &mesh::MeshSnapshot,
+) -> Option<String> {
+    let key_file = FabricFileName::WireguardKey.path(&ctx.state_dir);
+    let Some(saved_key) = read_saved_private_key(ctx) else {
+        return Some(format!(
+            "its key `{}` is lost or damaged",
+            key_file.display()
+        ));
+    };
+    if device.private_key != Some(saved_key) {
+        return Some(format!(
+            "its WireGuard link does not have the key `{}`",
+            key_file.display()
+        ));
+    }
+
+    let own_records = overlay.find_own_host_records(&mesh_snapshot.mesh.hosts);
+    let publishes_other_key =
+        own_records.is_some_and(|(_, vtep)| vtep.wireguard != device.public_key);
+    if mesh_snapshot.is_current && publishes_other_key {
+        return Some("the other hosts know another WireGuard key of this host".into());
+    }
+    None
+}
 
 /// Pings `peers` directly, bypassing any relay, and returns the host numbers of the peers that
 /// answer.
@@ -31,26 +162,34 @@ pub fn ping_peers_in_tunnel_without_relay(
     hub: &Netns,
     peers: &BTreeMap<u16, WireguardPeer>,
 ) -> Result<BTreeSet<u16>> {
-    let pings = Vec::from_iter(peers.iter().map(|(number, peer)| (*number, peer.ping)));
-    // A new thread inherits the network namespace of its parent, so these threads ping from inside
-    // the hub.
-    let ping_batch = |batch: &[(u16, _)]| {
-        std::thread::scope(|scope| {
-            // Start all threads before joining any, so that the pings run concurrently.
-            let threads = Vec::from_iter(batch.iter().map(|&(number, (from, to))| {
-                scope.spawn(move || {
-                    reachability::answers_ping_from_source_ip(from, to).then_some(number)
-                })
-            }));
-            Vec::from_iter(threads.into_iter().filter_map(|thread| thread.join().ok()?))
-        })
-    };
-
+    let peers = Vec::from_iter(peers);
     hub.run_inside(|| {
-        pings
+        peers
             .chunks(MAX_CONCURRENT_PINGS)
-            .flat_map(ping_batch)
+            .flat_map(ping_concurrently)
             .collect()
+    })
+}
+
+/// Pings each of the numbered `peers` on a thread of its own, and returns the numbers of those that
+/// answer. The threads inherit the network namespace of the calling thread.
+fn ping_concurrently(peers: &[(&u16, &WireguardPeer)]) -> Vec<u16> {
+    std::thread::scope(|scope| {
+        // Start all threads before joining any.
+        let mut threads = Vec::new();
+        for &(&number, peer) in peers {
+            let (from, to) = peer.ping;
+            let thread = scope.spawn(move || reachability::answers_ping_from_source_ip(from, to));
+            threads.push((number, thread));
+        }
+
+        let mut answering = Vec::new();
+        for (number, thread) in threads {
+            if thread.join().unwrap_or(false) {
+                answering.push(number);
+            }
+        }
+        answering
     })
 }
 
@@ -98,82 +237,6 @@ fn find_roaming_peers(
     ping_peers_in_tunnel_without_relay(netns, &moved_peers)
 }
 
-/// Plans the changes to the WireGuard link's key, port and peers. `netns` is the hub's namespace,
-/// or `None` if the link does not exist yet or is about to be recreated.
-pub(crate) fn plan_wireguard_change(
-    ctx: &Context,
-    overlay: &LocalOverlayConfig,
-    hub: &DesiredHub,
-    netns: Option<&Netns>,
-    mesh_snapshot: &mesh::MeshSnapshot,
-) -> Result<Option<PlannedChange>> {
-    let mut device = read_wireguard_device(netns)?;
-    let roaming = match netns {
-        Some(netns) if mesh_snapshot.is_current => find_roaming_peers(netns, hub, &device)?,
-        _ => BTreeSet::new(),
-    };
-
-    // Take each desired peer out of `device`, so that only surplus peers remain. If the records may
-    // be outdated, only add missing peers.
-    let mut changed_peers = Vec::new();
-    for (number, peer) in &hub.peers {
-        let mut desired = peer.settings.clone();
-        if let Some(actual) = device.peers.remove(&desired.key) {
-            let keeps_endpoint = actual.endpoint == desired.endpoint || roaming.contains(number);
-            if keeps_endpoint {
-                desired.endpoint = None;
-            }
-            let is_up_to_date = actual.allowed == desired.allowed
-                && actual.keepalive == desired.keepalive
-                && desired.endpoint.is_none();
-            if is_up_to_date || !mesh_snapshot.is_current {
-                continue;
-            }
-        }
-        changed_peers.push(desired);
-    }
-    let removed_peers = if mesh_snapshot.is_current {
-        Vec::from_iter(device.peers.into_keys())
-    } else {
-        Vec::new()
-    };
-
-    // Describe the first difference, if any.
-    let port = overlay.port.unwrap_or_default();
-    let saved_key = read_saved_private_key(ctx);
-    let key_file = FabricFileName::WireguardKey.path(&ctx.state_dir);
-    let own_records = overlay.find_own_host_records(&mesh_snapshot.mesh.hosts);
-    let description = if saved_key.is_none() {
-        format!("its key `{}` is lost or damaged", key_file.display())
-    } else if device.private_key != saved_key {
-        format!(
-            "its WireGuard link does not have the key `{}`",
-            key_file.display()
-        )
-    } else if mesh_snapshot.is_current
-        && own_records.is_some_and(|(_, vtep)| vtep.wireguard != device.public_key)
-    {
-        "the other hosts know another WireGuard key of this host".into()
-    } else if device.port != port || !changed_peers.is_empty() || !removed_peers.is_empty() {
-        "its WireGuard link has other keys or peers".into()
-    } else {
-        return Ok(None);
-    };
-
-    let step = RouterStep::SetWireguard {
-        key_file,
-        port,
-        removed_peers,
-        new_peers: changed_peers,
-    };
-    let step_netns = HostOrRouterNetns::Router(hub.netns.clone());
-    Ok(Some(PlannedChange::from_step(
-        description,
-        &step_netns,
-        step,
-    )))
-}
-
 /// Returns the host's fabric membership if the fabric uses WireGuard and the context's copy still
 /// matches the state directory. An agent's copy may be stale, because the agent notices late that
 /// the host has left.
@@ -196,26 +259,30 @@ pub(crate) fn repair_private_key_file(ctx: &Context) -> Result<()> {
 
     let saved_key = read_saved_private_key(ctx);
     let device = read_wireguard_device(lookup::open_fabric_hub_netns(ctx)?.as_ref())?;
-    if saved_key.is_some() && device.private_key.is_none_or(|key| Some(key) == saved_key) {
+    let is_file_intact = saved_key.is_some();
+    let kernel_has_other_key = device.private_key.is_some() && device.private_key != saved_key;
+    if is_file_intact && !kernel_has_other_key {
         return Ok(());
     }
 
     let hosts = mesh::read_hosts_and_container_locations(ctx, &[])?
         .mesh
         .hosts;
-    let published_key = membership
-        .overlay_config()
-        .find_own_host_records(&hosts)
-        .map(|(_, vtep)| vtep.wireguard);
-    let kernel_key_is_published =
-        published_key.map_or(saved_key.is_none(), |key| key == device.public_key);
-
-    let key = match device.private_key {
-        Some(key) if kernel_key_is_published => key,
-        _ if saved_key.is_some() => return Ok(()),
-        _ => generate_private_key()?,
+    let overlay = membership.overlay_config();
+    let prefers_kernel_key = match overlay.find_own_host_records(&hosts) {
+        Some((_, vtep)) => vtep.wireguard == device.public_key,
+        // No key is published, so an intact file decides.
+        None => !is_file_intact,
     };
-    FabricFileName::WireguardKey.write(&ctx.state_dir, key.to_string())
+
+    let private_key = if prefers_kernel_key && let Some(kernel_key) = device.private_key {
+        kernel_key
+    } else if is_file_intact {
+        return Ok(());
+    } else {
+        generate_private_key()?
+    };
+    FabricFileName::WireguardKey.write(&ctx.state_dir, private_key.to_string())
 }
 
 pub fn generate_private_key() -> Result<HexBytes32> {
@@ -234,17 +301,17 @@ pub(crate) fn publish_public_key_to_store(ctx: &Context) -> Result<()> {
     };
 
     let kv = ctx.records.kv()?;
-    let key = keys::vtep_key(&membership.name);
+    let record_key = keys::vtep_key(&membership.name);
     let public_key =
         read_wireguard_device(lookup::open_fabric_hub_netns(ctx)?.as_ref())?.public_key;
     if ctx.records.is_offline() || public_key.is_none() {
         return Ok(());
     }
 
-    let Some(entry) = kv.get(&key)? else {
+    let Some(entry) = kv.get(&record_key)? else {
         return Ok(());
     };
-    let mut vtep: VtepRecord = decode(&key, &entry.value)?;
+    let mut vtep: VtepRecord = decode(&record_key, &entry.value)?;
     // Check the addresses, because the record may belong to a host that joined later under the same
     // name.
     let is_this_host =
@@ -255,10 +322,10 @@ pub(crate) fn publish_public_key_to_store(ctx: &Context) -> Result<()> {
 
     vtep.wireguard = public_key;
     let if_unchanged = Txn::when([Compare::mod_revision_equals(
-        key.clone(),
+        record_key.clone(),
         entry.mod_revision,
     )]);
-    let put = Op::put(key, encode(&vtep)?);
+    let put = Op::put(record_key, encode(&vtep)?);
     if kv.txn(&if_unchanged.then([put]))?.succeeded {
         Ok(())
     } else {

@@ -1,6 +1,7 @@
 //! Reserves addresses for a container whose link is created by its engine, or is created later. A
 //! segment is a layer 2 network. Several networks may share one, and each records its addresses in
-//! its own address space.
+//! its own address space. To *reclaim* an address is to take it back from an owner that is gone. To
+//! *probe* is to ask the segment whether another machine uses the address.
 
 use std::net::IpAddr;
 
@@ -59,6 +60,8 @@ impl<'a> ContainerAddressRequest<'a> {
         let host_link = find_host_link_on_segment(&mut ctx.open_host_netlink()?, spec, link)?;
         let networks = ctx.registry()?.readable_networks()?;
 
+        // An address must be free on the segment that the network's record names, and on the
+        // segment of the host's link, which may be another one.
         let network_segment = Segment::from_network(name, Some(spec));
         let mut spaces = address::list_segment_address_spaces(
             ctx,
@@ -67,6 +70,7 @@ impl<'a> ContainerAddressRequest<'a> {
             Some(name),
         )?;
         if let Some(link) = &host_link {
+            // Cache the link's alternative names, under which networks may refer to it.
             ctx.records.link_names.insert_link(link);
             let segment = link.name.parse().ok().map(|name| Segment::new(&name, None));
             spaces.extend(address::list_segment_address_spaces(
@@ -90,7 +94,7 @@ impl<'a> ContainerAddressRequest<'a> {
         })
     }
 
-    fn to_address_request<'w>(&'w self, ips: &'w [IpAddr]) -> AddressConflictQuery<'w> {
+    fn build_conflict_query<'w>(&'w self, ips: &'w [IpAddr]) -> AddressConflictQuery<'w> {
         AddressConflictQuery {
             networks: &self.networks,
             segment_link: self.host_link.as_ref(),
@@ -110,29 +114,30 @@ impl<'a> ContainerAddressRequest<'a> {
             .map(|ip| address_with_subnet_prefix(self.spec, name, *ip))
             .collect::<Result<_>>()?;
         let mut host = ctx.open_host_netlink()?;
-        address::reclaim_check_and_queue_probes(ctx, &mut host, &self.to_address_request(ips))?;
+        address::reclaim_check_and_queue_probes(ctx, &mut host, &self.build_conflict_query(ips))?;
 
         // Reserve before the slow duplicate probe, so that containers that start at the same time
         // choose other addresses.
-        let mut written = Vec::new();
-        let result = self
-            .write_reservations(ips, &mut written)
-            .and_then(|()| self.probe_for_duplicates(&mut host, &self.to_address_request(ips)));
-        if let Err(error) = result {
-            for ip in written {
-                ctx.registry()?
-                    .free_reservation_with_note(name, ip, self.note)?;
+        let mut reserved = Vec::new();
+        let mut reserve_and_probe = || {
+            for &ip in ips {
+                network::write_address_reservation(ctx, name, ip, Some(self.note))?;
+                reserved.push(ip);
             }
+            self.probe_for_duplicates(&mut host, &self.build_conflict_query(ips))
+        };
+        if let Err(error) = reserve_and_probe() {
+            self.free_reservations(&reserved)?;
             return Err(error);
         }
         Ok(addresses)
     }
 
-    /// Reserves `ips` in order, and appends each address that it has reserved to `written`.
-    fn write_reservations(&self, ips: &[IpAddr], written: &mut Vec<IpAddr>) -> Result<()> {
+    fn free_reservations(&self, ips: &[IpAddr]) -> Result<()> {
         for &ip in ips {
-            network::write_address_reservation(self.ctx, self.name, ip, Some(self.note))?;
-            written.push(ip);
+            self.ctx
+                .registry()?
+                .free_reservation_with_note(self.name, ip, self.note)?;
         }
         Ok(())
     }
@@ -147,7 +152,7 @@ impl<'a> ContainerAddressRequest<'a> {
         // this container.
         let query = AddressConflictQuery {
             address_spaces: &[],
-            ..self.to_address_request(&ips)
+            ..self.build_conflict_query(&ips)
         };
         address::reclaim_check_and_queue_probes(self.ctx, &mut host, &query)?;
         self.probe_for_duplicates(&mut host, &query)
@@ -182,38 +187,15 @@ impl<'a> ContainerAddressRequest<'a> {
         used: &[IpAddr],
         other_spaces: &[NetworkName],
     ) -> Result<Vec<IpNetwork>> {
-        let ctx = self.ctx;
-        // Avoid the host's own addresses, and the gateways on the segment.
         let mut used = used.to_vec();
-        if !self.spec.is_routed() {
-            used.extend(ip_and_mac_in_use::list_host_and_gateway_ips(
-                ctx,
-                &mut ctx.open_host_netlink()?,
-            )?);
-        }
-        used.extend(
-            self.to_address_request(&[])
-                .segment_gateways()
-                .map(|(_, ip)| ip),
-        );
-
-        let mut other_spaces = [other_spaces, &self.spaces].concat();
-        other_spaces.retain(|space| space != self.name);
-        other_spaces.sort_unstable();
-        other_spaces.dedup();
+        used.extend(self.list_host_and_gateway_ips()?);
+        let other_spaces = self.merge_other_spaces(other_spaces);
 
         // Choose free addresses and try to reserve them. Retry with other addresses after a
         // conflict.
         let mut lost_races = 0;
         for _ in 0..MAX_CAS_ATTEMPTS {
-            let pool = AddressPool {
-                sibling_spaces: &other_spaces,
-                from_top: ctx.records.is_awaiting_hosts_after_restore()?,
-                ..AddressPool::new(self.name, self.spec, &used)
-            };
-            let chosen = retry_after_reclaiming_addresses(ctx, self.name, &[], || {
-                pool.find_free_addresses(&ctx.registry()?, lost_races)
-            })?;
+            let chosen = self.choose_free_addresses(&used, &other_spaces, lost_races)?;
             let ips: Vec<_> = chosen.iter().map(IpNetwork::ip).collect();
             match self.reserve_addresses(&ips) {
                 Err(error) if error.kind() == ErrorKind::Conflict => {}
@@ -222,7 +204,7 @@ impl<'a> ContainerAddressRequest<'a> {
 
             // Count the conflict as a race lost to another process, unless the duplicate address
             // probe found a machine that uses one of the addresses.
-            let probed_in_use = ctx.probes.addresses_in_use();
+            let probed_in_use = self.ctx.probes.addresses_in_use();
             if !ips.iter().any(|ip| probed_in_use.contains(ip)) {
                 lost_races += 1;
             }
@@ -230,6 +212,53 @@ impl<'a> ContainerAddressRequest<'a> {
         }
         Err(Error::failed("the chosen addresses are all in use")
             .with_hint("try again, or specify an address"))
+    }
+
+    /// Returns the host's own addresses, unless the network is routed, and the segment's gateways.
+    fn list_host_and_gateway_ips(&self) -> Result<Vec<IpAddr>> {
+        let mut ips = Vec::new();
+        if !self.spec.is_routed() {
+            ips.extend(ip_and_mac_in_use::list_host_and_gateway_ips(
+                self.ctx,
+                &mut self.ctx.open_host_netlink()?,
+            )?);
+        }
+        ips.extend(
+            self.build_conflict_query(&[])
+                .segment_gateways()
+                .map(|(_, ip)| ip),
+        );
+        Ok(ips)
+    }
+
+    /// Returns `spaces` and the segment's address spaces, without the network's own.
+    fn merge_other_spaces(&self, spaces: &[NetworkName]) -> Vec<NetworkName> {
+        let mut merged = [spaces, &self.spaces].concat();
+        merged.retain(|space| space != self.name);
+        merged.sort_unstable();
+        merged.dedup();
+        merged
+    }
+
+    /// Chooses a free address in each subnet. The more races this request has lost, the more
+    /// addresses the choice is spread over.
+    fn choose_free_addresses(
+        &self,
+        used: &[IpAddr],
+        other_spaces: &[NetworkName],
+        lost_races: u32,
+    ) -> Result<Vec<IpNetwork>> {
+        let ctx = self.ctx;
+        let pool = AddressPool {
+            sibling_spaces: other_spaces,
+            // A restored store may have lost the records of containers with low addresses.
+            from_top: ctx.records.is_awaiting_hosts_after_restore()?,
+            ..AddressPool::new(self.name, self.spec, used)
+        };
+        let services_to_keep = [];
+        retry_after_reclaiming_addresses(ctx, self.name, &services_to_keep, || {
+            pool.find_free_addresses(&ctx.registry()?, lost_races)
+        })
     }
 }
 

@@ -1,6 +1,6 @@
-//! Manages the tenant networks that Docker networks have declared, which means that a Docker
-//! network's options say how to create the network. A declared network is removed with the last
-//! Docker network that uses it.
+//! Manages the tenant networks that Docker has *declared*. The options of a Docker network can
+//! describe a netpipe network, which netpipe then creates. Such a network is removed with the last
+//! Docker network that uses it. Start at `create_or_join_network`.
 //!
 //! The network's `users` name the records of those Docker networks. A user counts only while its
 //! record exists, so removing a host only needs to delete the host's records.
@@ -44,31 +44,40 @@ pub fn create_or_join_network(
             }
             Some(before) => {
                 require_network_matches_request(name, &before.spec, &request)?;
+                // Once the declared lists and exit have been applied, `network add` may change them.
                 if !declaration.has_had_lists {
                     reject_mismatched_access_lists(name, &before.spec, &declaration.lists)?;
                     reject_mismatched_exit(name, &before.spec, declaration.exit.as_ref())?;
                 }
-                if !before.is_declared_by_docker() || before.users.contains(&user) {
+
+                // The only successful exit. After a write, the next iteration gets here.
+                let must_record_user =
+                    before.is_declared_by_docker() && !before.users.contains(&user);
+                if !must_record_user {
                     return Ok(before.spec.clone());
                 }
-
-                let mut after = before.clone();
-                after
-                    .users
-                    .retain(|other| network_user_exists(ctx, other).unwrap_or(true));
-                after.users.push(user.clone());
-                registry.update_network(name, before, &after)
+                registry.update_network(name, before, &with_user_added(ctx, before, &user))
             }
         };
 
-        // Return a write error only if the network's record is unchanged. If it has changed,
-        // another host won the race, so retry. After a successful write, the next iteration finds
-        // this user in the record and returns.
-        if write_result.is_err() && registry.network_record(name)? == before {
-            write_result?;
+        // If the record has changed, a failed write has only lost a race against another host.
+        if let Err(error) = write_result
+            && registry.network_record(name)? == before
+        {
+            return Err(error);
         }
     }
     Err(Error::failed("other processes keep changing the networks").with_hint("try again"))
+}
+
+/// Returns `record` with `user` added, and without the users that are known to be gone.
+fn with_user_added(ctx: &Context, record: &NetworkRecord, user: &str) -> NetworkRecord {
+    let mut record = record.clone();
+    record
+        .users
+        .retain(|other| network_user_exists(ctx, other).unwrap_or(true));
+    record.users.push(user.to_owned());
+    record
 }
 
 /// Fails if the existing network does not satisfy `request`.
@@ -183,8 +192,9 @@ fn has_existing_user(ctx: &Context, record: &NetworkRecord) -> Result<bool> {
     Ok(false)
 }
 
-/// Returns the Docker-declared or temporary networks that have no users left, and no addresses
-/// except those of services.
+/// Returns the unused networks among those that go with their last user. These are the networks
+/// that Docker has declared, and the `inherited` ones, whose creator no longer needs them. An
+/// unused network has no users left, and no addresses except those of services.
 pub fn find_unused_networks(ctx: &Context) -> Result<Vec<(NetworkName, NetworkRecord)>> {
     let registry = ctx.registry()?;
     let mut unused = Vec::new();
@@ -244,10 +254,12 @@ mod tests {
     use super::{NetworkRequest, NetworkSpec, require_network_matches_request};
 
     #[test]
-    fn a_disagreement_is_named() {
+    fn a_mismatch_with_the_existing_network_is_described() {
         let spec = |value: Value| serde_json::from_value::<NetworkSpec>(value).unwrap();
         let existing =
             json!({ "tenant": "acme", "subnets": ["10.1.0.0/24"], "gateways": ["10.1.0.1"] });
+        // Each case has the requested spec, whether IPv6 is requested, and how the error ends. An
+        // empty ending means that the request is accepted.
         for (requested, ipv6, cause) in [
             (existing.clone(), false, ""),
             (json!({ "tenant": "acme" }), false, ""),

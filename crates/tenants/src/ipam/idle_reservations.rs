@@ -1,6 +1,9 @@
 //! Releases the addresses that Docker's stopped containers keep in a managed network, on any host.
 //! As with Docker's own networks, these addresses do not prevent the network's removal, which also
 //! removes the Docker network. Services without backends are removed with the network too.
+//!
+//! A reservation's *note* is the text that says for whom the address is reserved. Start at
+//! `with_reservation_rollback`.
 
 use std::cell::RefCell;
 use std::net::IpAddr;
@@ -12,13 +15,18 @@ use netpipe_registry::reservation_note::{DockerContainerReservation, Reservation
 use netpipe_registry::service::{ServiceId, ServiceRecord};
 use netpipe_spec::{NetworkName, escape_and_truncate};
 
-/// The reservations and services that a change to networks has released so far, kept so that they
-/// can be restored.
+/// Releases reservations and services for a change to networks, and keeps them so that they can be
+/// restored.
 pub(super) struct ReleasedReservationsUndoLog<'c> {
     ctx: &'c Context,
-    /// The network, address and note of each released reservation.
-    reservations: RefCell<Vec<(NetworkName, IpAddr, String)>>,
+    reservations: RefCell<Vec<Reservation>>,
     services: RefCell<Vec<(ServiceId, ServiceRecord)>>,
+}
+
+struct Reservation {
+    network: NetworkName,
+    ip: IpAddr,
+    note: String,
 }
 
 /// Runs a change to networks. If the change fails, restores the addresses of stopped containers and
@@ -42,8 +50,8 @@ pub(super) fn with_reservation_rollback<T>(
 }
 
 impl ReleasedReservationsUndoLog<'_> {
-    /// Frees the addresses for which `is_lost` is true in the networks `names`, provided that all
-    /// of them belong to stopped containers or to services. If any of them has another owner, frees
+    /// Frees the addresses that a change removes from the networks `names`, provided that all of
+    /// them belong to stopped containers or to services. If any of them has another owner, frees
     /// nothing, and the registry later rejects the change.
     ///
     /// # Errors
@@ -52,41 +60,60 @@ impl ReleasedReservationsUndoLog<'_> {
     pub(super) fn release_idle_addresses(
         &self,
         names: &[&NetworkName],
-        is_lost: impl Fn(IpAddr) -> bool,
+        is_removed: impl Fn(IpAddr) -> bool,
     ) -> Result<()> {
         let registry = self.ctx.registry()?;
         let mut idle = Vec::new();
         let mut has_other_owners = false;
         for name in names {
-            let used = registry.used_addresses(Some(name))?.into_iter();
-            for (name, ip, record) in used.filter(|(_, ip, _)| is_lost(*ip)) {
+            for (network, ip, record) in registry.used_addresses(Some(name))? {
+                if !is_removed(ip) {
+                    continue;
+                }
                 let note = record.note.unwrap_or_default();
-                match ReservationNote::from(note.as_str()) {
-                    ReservationNote::Docker(host, container) if container.in_use => {
-                        let other_host = Some(host).filter(|host| *host != self.ctx.host);
-                        let error = container_running_error(&name, ip, &container, other_host);
-                        return Err(registry.add_offline_host_hints(&name, error));
-                    }
+                let parsed_note = ReservationNote::from(note.as_str());
+                self.reject_running_container(&network, ip, &parsed_note)
+                    .map_err(|error| registry.add_offline_host_hints(&network, error))?;
+
+                let is_for_container_or_service = matches!(
+                    parsed_note,
                     ReservationNote::Docker(..) | ReservationNote::Service(_)
-                        if record.owner.is_none() =>
-                    {
-                        idle.push((name, ip, note));
-                    }
-                    _ => has_other_owners = true,
+                );
+                if is_for_container_or_service && record.owner.is_none() {
+                    idle.push(Reservation { network, ip, note });
+                } else {
+                    has_other_owners = true;
                 }
             }
         }
-
         if has_other_owners {
             return Ok(());
         }
-        self.remove_affected_services(names, is_lost)?;
-        for (name, ip, note) in idle {
-            if registry.free_reservation_with_note(&name, ip, &note)? {
-                self.reservations.borrow_mut().push((name, ip, note));
+
+        self.remove_affected_services(names, is_removed)?;
+        for reservation in idle {
+            let Reservation { network, ip, note } = &reservation;
+            if registry.free_reservation_with_note(network, *ip, note)? {
+                self.reservations.borrow_mut().push(reservation);
             }
         }
         Ok(())
+    }
+
+    /// Fails if `note` says that a running Docker container has `ip`.
+    fn reject_running_container(
+        &self,
+        network: &NetworkName,
+        ip: IpAddr,
+        note: &ReservationNote<'_>,
+    ) -> Result<()> {
+        match note {
+            ReservationNote::Docker(host, container) if container.in_use => {
+                let other_host = Some(*host).filter(|host| *host != self.ctx.host);
+                Err(container_running_error(network, ip, container, other_host))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Removes the services that would lose an address in the networks `names`.
@@ -96,11 +123,11 @@ impl ReleasedReservationsUndoLog<'_> {
     pub(super) fn remove_affected_services(
         &self,
         names: &[&NetworkName],
-        is_lost: impl Fn(IpAddr) -> bool,
+        is_removed: impl Fn(IpAddr) -> bool,
     ) -> Result<()> {
         let registry = self.ctx.registry()?;
         let is_affected = |record: &ServiceRecord| {
-            names.contains(&&record.network) && record.addresses.iter().any(|ip| is_lost(*ip))
+            names.contains(&&record.network) && record.addresses.iter().any(|ip| is_removed(*ip))
         };
         let mut affected = registry.services()?;
         affected.retain(|_, record| is_affected(record));
@@ -132,12 +159,12 @@ impl ReleasedReservationsUndoLog<'_> {
         for (id, record) in &services {
             registry.add_service(id, record)?;
         }
-        for (name, ip, note) in reservations {
+        for Reservation { network, ip, note } in reservations {
             // Restore the reservation only if its subnet exists: the rollback may have failed to
             // restore the network.
-            let spec = registry.network(&name)?;
+            let spec = registry.network(&network)?;
             if spec.is_some_and(|spec| spec.subnets.iter().any(|subnet| subnet.contains(ip))) {
-                registry.add_reservation(&name, ip, Some(&note))?;
+                registry.add_reservation(&network, ip, Some(&note))?;
             }
         }
         Ok(())

@@ -1,6 +1,11 @@
 //! Computes the new record of a network member (an attachment) after its network has changed.
 //! Settings that the attachment inherited follow the network, while its own settings, which the
-//! user specified, stay. Does no I/O.
+//! user specified, stay. Does no I/O. Start at `build_updated_attachment_record`.
+//!
+//! A parameter called `inherited` holds both: the network's `settings` as the attachment last saw
+//! them, and `own_*` fields that say what the user specified. `auto` is the request that netpipe
+//! choose an address. An *old* attachment is from a release up to 0.5.0, and records no such
+//! settings. For those attachments, the network's record keeps its `original` settings.
 
 use std::net::IpAddr;
 
@@ -10,6 +15,56 @@ use crate::multihomed::update_derived_routes_in_record;
 use netpipe_registry::inherited_settings::{InheritedAndOwnSettings, InheritedNetworkSettings};
 use netpipe_registry::record::{AttachmentRecord, NetworkRecord};
 use netpipe_spec::{IPV6_MIN_MTU, NetworkSpec};
+
+/// Returns `record` with the addresses, routes and port security that the network now provides.
+/// `added` has an address for each subnet from [`list_subnets_needing_address`].
+pub fn build_updated_attachment_record(
+    record: &AttachmentRecord,
+    inherited: &InheritedAndOwnSettings,
+    network: &NetworkSpec,
+    added: &[IpNetwork],
+) -> AttachmentRecord {
+    let mut updated = record.clone();
+
+    // Docker sets the addresses and routes of its own endpoints.
+    if !record.is_docker_endpoint() {
+        resize_record_prefixes_to_new_subnets(&mut updated, inherited, network);
+        drop_addresses_of_removed_family(&mut updated, inherited, network);
+        updated.addresses.extend(added);
+        if !added.is_empty() {
+            sort_static_addresses_first(&mut updated, inherited, network);
+        }
+        replace_inherited_gateways_in_record(&mut updated, record, inherited, network);
+
+        if updated.addresses != record.addresses
+            || find_obsolete_gateway(record, &inherited.settings, network).is_some()
+        {
+            let old = inherited.settings.spec_with_addressing(network);
+            update_derived_routes_in_record(&mut updated, record, &old, network);
+        }
+    }
+
+    update_port_security(&mut updated, inherited, network);
+    updated
+}
+
+/// Follows a network that has turned port security on or off, unless the user has decided.
+fn update_port_security(
+    record: &mut AttachmentRecord,
+    inherited: &InheritedAndOwnSettings,
+    network: &NetworkSpec,
+) {
+    if network.port_security == inherited.settings.port_security {
+        return;
+    }
+
+    // `None` leaves port security at its default.
+    if network.port_security {
+        record.port_security.get_or_insert(true);
+    } else if !inherited.own_port_security && record.port_security == Some(true) {
+        record.port_security = None;
+    }
+}
 
 /// Returns the settings that an attachment has inherited from its network.
 ///
@@ -49,32 +104,38 @@ pub(super) fn settings_inherited_by_old_attachments(
     network: &NetworkRecord,
     members: &[AttachmentRecord],
 ) -> Option<InheritedNetworkSettings> {
-    let mut old_members = members
-        .iter()
-        .filter(|member| member.inherited.is_none())
-        .peekable();
-    old_members.peek()?;
+    let old_members = Vec::from_iter(members.iter().filter(|member| member.inherited.is_none()));
+    if old_members.is_empty() {
+        return None;
+    }
 
     let mut current = InheritedNetworkSettings::from(&network.spec);
     let Some(original) = network.original.as_deref() else {
         return Some(current);
     };
-
-    // Keep returning the network's `original` settings while any attachment from an old release has
-    // not yet been updated to the current settings.
-    let is_outdated = |member: &AttachmentRecord| {
-        let inherited = find_inherited_settings(member, Some(original)).unwrap_or_default();
-        is_on_old_bridge_or_vlan(member, original, &network.spec)
-            || preview_updated_attachment_record(member, &inherited, &network.spec) != *member
-    };
-    if old_members.any(is_outdated) {
+    let is_outdated =
+        |member: &AttachmentRecord| still_has_settings(member, original, &network.spec);
+    if old_members.into_iter().any(is_outdated) {
         return Some(original.clone());
     }
 
     // If an attachment had port security before its network enabled the feature, treat port
     // security as the attachment's own setting.
-    current.port_security = current.port_security && original.port_security;
+    if !original.port_security {
+        current.port_security = false;
+    }
     Some(current)
+}
+
+/// Returns whether `member` has yet to be updated from the `original` settings to `current`.
+fn still_has_settings(
+    member: &AttachmentRecord,
+    original: &InheritedNetworkSettings,
+    current: &NetworkSpec,
+) -> bool {
+    let inherited = find_inherited_settings(member, Some(original)).unwrap_or_default();
+    is_on_old_bridge_or_vlan(member, original, current)
+        || preview_updated_attachment_record(member, &inherited, current) != *member
 }
 
 pub(super) fn find_containing_subnet(subnets: &[IpNetwork], ip: IpAddr) -> Option<IpNetwork> {
@@ -159,45 +220,6 @@ pub(super) fn preview_updated_attachment_record(
     build_updated_attachment_record(record, inherited, network, &missing)
 }
 
-/// Returns `record` with the addresses, routes and port security that the network now provides.
-/// `added` has an address for each subnet from [`list_subnets_needing_address`].
-pub fn build_updated_attachment_record(
-    record: &AttachmentRecord,
-    inherited: &InheritedAndOwnSettings,
-    network: &NetworkSpec,
-    added: &[IpNetwork],
-) -> AttachmentRecord {
-    let mut updated = record.clone();
-
-    // Docker sets the addresses and routes of its own endpoints.
-    if !record.is_docker_endpoint() {
-        resize_record_prefixes_to_new_subnets(&mut updated, inherited, network);
-        drop_addresses_of_removed_family(&mut updated, inherited, network);
-        updated.addresses.extend(added);
-        if !added.is_empty() {
-            sort_static_addresses_first(&mut updated, inherited, network);
-        }
-        replace_inherited_gateways_in_record(&mut updated, record, inherited, network);
-
-        if updated.addresses != record.addresses
-            || find_obsolete_gateway(record, &inherited.settings, network).is_some()
-        {
-            let old = inherited.settings.spec_with_addressing(network);
-            update_derived_routes_in_record(&mut updated, record, &old, network);
-        }
-    }
-
-    let was_enabled = inherited.settings.port_security;
-    if network.port_security && !was_enabled && updated.port_security.is_none() {
-        updated.port_security = Some(true);
-    }
-    let loses_port_security = was_enabled && !network.port_security && !inherited.own_port_security;
-    if loses_port_security && updated.port_security == Some(true) {
-        updated.port_security = None;
-    }
-    updated
-}
-
 /// Removes the automatic addresses of an IP family that the network no longer has, unless the
 /// attachment has no other address, or does not follow its network's IP families.
 fn drop_addresses_of_removed_family(
@@ -205,30 +227,40 @@ fn drop_addresses_of_removed_family(
     inherited: &InheritedAndOwnSettings,
     network: &NetworkSpec,
 ) {
-    // Treat an address as chosen by `auto` only if the attachment has no other address in the same
-    // subnet. `auto` chooses one address per subnet, and older records do not say which of several
-    // addresses it chose.
-    let is_automatic = |ip| {
-        let subnet = find_containing_subnet(&inherited.settings.subnets, ip);
-        let count = |subnet: IpNetwork| {
-            record
-                .addresses
-                .iter()
-                .filter(|address| subnet.contains(address.ip()))
-                .count()
-        };
-        subnet.map(count) == Some(1)
-            && !inherited.own_addresses.contains(&ip)
-            && !record.reserved.contains(&ip)
-    };
+    if !inherits_ip_families(record, inherited) {
+        return;
+    }
 
     let mut kept = record.addresses.clone();
     kept.retain(|address| {
-        includes_ip_family_of(&network.subnets, address.ip()) || !is_automatic(address.ip())
+        includes_ip_family_of(&network.subnets, address.ip())
+            || !was_chosen_by_auto(record, inherited, address.ip())
     });
-    if inherits_ip_families(record, inherited) && !kept.is_empty() {
+    if !kept.is_empty() {
         record.addresses = kept;
     }
+}
+
+/// Returns whether `auto` has certainly chosen the attachment's address `ip`.
+fn was_chosen_by_auto(
+    record: &AttachmentRecord,
+    inherited: &InheritedAndOwnSettings,
+    ip: IpAddr,
+) -> bool {
+    if inherited.own_addresses.contains(&ip) || record.reserved.contains(&ip) {
+        return false;
+    }
+    let Some(subnet) = find_containing_subnet(&inherited.settings.subnets, ip) else {
+        return false;
+    };
+
+    // `auto` chooses one address per subnet, and older records do not say which of several
+    // addresses it chose.
+    let addresses = record.addresses.iter();
+    addresses
+        .filter(|address| subnet.contains(address.ip()))
+        .count()
+        == 1
 }
 
 /// Sorts the addresses as in a new attachment: static addresses first, then the others in the order
@@ -281,24 +313,23 @@ fn replace_inherited_gateways_in_record(
     inherited: &InheritedAndOwnSettings,
     network: &NetworkSpec,
 ) {
-    let inherited_gateways = |record: &AttachmentRecord,
-                              spec: &NetworkSpec,
-                              gives_default_route: bool| {
-        let wants_gateways = record.default_route || (gives_default_route && !inherited.own_routes);
-        if !wants_gateways {
-            return Vec::new();
-        }
-        Vec::from_iter(
-            record
-                .addresses
-                .iter()
-                .filter_map(|address| spec.gateway_for(*address)),
-        )
-    };
+    // A network's default route applies unless the user has specified routes.
+    let had_default_route =
+        before.default_route || (inherited.settings.default_route && !inherited.own_routes);
+    let has_default_route =
+        updated.default_route || (network.gives_default_route() && !inherited.own_routes);
 
     let old_network = inherited.settings.spec_with_addressing(network);
-    let old_gateways = inherited_gateways(before, &old_network, inherited.settings.default_route);
-    let new_gateways = inherited_gateways(updated, network, network.gives_default_route());
+    let old_gateways = if had_default_route {
+        list_gateways(before, &old_network)
+    } else {
+        Vec::new()
+    };
+    let new_gateways = if has_default_route {
+        list_gateways(updated, network)
+    } else {
+        Vec::new()
+    };
     if old_gateways == new_gateways {
         return;
     }
@@ -310,6 +341,14 @@ fn replace_inherited_gateways_in_record(
             gateways.push(gateway);
         }
     }
+}
+
+/// Returns the network's gateway for each of the attachment's addresses that has one.
+fn list_gateways(record: &AttachmentRecord, network: &NetworkSpec) -> Vec<IpAddr> {
+    let addresses = record.addresses.iter();
+    addresses
+        .filter_map(|address| network.gateway_for(*address))
+        .collect()
 }
 
 #[cfg(test)]
@@ -361,7 +400,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn only_an_unrestricted_auto_gains_a_family() {
+    fn a_member_gains_ipv6_only_with_auto_no_own_subnets_and_a_large_enough_mtu() {
         let (mut member, mut inherited) =
             sample_member(&sample_network("10.0.0.1/24"), "10.0.0.2/24");
         let network = sample_network("10.0.0.1/24 10.1.0.1/24 fd00::1/64");
@@ -386,9 +425,9 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_lost_family_takes_only_what_auto_chose() {
+    fn removing_a_family_drops_only_addresses_that_auto_chose() {
         let old = sample_network("10.0.0.1/24 fd00::1/64");
-        for (addresses, count) in [
+        for (addresses, kept_count) in [
             ("10.0.0.2/24 fd00::2/64", 1),
             ("10.0.0.2/24 fd00::2/64 fd00::9/64", 3),
             ("fd00::2/64", 1),
@@ -400,7 +439,7 @@ pub(super) mod tests {
                 &sample_network("10.0.0.1/24"),
             );
 
-            assert_eq!(updated.addresses, member.addresses[..count]);
+            assert_eq!(updated.addresses, member.addresses[..kept_count]);
         }
     }
 

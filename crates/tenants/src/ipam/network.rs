@@ -1,6 +1,10 @@
-//! Registers, deletes and looks up networks, and reserves addresses in them. A segment is a layer 2
-//! network, on which an address has one owner even if several networks share the segment. To
-//! reclaim an address is to free it because its recorded owner no longer exists.
+//! Registers, deletes and looks up networks (`add`, `delete`, `find`), resolves the `LINK` argument
+//! of a command (`resolve_attach_link_arg`), and reserves addresses (`reserve_address`).
+//!
+//! A segment is a layer 2 network, on which an address has one owner even if several networks share
+//! the segment. Each network records its addresses in an address space of the same name. To reclaim
+//! an address is to free it because its recorded owner no longer exists. CDI is the Container
+//! Device Interface, through whose files engines can attach containers to a network.
 
 use std::net::IpAddr;
 
@@ -14,9 +18,9 @@ use netpipe_host::address::{self, AddressConflictQuery, AddressRequesterKind};
 use netpipe_host::bridge::ovs_bridge;
 use netpipe_host::setup;
 use netpipe_lookup::attach_point;
-use netpipe_registry::AddressConflict;
 use netpipe_registry::record::{AddressRecord, NetworkRecord};
 use netpipe_registry::segment::Segment;
+use netpipe_registry::{AddressConflict, Registry};
 use netpipe_spec::{
     AddressSpec, AttachRequest, IfName, LinkArg, LinkKind, LinkSpec, NetworkName, NetworkRequest,
     NetworkSpec, VethPeerSpec, VlanId, join_with_commas,
@@ -26,7 +30,8 @@ use netpipe_spec::{
 /// network is new. Repeating the same definition succeeds, even if the repeat omits the network's
 /// access lists and exit.
 pub fn add(ctx: &Context, name: &NetworkName, request: impl Into<NetworkRequest>) -> Result<bool> {
-    add_on_behalf_of_engine(ctx, name, request, &[])
+    let engine_users = [];
+    add_on_behalf_of_engine(ctx, name, request, &engine_users)
 }
 
 /// Registers a network as [`add`] does, but on behalf of the engine networks in `users`. The
@@ -42,8 +47,49 @@ pub fn add_on_behalf_of_engine(
         reject_non_bridge_link(ctx, name, &ctx.canonical_link_name(bridge)?)?;
     }
 
-    // The spec is a placeholder, which is replaced when the record is stored.
-    let record = NetworkRecord {
+    let validate = |spec: &NetworkSpec| {
+        if let Some(tenant) = &spec.tenant
+            && let Some(exit) = &spec.exit
+        {
+            exit::validate::reject_conflicting_exit(ctx, tenant, Some(exit))?;
+        }
+        validate_new_network_and_reclaim_ips(ctx, name, spec)
+    };
+    let no_earlier_record = None;
+    let no_members_to_update = |_: &Context| Ok(());
+    let outcome = network_records::store_network_and_converge_host(
+        ctx,
+        name,
+        &request,
+        no_earlier_record,
+        &build_record_template(ctx, users),
+        validate,
+        &no_members_to_update,
+    )?;
+
+    let is_added_by_user = users.is_empty();
+    match outcome {
+        NetworkWriteOutcome::Written(spec) => {
+            sync_cdi_and_warn_of_network_problems(ctx, name, &spec, is_added_by_user);
+            Ok(true)
+        }
+        NetworkWriteOutcome::AlreadyExists {
+            existing,
+            requested,
+        } => {
+            let spec = require_same_definition(ctx, name, *existing, *requested)?;
+            if is_added_by_user {
+                network_records::mark_network_permanent(ctx, name)?;
+            }
+            converge_existing_network(ctx, name, &spec)?;
+            Ok(false)
+        }
+    }
+}
+
+/// Returns a new network's record, except for the spec and the numbers, which storing it fills in.
+fn build_record_template(ctx: &Context, users: &[&str]) -> NetworkRecord {
+    NetworkRecord {
         spec: NetworkSpec::default(),
         original: None,
         router: None,
@@ -54,46 +100,20 @@ pub fn add_on_behalf_of_engine(
         compose: false,
         topology: ctx.origin.topology_name().cloned(),
         sharing: Default::default(),
-    };
-
-    let validate = |spec: &NetworkSpec| {
-        if let Some((tenant, exit)) = spec.tenant.as_ref().zip(spec.exit.as_ref()) {
-            exit::validate::reject_conflicting_exit(ctx, tenant, Some(exit))?;
-        }
-        validate_new_network_and_reclaim_ips(ctx, name, spec)
-    };
-
-    let no_members_to_update = |_: &Context| Ok(());
-    let outcome = network_records::store_network_and_converge_host(
-        ctx,
-        name,
-        &request,
-        None,
-        &record,
-        validate,
-        &no_members_to_update,
-    )?;
-    let is_added_by_user = users.is_empty();
-    let (existing, requested) = match outcome {
-        NetworkWriteOutcome::AlreadyExists(specs) => *specs,
-        NetworkWriteOutcome::Written(spec) => {
-            sync_cdi_and_warn_of_network_problems(ctx, name, &spec, is_added_by_user);
-            return Ok(true);
-        }
-    };
-
-    // The network exists already. Converge anyway, to finish an earlier command that was killed.
-    let spec = require_same_definition(ctx, name, existing, requested)?;
-    if is_added_by_user {
-        network_records::mark_network_permanent(ctx, name)?;
     }
-    if spec.is_managed() {
-        let networks = [(name.clone(), spec.clone())];
-        crate::converge(ctx, ConvergeScope::Networks(&[], &networks))?;
-        firewall_check::warn_if_network_blocked(ctx, name, &spec);
+}
+
+/// Sets up the gateway of an existing managed network, to finish an `add` that was killed.
+fn converge_existing_network(ctx: &Context, name: &NetworkName, spec: &NetworkSpec) -> Result<()> {
+    if !spec.is_managed() {
+        return Ok(());
     }
 
-    Ok(false)
+    let before = [];
+    let after = [(name.clone(), spec.clone())];
+    crate::converge(ctx, ConvergeScope::Networks(&before, &after))?;
+    firewall_check::warn_if_network_blocked(ctx, name, spec);
+    Ok(())
 }
 
 /// Fails unless `spec` repeats the definition of the `existing` network. Returns `spec`, completed
@@ -161,8 +181,12 @@ fn validate_new_network_and_reclaim_ips(
 ) -> Result<()> {
     access::validate::validate_network_default_lists(ctx, name, None, spec)?;
     exit::validate::validate_network_exit(ctx, name, spec)?;
-    require_no_members(ctx, name, spec.tenant.is_some(), "another gateway")?;
-    require_no_members(ctx, name, spec.port_security, "port security")?;
+    if spec.tenant.is_some() {
+        require_no_members(ctx, name, "another gateway")?;
+    }
+    if spec.port_security {
+        require_no_members(ctx, name, "port security")?;
+    }
     require_port_security_on_segment(ctx, spec, None)?;
     reclaim_and_check_gateway_ips(ctx, name, spec, &spec.gateways)
 }
@@ -190,18 +214,9 @@ fn sync_cdi_and_warn_of_network_problems(
     }
 }
 
-/// Fails if `gains_feature` is true and an attachment has an address in the network, because
-/// existing attachments would not get `feature`.
-fn require_no_members(
-    ctx: &Context,
-    name: &NetworkName,
-    gains_feature: bool,
-    feature: &str,
-) -> Result<()> {
-    if !gains_feature {
-        return Ok(());
-    }
-
+/// Fails if an attachment has an address in the network, because existing attachments would not get
+/// the network's new `feature`.
+fn require_no_members(ctx: &Context, name: &NetworkName, feature: &str) -> Result<()> {
     let used_addresses = ctx.registry()?.used_addresses(Some(name))?;
     let Some((_, ip, _)) = used_addresses
         .iter()
@@ -498,6 +513,7 @@ pub fn cache_link_altnames(
         None => name.as_str().parse().ok(),
     };
     if let Some(link) = link {
+        // Looking up the canonical name fills the cache.
         ctx.canonical_link_name(&link)?;
     }
     Ok(())
@@ -574,7 +590,10 @@ pub(super) fn write_address_reservation(
 /// but belongs to an attachment, a service or a link of the host.
 pub fn release_reserved_address(ctx: &Context, name: &NetworkName, ip: IpAddr) -> Result<bool> {
     let registry = ctx.registry()?;
-    if registry.free_reservation(name, ip)?.map_err(Error::from)? {
+    // The inner error says that the address belongs to an attachment or a service.
+    let outcome = registry.free_reservation(name, ip)?;
+    let was_reserved = outcome.map_err(Error::from)?;
+    if was_reserved {
         return Ok(true);
     }
     match registry.find_owner_on_segment(name, ip)? {
@@ -595,47 +614,59 @@ pub fn list_allocated_addresses(
     let registry = ctx.registry()?;
     let networks = registry.readable_networks()?;
     let mut used = registry.used_addresses(name)?;
-    // Also read the host's own addresses on the network's link, which are recorded in a separate
-    // address space.
-    let named_spec = networks.iter().find(|(other, _)| Some(other) == name);
-    let segment =
-        name.and_then(|name| Segment::from_network(name, named_spec.map(|(_, spec)| spec)));
-    if let Some(Segment { link, vlan: None }) =
-        segment.map(|segment| registry.canonical_segment(&segment))
+    if let Some(name) = name
+        && let Some(space) = find_host_address_space(&registry, &networks, name)
     {
-        used.extend(registry.used_addresses(Some(&NetworkName::for_host_addresses(&link)))?);
+        used.extend(registry.used_addresses(Some(&space))?);
     }
 
     let mut allocated = Vec::with_capacity(used.len());
-    let per_owner = used.into_iter().flat_map(|(space, ip, address_record)| {
-        address_record
-            .into_owners()
-            .into_iter()
-            .map(move |address_record| (space.clone(), ip, address_record))
-    });
-    for (space, ip, address_record) in per_owner {
-        let Some(host_link) = &address_record.host_link else {
-            // Skip an address that actually belongs to another network: it is listed under that
-            // network instead.
-            if address_record.actual_network.is_none() {
-                allocated.push((space, ip, address_record));
+    for (space, ip, address_record) in used {
+        // An address that is claimed more than once has a record for each owner.
+        for owner_record in address_record.into_owners() {
+            if let Some(host_link) = &owner_record.host_link {
+                let network =
+                    choose_network_for_host_ip(&registry, &networks, &host_link.segment(), ip);
+                if name.is_none_or(|name| *name == network) {
+                    allocated.push((network, ip, owner_record));
+                }
+            } else if owner_record.actual_network.is_none() {
+                // With an `actual_network`, the address is listed under that network instead.
+                allocated.push((space.clone(), ip, owner_record));
             }
-            continue;
-        };
-
-        let spaces = registry.segment_address_spaces(&host_link.segment(), &networks);
-        let listed_under = networks.iter().find(|(name, spec)| {
-            spaces.contains(name) && spec.subnets.iter().any(|subnet| subnet.contains(ip))
-        });
-        let listed_under = listed_under.map_or_else(
-            || host_link.segment().default_address_space(),
-            |(name, _)| name.clone(),
-        );
-        if name.is_none_or(|name| *name == listed_under) {
-            allocated.push((listed_under, ip, address_record));
         }
     }
 
     allocated.sort_by(|(a_name, a_ip, _), (b_name, b_ip, _)| (a_name, a_ip).cmp(&(b_name, b_ip)));
     Ok(allocated)
+}
+
+/// Returns the address space that records the host's own addresses on the link of network `name`.
+/// Returns `None` if the network has no link, or is in a VLAN.
+fn find_host_address_space(
+    registry: &Registry<'_>,
+    networks: &[(NetworkName, NetworkSpec)],
+    name: &NetworkName,
+) -> Option<NetworkName> {
+    let registered = networks.iter().find(|(other, _)| other == name);
+    let segment = Segment::from_network(name, registered.map(|(_, spec)| spec))?;
+    let Segment { link, vlan } = registry.canonical_segment(&segment);
+    vlan.is_none()
+        .then(|| NetworkName::for_host_addresses(&link))
+}
+
+/// Returns the network under which the host's own address `ip` on `segment` is listed.
+fn choose_network_for_host_ip(
+    registry: &Registry<'_>,
+    networks: &[(NetworkName, NetworkSpec)],
+    segment: &Segment,
+    ip: IpAddr,
+) -> NetworkName {
+    let spaces = registry.segment_address_spaces(segment, networks);
+    for (name, spec) in networks {
+        if spaces.contains(name) && spec.subnets.iter().any(|subnet| subnet.contains(ip)) {
+            return name.clone();
+        }
+    }
+    segment.default_address_space()
 }

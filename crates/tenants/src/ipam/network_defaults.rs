@@ -1,5 +1,6 @@
 //! Changes a registered network's default access lists or its tenant's exit, or adds IPv6 to it,
-//! while its containers keep running.
+//! while its containers keep running. An exit is the link or source address that all of a tenant's
+//! outbound traffic must use.
 
 use super::{network_records, network_update, resolve_request};
 use crate::exit;
@@ -15,8 +16,10 @@ use netpipe_spec::{
 
 /// Sets a network's default access lists and its tenant's exit, all or nothing, provided that the
 /// network's record still equals `before`. With `ipv6`, adds a free IPv6 subnet unless the network
-/// has one. Returns whether the network has changed. `update_members` is passed to
-/// [`network_update::replace_network_and_update_members`].
+/// has one. Returns whether the network has changed.
+///
+/// `update_members` must update this host's attachments to match the stored network. After a
+/// failure it runs again, with the old network restored.
 pub fn store_network_access_lists_exit_ipv6(
     ctx: &Context,
     name: &NetworkName,
@@ -41,12 +44,13 @@ pub fn store_network_access_lists_exit_ipv6(
         }
 
         // Write the network even if it is unchanged, to complete an earlier change that was killed.
+        let moving_members = [];
         network_update::replace_network_and_update_members(
             ctx,
             name,
             before,
             &after,
-            &[],
+            &moving_members,
             update_members,
         )?;
 
@@ -66,16 +70,13 @@ pub fn warn_of_kept_access_lists_and_exit(
     requested: &NetworkSpec,
     stored: &NetworkSpec,
 ) -> Result<()> {
-    let mut omitted_lists = AccessLists::default();
-    if requested.inbound.is_none() {
-        omitted_lists.inbound.clone_from(&stored.inbound);
-    }
-    if requested.outbound.is_none() {
-        omitted_lists.outbound.clone_from(&stored.outbound);
-    }
-    let mut kept = omitted_lists.to_shell_options();
+    let mut kept = find_omitted_lists(requested, stored).to_shell_options();
 
-    if let (Some(tenant), Some(exit), None) = (&stored.tenant, &stored.exit, &requested.exit) {
+    if requested.exit.is_none()
+        && let Some(exit) = &stored.exit
+        && let Some(tenant) = &stored.tenant
+    {
+        // `--exact` cannot remove an exit that other networks share, so that needs another hint.
         if tenant_has_other_networks(ctx, name, stored)? {
             ctx.warn(format!(
                 "network `{name}` keeps the exit {exit}, which it shares with its tenant's \
@@ -93,6 +94,18 @@ pub fn warn_of_kept_access_lists_and_exit(
         ));
     }
     Ok(())
+}
+
+/// Returns the default access lists that `stored` has and `requested` omits.
+fn find_omitted_lists(requested: &NetworkSpec, stored: &NetworkSpec) -> AccessLists {
+    let mut omitted = AccessLists::default();
+    if requested.inbound.is_none() {
+        omitted.inbound.clone_from(&stored.inbound);
+    }
+    if requested.outbound.is_none() {
+        omitted.outbound.clone_from(&stored.outbound);
+    }
+    omitted
 }
 
 /// Rejects `--exact --no-exit` if the tenant's other networks have an exit, because `--exact` does

@@ -1,6 +1,10 @@
 //! Writes and deletes network records, and converges the host (makes its kernel match the records)
-//! for managed networks. If converging fails after a user's change, the earlier records are
-//! restored and the host is converged again.
+//! for managed networks, whose gateway netpipe provides. If converging fails after a user's change,
+//! the earlier records are restored and the host is converged again. Start at
+//! `store_network_and_converge_host`.
+//!
+//! A tenant has no record of its own. Each of its networks stores the tenant's number, in the field
+//! `router`, and the tenant's *exit*: the link or address for its outbound traffic.
 
 use super::{idle_reservations, resolve_request};
 use crate::{ConvergeScope, exit};
@@ -15,6 +19,7 @@ use netpipe_registry::record::NetworkRecord;
 use netpipe_registry::tenant_numbers::UsedOrRetiredTenantNumbers;
 use netpipe_registry::{MAX_CAS_ATTEMPTS, host};
 use netpipe_spec::{NetworkName, NetworkRequest, NetworkSpec, TenantName};
+use netpipe_store::Kv;
 use netpipe_sys::capability::{self, Capability};
 
 type NamedNetworkRecord = (NetworkName, NetworkRecord);
@@ -22,13 +27,57 @@ type NamedNetworkRecord = (NetworkName, NetworkRecord);
 /// The result of [`store_network_and_converge_host`].
 pub(super) enum NetworkWriteOutcome {
     Written(Box<NetworkSpec>),
-    /// Nothing was written, because the network already exists. Holds the existing spec and the
-    /// spec that the request resolved to.
-    AlreadyExists(Box<(NetworkSpec, NetworkSpec)>),
+    /// Nothing was written, because the network already exists.
+    AlreadyExists {
+        existing: Box<NetworkSpec>,
+        /// The spec that the request resolved to.
+        requested: Box<NetworkSpec>,
+    },
 }
 
-/// Resolves `request` to a spec, stores `record` with that spec in place of `before`, and converges
-/// the host. The tenant's other networks get the same exit.
+/// A change of network records that has been written to the store. The networks belong to one
+/// tenant, or to none.
+struct RecordChange<'a> {
+    /// The records before the change. Empty if the network was created.
+    old: &'a [NamedNetworkRecord],
+    /// The records after the change. Empty if the networks were deleted.
+    new: &'a [NamedNetworkRecord],
+    /// The earlier records of the tenant's other networks, whose exit has changed too.
+    siblings: &'a [NamedNetworkRecord],
+}
+
+impl<'a> RecordChange<'a> {
+    fn for_deletion(networks: &'a [NamedNetworkRecord]) -> Self {
+        Self {
+            old: networks,
+            new: &[],
+            siblings: &[],
+        }
+    }
+
+    /// Returns whether the host must follow. Creating or deleting an unmanaged network changes
+    /// nothing on the host.
+    fn affects_host(&self) -> bool {
+        let is_update = !self.old.is_empty() && !self.new.is_empty();
+        let mut records = self.old.iter().chain(self.new);
+        is_update || records.any(|(_, record)| record.spec.is_managed())
+    }
+
+    /// Returns the tenant if this change gives it another exit.
+    fn tenant_with_new_exit(&self) -> Option<&'a TenantName> {
+        let (_, new) = self.new.first()?;
+        let mut earlier_records = self.old.iter().chain(self.siblings);
+        let changes_exit = earlier_records.any(|(_, old)| old.spec.exit != new.spec.exit);
+        if changes_exit {
+            new.spec.tenant.as_ref()
+        } else {
+            None
+        }
+    }
+}
+
+/// Resolves `request` to a spec, stores a copy of `template` with that spec in place of `before`,
+/// and converges the host. The tenant's other networks get the same exit.
 ///
 /// The transaction requires that no network has changed since `validate` ran. `update_members` runs
 /// after the host has converged, and again if the change is rolled back.
@@ -37,7 +86,7 @@ pub(super) fn store_network_and_converge_host(
     name: &NetworkName,
     request: &NetworkRequest,
     before: Option<&NetworkRecord>,
-    record: &NetworkRecord,
+    template: &NetworkRecord,
     validate: impl Fn(&NetworkSpec) -> Result<()>,
     update_members: &dyn Fn(&Context) -> Result<()>,
 ) -> Result<NetworkWriteOutcome> {
@@ -47,20 +96,13 @@ pub(super) fn store_network_and_converge_host(
         let mut spec =
             resolve_request::complete_network_spec(ctx, name, request.clone(), &networks)?;
 
-        let existing = registry.network_record(name)?;
-        // Treat the stored record as unchanged if it differs from `before` only in already having
-        // the requested exit (outbound link or address). A tenant's networks share their exit, so a
-        // change to another network may have set it.
-        let before_with_exit = before.map(|previous| {
-            exit::validate::clone_network_record_with_exit(previous, spec.exit.as_ref())
-        });
-        let is_unchanged = existing.as_ref() == before || existing == before_with_exit;
-        if !is_unchanged {
-            return match (existing, before) {
-                (Some(existing), None) => Ok(NetworkWriteOutcome::AlreadyExists(Box::new((
-                    existing.spec,
-                    spec,
-                )))),
+        let stored = registry.network_record(name)?;
+        if !is_record_unchanged(stored.as_ref(), before, &spec) {
+            return match stored {
+                Some(stored) if before.is_none() => Ok(NetworkWriteOutcome::AlreadyExists {
+                    existing: Box::new(stored.spec),
+                    requested: Box::new(spec),
+                }),
                 _ => Err(
                     Error::failed(format!("another process has changed network `{name}`"))
                         .with_hint("try again"),
@@ -73,69 +115,122 @@ pub(super) fn store_network_and_converge_host(
         }
         validate(&spec)?;
 
-        // Take the settings that a tenant's networks share from the tenant's other networks.
         let siblings =
             exit::validate::inherit_exit_find_stale_networks(name, &mut spec, before, &networks);
-        let (router, updated_numbers) = match &spec.tenant {
-            Some(tenant) => {
-                let (number, updated_numbers) =
-                    recycle_and_choose_tenant_number(ctx, tenant, &networks)?;
-                (Some(number), updated_numbers)
-            }
-            None => (None, None),
-        };
-        let record = NetworkRecord {
-            segment: allocation::choose_layer2_segment_number(name, &spec, &networks),
-            max_connections: networks
-                .iter()
-                .filter(|(_, other)| other.spec.tenant == spec.tenant)
-                .find_map(|(_, other)| other.max_connections),
-            spec,
-            router,
-            ..record.clone()
-        };
+        let numbering = choose_tenant_number(ctx, spec.tenant.as_ref(), &networks)?;
+        let record = complete_record(template, name, spec, numbering.number, &networks);
 
         // Write the records, or start over if any network has changed in the meantime.
         ctx.interrupt.fail_if_interrupted()?;
-        let mut written = vec![(name.clone(), record.clone())];
-        for (name, sibling) in &siblings {
-            let sibling =
-                exit::validate::clone_network_record_with_exit(sibling, record.spec.exit.as_ref());
-            written.push((name.clone(), sibling));
-        }
-        if !registry.put_networks(&written, updated_numbers.as_ref(), revision)? {
+        let to_write = list_records_to_write(name, &record, &siblings);
+        if !registry.put_networks(
+            &to_write,
+            numbering.used_numbers_to_store.as_ref(),
+            revision,
+        )? {
             continue;
         }
 
-        // Apply the change to this host, and warn about other hosts that do not enforce it yet.
-        let old = Vec::from_iter(existing.map(|previous| (name.clone(), previous)));
-        converge_or_roll_back(ctx, &old, &written[..1], &siblings, update_members)?;
-        exit::validate::warn_of_exit_faults(ctx, &record.spec);
+        let change = RecordChange {
+            old: &Vec::from_iter(stored.map(|previous| (name.clone(), previous))),
+            new: &[(name.clone(), record.clone())],
+            siblings: &siblings,
+        };
+        converge_or_roll_back(ctx, &change, update_members)?;
 
-        let restricts_traffic =
-            !record.spec.default_access_lists().is_empty() || record.spec.exit.is_some();
-        if restricts_traffic
-            && let Some(tenant) = &record.spec.tenant
-            && (before.is_some() || !siblings.is_empty())
-        {
-            crate::lagging_hosts::wait_and_warn_of_lagging_hosts(ctx, tenant);
+        exit::validate::warn_of_exit_faults(ctx, &record.spec);
+        let changes_existing_networks = before.is_some() || !siblings.is_empty();
+        if changes_existing_networks {
+            warn_if_hosts_lag_behind_restrictions(ctx, &record.spec);
         }
         return Ok(NetworkWriteOutcome::Written(Box::new(record.spec)));
     }
     Err(Error::failed("other processes keep changing the networks").with_hint("try again"))
 }
 
-/// Chooses a tenant's number. In a fabric, also returns the updated record of used numbers if it
-/// has to be written.
-fn recycle_and_choose_tenant_number(
-    ctx: &Context,
-    tenant: &TenantName,
+/// Returns whether the `stored` record is still the one that the caller has read, `before`. It may
+/// already have the exit of `requested`, because a change to another network of the tenant sets
+/// that exit too.
+fn is_record_unchanged(
+    stored: Option<&NetworkRecord>,
+    before: Option<&NetworkRecord>,
+    requested: &NetworkSpec,
+) -> bool {
+    let before_with_exit = before.map(|record| {
+        exit::validate::clone_network_record_with_exit(record, requested.exit.as_ref())
+    });
+    stored == before || stored == before_with_exit.as_ref()
+}
+
+/// Returns `template` with `spec`, the network's numbers, and the connection limit that the
+/// tenant's networks share.
+fn complete_record(
+    template: &NetworkRecord,
+    name: &NetworkName,
+    spec: NetworkSpec,
+    tenant_number: Option<u16>,
     networks: &[NamedNetworkRecord],
-) -> Result<(u16, Option<UsedOrRetiredTenantNumbers>)> {
+) -> NetworkRecord {
+    NetworkRecord {
+        segment: allocation::choose_layer2_segment_number(name, &spec, networks),
+        max_connections: networks
+            .iter()
+            .filter(|(_, other)| other.spec.tenant == spec.tenant)
+            .find_map(|(_, other)| other.max_connections),
+        spec,
+        router: tenant_number,
+        ..template.clone()
+    }
+}
+
+/// Returns `record`, followed by `siblings` with the same exit.
+fn list_records_to_write(
+    name: &NetworkName,
+    record: &NetworkRecord,
+    siblings: &[NamedNetworkRecord],
+) -> Vec<NamedNetworkRecord> {
+    let new_exit = record.spec.exit.as_ref();
+    let mut records = vec![(name.clone(), record.clone())];
+    for (sibling_name, sibling) in siblings {
+        let updated = exit::validate::clone_network_record_with_exit(sibling, new_exit);
+        records.push((sibling_name.clone(), updated));
+    }
+    records
+}
+
+/// Warns about other hosts that do not yet enforce the access lists or the exit in `spec`.
+fn warn_if_hosts_lag_behind_restrictions(ctx: &Context, spec: &NetworkSpec) {
+    let restricts_traffic = !spec.default_access_lists().is_empty() || spec.exit.is_some();
+    if restricts_traffic && let Some(tenant) = &spec.tenant {
+        crate::lagging_hosts::wait_and_warn_of_lagging_hosts(ctx, tenant);
+    }
+}
+
+/// The number chosen for a network's tenant.
+#[derive(Default)]
+struct TenantNumbering {
+    /// `None` if the network has no tenant.
+    number: Option<u16>,
+    /// The fabric's record of used numbers, if it has changed.
+    used_numbers_to_store: Option<UsedOrRetiredTenantNumbers>,
+}
+
+/// Chooses a tenant's number. In a fabric, first recycles the numbers of removed tenants.
+fn choose_tenant_number(
+    ctx: &Context,
+    tenant: Option<&TenantName>,
+    networks: &[NamedNetworkRecord],
+) -> Result<TenantNumbering> {
+    let Some(tenant) = tenant else {
+        return Ok(TenantNumbering::default());
+    };
     if ctx.fabric_overlay().is_none() {
         let no_retired_numbers = UsedOrRetiredTenantNumbers::default();
         let number = allocation::choose_tenant_number(tenant, networks, &no_retired_numbers)?;
-        return Ok((number, None));
+        return Ok(TenantNumbering {
+            number: Some(number),
+            used_numbers_to_store: None,
+        });
     }
 
     let registry = ctx.registry()?;
@@ -145,11 +240,7 @@ fn recycle_and_choose_tenant_number(
         .filter_map(|(_, record)| record.router)
         .collect();
     let recycle = |numbers: &mut UsedOrRetiredTenantNumbers| {
-        numbers.free_removed_tenant_numbers(&used, unix_now_secs(), || {
-            let hosts = FabricHosts::read(kv)?;
-            let agents = host::list_running_agents(kv)?;
-            Ok(hosts.0.keys().all(|name| agents.contains_key(name)))
-        })
+        numbers.free_removed_tenant_numbers(&used, unix_now_secs(), || do_all_hosts_run_agents(kv))
     };
 
     let before = registry.used_tenant_numbers()?;
@@ -165,7 +256,18 @@ fn recycle_and_choose_tenant_number(
         }
     };
     numbers.mark_used([number]);
-    Ok((number, (numbers != before).then_some(numbers)))
+    Ok(TenantNumbering {
+        number: Some(number),
+        used_numbers_to_store: (numbers != before).then_some(numbers),
+    })
+}
+
+/// Returns whether every host of the fabric runs an agent, and so receives the store's changes.
+/// Only then may the number of a removed tenant be reused.
+fn do_all_hosts_run_agents(kv: &dyn Kv) -> Result<bool> {
+    let FabricHosts(hosts) = FabricHosts::read(kv)?;
+    let agents = host::list_running_agents(kv)?;
+    Ok(hosts.keys().all(|name| agents.contains_key(name)))
 }
 
 /// Deletes all of `networks` or none. Fails if an address is in use in any of them. In managed
@@ -184,7 +286,12 @@ pub(super) fn delete_networks(ctx: &Context, networks: &[NamedNetworkRecord]) ->
         }
         write_used_tenant_numbers_to_store(ctx, networks)?;
         ctx.registry()?.delete_networks(&names)?;
-        converge_or_roll_back(ctx, networks, &[], &[], &|_| Ok(()))
+        let no_members_to_update = |_: &Context| Ok(());
+        converge_or_roll_back(
+            ctx,
+            &RecordChange::for_deletion(networks),
+            &no_members_to_update,
+        )
     })
 }
 
@@ -260,64 +367,54 @@ fn converge_network_change(
     old: &[NamedNetworkRecord],
     new: &[NamedNetworkRecord],
 ) -> Result<()> {
-    let to_named_spec = |(name, record): &NamedNetworkRecord| (name.clone(), record.spec.clone());
-    let [before, after] =
-        &[old, new].map(|records| Vec::from_iter(records.iter().map(to_named_spec)));
-    let converge = || crate::converge(ctx, ConvergeScope::Networks(before, after)).map(drop);
-    match (before.as_slice(), after.as_slice()) {
-        ([(_, old)], [(name, new)]) if old.outbound != new.outbound => {
-            bypass_guard::apply_network_acl_and_dns_block(ctx, name, new, converge)
-        }
-        _ => converge(),
+    let before = to_named_specs(old);
+    let after = to_named_specs(new);
+    let converge = || crate::converge(ctx, ConvergeScope::Networks(&before, &after)).map(drop);
+
+    // The containers' DNS must follow a change of the network's outbound list.
+    if let [(_, old_spec)] = before.as_slice()
+        && let [(name, new_spec)] = after.as_slice()
+        && old_spec.outbound != new_spec.outbound
+    {
+        return bypass_guard::apply_network_acl_and_dns_block(ctx, name, new_spec, converge);
     }
+    converge()
 }
 
-/// Updates the host and the networks' attachments after network records have changed from `old` to
-/// `new`, and restores `old` on failure. `siblings` are the earlier records of the tenant's other
-/// networks whose exit (outbound link or address) has changed too.
+fn to_named_specs(records: &[NamedNetworkRecord]) -> Vec<(NetworkName, NetworkSpec)> {
+    records
+        .iter()
+        .map(|(name, record)| (name.clone(), record.spec.clone()))
+        .collect()
+}
+
+/// Updates the host and the networks' attachments after `change`, and undoes the change on failure.
 fn converge_or_roll_back(
     ctx: &Context,
-    old: &[NamedNetworkRecord],
-    new: &[NamedNetworkRecord],
-    siblings: &[NamedNetworkRecord],
+    change: &RecordChange<'_>,
     update_members: &dyn Fn(&Context) -> Result<()>,
 ) -> Result<()> {
-    // Creating or deleting an unmanaged network changes nothing on the host.
-    let is_change = !old.is_empty() && !new.is_empty();
-    let is_managed = old
-        .iter()
-        .chain(new)
-        .any(|(_, record)| record.spec.is_managed());
-    if !is_change && !is_managed {
+    if !change.affects_host() {
         return Ok(());
     }
 
-    let spec = new.first().map(|(_, record)| &record.spec);
-    let has_other_exit =
-        |(_, record): &NamedNetworkRecord| spec.is_some_and(|spec| spec.exit != record.spec.exit);
-    let changes_exit = old.iter().chain(siblings).any(has_other_exit);
-    let tenant_with_new_exit = match spec {
-        Some(spec) if changes_exit => spec.tenant.as_ref(),
-        _ => None,
-    };
     let apply = |ctx: &Context, from: &[NamedNetworkRecord], to: &[NamedNetworkRecord]| {
         converge_network_change(ctx, from, to)?;
         update_members(ctx)?;
-        match tenant_with_new_exit {
+        match change.tenant_with_new_exit() {
             Some(tenant) => bypass_guard::sync_dns_block_after_exit_change(ctx, tenant),
             None => Ok(()),
         }
     };
-
-    let Err(error) =
-        fault_injection::inject_if_due("the record").and_then(|()| apply(ctx, old, new))
-    else {
+    let result = fault_injection::inject_if_due("the record")
+        .and_then(|()| apply(ctx, change.old, change.new));
+    let Err(error) = result else {
         return Ok(());
     };
 
     // Undo the change, and do not let a signal interrupt that.
     let ctx = ctx.to_uninterruptible();
-    let rollback = restore_records(&ctx, old, new, siblings).and_then(|()| apply(&ctx, new, old));
+    let rollback = restore_records(&ctx, change).and_then(|()| apply(&ctx, change.new, change.old));
     Err(match rollback {
         Ok(()) => error.with_hint("nothing has changed"),
         Err(rollback_error) => error.with_hint(format!(
@@ -326,19 +423,14 @@ fn converge_or_roll_back(
     })
 }
 
-/// Writes the `old` records and `siblings` back. Deletes the `new` records if they replaced nothing.
-fn restore_records(
-    ctx: &Context,
-    old: &[NamedNetworkRecord],
-    new: &[NamedNetworkRecord],
-    siblings: &[NamedNetworkRecord],
-) -> Result<()> {
+/// Writes the earlier records back. Deletes the new records if they replaced nothing.
+fn restore_records(ctx: &Context, change: &RecordChange<'_>) -> Result<()> {
     let registry = ctx.registry()?;
-    if old.is_empty() {
-        let names: Vec<_> = new.iter().map(|(name, _)| name).collect();
+    if change.old.is_empty() {
+        let names: Vec<_> = change.new.iter().map(|(name, _)| name).collect();
         registry.delete_networks(&names)?;
     }
-    for record in old.iter().chain(siblings) {
+    for record in change.old.iter().chain(change.siblings) {
         restore_network_record(ctx, record)?;
     }
     Ok(())

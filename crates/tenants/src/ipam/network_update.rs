@@ -1,10 +1,15 @@
 //! Changes a registered network, unless one of its members (attachments) cannot be updated to
-//! match.
+//! match. Start at `replace_network_and_update_members`.
+//!
+//! `before` and `after` are the network's records, and `old` and `new` its specs. A *legacy* member
+//! is from a release that did not record which settings a member inherits. For such members, the
+//! field `original` of the network's record keeps the settings from before the change.
 
 use std::net::IpAddr;
 
 use ipnetwork::IpNetwork;
 
+use super::idle_reservations::{self, ReleasedReservationsUndoLog};
 use super::member_settings::{
     find_containing_subnet, find_inherited_settings, find_obsolete_gateway, includes_ip_family_of,
     preview_updated_attachment_record, settings_inherited_by_old_attachments,
@@ -14,7 +19,7 @@ use super::update_blockers::{
     disruptive_setting_change_name, find_overlap_with_other_interface, format_remote_host_suffix,
     is_assignable_address, why_member_blocks_update,
 };
-use super::{idle_reservations, network, network_records};
+use super::{network, network_records};
 use crate::{access, exit};
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
@@ -39,26 +44,16 @@ pub fn replace_network_and_update_members(
     moving: &[AttachmentId],
     update_members: &dyn Fn(&Context) -> Result<()>,
 ) -> Result<()> {
-    let old = &before.spec;
     let mut after = after.clone();
     after.original = network_baseline_for_legacy_members(ctx, name, before, &after.spec)?;
 
     idle_reservations::with_reservation_rollback(ctx, |undo_log| {
         let validate = |new: &NetworkSpec| {
             let released = validate_network_change(ctx, name, before, new, moving)?;
-            let supported_services = old.router_bypass_reason().is_none();
-            let loses_services = old.tenant != new.tenant || new.router_bypass_reason().is_some();
-            if supported_services && loses_services {
-                undo_log.remove_affected_services(&[name], |_| true)?;
-            }
-            if old.is_managed() {
-                undo_log.release_idle_addresses(&[name], |ip| {
-                    !is_assignable_address(new, ip) && !released.contains(&ip)
-                })?;
-            }
+            release_what_cannot_stay(undo_log, name, &before.spec, new, &released)?;
             ctx.registry()?
                 .require_addresses_in_subnets(name, new, &released)?;
-            reclaim_and_check_new_gateway_ips(ctx, name, old, new)
+            reclaim_and_check_new_gateway_ips(ctx, name, &before.spec, new)
         };
 
         let request = after.spec.clone().into();
@@ -73,6 +68,32 @@ pub fn replace_network_and_update_members(
         )
         .map(drop)
     })
+}
+
+/// Removes the services, and frees the stopped containers' addresses, that the `new` network cannot
+/// keep. `released` are the addresses that the members give up themselves.
+fn release_what_cannot_stay(
+    undo_log: &ReleasedReservationsUndoLog<'_>,
+    name: &NetworkName,
+    old: &NetworkSpec,
+    new: &NetworkSpec,
+    released: &[IpAddr],
+) -> Result<()> {
+    let keeps_services = old.tenant == new.tenant && supports_services(new);
+    if supports_services(old) && !keeps_services {
+        undo_log.remove_affected_services(&[name], |_| true)?;
+    }
+
+    if old.is_managed() {
+        let is_removed = |ip| !is_assignable_address(new, ip) && !released.contains(&ip);
+        undo_log.release_idle_addresses(&[name], is_removed)?;
+    }
+    Ok(())
+}
+
+/// Returns whether the network's traffic passes a tenant's router, which balances the services.
+fn supports_services(spec: &NetworkSpec) -> bool {
+    spec.router_bypass_reason().is_none()
 }
 
 /// Returns the value that [`NetworkRecord::original`] must have after the network changes to `new`.
@@ -165,7 +186,27 @@ pub fn validate_network_change(
         return Ok(Vec::new());
     }
 
-    // Check the network's bridge, and the Docker networks that depend on the network.
+    validate_bridge_change(ctx, name, old, new)?;
+    reject_change_to_docker_network(ctx, name, old, new)?;
+    reject_subnet_change_of_docker_pool(name, before, new)?;
+
+    let preview = preview_member_updates(ctx, name, before, old, new, moving)?;
+    if let Some((first, others)) = preview.blockers.split_first() {
+        let error = blocked_by_member_error(ctx, name, &first.member, &first.obstacle);
+        return Err(add_blocked_change_hints(ctx, error, old, new, others));
+    }
+
+    reject_loss_of_docker_static_ips(ctx, name, new)?;
+    Ok(preview.released_ips)
+}
+
+/// Checks a new bridge, and that port security would cover the whole segment.
+fn validate_bridge_change(
+    ctx: &Context,
+    name: &NetworkName,
+    old: &NetworkSpec,
+    new: &NetworkSpec,
+) -> Result<()> {
     if let Some(bridge) = &new.bridge
         && old.bridge != new.bridge
     {
@@ -174,14 +215,37 @@ pub fn validate_network_change(
     if !old.port_security || changes_bridge_or_vlan(old, new) {
         network::require_port_security_on_segment(ctx, new, Some(name))?;
     }
-    reject_change_to_docker_network(ctx, name, old, new)?;
-    reject_subnet_change_of_docker_pool(name, before, new)?;
+    Ok(())
+}
 
-    // Preview each member's new record, and collect the members that cannot follow.
+/// What a change of a network would do to its members.
+#[derive(Default)]
+struct MemberPreview {
+    /// The addresses that the members would give up.
+    released_ips: Vec<IpAddr>,
+    blockers: Vec<BlockingMember>,
+}
+
+/// A member that cannot follow a change.
+struct BlockingMember {
+    member: AttachmentRecord,
+    /// The reason, phrased as the end of a sentence.
+    obstacle: String,
+}
+
+/// Computes the new record of each member that is not in `moving`, and collects the outcome.
+fn preview_member_updates(
+    ctx: &Context,
+    name: &NetworkName,
+    before: &NetworkRecord,
+    old: &NetworkSpec,
+    new: &NetworkSpec,
+    moving: &[AttachmentId],
+) -> Result<MemberPreview> {
     let members = list_affected_members(ctx, name, before, new)?;
     let original = settings_inherited_by_old_attachments(before, &members);
-    let mut released = Vec::new();
-    let mut blocked = Vec::new();
+
+    let mut preview = MemberPreview::default();
     for member in members {
         if moving.contains(&member.owner) {
             continue;
@@ -190,31 +254,25 @@ pub fn validate_network_change(
         let updated = preview_updated_attachment_record(&member, &inherited, new);
         let overlap = find_overlap_with_other_interface(ctx, &member, &updated)?;
         let freed = find_freed_addresses(&member, &updated);
-        released.extend(freed.iter().map(IpNetwork::ip));
+        preview.released_ips.extend(freed.iter().map(IpNetwork::ip));
 
-        // Block the change if it must update an attachment that an older release created on another
-        // host. That host's agent would update only the router, not the attachment.
-        let may_have_old_agent = member.inherited.is_none() && member.owner.host != ctx.host;
         let needs_update =
             !freed.is_empty() || find_obsolete_gateway(&member, &old.into(), new).is_some();
-        let old_release_obstacle = (may_have_old_agent && needs_update)
-            .then(|| "was attached by a release that cannot apply this change".into());
-
-        if let Some(obstacle) = why_member_blocks_update(&member, &updated, old, new)
-            .or(overlap)
-            .or(old_release_obstacle)
-        {
-            blocked.push((member, obstacle));
+        let mut obstacle = why_member_blocks_update(&member, &updated, old, new).or(overlap);
+        if obstacle.is_none() && needs_update && is_remote_legacy_member(ctx, &member) {
+            obstacle = Some("was attached by a release that cannot apply this change".into());
+        }
+        if let Some(obstacle) = obstacle {
+            preview.blockers.push(BlockingMember { member, obstacle });
         }
     }
+    Ok(preview)
+}
 
-    if let Some(((member, obstacle), others)) = blocked.split_first() {
-        let error = blocked_by_member_error(ctx, name, member, obstacle);
-        return Err(add_blocked_change_hints(ctx, error, old, new, others));
-    }
-
-    reject_loss_of_docker_static_ips(ctx, name, new)?;
-    Ok(released)
+/// Returns whether an older release has attached `member` on another host. That host's agent would
+/// update only the router, not the attachment.
+fn is_remote_legacy_member(ctx: &Context, member: &AttachmentRecord) -> bool {
+    member.inherited.is_none() && member.owner.host != ctx.host
 }
 
 /// Adds hints to the error about the first member that blocks a change. `others` are the remaining
@@ -224,7 +282,7 @@ fn add_blocked_change_hints(
     mut error: Error,
     old: &NetworkSpec,
     new: &NetworkSpec,
-    others: &[(AttachmentRecord, String)],
+    others: &[BlockingMember],
 ) -> Error {
     if let (Some(tenant), None) = (&old.tenant, &new.tenant) {
         error = error.replace_hints(format!(
@@ -233,11 +291,11 @@ fn add_blocked_change_hints(
         ));
     }
     if !others.is_empty() {
-        let names = others.iter().map(|(other, _)| {
+        let names = others.iter().map(|BlockingMember { member, .. }| {
             format!(
                 "`{}`{}",
-                other.owner.target,
-                format_remote_host_suffix(ctx, &other.owner.host)
+                member.owner.target,
+                format_remote_host_suffix(ctx, &member.owner.host)
             )
         });
         error = error.with_hint(format!(
@@ -292,26 +350,8 @@ fn reject_change_to_docker_network(
     old: &NetworkSpec,
     new: &NetworkSpec,
 ) -> Result<()> {
-    let is_changed = |subnet: &IpNetwork| {
-        old.subnets.contains(subnet) && changes_subnet_or_gateway(old, new, *subnet)
-    };
-    let is_outdated = |docker: &DockerNetworkRecord| {
-        if docker.tenant_network_name().as_ref() == Some(name) {
-            return disruptive_setting_change_name(old, new).is_some()
-                || old.subnets.iter().any(is_changed);
-        }
-        let is_user = match docker.link_arg() {
-            Ok(LinkArg::Network(network)) => network == *name,
-            Ok(LinkArg::Link(link)) => {
-                let is_in_vlan = docker
-                    .link_config()
-                    .is_ok_and(|config| config.vlan == old.vlan);
-                docker.gives_addresses && old.bridge == Some(link.name) && is_in_vlan
-            }
-            _ => false,
-        };
-        is_user && !old.is_managed() && docker.subnets.iter().any(is_changed)
-    };
+    let is_outdated =
+        |docker: &DockerNetworkRecord| is_docker_network_outdated(docker, name, old, new);
 
     let docker_networks = ctx
         .registry()?
@@ -330,6 +370,39 @@ fn reject_change_to_docker_network(
         "remove it with `docker compose down` or `docker network rm {id}`, and afterwards \
          recreate it and its containers"
     )))
+}
+
+/// Returns whether `docker` has a copy of settings of the network `name` that the change replaces.
+fn is_docker_network_outdated(
+    docker: &DockerNetworkRecord,
+    name: &NetworkName,
+    old: &NetworkSpec,
+    new: &NetworkSpec,
+) -> bool {
+    let is_changed = |subnet: &IpNetwork| {
+        old.subnets.contains(subnet) && changes_subnet_or_gateway(old, new, *subnet)
+    };
+
+    let declares_network = docker.tenant_network_name().as_ref() == Some(name);
+    if declares_network {
+        return disruptive_setting_change_name(old, new).is_some()
+            || old.subnets.iter().any(is_changed);
+    }
+    !old.is_managed() && uses_network(docker, name, old) && docker.subnets.iter().any(is_changed)
+}
+
+/// Returns whether `docker` uses the network: by its name, or through its bridge and VLAN.
+fn uses_network(docker: &DockerNetworkRecord, name: &NetworkName, spec: &NetworkSpec) -> bool {
+    match docker.link_arg() {
+        Ok(LinkArg::Network(network)) => network == *name,
+        Ok(LinkArg::Link(link)) => {
+            let is_in_vlan = docker
+                .link_config()
+                .is_ok_and(|config| config.vlan == spec.vlan);
+            docker.gives_addresses && spec.bridge == Some(link.name) && is_in_vlan
+        }
+        _ => false,
+    }
 }
 
 /// Rejects removing a subnet from which a Docker network of another driver takes addresses through
@@ -392,7 +465,7 @@ mod tests {
     use crate::ipam::member_settings::tests::sample_network;
 
     #[test]
-    fn only_a_further_subnet_of_a_family_leaves_members_alone() {
+    fn adding_a_subnet_of_an_existing_family_does_not_affect_members() {
         let affects =
             |new| change_affects_attachments(&sample_network("10.0.0.1/24"), &sample_network(new));
         assert!(!affects("10.0.0.1/24 10.1.0.1/24"));

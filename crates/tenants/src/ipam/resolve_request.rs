@@ -1,5 +1,6 @@
 //! Completes a requested network with free subnets, gateways and a VLAN, and checks it for
-//! conflicts with the host.
+//! conflicts with the host. Start at `complete_network_spec`. A managed network is one whose
+//! gateway netpipe provides.
 
 use ipnetwork::IpNetwork;
 
@@ -15,6 +16,7 @@ use netpipe_spec::{
     StoreId, VlanId, VlanSet,
 };
 use netpipe_sys::addr::InterfaceAddress;
+use netpipe_sys::firewall::IpFamily;
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::route::{self, Route};
 use netpipe_sys::{link, ovsdb};
@@ -68,37 +70,30 @@ pub fn complete_network_spec(
         return Ok(spec);
     }
 
-    // Read what the host uses, in the IP families that the network has or needs.
-    let needs_ipv4 =
-        spec.subnets.is_empty() || (ipv4 && !spec.subnets.iter().any(IpNetwork::is_ipv4));
-    let needs_ipv6 = ipv6 && !spec.subnets.iter().any(IpNetwork::is_ipv6);
-    let mut host_usage = HostAddressUsage::read(&mut host, &spec, [needs_ipv4, needs_ipv6])?;
-    if let Some(existing) = existing {
-        carry_over_gateways_on_subnet_resize(ctx, name, existing, &mut spec)?;
-        if existing.nat {
-            // Ignore the old gateways of the NAT network, because the host will release them.
-            let old_gateways = Vec::from_iter(crate::managed_network::gateway_addresses(existing));
-            host_usage
-                .addresses
-                .retain(|address| !old_gateways.contains(&address.ip));
-        }
-    }
+    let missing_families = list_families_needing_subnet(&spec, ipv4, ipv6);
+    resolver.complete_managed_network(&mut host, spec, &missing_families)
+}
 
-    // Fill in the missing subnets and gateways.
-    for (ipv6, is_needed) in [(false, needs_ipv4), (true, needs_ipv6)] {
-        if is_needed {
-            spec.subnets
-                .push(resolver.choose_subnet(&mut host, &host_usage, ipv6)?);
-        }
+/// Returns the IP families for which a subnet must be chosen. A network without subnets gets IPv4.
+fn list_families_needing_subnet(
+    spec: &NetworkSpec,
+    wants_ipv4: bool,
+    wants_ipv6: bool,
+) -> Vec<IpFamily> {
+    let mut families = Vec::new();
+    if (wants_ipv4 || spec.subnets.is_empty()) && !has_subnet_of(spec, IpFamily::V4) {
+        families.push(IpFamily::V4);
     }
-    resolver.add_missing_gateways(&mut spec, &host_usage);
+    if wants_ipv6 && !has_subnet_of(spec, IpFamily::V6) {
+        families.push(IpFamily::V6);
+    }
+    families
+}
 
-    // Check for conflicts, unless the request only repeats the existing network.
-    let spec = spec.validated()?;
-    if !existing.is_some_and(|existing| existing.eq_ignoring_access_and_exit(&spec)) {
-        resolver.reject_conflicts(&mut host, &host_usage, &spec)?;
-    }
-    Ok(spec)
+fn has_subnet_of(spec: &NetworkSpec, family: IpFamily) -> bool {
+    spec.subnets
+        .iter()
+        .any(|subnet| IpFamily::from_ip(subnet.ip()) == family)
 }
 
 /// The registered networks, against which the request for the network `name` is resolved.
@@ -111,6 +106,36 @@ struct RequestResolver<'a> {
 }
 
 impl RequestResolver<'_> {
+    /// Gives a managed network a subnet in each of `missing_families`, and its gateways. Then
+    /// checks for conflicts, unless the request only repeats the existing network.
+    fn complete_managed_network(
+        &self,
+        host: &mut NetlinkSocket,
+        mut spec: NetworkSpec,
+        missing_families: &[IpFamily],
+    ) -> Result<NetworkSpec> {
+        let mut host_usage = HostAddressUsage::read(host, &spec, missing_families)?;
+        if let Some(existing) = self.existing {
+            carry_over_gateways_on_subnet_resize(self.ctx, self.name, existing, &mut spec)?;
+            host_usage.ignore_nat_gateways_of(existing);
+        }
+
+        for &family in missing_families {
+            let subnet = self.choose_subnet(host, &host_usage, family == IpFamily::V6)?;
+            spec.subnets.push(subnet);
+        }
+        self.add_missing_gateways(&mut spec, &host_usage);
+
+        let spec = spec.validated()?;
+        let is_repeat = self
+            .existing
+            .is_some_and(|existing| existing.eq_ignoring_access_and_exit(&spec));
+        if !is_repeat {
+            self.reject_conflicts(host, &host_usage, &spec)?;
+        }
+        Ok(spec)
+    }
+
     /// Returns the existing network's VLAN on `bridge`, or else a free VLAN.
     fn choose_vlan(&self, host: &mut NetlinkSocket, bridge: &IfName) -> Result<VlanId> {
         let vlan_on_bridge = |spec: &NetworkSpec| {
@@ -222,16 +247,18 @@ fn carry_over_gateways_on_subnet_resize(
 /// could start in it.
 fn require_fabric_mtu_for_ipv6(ctx: &Context, spec: &NetworkSpec) -> Result<()> {
     let has_ipv6 = spec.tenant.is_some() && spec.subnets.iter().any(IpNetwork::is_ipv6);
-    let mtu = ctx
-        .fabric_overlay()
-        .map(|overlay| overlay.network_mtu(true));
-    match mtu.filter(|mtu| has_ipv6 && *mtu < IPV6_MIN_MTU) {
-        Some(mtu) => Err(Error::usage(format!(
-            "IPv6 needs an MTU of at least {IPV6_MIN_MTU}, and the fabric leaves containers {mtu}"
-        ))
-        .with_hint("omit IPv6, or use a fabric with IPv4 addresses or with --transport wireguard")),
-        None => Ok(()),
+    let Some(overlay) = ctx.fabric_overlay() else {
+        return Ok(());
+    };
+    let mtu = overlay.network_mtu(has_ipv6);
+    if !has_ipv6 || mtu >= IPV6_MIN_MTU {
+        return Ok(());
     }
+
+    Err(Error::usage(format!(
+        "IPv6 needs an MTU of at least {IPV6_MIN_MTU}, and the fabric leaves containers {mtu}"
+    ))
+    .with_hint("omit IPv6, or use a fabric with IPv4 addresses or with --transport wireguard"))
 }
 
 /// Returns the LAN subnets that the fabric's hosts have published.
@@ -253,9 +280,13 @@ struct HostAddressUsage {
 }
 
 impl HostAddressUsage {
-    /// Reads the host's addresses and routes for each IP family in which the network has a subnet
-    /// or needs one. `needs_subnet` is `[IPv4, IPv6]`.
-    fn read(host: &mut NetlinkSocket, spec: &NetworkSpec, needs_subnet: [bool; 2]) -> Result<Self> {
+    /// Reads the host's addresses and routes for each IP family in which the network has a subnet,
+    /// and for the `missing_families`.
+    fn read(
+        host: &mut NetlinkSocket,
+        spec: &NetworkSpec,
+        missing_families: &[IpFamily],
+    ) -> Result<Self> {
         let bridge = match &spec.bridge {
             Some(name) if spec.nat => links::find(host, name)?,
             _ => None,
@@ -266,9 +297,10 @@ impl HostAddressUsage {
             bridge: bridge.map(|link| link.index),
         };
 
-        for (ipv6, is_needed) in [false, true].into_iter().zip(needs_subnet) {
-            if is_needed || spec.subnets.iter().any(|subnet| subnet.is_ipv6() == ipv6) {
-                let (addresses, routes) = links::list_addresses_and_routes(host, ipv6)?;
+        for family in [IpFamily::V4, IpFamily::V6] {
+            if missing_families.contains(&family) || has_subnet_of(spec, family) {
+                let (addresses, routes) =
+                    links::list_addresses_and_routes(host, family == IpFamily::V6)?;
                 usage.addresses.extend(addresses);
                 usage.routes.extend(routes);
             }
@@ -278,6 +310,15 @@ impl HostAddressUsage {
             links::filter_out_host_ips_in_tenants(host, &mut usage.addresses)?;
         }
         Ok(usage)
+    }
+
+    /// Leaves out the gateways of an `existing` NAT network, because the host will release them.
+    fn ignore_nat_gateways_of(&mut self, existing: &NetworkSpec) {
+        if existing.nat {
+            let old_gateways = Vec::from_iter(crate::managed_network::gateway_addresses(existing));
+            self.addresses
+                .retain(|address| !old_gateways.contains(&address.ip));
+        }
     }
 
     /// Finds a subnet that overlaps neither `taken` nor any destination that the host reaches, so
@@ -305,13 +346,11 @@ impl HostAddressUsage {
             .chain(taken)
             .collect();
 
-        allocation::find_free_subnet_for_new_network(ipv6, &used, &StoreId::random().to_string())
-            .ok_or_else(|| {
-                Error::conflict(
-                    "the host or other networks use all subnets that netpipe chooses from",
-                )
+        let random_seed = StoreId::random().to_string();
+        allocation::find_free_subnet_for_new_network(ipv6, &used, &random_seed).ok_or_else(|| {
+            Error::conflict("the host or other networks use all subnets that netpipe chooses from")
                 .with_hint("pass --subnet")
-            })
+        })
     }
 
     /// Returns whether `address` is on the network's bridge and has exactly this subnet.
@@ -331,82 +370,116 @@ impl HostAddressUsage {
     /// Rejects a subnet that overlaps an address or a default gateway of the host. Containers would
     /// take the machines in that subnet for members of their own network, and could not reach them.
     fn reject_overlapping_subnet(&self, host: &mut NetlinkSocket, subnet: IpNetwork) -> Result<()> {
-        let addresses = self
-            .addresses
-            .iter()
-            .filter(|address| !self.is_bridge_address_in_subnet(address, subnet))
-            .map(|address| (address.link, "address", address.ip));
-        let routers = self
-            .routes
-            .iter()
-            .filter(|route| route.is_default())
-            .filter_map(|route| Some((route.link, "router", route.gateway?.into())));
-        let Some((index, kind, ip)) = addresses
-            .chain(routers)
-            .find(|(.., ip)| netpipe_spec::subnets_overlap(*ip, subnet))
-        else {
-            return Ok(());
-        };
-
-        let link = link::get_by_index(host, index).ok().flatten();
-        let link =
-            netpipe_spec::escape_and_truncate(&link.map(|link| link.name).unwrap_or_default());
-        let ip = if kind == "router" {
-            ip.ip().to_string()
-        } else {
-            ip.to_string()
-        };
-        Err(Error::conflict(format!(
-            "subnet {subnet} overlaps a network of the host, which has the {kind} {ip} on `{link}`"
-        ))
-        .with_hint("pass another --subnet, or none"))
+        for address in &self.addresses {
+            if !self.is_bridge_address_in_subnet(address, subnet)
+                && netpipe_spec::subnets_overlap(address.ip, subnet)
+            {
+                return Err(overlap_error(
+                    host,
+                    subnet,
+                    "address",
+                    address.ip,
+                    address.link,
+                ));
+            }
+        }
+        for route in self.routes.iter().filter(|route| route.is_default()) {
+            if let Some(gateway) = route.gateway
+                && netpipe_spec::subnets_overlap(gateway.into(), subnet)
+            {
+                return Err(overlap_error(host, subnet, "router", gateway, route.link));
+            }
+        }
+        Ok(())
     }
 }
 
-/// Returns the VLANs of each port of a bridge, each paired with whether the port is the host's own
-/// interface on the bridge.
-fn read_bridge_port_vlans(
+/// Returns the error for a subnet that overlaps `ip`, which the noun `kind` describes.
+fn overlap_error(
+    host: &mut NetlinkSocket,
+    subnet: IpNetwork,
+    kind: &str,
+    ip: impl std::fmt::Display,
+    link_index: u32,
+) -> Error {
+    let link = link::get_by_index(host, link_index).ok().flatten();
+    let link = netpipe_spec::escape_and_truncate(&link.map(|link| link.name).unwrap_or_default());
+    Error::conflict(format!(
+        "subnet {subnet} overlaps a network of the host, which has the {kind} {ip} on `{link}`"
+    ))
+    .with_hint("pass another --subnet, or none")
+}
+
+/// The VLANs of one port of a bridge.
+struct BridgePort {
+    /// Whether the port is the host's own interface on the bridge.
+    is_host_port: bool,
+    vlans: PortVlans,
+}
+
+impl BridgePort {
+    /// Returns the host's port in the default VLAN of a Linux bridge.
+    fn for_default_vlan(pvid: Option<VlanId>) -> Self {
+        Self {
+            is_host_port: true,
+            vlans: PortVlans::from_default_pvid(pvid),
+        }
+    }
+}
+
+/// Returns the ports of a Linux or Open vSwitch bridge, which need not exist yet.
+fn read_bridge_ports(
     ctx: &Context,
     host: &mut NetlinkSocket,
     bridge: &IfName,
-) -> Result<Vec<(bool, PortVlans)>> {
-    let Some(link) = links::find(host, bridge)? else {
+) -> Result<Vec<BridgePort>> {
+    let link = links::find(host, bridge)?;
+    if let Some(link) = &link
+        && link.is_bridge()
+    {
+        return read_linux_bridge_ports(host, link);
+    }
+
+    let is_ovs = ovs_bridge::name_refers_to_ovs(ctx, bridge)?;
+    match link {
+        Some(_) if is_ovs => read_ovs_bridge_ports(ctx, bridge),
         // The kernel puts a new Linux bridge and its ports into VLAN 1.
-        if ovs_bridge::name_refers_to_ovs(ctx, bridge)? {
-            return Ok(Vec::new());
+        None if !is_ovs => Ok(vec![BridgePort::for_default_vlan(VlanId::new(1))]),
+        _ => Ok(Vec::new()),
+    }
+}
+
+fn read_linux_bridge_ports(
+    host: &mut NetlinkSocket,
+    bridge: &link::Link,
+) -> Result<Vec<BridgePort>> {
+    let mut ports = Vec::new();
+    for membership in vlan_filtering::list_vlan_memberships(host)? {
+        if membership.bridge == bridge.index {
+            ports.push(BridgePort {
+                is_host_port: membership.is_bridge_itself(),
+                vlans: membership.vlans,
+            });
         }
-        let default_vlans = PortVlans::from_default_pvid(VlanId::new(1));
-        return Ok(vec![(true, default_vlans)]);
-    };
-
-    if link.is_bridge() {
-        let memberships = vlan_filtering::list_vlan_memberships(host)?
-            .into_iter()
-            .filter(|membership| membership.bridge == link.index);
-        let default = (true, PortVlans::from_default_pvid(link.default_pvid));
-        return Ok(memberships
-            .map(|membership| (membership.is_bridge_itself(), membership.vlans))
-            .chain([default])
-            .collect());
     }
+    ports.push(BridgePort::for_default_vlan(bridge.default_pvid));
+    Ok(ports)
+}
 
-    if !ovs_bridge::name_refers_to_ovs(ctx, bridge)? {
-        return Ok(Vec::new());
-    }
+fn read_ovs_bridge_ports(ctx: &Context, bridge: &IfName) -> Result<Vec<BridgePort>> {
     let ovs_bridges = ovsdb::list_bridges(&mut ctx.connect_ovsdb()?)?.into_iter();
-    let ports = ovs_bridges
+    let rows = ovs_bridges
         .filter(|ovs_bridge| ovs_bridge.name == bridge.as_str())
         .flat_map(|ovs_bridge| ovs_bridge.ports);
-    let port_vlans = |port: ovsdb::OvsPortRow| {
-        let trunks = port.trunks.iter().copied();
-        let vlans = PortVlans {
-            tagged: trunks.filter_map(VlanId::new).collect(),
-            untagged: port.tag.and_then(VlanId::new).into_iter().collect(),
+    let to_port = |row: ovsdb::OvsPortRow| BridgePort {
+        is_host_port: row.name == bridge.as_str(),
+        vlans: PortVlans {
+            tagged: row.trunks.iter().copied().filter_map(VlanId::new).collect(),
+            untagged: row.tag.and_then(VlanId::new).into_iter().collect(),
             pvid: None,
-        };
-        (port.name == bridge.as_str(), vlans)
+        },
     };
-    Ok(ports.map(port_vlans).collect())
+    Ok(rows.map(to_port).collect())
 }
 
 /// Returns the lowest VLAN ID from 2 on that is not in `used` and that nothing on the bridge uses.
@@ -418,7 +491,11 @@ fn find_free_vlan(
     mut used: VlanSet,
 ) -> Result<VlanId> {
     let mut trunk_vlans = used.clone();
-    for (is_host_port, vlans) in read_bridge_port_vlans(ctx, host, bridge)? {
+    for BridgePort {
+        is_host_port,
+        vlans,
+    } in read_bridge_ports(ctx, host, bridge)?
+    {
         used.insert_all(&vlans.untagged);
         if is_host_port {
             used.insert_all(&vlans.tagged);
@@ -462,8 +539,11 @@ fn reject_vlan_used_by_host_or_container(
         )
     };
 
-    let mut members = read_bridge_port_vlans(ctx, host, bridge)?.into_iter();
-    if members.any(|(is_host_port, vlans)| is_host_port && vlans.contains(vlan)) {
+    let ports = read_bridge_ports(ctx, host, bridge)?;
+    if ports
+        .iter()
+        .any(|port| port.is_host_port && port.vlans.contains(vlan))
+    {
         return conflict("the host itself".into());
     }
 

@@ -1,5 +1,8 @@
 //! Finds and explains why a member (an attachment) cannot be updated to match a change of its
-//! network.
+//! network. Start at `why_member_blocks_update`.
+//!
+//! `old` and `new` are the network's specs before and after the change. `member` and `updated` are
+//! the attachment's records before and after it.
 
 use std::net::IpAddr;
 
@@ -24,55 +27,29 @@ pub(super) fn why_member_blocks_update(
     old: &NetworkSpec,
     new: &NetworkSpec,
 ) -> Option<String> {
-    // Check the network's own settings, and the member's link.
     if let Some(setting) = disruptive_setting_change_name(old, new) {
         return Some(format!("cannot be updated for a change of {setting}"));
     }
-
-    let is_in_new = new.bridge.as_ref() == Some(&member.link) && new.vlan == member.access_vlan();
-    let gains_bridge = old.bridge.is_none() && new.bridge.is_some();
-    if is_on_old_bridge_or_vlan(member, &old.into(), new) || (gains_bridge && !is_in_new) {
-        let vlan = member
-            .access_vlan()
-            .map(|id| format!("VLAN {id} of "))
-            .unwrap_or_default();
-        return Some(format!("would stay behind in {vlan}`{}`", member.link));
+    if let Some(reason) = why_link_blocks_update(member, old, new) {
+        return Some(reason);
     }
-
-    // Check the member's addresses and routes.
-    let address_reason = updated
-        .addresses
-        .iter()
-        .find_map(|address| why_address_blocks_update(member, address.ip(), old, new));
-    if address_reason.is_some() {
-        return address_reason;
+    for address in &updated.addresses {
+        if let Some(reason) = why_address_blocks_update(member, address.ip(), old, new) {
+            return Some(reason);
+        }
     }
     if let Some(ip) = find_lost_next_hop(member, updated, old, new) {
         return Some(format!("would no longer reach its own gateway {ip}"));
     }
-
-    // Check what depends on an IP family or a gateway that the member would lose.
-    let loses_family = |ip| {
-        includes_ip_family_of(&member.addresses, ip)
-            && !includes_ip_family_of(&updated.addresses, ip)
-    };
-    if let Some(port) = member
-        .publish
-        .iter()
-        .find(|port| port.address.is_some_and(loses_family))
-    {
-        return Some(format!("would have no address for its port {port}"));
+    for port in &member.publish {
+        if port
+            .address
+            .is_some_and(|ip| loses_family_of(member, updated, ip))
+        {
+            return Some(format!("would have no address for its port {port}"));
+        }
     }
-
-    let loses_gateway = |ip: &IpAddr| {
-        !loses_family(*ip)
-            && updated
-                .gateways
-                .iter()
-                .all(|gateway| gateway.is_ipv4() != ip.is_ipv4())
-    };
-    let loses_all = updated.gateways.is_empty() && !member.gateways.is_empty();
-    if member.default_route && (loses_all || member.gateways.iter().any(loses_gateway)) {
+    if member.default_route && loses_default_gateway(member, updated) {
         return Some("needs the gateway for its --default-route".into());
     }
 
@@ -80,6 +57,50 @@ pub(super) fn why_member_blocks_update(
         .to_link_config()
         .check_port_security(Some(member.kind));
     port_security_check.err().map(|error| error.to_string())
+}
+
+/// Returns the reason if the member's link is not where the network moves to.
+fn why_link_blocks_update(
+    member: &AttachmentRecord,
+    old: &NetworkSpec,
+    new: &NetworkSpec,
+) -> Option<String> {
+    let is_in_new = new.bridge.as_ref() == Some(&member.link) && new.vlan == member.access_vlan();
+    let gains_bridge = old.bridge.is_none() && new.bridge.is_some();
+    let stays_behind =
+        is_on_old_bridge_or_vlan(member, &old.into(), new) || (gains_bridge && !is_in_new);
+    if !stays_behind {
+        return None;
+    }
+
+    let vlan = member
+        .access_vlan()
+        .map(|id| format!("VLAN {id} of "))
+        .unwrap_or_default();
+    Some(format!("would stay behind in {vlan}`{}`", member.link))
+}
+
+/// Returns whether the member would lose its last address of the IP family of `ip`.
+fn loses_family_of(member: &AttachmentRecord, updated: &AttachmentRecord, ip: IpAddr) -> bool {
+    includes_ip_family_of(&member.addresses, ip) && !includes_ip_family_of(&updated.addresses, ip)
+}
+
+/// Returns whether the member would lose all its gateways, or that of an IP family that it keeps.
+fn loses_default_gateway(member: &AttachmentRecord, updated: &AttachmentRecord) -> bool {
+    if updated.gateways.is_empty() {
+        return !member.gateways.is_empty();
+    }
+
+    let has_successor = |old: IpAddr| {
+        updated
+            .gateways
+            .iter()
+            .any(|new| new.is_ipv4() == old.is_ipv4())
+    };
+    member
+        .gateways
+        .iter()
+        .any(|&old| !has_successor(old) && !loses_family_of(member, updated, old))
 }
 
 /// Returns a next hop or gateway of `updated` that the network no longer provides, or that is no
@@ -104,14 +125,15 @@ fn find_lost_next_hop(
         })
 }
 
-/// Returns the reason to reject an update whose addresses would newly overlap the subnet of another
-/// interface of the same container. The container could then not be attached again at its next
-/// start.
+/// Returns the reason to reject an update, phrased as the end of a sentence, if its addresses would
+/// newly overlap the subnet of another interface of the same container. The container could then
+/// not be attached again at its next start.
 pub(super) fn find_overlap_with_other_interface(
     ctx: &Context,
     member: &AttachmentRecord,
     updated: &AttachmentRecord,
 ) -> Result<Option<String>> {
+    // With `same_subnet`, the user has allowed such an overlap.
     if member.same_subnet || member.addresses == updated.addresses {
         return Ok(None);
     }
@@ -245,12 +267,13 @@ mod tests {
     use crate::ipam::member_settings::tests::{sample_member, sample_network};
 
     #[test]
-    fn a_member_keeps_what_it_depends_on() {
+    fn a_member_blocks_changes_that_break_its_address_route_or_port() {
         let old = sample_network("10.0.0.1/24 fd00::1/64");
         let (mut member, inherited) = sample_member(&old, "10.0.0.127/24 fd00::2/64");
         member.routes = vec!["10.7.0.0/24,via=10.0.0.1".parse().unwrap()];
         member.publish = vec!["[2001:db8::1]:80:80".parse().unwrap()];
 
+        // Each case has the new gateways, and a part of the reason, or "none" if nothing blocks.
         for (new, expected) in [
             ("10.0.0.1/23 fd00::9/64", "none"),
             ("10.0.0.1/25 fd00::1/64", "not be a host address"),

@@ -1,12 +1,13 @@
 //! Managed networks: the networks whose gateway netpipe provides, which are tenants' networks and
-//! networks with NAT.
+//! networks with NAT. `ManagedNetworks` gathers their records, from which the routers and the
+//! host's NAT are computed. A router is a tenant's network namespace.
 
 pub mod nat;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
 
-use ipnetwork::IpNetwork;
+use ipnetwork::{IpNetwork, Ipv6Network};
 
 use netpipe_lookup::router::RouterAttachPoint;
 use netpipe_plan::router::tenant_snat_range::TenantSnatRange;
@@ -45,7 +46,7 @@ pub struct ManagedNetworks {
     pub helpers: Vec<ConntrackHelper>,
 }
 
-/// A tenant's name, together with all managed networks.
+/// One tenant's view of the managed networks, for functions that work on a single tenant.
 #[derive(Clone, Copy)]
 pub struct TenantNameAndManagedNetworks<'s> {
     pub managed_networks: &'s ManagedNetworks,
@@ -70,38 +71,49 @@ impl ManagedNetworks {
     pub fn from_records(records: impl IntoIterator<Item = (NetworkName, NetworkRecord)>) -> Self {
         let mut managed = Self::default();
         for (name, record) in records {
-            if record.is_for_cni() {
-                managed.routable_from_outside.insert(name.clone());
-            }
-            if let Some(number @ 1..=names::MAX_SEGMENTS_PER_TENANT) = record.segment {
-                managed.segments.insert(name.clone(), number);
-            }
-
-            let NetworkRecord {
-                spec,
-                router,
-                max_connections,
-                ..
-            } = record;
-            if let Some(tenant) = &spec.tenant {
-                if let Some(limit @ 1..) = max_connections {
-                    managed.limits.insert(tenant.clone(), limit);
-                }
-                if let Some(exit) = &spec.exit {
-                    managed.exits.insert(tenant.clone(), exit.clone());
-                }
-            }
-
-            match (&spec.tenant, router) {
-                (Some(tenant), Some(number @ 1..=names::MAX_TENANTS)) => {
-                    managed.tenants.entry(tenant.clone()).or_insert(number);
-                }
-                (None, _) if spec.nat => {}
-                _ => continue,
-            }
-            managed.networks.insert(name, spec);
+            managed.add_settings(&name, &record);
+            managed.add_network_if_managed(name, record);
         }
         managed
+    }
+
+    /// Notes the settings that `record` holds besides the network's spec, and its tenant's exit.
+    fn add_settings(&mut self, name: &NetworkName, record: &NetworkRecord) {
+        if record.is_for_cni() {
+            self.routable_from_outside.insert(name.clone());
+        }
+        if let Some(number) = record.segment
+            && (1..=names::MAX_SEGMENTS_PER_TENANT).contains(&number)
+        {
+            self.segments.insert(name.clone(), number);
+        }
+
+        let Some(tenant) = &record.spec.tenant else {
+            return;
+        };
+        if let Some(limit) = record.max_connections
+            && limit > 0
+        {
+            self.limits.insert(tenant.clone(), limit);
+        }
+        if let Some(exit) = &record.spec.exit {
+            self.exits.insert(tenant.clone(), exit.clone());
+        }
+    }
+
+    /// Adds a NAT network, or a tenant's network together with its tenant.
+    fn add_network_if_managed(&mut self, name: NetworkName, record: NetworkRecord) {
+        if let Some(tenant) = &record.spec.tenant {
+            // The record's field `router` holds the tenant's number.
+            let is_valid = |number: &u16| (1..=names::MAX_TENANTS).contains(number);
+            let Some(number) = record.router.filter(is_valid) else {
+                return;
+            };
+            self.tenants.entry(tenant.clone()).or_insert(number);
+        } else if !record.spec.nat {
+            return;
+        }
+        self.networks.insert(name, record.spec);
     }
 
     /// Returns whether a network is in a VLAN that this host's fabric does not carry to other
@@ -129,7 +141,8 @@ impl ManagedNetworks {
     }
 }
 
-/// Returns the attach point on a network's router, or `None` if the network has no tenant.
+/// Describes a network's router as the attach point: the object to which containers are attached.
+/// Returns `None` if the network has no tenant.
 pub fn network_to_router_attach_point(
     name: &NetworkName,
     spec: NetworkSpec,
@@ -183,20 +196,20 @@ pub fn ipv6_subnet_routes_via_gateway(spec: &NetworkSpec) -> Vec<RouteSpec> {
         let (IpNetwork::V6(v6), Some(gateway)) = (subnet, spec.gateway_for(*subnet)) else {
             continue;
         };
-        // The upper half starts at the address whose first bit after the prefix is set.
-        let length = v6.prefix().saturating_add(1).min(Ipv6Addr::BITS as u8);
-        let upper_half_bit = 1 << (Ipv6Addr::BITS - u32::from(length));
-        let upper = Ipv6Addr::from_bits(v6.network().to_bits() | upper_half_bit);
-        let route_for_half = |first| {
-            RouteSpec::new(
-                names::build_ip_network(IpAddr::V6(first), length),
-                Some(gateway),
-            )
-        };
         routes.push(RouteSpec::new(gateway.into(), None));
-        routes.extend([v6.network(), upper].map(route_for_half));
+        routes.extend(split_in_halves(*v6).map(|half| RouteSpec::new(half, Some(gateway))));
     }
     routes
+}
+
+/// Returns the lower and the upper half of `subnet`.
+fn split_in_halves(subnet: Ipv6Network) -> [IpNetwork; 2] {
+    // The upper half starts at the address whose first bit after the prefix is set.
+    let length = subnet.prefix().saturating_add(1).min(Ipv6Addr::BITS as u8);
+    let upper_half_bit = 1 << (Ipv6Addr::BITS - u32::from(length));
+    let lower = subnet.network();
+    let upper = Ipv6Addr::from_bits(lower.to_bits() | upper_half_bit);
+    [lower, upper].map(|first| names::build_ip_network(IpAddr::V6(first), length))
 }
 
 /// A network's name and spec.

@@ -1,5 +1,8 @@
 //! Stores which reused addresses this host blocks from which other hosts, and builds the routers'
 //! nftables rules that enforce the blocks.
+//!
+//! A reused address has passed to a new container. A host that has not learnt of that yet would
+//! give the new container the old one's access, so it is blocked: see the module `address_reuse`.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -21,8 +24,10 @@ use netpipe_sys::firewall::{
 /// The contents of [`FabricFileName::Blocked`]: for each tenant and reused address, the numbers of
 /// the blocked hosts. The file preserves the blocks if the host boots while the store is
 /// unreachable.
-pub(crate) type BlockedHostsByReusedIp =
-    BTreeMap<TenantName, BTreeMap<IpAddr, BTreeMap<u16, AddressReuseCause>>>;
+pub(crate) type BlockedHostsByReusedIp = BTreeMap<TenantName, BTreeMap<IpAddr, BlockedHosts>>;
+
+/// The hosts that are blocked from one address, by host number, each with the cause of its block.
+pub(crate) type BlockedHosts = BTreeMap<u16, AddressReuseCause>;
 
 #[derive(Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -53,31 +58,36 @@ pub(crate) fn write_reused_ip_blocklist_file(
 ) -> Result<()> {
     let bytes = encode(blocklist)?;
     let fallback_dir = per_boot_state_dir_path(&ctx.state_dir, "blocked");
-    if has_changed || fallback_dir.exists() {
-        let write_result = FabricFileName::Blocked.write(&ctx.state_dir, &bytes);
-        if write_result.is_err() {
-            ensure_state_dir(&fallback_dir)?;
-            return FabricFileName::Blocked.write(&fallback_dir, &bytes);
-        }
+    let needs_write = has_changed || fallback_dir.exists();
+    if needs_write
+        && FabricFileName::Blocked
+            .write(&ctx.state_dir, &bytes)
+            .is_err()
+    {
+        ensure_state_dir(&fallback_dir)?;
+        return FabricFileName::Blocked.write(&fallback_dir, &bytes);
     }
+
+    // The disk is up to date, so a copy in /run must not hide it.
     remove_dir_with_retries(&fallback_dir)
 }
 
 /// Returns the two nftables sets of blocked pairs of host and address: for arriving packets, and
 /// for leaving packets.
 pub(crate) fn build_host_and_reused_ip_sets(family: IpFamily) -> [NftSet; 2] {
-    let address_type = NftDataType::Address(family);
-    [
-        ("blocked-in", NftDataType::Mac),
-        ("blocked-out", address_type),
-    ]
-    .map(|(stem, host_type)| {
-        NftSet::new(
-            NftSet::name_with_family_suffix(stem, family),
-            &[host_type, address_type],
-            &[],
-        )
-    })
+    [arriving_pairs_set(family), leaving_pairs_set(family)]
+}
+
+/// Returns the set for arriving packets, whose sending host is known by the frame's source MAC.
+fn arriving_pairs_set(family: IpFamily) -> NftSet {
+    let name = NftSet::name_with_family_suffix("blocked-in", family);
+    NftSet::new(name, &[NftDataType::Mac, NftDataType::Address(family)], &[])
+}
+
+/// Returns the set for leaving packets, whose receiving host is known by the route's next hop.
+fn leaving_pairs_set(family: IpFamily) -> NftSet {
+    let name = NftSet::name_with_family_suffix("blocked-out", family);
+    NftSet::new(name, &[NftDataType::Address(family); 2], &[])
 }
 
 /// The names of the chains that check packets from other hosts, and packets to other hosts, against
@@ -95,19 +105,21 @@ pub(crate) fn build_reused_ip_nft_drop_rules() -> ([NftRule; 2], [NftChain; 2]) 
     let mut leaving = Vec::new();
 
     for family in IpFamily::ALL {
-        let [arriving_set, leaving_set] = build_host_and_reused_ip_sets(family);
         let drop_if_in = |set: NftSet, key| rule!("a reused address" => NftExpr::In(set.name, key), NftExpr::Drop);
 
         let sender_and_destination = vec![
             SetKeyField::SenderMac,
             SetKeyField::Address(family, Destination),
         ];
-        arriving.push(drop_if_in(arriving_set, sender_and_destination));
+        arriving.push(drop_if_in(
+            arriving_pairs_set(family),
+            sender_and_destination,
+        ));
         let next_hop_and_source = vec![
             SetKeyField::NextHop(family),
             SetKeyField::Address(family, Source),
         ];
-        leaving.push(drop_if_in(leaving_set, next_hop_and_source));
+        leaving.push(drop_if_in(leaving_pairs_set(family), next_hop_and_source));
     }
 
     let [arriving_chain, leaving_chain] = CHAIN_NAMES;
@@ -134,16 +146,15 @@ pub(crate) fn build_host_and_reused_ip_elements(
     for (ip, hosts) in blocklist.remove(tenant).unwrap_or_default() {
         let family = IpFamily::from_ip(ip);
         for host in hosts.into_keys() {
-            let [arriving_set, leaving_set] = build_host_and_reused_ip_sets(family);
             let sender = NftValue::Mac(names::host_overlay_mac(host));
             let next_hop = NftValue::Address(names::overlay_next_hop_ip_of_host(host, family));
             elements.push(SetElement::new(
-                arriving_set.name,
+                arriving_pairs_set(family).name,
                 &[sender, NftValue::Address(ip)],
                 &[],
             ));
             elements.push(SetElement::new(
-                leaving_set.name,
+                leaving_pairs_set(family).name,
                 &[next_hop, NftValue::Address(ip)],
                 &[],
             ));

@@ -1,4 +1,8 @@
-//! Reads the mesh: the hosts of a fabric, and the containers and services on the other hosts.
+//! Reads the mesh: the hosts of a fabric, and the containers and services on the other hosts. Start
+//! at `read_hosts_and_container_locations`.
+//!
+//! The mesh has three sources: the store, the agent's *cache* of the store in memory, and the copy
+//! that the agent has *saved* in the state directory. The last two serve during a store outage.
 //!
 //! After the store is restored from a backup, each host republishes its own records. Until it has,
 //! the host is "awaited", and this host's saved copy of its records stays in the mesh.
@@ -27,7 +31,7 @@ use netpipe_registry::restore_record::RestoreRecord;
 use netpipe_registry::service::ServiceCatalog;
 use netpipe_registry::{attachment_list, host, keys};
 use netpipe_spec::{NetworkName, TenantName};
-use netpipe_store::{CacheContents, KvCache};
+use netpipe_store::{CacheContents, KeyValue, Kv, KvCache};
 use restore_pending::{HostsPendingRepublish, MeshStateFileContents};
 use services::MeshServices;
 
@@ -36,6 +40,198 @@ pub struct MeshSnapshot {
     /// False if the data about the other hosts and their containers may be stale. Callers then add
     /// missing routes to other hosts, but never replace or delete routes.
     pub is_current: bool,
+}
+
+/// Returns the fabric's hosts and, for each remote container address in `networks`, the host that
+/// has it. Reads the store or, during an outage, the agent's last copy.
+pub fn read_hosts_and_container_locations(
+    ctx: &Context,
+    networks: &[&NetworkName],
+) -> Result<MeshSnapshot> {
+    read_from_store_or_cache(ctx, MeshPart::Locations(networks))
+}
+
+/// Returns all hosts, and the access list names of the other hosts' containers.
+pub(crate) fn read_hosts_and_container_names(ctx: &Context) -> Result<MeshSnapshot> {
+    read_from_store_or_cache(ctx, MeshPart::Members)
+}
+
+/// Returns the fabric's hosts, the services, and the services' backends on other hosts. Also works
+/// on a host that is in no fabric. If the store lacks this host, as after a wipe, takes the
+/// services from the copy in the state directory.
+pub fn read_with_services(ctx: &Context) -> Result<MeshSnapshot> {
+    let mut snapshot = read_from_store_or_cache(ctx, MeshPart::Services)?;
+    if ctx.fabric_overlay().is_none() {
+        snapshot.mesh.services.backends.clear();
+        snapshot.is_current = !ctx.records.is_offline();
+    } else if !lists_host(&snapshot.mesh, &ctx.host)
+        && let Some(saved) = read_saved_mesh(&ctx.state_dir)
+    {
+        snapshot.mesh.services = saved.services;
+    }
+    Ok(snapshot)
+}
+
+/// Returns the fabric's hosts as the store has them or, during an outage, as the agent last saw
+/// them.
+pub fn read_fabric_hosts(ctx: &Context) -> Result<FabricHosts> {
+    let kv = ctx.records.kv()?;
+    if ctx.records.is_offline() {
+        Ok(read_hosts_and_container_locations(ctx, &[])?.mesh.hosts)
+    } else {
+        FabricHosts::read(kv)
+    }
+}
+
+/// The part of the mesh that is read besides the hosts. Each part is expensive to read.
+#[derive(Clone, Copy)]
+enum MeshPart<'a> {
+    /// The host of each container address in these networks.
+    Locations(&'a [&'a NetworkName]),
+    /// The names by which access lists refer to the other hosts' containers.
+    Members,
+    Services,
+}
+
+/// Reads the fabric's hosts, and `part` of the mesh.
+fn read_from_store_or_cache(ctx: &Context, part: MeshPart<'_>) -> Result<MeshSnapshot> {
+    let kv = ctx.records.kv()?;
+    if ctx.records.is_offline() {
+        let with_members = matches!(part, MeshPart::Members);
+        return Ok(MeshSnapshot {
+            mesh: read_mesh_during_outage(ctx, with_members),
+            is_current: false,
+        });
+    }
+
+    let fabric_entries = kv.get_prefix(&keys::fabric_prefix())?;
+    let mut mesh = Mesh {
+        hosts: FabricHosts::from_key_values(
+            fabric_entries
+                .iter()
+                .map(|entry| (&entry.key[..], &entry.value)),
+        ),
+        ..Mesh::default()
+    };
+    // Find the awaited hosts before reading the rest. A host with a running agent has republished
+    // its records, so whatever is read afterwards is complete for that host.
+    let awaited = find_awaited_hosts(ctx, kv, &fabric_entries, &mesh.hosts)?;
+    read_part_from_store(&mut mesh, part, kv, &ctx.host)?;
+
+    // A store that lacks this host was wiped or restored. Treat it as stale, so that no route to
+    // another host is deleted.
+    let is_current = lists_host(&mesh, &ctx.host);
+    let mesh = finish_mesh(mesh, awaited.as_ref(), &ctx.state_dir, &ctx.host);
+    Ok(MeshSnapshot { mesh, is_current })
+}
+
+/// Returns the hosts that have not republished their records, or `None` if `fabric_entries` show
+/// that the store was never restored.
+fn find_awaited_hosts(
+    ctx: &Context,
+    kv: &dyn Kv,
+    fabric_entries: &[KeyValue],
+    stored_hosts: &FabricHosts,
+) -> Result<Option<HostsPendingRepublish>> {
+    let restore_key = keys::last_restore_key();
+    let restore_entry = fabric_entries.iter().find(|entry| entry.key == restore_key);
+    let Some(restore) = restore_entry.and_then(RestoreRecord::from_key_value) else {
+        return Ok(None);
+    };
+
+    let mut awaited = HostsPendingRepublish::read(&ctx.state_dir, &restore);
+    if !awaited.is_empty() {
+        let agents = host::list_running_agents(kv)?;
+        let has_republished = |name: &str| name == ctx.host || agents.contains_key(name);
+        awaited.drop_resolved_hosts(stored_hosts, has_republished, unix_now_secs());
+    }
+    Ok(Some(awaited))
+}
+
+/// Fills in `part` of `mesh`.
+fn read_part_from_store(
+    mesh: &mut Mesh,
+    part: MeshPart<'_>,
+    kv: &dyn Kv,
+    own_host: &str,
+) -> Result<()> {
+    match part {
+        MeshPart::Locations(networks) => {
+            for &name in networks {
+                let entries = kv.get_prefix(&keys::network_addresses_prefix(name))?;
+                let pairs = entries.iter().map(|entry| (&entry.key[..], &entry.value));
+                let locations = decode_address_locations(own_host, pairs);
+                mesh.locations.insert(name.clone(), locations);
+            }
+        }
+        MeshPart::Members => {
+            let entries = kv.get_prefix(&keys::all_attachments_prefix())?;
+            let pairs = entries.iter().map(|entry| (&entry.key[..], &entry.value));
+            let read_address_record = |key: &[u8]| decode(key, &kv.get(key).ok()??.value).ok();
+            mesh.members =
+                decode_remote_attachment_names_by_ip(own_host, pairs, read_address_record);
+        }
+        MeshPart::Services => mesh.services = MeshServices::from_catalog(ServiceCatalog::read(kv)?),
+    }
+    Ok(())
+}
+
+/// Returns the mesh from the agent's cache or, without a filled cache, from the state directory.
+fn read_mesh_during_outage(ctx: &Context, with_members: bool) -> Mesh {
+    match ctx.records.config().cache.as_ref() {
+        Some(cache) if cache.has_initial_list() => {
+            let copied = cache.read_contents(|contents| {
+                UndecodedMesh::copy_from_cache(contents, &ctx.state_dir, &ctx.host, with_members)
+            });
+            let (decoded, _) = copied.decode(cache, &ctx.state_dir, &ctx.host);
+            decoded.mesh
+        }
+        _ => read_saved_mesh(&ctx.state_dir).unwrap_or_default(),
+    }
+}
+
+/// Completes a mesh that was just decoded. Adds the `awaited` hosts, and then drops the removed
+/// hosts and this host's own containers.
+fn finish_mesh(
+    mut mesh: Mesh,
+    awaited: Option<&HostsPendingRepublish>,
+    state_dir: &Path,
+    own_host: &str,
+) -> Mesh {
+    if let Some(awaited) = awaited {
+        awaited.merge_into_mesh(&mut mesh);
+    }
+    drop_removed_hosts(&mut mesh, state_dir, own_host);
+    drop_own_containers(&mut mesh, own_host);
+    mesh
+}
+
+/// Drops the hosts that were removed from the fabric, and all backends without a host. A store that
+/// was restored from a backup, or from a Raft member that was offline, may still list them.
+fn drop_removed_hosts(mesh: &mut Mesh, state_dir: &Path, own_host: &str) {
+    let removed_by_key = removed_hosts::read_removed_hosts_file(state_dir)
+        .unwrap_or_default()
+        .0;
+    let FabricHosts(hosts) = &mut mesh.hosts;
+    hosts.retain(|name, (node, _)| name == own_host || !removed_by_key.contains_key(&node.key));
+    let backends = &mut mesh.services.backends;
+    backends.retain(|backend| hosts.contains_key(&backend.owner.host));
+}
+
+fn drop_own_containers(mesh: &mut Mesh, own_host: &str) {
+    for locations in mesh.locations.values_mut() {
+        locations.retain(|_, host| host != own_host);
+    }
+    for members in mesh.members.values_mut() {
+        members.retain(|_, member| member.owner.host != own_host);
+    }
+    let backends = &mut mesh.services.backends;
+    backends.retain(|backend| backend.owner.host != own_host);
+}
+
+fn lists_host(mesh: &Mesh, name: &str) -> bool {
+    let FabricHosts(hosts) = &mesh.hosts;
+    hosts.contains_key(name)
 }
 
 /// Decodes address records into a map from each address to the name of the host that has it. This
@@ -88,167 +284,6 @@ fn decode_remote_attachment_names_by_ip<'k>(
         }
     }
     by_tenant
-}
-
-/// Adds to `mesh` the hosts that have yet to republish their records after a store restore, and
-/// drops this host's own containers. Also drops hosts that were removed from the fabric: a store
-/// from a backup, or from a voter that was offline, may still list them.
-fn merge_awaited_hosts_drop_own_entries(
-    mut mesh: Mesh,
-    awaited: Option<&HostsPendingRepublish>,
-    state_dir: &Path,
-    own_host: &str,
-) -> Mesh {
-    if let Some(awaited) = awaited {
-        awaited.merge_into_mesh(&mut mesh);
-    }
-
-    let removed = removed_hosts::read_removed_hosts_file(state_dir).unwrap_or_default();
-    let hosts = &mut mesh.hosts.0;
-    hosts.retain(|name, (node, _)| name == own_host || !removed.0.contains_key(&node.key));
-
-    for locations in mesh.locations.values_mut() {
-        locations.retain(|_, host| host != own_host);
-    }
-    for members in mesh.members.values_mut() {
-        members.retain(|_, member| member.owner.host != own_host);
-    }
-    let backends = &mut mesh.services.backends;
-    backends.retain(|backend| {
-        backend.owner.host != own_host && mesh.hosts.0.contains_key(&backend.owner.host)
-    });
-    mesh
-}
-
-/// Returns the fabric's hosts and, for each remote container address in `networks`, the host that
-/// has it. Reads the store or, during an outage, the agent's last copy.
-pub fn read_hosts_and_container_locations(
-    ctx: &Context,
-    networks: &[&NetworkName],
-) -> Result<MeshSnapshot> {
-    read_from_store_or_cache(ctx, networks, None)
-}
-
-/// Returns all hosts, and the access list names of the other hosts' containers.
-pub(crate) fn read_hosts_and_container_names(ctx: &Context) -> Result<MeshSnapshot> {
-    read_from_store_or_cache(ctx, &[], Some(OptionalMeshData::Members))
-}
-
-/// Returns the fabric's hosts, the services, and the services' backends on other hosts. Also works
-/// on a host that is in no fabric. If the store lacks this host, as after a wipe, takes the
-/// services from the copy in the state directory.
-pub fn read_with_services(ctx: &Context) -> Result<MeshSnapshot> {
-    let mut snapshot = read_from_store_or_cache(ctx, &[], Some(OptionalMeshData::Services))?;
-    if ctx.fabric_overlay().is_none() {
-        snapshot.mesh.services.backends.clear();
-        snapshot.is_current = !ctx.records.is_offline();
-    } else if !snapshot.mesh.hosts.0.contains_key(&ctx.host)
-        && let Some(saved) = read_saved_mesh(&ctx.state_dir)
-    {
-        snapshot.mesh.services = saved.services;
-    }
-    Ok(snapshot)
-}
-
-/// The parts of a mesh that are only read on request, because they require reading all attachments.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum OptionalMeshData {
-    /// The names by which access lists refer to the other hosts' containers.
-    Members,
-    Services,
-}
-
-/// Returns the mesh from the agent's cache or, without a filled cache, from the state directory.
-fn read_mesh_during_outage(ctx: &Context, with_members: bool) -> Mesh {
-    match ctx.records.config().cache.as_ref() {
-        Some(cache) if cache.has_initial_list() => {
-            let copied = cache.read_contents(|contents| {
-                UndecodedMesh::copy_from_cache(contents, &ctx.state_dir, &ctx.host, with_members)
-            });
-            let (decoded, _) = copied.decode(cache, &ctx.state_dir, &ctx.host);
-            decoded.mesh
-        }
-        _ => read_saved_mesh(&ctx.state_dir).unwrap_or_default(),
-    }
-}
-
-fn read_from_store_or_cache(
-    ctx: &Context,
-    networks: &[&NetworkName],
-    extra: Option<OptionalMeshData>,
-) -> Result<MeshSnapshot> {
-    let kv = ctx.records.kv()?;
-    let with_members = extra == Some(OptionalMeshData::Members);
-    if ctx.records.is_offline() {
-        return Ok(MeshSnapshot {
-            mesh: read_mesh_during_outage(ctx, with_members),
-            is_current: false,
-        });
-    }
-
-    let entries = kv.get_prefix(&keys::fabric_prefix())?;
-    let restore_key = keys::last_restore_key();
-    let mut mesh = Mesh {
-        hosts: FabricHosts::from_key_values(
-            entries.iter().map(|entry| (&entry.key[..], &entry.value)),
-        ),
-        ..Mesh::default()
-    };
-
-    // After a store restore, find the hosts that have not republished their records yet.
-    let restored = entries
-        .iter()
-        .find(|entry| entry.key == restore_key)
-        .and_then(RestoreRecord::from_key_value);
-    let mut awaited =
-        restored.map(|restored| HostsPendingRepublish::read(&ctx.state_dir, &restored));
-    if let Some(awaited) = &mut awaited
-        && !awaited.is_empty()
-    {
-        // List the running agents before reading the addresses. A host with a running agent has
-        // republished its records, so the addresses read afterwards are complete for that host.
-        let agents = host::list_running_agents(kv)?;
-        let has_republished = |name: &str| name == ctx.host || agents.contains_key(name);
-        awaited.drop_resolved_hosts(&mesh.hosts, has_republished, unix_now_secs());
-    }
-
-    // Read the requested parts of the mesh.
-    for name in networks {
-        let entries = kv.get_prefix(&keys::network_addresses_prefix(name))?;
-        let entries = entries.iter().map(|entry| (&entry.key[..], &entry.value));
-        mesh.locations.insert(
-            (*name).clone(),
-            decode_address_locations(&ctx.host, entries),
-        );
-    }
-    if with_members {
-        let entries = kv.get_prefix(&keys::all_attachments_prefix())?;
-        let entries = entries.iter().map(|entry| (&entry.key[..], &entry.value));
-        let read_address_record = |key: &[u8]| decode(key, &kv.get(key).ok()??.value).ok();
-        mesh.members =
-            decode_remote_attachment_names_by_ip(&ctx.host, entries, read_address_record);
-    }
-    if extra == Some(OptionalMeshData::Services) {
-        mesh.services = MeshServices::from_catalog(ServiceCatalog::read(kv)?);
-    }
-
-    // A store that lacks this host was wiped or restored. Treat it as stale, so that no route to
-    // another host is deleted.
-    let is_current = mesh.hosts.0.contains_key(&ctx.host);
-    let mesh =
-        merge_awaited_hosts_drop_own_entries(mesh, awaited.as_ref(), &ctx.state_dir, &ctx.host);
-    Ok(MeshSnapshot { mesh, is_current })
-}
-
-/// Returns the fabric's hosts as the store has them or, during an outage, as the agent last saw
-/// them.
-pub fn read_fabric_hosts(ctx: &Context) -> Result<FabricHosts> {
-    let kv = ctx.records.kv()?;
-    if ctx.records.is_offline() {
-        Ok(read_hosts_and_container_locations(ctx, &[])?.mesh.hosts)
-    } else {
-        FabricHosts::read(kv)
-    }
 }
 
 /// Raw store keys with their values.
@@ -320,10 +355,9 @@ impl UndecodedMesh {
             awaited.drop_resolved_hosts(&mesh.hosts, has_republished, unix_now_secs());
         }
 
-        let moment = Some((
-            restored.map_or(0, |restore| restore.at),
-            contents.revision(),
-        ));
+        // Note which state of the store this copy reflects. The time 0 means "never restored".
+        let last_restore_time = restored.map_or(0, |restore| restore.at);
+        let moment = Some((last_restore_time, contents.revision()));
         Self {
             saved: MeshStateFileContents { mesh, moment },
             addresses,
@@ -346,7 +380,7 @@ impl UndecodedMesh {
     }
 
     /// Decodes the copied entries into a mesh, and adds the hosts that have yet to republish their
-    /// records.
+    /// records. Returns the mesh, and those hosts.
     pub fn decode(
         self,
         cache: &KvCache,
@@ -382,8 +416,7 @@ impl UndecodedMesh {
             .retain(|host, drain| host != own_host || drain.boot.is_none());
         mesh.services = MeshServices::from_catalog(catalog);
 
-        let mesh =
-            merge_awaited_hosts_drop_own_entries(mesh, self.awaited.as_ref(), state_dir, own_host);
+        let mesh = finish_mesh(mesh, self.awaited.as_ref(), state_dir, own_host);
         (MeshStateFileContents { mesh, moment }, self.awaited)
     }
 }
@@ -397,6 +430,7 @@ pub fn read_saved_mesh(state_dir: &Path) -> Option<Mesh> {
 /// if the host starts while the store is unreachable.
 pub type SavedRemoteAttachments = BTreeMap<String, String>;
 
+/// Reads the saved attachments of other hosts. A missing or damaged file counts as empty.
 pub fn read_cached_remote_attachments(state_dir: &Path) -> SavedRemoteAttachments {
     FabricFileName::Attachments
         .read_json(state_dir)
@@ -408,6 +442,7 @@ pub fn read_cached_remote_attachments(state_dir: &Path) -> SavedRemoteAttachment
 /// Reads the saved attachments of other hosts if any of them has a discovery listing. Otherwise
 /// returns an empty map, without the cost of parsing the file.
 pub fn read_cached_attachments_if_discovery_used(state_dir: &Path) -> SavedRemoteAttachments {
+    // Each record is stored as a JSON string, so the quotes of its field `listing` are escaped.
     FabricFileName::Attachments
         .read_if_exists(state_dir)
         .ok()

@@ -13,7 +13,7 @@ use netpipe_registry::fabric::FabricHosts;
 use netpipe_registry::record::{AttachmentRecord, encode};
 use netpipe_registry::restore_record::RestoreRecord;
 use netpipe_registry::service::FabricPortClaims;
-use netpipe_registry::{host, keys};
+use netpipe_registry::{Registry, host, keys};
 use netpipe_spec::{PortProtocol, escape_and_truncate};
 
 /// Returns the fabric-wide ports that this host must open, normally with one small store read.
@@ -31,8 +31,8 @@ pub fn read_fabric_port_claims(ctx: &Context) -> Result<FabricPortClaims> {
 
     let mut claims = match registry.read_port_claims() {
         Ok((claims, _)) => claims,
-        // Use the saved claims: an unreadable record must not prevent the repair of NAT and the
-        // routers.
+        // `Failed` means that the record is unreadable. Use the saved claims then, because that
+        // must not prevent the repair of NAT and the routers.
         Err(error) if error.kind() == ErrorKind::Failed => return Ok(saved),
         Err(error) => return Err(error),
     };
@@ -93,44 +93,6 @@ fn may_store_be_incomplete(ctx: &Context) -> Result<bool> {
     Ok(!awaited.is_empty())
 }
 
-/// Describes an attachment for messages, with its service if it has one.
-pub fn describe_attachment(record: &AttachmentRecord) -> String {
-    let attachment = format!("`{}` on `{}`", record.owner.target, record.link_label());
-    match record.published_ports_service_id() {
-        Some((tenant, service)) => {
-            format!("{attachment}, a backend of service `{service}` in tenant `{tenant}`")
-        }
-        None => attachment,
-    }
-}
-
-/// Returns the error for a port that the attachment `publisher`, on any host, already publishes.
-pub fn published_port_taken_error(
-    protocol: PortProtocol,
-    port: u16,
-    publisher: &AttachmentRecord,
-) -> Error {
-    let host = escape_and_truncate(&publisher.owner.host);
-    let publisher = describe_attachment(publisher);
-    Error::conflict(format!(
-        "port {port}/{protocol} is taken on host `{host}` by {publisher}"
-    ))
-    .with_hint("publish another port, or free this one there")
-}
-
-/// Fails if `claims` has more ports than a fabric supports.
-pub fn check_fabric_port_limit(claims: &FabricPortClaims) -> Result<()> {
-    let count = claims.0.len();
-    let limit = FabricPortClaims::MAX_PORTS;
-    if count <= limit {
-        return Ok(());
-    }
-    Err(Error::usage(format!(
-        "{count} ports on every host are more than the {limit} that a fabric can have"
-    ))
-    .with_hint("publish the others without `fabric:`, on the hosts of their containers"))
-}
-
 /// Claims the fabric-wide ports of an attachment whose record has been written. During a store
 /// outage this does nothing, and the agent claims them later.
 pub fn claim_fabric_ports(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
@@ -139,43 +101,50 @@ pub fn claim_fabric_ports(ctx: &Context, record: &AttachmentRecord) -> Result<()
         return Ok(());
     }
 
+    // Retry whenever another host has changed the claims between the read and the write.
     let registry = ctx.registry()?;
     while !ctx.records.is_offline() {
         ctx.interrupt.fail_if_interrupted()?;
-        let (mut claims, revision) = registry.read_port_claims()?;
-        let unclaimed = requested.clone().difference(&claims);
-        if unclaimed.is_empty() {
-            break;
-        }
-
-        if unclaimed.0.keys().any(|port| claims.0.contains_key(port)) {
-            reject_ports_of_other_service(
-                &unclaimed,
-                &claims,
-                &registry.port_publishers_on_all_hosts()?.records,
-            )?;
-        }
-
-        claims.0.extend(unclaimed.0);
-        check_fabric_port_limit(&claims)?;
-        if registry.replace_port_claims(revision, &claims)? {
+        if try_to_claim(&registry, &requested)? {
             break;
         }
     }
     Ok(())
 }
 
-/// Rejects the `new` ports that `claims` assigns to another service, if a backend of that service
-/// among `publishers` still publishes them.
+/// Adds `requested` to the stored claims. Returns `false` if they have changed in the meantime.
+fn try_to_claim(registry: &Registry<'_>, requested: &FabricPortClaims) -> Result<bool> {
+    let (mut stored, revision) = registry.read_port_claims()?;
+    // These ports are free, or are claimed for another service.
+    let missing = requested.clone().difference(&stored);
+    if missing.is_empty() {
+        return Ok(true);
+    }
+
+    let FabricPortClaims(missing_ports) = &missing;
+    if missing_ports.keys().any(|port| stored.0.contains_key(port)) {
+        let publishers = registry.port_publishers_on_all_hosts()?.records;
+        reject_ports_of_other_service(&missing, &stored, &publishers)?;
+    }
+
+    // Any remaining claim of another service is stale, and is overwritten.
+    stored.0.extend(missing.0);
+    check_fabric_port_limit(&stored)?;
+    registry.replace_port_claims(revision, &stored)
+}
+
+/// Rejects the `wanted` ports that `stored` assigns to another service, if a backend of that
+/// service among `publishers` still publishes them.
 fn reject_ports_of_other_service(
-    new: &FabricPortClaims,
-    claims: &FabricPortClaims,
+    FabricPortClaims(wanted): &FabricPortClaims,
+    FabricPortClaims(stored): &FabricPortClaims,
     publishers: &[AttachmentRecord],
 ) -> Result<()> {
     for record in publishers {
-        for (port, service) in FabricPortClaims::from_backends([record]).0 {
-            let is_claimed_by_this_service = claims.0.get(&port) == Some(&service);
-            if is_claimed_by_this_service && new.0.contains_key(&port) {
+        let FabricPortClaims(published) = FabricPortClaims::from_backends([record]);
+        for (port, service) in published {
+            let is_claimed_by_publisher = stored.get(&port) == Some(&service);
+            if is_claimed_by_publisher && wanted.contains_key(&port) {
                 let (protocol, number) = port;
                 return Err(published_port_taken_error(protocol, number, record));
             }
@@ -217,6 +186,7 @@ pub fn restore_missing_claims(ctx: &Context) -> Result<()> {
 /// Removes the port claims that no backend on any host publishes, and returns them. Removes nothing
 /// while the store is unreachable or may be incomplete.
 pub fn delete_unused_claims(ctx: &Context) -> Result<FabricPortClaims> {
+    // Retry whenever another host has changed the claims between the read and the write.
     while let Some(registry) = ctx.records.up_to_date_registry()? {
         ctx.interrupt.fail_if_interrupted()?;
         let (claims, revision) = registry.read_port_claims()?;
@@ -240,4 +210,43 @@ pub fn delete_unused_claims(ctx: &Context) -> Result<FabricPortClaims> {
         }
     }
     Ok(FabricPortClaims::default())
+}
+
+/// Describes an attachment for messages, with its service if it has one.
+pub fn describe_attachment(record: &AttachmentRecord) -> String {
+    let attachment = format!("`{}` on `{}`", record.owner.target, record.link_label());
+    match record.published_ports_service_id() {
+        Some((tenant, service)) => {
+            format!("{attachment}, a backend of service `{service}` in tenant `{tenant}`")
+        }
+        None => attachment,
+    }
+}
+
+/// Returns the error for a port that the attachment `publisher`, on any host, already publishes.
+pub fn published_port_taken_error(
+    protocol: PortProtocol,
+    port: u16,
+    publisher: &AttachmentRecord,
+) -> Error {
+    let host = escape_and_truncate(&publisher.owner.host);
+    let publisher = describe_attachment(publisher);
+    Error::conflict(format!(
+        "port {port}/{protocol} is taken on host `{host}` by {publisher}"
+    ))
+    .with_hint("publish another port, or free this one there")
+}
+
+/// Fails if `claims` has more ports than a fabric supports.
+pub fn check_fabric_port_limit(claims: &FabricPortClaims) -> Result<()> {
+    let FabricPortClaims(service_by_port) = claims;
+    let count = service_by_port.len();
+    let limit = FabricPortClaims::MAX_PORTS;
+    if count <= limit {
+        return Ok(());
+    }
+    Err(Error::usage(format!(
+        "{count} ports on every host are more than the {limit} that a fabric can have"
+    ))
+    .with_hint("publish the others without `fabric:`, on the hosts of their containers"))
 }

@@ -1,5 +1,6 @@
 //! Tracks the hosts that have not republished their records since a store restore, with their state
-//! from before the restore.
+//! from before the restore. Such a host is called *pending* or *awaited*. The mesh is a fabric's
+//! hosts with their containers and service backends.
 //!
 //! A restored store lacks the containers and hosts that were added after the backup. Their routes
 //! and tunnels are kept until the store is complete again. An agent registers as running only after
@@ -15,7 +16,7 @@ use super::services::MeshServices;
 use netpipe_base::Result;
 use netpipe_context::records::LOSS_RECOVERY_PERIOD_SECS;
 use netpipe_context::records::membership::FabricFileName;
-use netpipe_registry::fabric::FabricHosts;
+use netpipe_registry::fabric::{FabricHosts, NodeRecord};
 use netpipe_registry::record::encode;
 use netpipe_registry::restore_record::RestoreRecord;
 use netpipe_store::Revision;
@@ -34,6 +35,15 @@ pub struct MeshStateFileContents {
 impl MeshStateFileContents {
     pub fn read(state_dir: &Path) -> Option<Self> {
         serde_json::from_str(&FabricFileName::Mesh.read_if_exists(state_dir).ok()??).ok()
+    }
+
+    /// Returns whether the mesh was saved after the backup and before `restore`, as far as known.
+    fn may_add_to_backup(&self, restore: &RestoreRecord) -> bool {
+        let Some((last_restore_time, revision)) = self.moment else {
+            return true;
+        };
+        let predates_restore = last_restore_time != restore.at;
+        predates_restore && restore.backup_is_older_than((last_restore_time, revision))
     }
 }
 
@@ -54,35 +64,31 @@ impl HostsPendingRepublish {
     /// Reads them from their state file if it is for this restore, and otherwise derives them from
     /// the agent's saved copy of the fabric's state.
     pub fn read(state_dir: &Path, restored: &RestoreRecord) -> Self {
-        let read_file = || {
-            serde_json::from_str::<Self>(&FabricFileName::Awaited.read_if_exists(state_dir).ok()??)
-                .ok()
-        };
-        let saved = read_file().filter(|saved| saved.restored == restored.at);
-        saved.unwrap_or_else(|| {
-            Self::new(
+        match Self::read_state_file(state_dir) {
+            Some(saved) if saved.restored == restored.at => saved,
+            _ => Self::new(
                 MeshStateFileContents::read(state_dir).unwrap_or_default(),
                 restored,
-            )
-        })
+            ),
+        }
     }
 
-    fn new(
-        MeshStateFileContents { mesh, moment }: MeshStateFileContents,
-        restored: &RestoreRecord,
-    ) -> Self {
-        // The saved mesh is only useful if it predates the restore and is newer than the backup.
-        let is_newer_than_backup = |moment @ (last_restore, _): (u64, _)| {
-            last_restore != restored.at && restored.backup_is_older_than(moment)
-        };
-        let mesh = if moment.is_none_or(is_newer_than_backup) {
-            mesh
+    fn read_state_file(state_dir: &Path) -> Option<Self> {
+        let text = FabricFileName::Awaited.read_if_exists(state_dir);
+        serde_json::from_str(&text.ok().flatten()?).ok()
+    }
+
+    /// Starts to wait for all hosts of the `saved` mesh, if that mesh is of any use.
+    fn new(saved: MeshStateFileContents, restore: &RestoreRecord) -> Self {
+        let mesh = if saved.may_add_to_backup(restore) {
+            saved.mesh
         } else {
             Mesh::default()
         };
+        let FabricHosts(hosts) = &mesh.hosts;
         Self {
-            restored: restored.at,
-            unknown: mesh.hosts.0.keys().cloned().collect(),
+            restored: restore.at,
+            unknown: hosts.keys().cloned().collect(),
             mesh,
         }
     }
@@ -104,40 +110,47 @@ impl HostsPendingRepublish {
         has_republished: impl Fn(&str) -> bool,
         now: u64,
     ) {
-        let stored_numbers = BTreeSet::from_iter(stored.0.values().map(|(node, _)| node.number));
-        let is_recent = now < self.restored.saturating_add(LOSS_RECOVERY_PERIOD_SECS);
-        self.unknown.retain(|name| !stored.0.contains_key(name));
+        let FabricHosts(stored) = stored;
+        self.unknown.retain(|name| !stored.contains_key(name));
 
+        let stored_numbers = BTreeSet::from_iter(stored.values().map(|(node, _)| node.number));
+        let is_recent = now < self.restored.saturating_add(LOSS_RECOVERY_PERIOD_SECS);
+        let is_still_pending = |name: &str, before: &NodeRecord| {
+            if let Some((node, _)) = stored.get(name) {
+                let is_same_host = node.key == before.key;
+                return is_same_host && !has_republished(name);
+            }
+            // The host has joined after the backup, unless it has appeared and was removed again.
+            let is_replaced = stored_numbers.contains(&before.number);
+            is_recent && self.unknown.contains(name) && !is_replaced
+        };
+        let FabricHosts(pending) = &mut self.mesh.hosts;
+        pending.retain(|name, (before, _)| is_still_pending(name, before));
+
+        self.forget_data_of_resolved_hosts();
+    }
+
+    /// Forgets the containers and backends of the hosts that are no longer pending.
+    fn forget_data_of_resolved_hosts(&mut self) {
         let Mesh {
-            hosts,
+            hosts: FabricHosts(pending),
             locations,
             members,
             services,
         } = &mut self.mesh;
-        hosts
-            .0
-            .retain(|name, (before, _)| match stored.0.get(name) {
-                Some((node, _)) => node.key == before.key && !has_republished(name),
-                None => {
-                    is_recent
-                        && self.unknown.contains(name)
-                        && !stored_numbers.contains(&before.number)
-                }
-            });
 
-        // Forget the containers and backends of the hosts that are no longer awaited.
-        self.unknown.retain(|name| hosts.0.contains_key(name));
+        self.unknown.retain(|name| pending.contains_key(name));
         locations.retain(|_, entries| {
-            entries.retain(|_, host| hosts.0.contains_key(host));
+            entries.retain(|_, host| pending.contains_key(host));
             !entries.is_empty()
         });
         members.retain(|_, entries| {
-            entries.retain(|_, member| hosts.0.contains_key(&member.owner.host));
+            entries.retain(|_, member| pending.contains_key(&member.owner.host));
             !entries.is_empty()
         });
 
         let mut backends = std::mem::take(&mut services.backends);
-        backends.retain(|backend| hosts.0.contains_key(&backend.owner.host));
+        backends.retain(|backend| pending.contains_key(&backend.owner.host));
         *services = MeshServices {
             backends,
             ..MeshServices::default()
@@ -147,14 +160,16 @@ impl HostsPendingRepublish {
     /// Adds the hosts that have not republished their records, and their containers, to `mesh`.
     /// `mesh` comes from the store, and must still include this host's own addresses.
     pub fn merge_into_mesh(&self, mesh: &mut Mesh) {
-        let awaited = &self.mesh.hosts.0;
+        // A host keeps the store's `node` record, if it has one. Its tunnel endpoint from before
+        // the restore is newer than the backup's.
+        let FabricHosts(awaited) = &self.mesh.hosts;
+        let FabricHosts(hosts) = &mut mesh.hosts;
         for (name, (node, vtep)) in awaited {
-            let (_, stored_vtep) = mesh
-                .hosts
-                .0
-                .entry(name.clone())
-                .or_insert_with(|| (node.clone(), vtep.clone()));
-            stored_vtep.clone_from(vtep);
+            if let Some((_, stored_vtep)) = hosts.get_mut(name) {
+                stored_vtep.clone_from(vtep);
+            } else {
+                hosts.insert(name.clone(), (node.clone(), vtep.clone()));
+            }
         }
 
         // Prefer each address's host from before the restore, unless the store assigns the address
@@ -231,6 +246,7 @@ mod tests {
         }
     }
 
+    /// Returns the pending hosts of a mesh saved at `revision`. The backup has revision 70.
     fn sample_pending_hosts(revision: Revision) -> HostsPendingRepublish {
         let saved = MeshStateFileContents {
             mesh: sample_mesh(&[1, 2, 3, 4], &[(5, 2), (6, 3), (7, 4), (8, 3)]),
@@ -252,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_keeps_its_routes_until_it_has_given_back_or_is_removed() {
+    fn a_host_keeps_its_routes_until_it_republishes_or_is_removed() {
         let pending = &mut sample_pending_hosts(71);
 
         // 10.0.0.6 has moved from h2 to h3 after the backup, and h1 has received 10.0.0.8 after the
@@ -280,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn no_host_is_awaited_for_ever_or_from_before_the_backup() {
+    fn no_host_is_awaited_if_the_saved_mesh_is_too_old_or_the_wait_is_over() {
         let late = SAMPLE_RESTORE_RECORD.at + LOSS_RECOVERY_PERIOD_SECS;
         for (revision, now) in [(70, 1000), (71, late)] {
             let merged = merge_pending_hosts(

@@ -1,7 +1,11 @@
 //! Compares the host's NAT with the desired state: the nftables table, the accept rules in
 //! iptables' FORWARD chain, the forwarding sysctls, the tenants' exits, and the gateway addresses
-//! on bridges. The undo state is a file that lists the addresses and sysctls that NAT has changed
-//! on the host, so that they can be restored.
+//! on bridges. Start at `plan_nat_changes`.
+//!
+//! The *undo state* is a file that lists the addresses and sysctls that NAT has changed on the
+//! host, so that they can be restored. An *exit* is the link or address for a tenant's outbound
+//! traffic. The *tunnel guard* is the part of the table that keeps containers' packets out of the
+//! host's tunnels.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,6 +35,237 @@ use netpipe_sys::firewall::{NftTable, NftTableDiff, NftTableSnapshot, SetElement
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::{addr, sysctl};
 
+/// Plans the changes to the host's NAT. Without `full_comparison`, reads no attachments or tunnels,
+/// and the plan only shows whether any change is needed. Unneeded NAT is kept as long as a router
+/// exists whose tenant has no network records.
+pub(crate) fn plan_nat_changes(
+    ctx: &Context,
+    managed_networks: &ManagedNetworks,
+    full_comparison: bool,
+) -> Result<ConvergePlan> {
+    match NatComparison::start(ctx, managed_networks, full_comparison)? {
+        Some(comparison) => comparison.into_plan(),
+        None => Ok(ConvergePlan::default()),
+    }
+}
+
+/// The desired NAT, and what the host has of it.
+struct NatComparison<'a> {
+    ctx: &'a Context,
+    managed_networks: &'a ManagedNetworks,
+    nat: HostNatConfig,
+    /// Whether published ports and tunnels are compared too.
+    is_full: bool,
+    old_undo_state: Option<NatUndoState>,
+    /// The NAT table, unless it is missing or foreign.
+    existing_table: Option<NftTableSnapshot>,
+    /// Whether the NAT table belongs to another state directory. Such a table is never changed.
+    is_table_foreign: bool,
+}
+
+impl<'a> NatComparison<'a> {
+    /// Reads the NAT table and the undo state. Returns `None` if NAT must be left as it is.
+    fn start(
+        ctx: &'a Context,
+        managed_networks: &'a ManagedNetworks,
+        is_full: bool,
+    ) -> Result<Option<Self>> {
+        let nat = managed_networks.nat_config();
+        let old_undo_state = NatUndoState::read(ctx)?;
+        let with_elements = is_full;
+        let read_result = nft_diff::read_table(NAT_TABLE, with_elements);
+        // Ignore a read error on a host without NAT: it may lack the permission to read nftables.
+        let has_table = matches!(read_result, Ok(Some(_)));
+        if !nat.is_needed() && old_undo_state.is_none() && !has_table {
+            return Ok(None);
+        }
+
+        let mut existing_table = read_result?;
+        let owner = table_owner_comment(ctx.store_id()?);
+        let foreign_table = existing_table.take_if(|table| table.has_other_owner(&owner));
+        let is_table_foreign = foreign_table.is_some();
+        if is_table_foreign && nat.is_needed() {
+            // The error reads "another state directory VERB the nftables table".
+            let verb = "has tenants or NAT on this host, in";
+            return Err(nft_diff::table_owned_by_other_store_error(NAT_TABLE, verb));
+        }
+        if !nat.is_needed() && has_router_without_networks(ctx, managed_networks)? {
+            return Ok(None);
+        }
+
+        Ok(Some(Self {
+            ctx,
+            managed_networks,
+            nat,
+            is_full,
+            old_undo_state,
+            existing_table,
+            is_table_foreign,
+        }))
+    }
+
+    /// Plans all changes. Planning updates a copy of the undo state along the way.
+    fn into_plan(mut self) -> Result<ConvergePlan> {
+        let ctx = self.ctx;
+        let forwards = self.list_forwards_to_compare()?;
+        let mut undo_state = match &self.old_undo_state {
+            Some(state) => state.clone(),
+            None => NatUndoState::empty(ctx)?,
+        };
+        let host = &mut ctx.open_host_netlink()?;
+
+        let mut changes = plan_obsolete_gateway_removal(host, &self.nat, &mut undo_state)?;
+        let gateways = plan_gateway_setup(ctx, host, &self.nat, &mut undo_state)?;
+        changes.extend(gateways.changes);
+
+        let mut sysctls = self.list_required_sysctls(host, &forwards)?;
+        let exits = self.plan_exits()?;
+        sysctls.extend(exits.sysctls);
+        sysctls.retain(|_, link| !gateways.failed_bridges.contains(link));
+        changes.extend(self.plan_forwarding(host, &sysctls, &mut undo_state)?);
+        changes.extend(self.plan_bridges_iptables_and_range(host)?);
+        changes.extend(exits.routing);
+
+        // The nftables tables come first, because they filter the traffic that the other changes
+        // let through. For the same reason, an unneeded NAT table is deleted last.
+        let mut table_changes = exits.table_changes;
+        if self.nat.is_needed() {
+            let table = self.build_table(&undo_state, &forwards)?;
+            table_changes.extend(plan_nat_table_change(
+                &self.nat,
+                self.existing_table.take(),
+                table,
+            ));
+        } else if let Some(table) = self.existing_table.take() {
+            changes.push(nft_diff::plan_host_table_deletion(
+                NAT_TABLE,
+                table,
+                "no network",
+            ));
+        }
+
+        let has_sysctls_to_restore =
+            !undo_state.enabled_sysctls.is_empty() || !undo_state.ipv6.is_empty();
+        let new_undo_state = (self.nat.is_needed() || has_sysctls_to_restore).then_some(undo_state);
+        Ok(ConvergePlan {
+            changes: table_changes.into_iter().chain(changes).collect(),
+            nat_undo_states: [self.old_undo_state, new_undo_state],
+        })
+    }
+
+    /// Returns the host's port forwards, or none if the comparison is not full.
+    fn list_forwards_to_compare(&self) -> Result<BTreeSet<PortForward>> {
+        if !self.is_full {
+            return Ok(BTreeSet::new());
+        }
+        list_host_port_forwards(
+            self.ctx,
+            self.managed_networks,
+            self.existing_table.as_ref(),
+        )
+    }
+
+    /// Returns the sysctls that forwarding and the ports on 127.0.0.1 need, each with its link.
+    fn list_required_sysctls(
+        &self,
+        host: &mut NetlinkSocket,
+        forwards: &BTreeSet<PortForward>,
+    ) -> Result<BTreeMap<String, IfName>> {
+        let mut sysctls =
+            forwarding::required_forwarding_sysctls(host, &self.nat, self.old_undo_state.as_ref())?;
+        sysctls.extend(required_route_localnet_sysctls(&self.nat, forwards));
+        Ok(sysctls)
+    }
+
+    fn plan_exits(&self) -> Result<exit::compare::ExitPlan> {
+        if self.is_table_foreign {
+            return Ok(exit::compare::ExitPlan::default());
+        }
+        exit::compare::plan_exit_changes(self.ctx, self.managed_networks, &self.nat, self.is_full)
+    }
+
+    /// Plans `sysctls`, the tenants' uplinks with their routes, and global IPv6 forwarding.
+    fn plan_forwarding(
+        &self,
+        host: &mut NetlinkSocket,
+        sysctls: &BTreeMap<String, IfName>,
+        undo_state: &mut NatUndoState,
+    ) -> Result<Vec<PlannedChange>> {
+        let ctx = self.ctx;
+        // Only a full comparison knows the published ports, which need `route_localnet`.
+        let may_turn_off = |key: &str| self.is_full || !is_route_localnet_sysctl(key);
+        let mut changes = forwarding::plan_sysctl_changes(ctx, sysctls, undo_state, may_turn_off)?;
+        if self.is_full {
+            changes.extend(forwarding::plan_forwarding_on_tenant_uplinks(
+                self.managed_networks,
+            ));
+            changes.extend(uplink_addressing::plan_missing_routes_to_snat_ips(
+                ctx,
+                self.managed_networks,
+            )?);
+        }
+        changes.extend(forwarding::plan_global_ipv6_forwarding(
+            ctx, host, &self.nat, undo_state,
+        )?);
+        Ok(changes)
+    }
+
+    /// Plans to delete unused bridges and to update iptables' accept rules, and reports if the range
+    /// of the tenants' addresses has yet to be chosen.
+    fn plan_bridges_iptables_and_range(
+        &self,
+        host: &mut NetlinkSocket,
+    ) -> Result<Vec<PlannedChange>> {
+        let mut changes = Vec::new();
+        if let Some(before) = &self.old_undo_state {
+            changes.extend(plan_former_bridge_deletions(
+                self.ctx, host, &self.nat, before,
+            )?);
+        }
+        if !self.is_table_foreign {
+            changes.extend(forward_policy::plan_iptables_accept_rule_changes(
+                &self.nat,
+            )?);
+        }
+        if uplink_addressing::needs_range_choice(self.ctx, self.managed_networks) {
+            let description = "the range of the tenants' addresses on the host is not chosen";
+            changes.push(PlannedChange::new(description.into(), Vec::new()));
+        }
+        Ok(changes)
+    }
+
+    /// Builds the desired NAT table. A partial comparison trusts the existing table's bridges, and
+    /// leaves out the tunnel guard.
+    fn build_table(
+        &self,
+        undo_state: &NatUndoState,
+        forwards: &BTreeSet<PortForward>,
+    ) -> Result<NftTable> {
+        let ctx = self.ctx;
+        let existing = self.existing_table.as_ref();
+        let bridges = match existing {
+            Some(existing) if !self.is_full => EngineBridgeFilter::from_nft_table(existing),
+            _ => {
+                EngineBridgeFilter::from_host_bridges(ctx, &self.nat, self.old_undo_state.as_ref())?
+            }
+        };
+        let mut table = build_desired_nat_table(ctx, &self.nat, undo_state, forwards, &bridges)?;
+        if self.is_full {
+            table
+                .elements
+                .extend(desired_tunnel_guard_elements(ctx, existing)?);
+        }
+        Ok(table)
+    }
+}
+
+fn has_router_without_networks(ctx: &Context, managed_networks: &ManagedNetworks) -> Result<bool> {
+    let tenants = lookup::list_tenants_with_router(ctx)?;
+    Ok(tenants
+        .iter()
+        .any(|tenant| !managed_networks.tenants.contains_key(tenant)))
+}
+
 fn is_route_localnet_sysctl(key: &str) -> bool {
     key.ends_with("/route_localnet")
 }
@@ -56,152 +291,6 @@ fn required_route_localnet_sysctls(
         .filter(|(.., subnet)| has_loopback_forward(subnet))
         .map(|(_, link, _)| (format!("net/ipv4/conf/{link}/route_localnet"), link.clone()))
         .collect()
-}
-
-/// Plans the changes to the host's NAT. Without `full_comparison`, reads no attachments or tunnels,
-/// and the plan only shows whether any change is needed. Unneeded NAT is kept as long as a router
-/// exists whose tenant has no network records.
-pub(crate) fn plan_nat_changes(
-    ctx: &Context,
-    managed_networks: &ManagedNetworks,
-    full_comparison: bool,
-) -> Result<ConvergePlan> {
-    let nat = managed_networks.nat_config();
-    let old_undo_state = NatUndoState::read(ctx)?;
-    let is_needed = nat.is_needed();
-    // Ignore a read error on a host without NAT: it may lack the permission to read nftables.
-    let mut existing = match nft_diff::read_table(NAT_TABLE, full_comparison) {
-        Err(_) if !is_needed && old_undo_state.is_none() => None,
-        existing => existing?,
-    };
-    if !is_needed && existing.is_none() && old_undo_state.is_none() {
-        return Ok(ConvergePlan::default());
-    }
-
-    // Another state directory's table is never changed, and is treated as missing.
-    let owner = table_owner_comment(ctx.store_id()?);
-    let is_foreign_table = existing
-        .take_if(|table| table.has_other_owner(&owner))
-        .is_some();
-    if is_foreign_table && is_needed {
-        return Err(nft_diff::table_owned_by_other_store_error(
-            NAT_TABLE,
-            "has tenants or NAT on this host, in",
-        ));
-    }
-
-    // Keep unneeded NAT while a router exists whose tenant has no network records.
-    let is_orphan = |tenant| !managed_networks.tenants.contains_key(&tenant);
-    if !is_needed
-        && lookup::list_tenants_with_router(ctx)?
-            .into_iter()
-            .any(is_orphan)
-    {
-        return Ok(ConvergePlan::default());
-    }
-
-    // Plan the bridges' gateway addresses. Planning updates `undo_state` along the way.
-    let forwards = if full_comparison {
-        Some(list_host_port_forwards(
-            ctx,
-            managed_networks,
-            existing.as_ref(),
-        )?)
-    } else {
-        None
-    };
-    let mut undo_state = match &old_undo_state {
-        Some(state) => state.clone(),
-        None => NatUndoState::empty(ctx)?,
-    };
-    let mut host = ctx.open_host_netlink()?;
-    let (mut other_changes, failed_bridges) =
-        plan_bridge_gateway_addresses(ctx, &mut host, &nat, &mut undo_state)?;
-
-    // Collect the sysctls that forwarding, ports on 127.0.0.1 and exits need.
-    let mut sysctls =
-        forwarding::required_forwarding_sysctls(&mut host, &nat, old_undo_state.as_ref())?;
-    if let Some(forwards) = &forwards {
-        sysctls.extend(required_route_localnet_sysctls(&nat, forwards));
-    }
-    let exits = if is_foreign_table {
-        exit::compare::ExitPlan::default()
-    } else {
-        exit::compare::plan_exit_changes(ctx, managed_networks, &nat, full_comparison)?
-    };
-    sysctls.extend(exits.sysctls);
-    sysctls.retain(|_, link| !failed_bridges.contains(link));
-
-    other_changes.extend(forwarding::plan_sysctl_changes(
-        ctx,
-        &sysctls,
-        &mut undo_state,
-        |key| full_comparison || !is_route_localnet_sysctl(key),
-    )?);
-    if full_comparison {
-        other_changes.extend(forwarding::plan_forwarding_on_tenant_uplinks(
-            managed_networks,
-        ));
-        other_changes.extend(uplink_addressing::plan_missing_routes_to_snat_ips(
-            ctx,
-            managed_networks,
-        )?);
-    }
-
-    other_changes.extend(forwarding::plan_global_ipv6_forwarding(
-        ctx,
-        &mut host,
-        &nat,
-        &mut undo_state,
-    )?);
-
-    // Plan the remaining changes outside nftables: unused bridges, iptables rules and routes.
-    if let Some(before) = &old_undo_state {
-        other_changes.extend(plan_former_bridge_deletions(ctx, &mut host, &nat, before)?);
-    }
-    if !is_foreign_table {
-        other_changes.extend(forward_policy::plan_iptables_accept_rule_changes(&nat)?);
-    }
-    if uplink_addressing::needs_range_choice(ctx, managed_networks) {
-        let description = "the range of the tenants' addresses on the host is not chosen";
-        other_changes.push(PlannedChange::new(description.into(), Vec::new()));
-    }
-    other_changes.extend(exits.routing);
-
-    // Apply the nftables tables first, because they filter the traffic that the other changes let
-    // through.
-    let mut changes = exits.table_changes;
-    if is_needed {
-        let bridges = match &existing {
-            Some(existing) if !full_comparison => EngineBridgeFilter::from_nft_table(existing),
-            _ => EngineBridgeFilter::from_host_bridges(ctx, &nat, old_undo_state.as_ref())?,
-        };
-        let mut table = build_desired_nat_table(
-            ctx,
-            &nat,
-            &undo_state,
-            &forwards.unwrap_or_default(),
-            &bridges,
-        )?;
-        if full_comparison {
-            table
-                .elements
-                .extend(desired_tunnel_guard_elements(ctx, existing.as_ref())?);
-        }
-        changes.extend(plan_nat_table_change(&nat, existing, table));
-    } else if let Some(table) = existing {
-        let deletion = nft_diff::plan_host_table_deletion(NAT_TABLE, table, "no network");
-        other_changes.push(deletion);
-    }
-    changes.extend(other_changes);
-
-    let keeps_undo_state =
-        is_needed || !undo_state.enabled_sysctls.is_empty() || !undo_state.ipv6.is_empty();
-    let nat_undo_states = [old_undo_state, keeps_undo_state.then_some(undo_state)];
-    Ok(ConvergePlan {
-        changes,
-        nat_undo_states,
-    })
 }
 
 /// Plans to delete each unused bridge that had a gateway according to `undo_state`, but no longer
@@ -257,7 +346,7 @@ pub(crate) fn plan_published_port_changes(
     let sysctl_changes =
         forwarding::plan_sysctl_changes(ctx, &sysctls, &mut undo_state, is_route_localnet_sysctl)?;
 
-    let existing = nft_diff::read_table(NAT_TABLE, true)?;
+    let existing = read_nat_table_with_elements()?;
     forwards.extend(
         LocalFabricPorts::new(ctx, managed_networks, published, existing.as_ref())?.forwards,
     );
@@ -271,18 +360,17 @@ pub(crate) fn plan_published_port_changes(
     let is_intact = |existing: &&NftTableSnapshot| {
         existing.diff_against_desired(&table) != Some(NftTableDiff::Definition)
     };
-    let tunnel_elements = match existing.as_ref().filter(is_intact) {
-        Some(existing) => existing_tunnel_guard_elements(existing).collect(),
-        None => {
-            table = build_table_with(EngineBridgeFilter::from_host_bridges(
-                ctx,
-                &nat,
-                old_undo_state.as_ref(),
-            )?)?;
-            desired_tunnel_guard_elements(ctx, existing.as_ref())?
-        }
-    };
-    table.elements.extend(tunnel_elements);
+    if let Some(existing) = existing.as_ref().filter(is_intact) {
+        table
+            .elements
+            .extend(existing_tunnel_guard_elements(existing));
+    } else {
+        let bridges = EngineBridgeFilter::from_host_bridges(ctx, &nat, old_undo_state.as_ref())?;
+        table = build_table_with(bridges)?;
+        table
+            .elements
+            .extend(desired_tunnel_guard_elements(ctx, existing.as_ref())?);
+    }
 
     let table_change = plan_nat_table_change(&nat, existing, table);
     Ok(ConvergePlan {
@@ -299,7 +387,7 @@ pub(crate) fn plan_container_to_tunnel_drop_rules(ctx: &Context) -> Result<Conve
     let owner = table_owner_comment(ctx.store_id()?);
     // Plan nothing if the table is missing: it then translates nothing, and will be recreated with
     // all its elements.
-    let existing = nft_diff::read_table(NAT_TABLE, true)?
+    let existing = read_nat_table_with_elements()?
         .filter(|existing| nat.is_needed() && !existing.has_other_owner(&owner));
     let Some((existing, undo_state)) = existing.zip(NatUndoState::read(ctx)?) else {
         return Ok(ConvergePlan::default());
@@ -316,6 +404,11 @@ pub(crate) fn plan_container_to_tunnel_drop_rules(ctx: &Context) -> Result<Conve
         Some(existing),
         table,
     ))))
+}
+
+fn read_nat_table_with_elements() -> Result<Option<NftTableSnapshot>> {
+    let with_elements = true;
+    nft_diff::read_table(NAT_TABLE, with_elements)
 }
 
 fn build_desired_nat_table(
@@ -407,10 +500,11 @@ fn plan_gateway_addition(link: &IfName, ip: IpNetwork, is_netpipe_bridge: bool) 
         let key = format!("net/ipv6/conf/{link}/disable_ipv6");
         let value = sysctl::get(&key).or_else(|| sysctl::get("net/ipv6/conf/default/disable_ipv6"));
         if value.is_some_and(|value| value != "0") {
+            let value_before = "1";
             steps.push(Step::new_set_sysctl(
                 NetnsSide::Host,
                 Sysctl::new(key, "0"),
-                "1",
+                value_before,
             ));
         }
     }
@@ -420,19 +514,17 @@ fn plan_gateway_addition(link: &IfName, ip: IpNetwork, is_netpipe_bridge: bool) 
     steps
 }
 
-/// Plans to add the gateway addresses to their bridges, and to remove the gateways that netpipe
-/// added but no network needs any more. Also returns the bridges whose setup could not be planned.
-fn plan_bridge_gateway_addresses(
-    ctx: &Context,
+/// Plans to remove the gateways that netpipe has added, but that no network needs any more. Takes
+/// them out of `undo_state`.
+fn plan_obsolete_gateway_removal(
     host: &mut NetlinkSocket,
     nat: &HostNatConfig,
     undo_state: &mut NatUndoState,
-) -> Result<(Vec<PlannedChange>, BTreeSet<IfName>)> {
-    let mut changes = Vec::new();
-    let mut failed_bridges = BTreeSet::new();
-
+) -> Result<Vec<PlannedChange>> {
     let desired = BTreeSet::from_iter(nat.gateways.iter().map(|(_, link, ip)| (link, ip)));
     let is_obsolete = |(link, ip): &(IfName, IpNetwork)| !desired.contains(&(link, ip));
+
+    let mut changes = Vec::new();
     for (link, ip) in undo_state.addresses.extract_if(.., is_obsolete) {
         let link_addresses = read_link_addresses(host, &link)?;
         if link_addresses.contains(&ip) {
@@ -443,26 +535,47 @@ fn plan_bridge_gateway_addresses(
             ));
         }
     }
+    Ok(changes)
+}
 
+/// The changes that bring up the NAT networks' bridges and gateways.
+#[derive(Default)]
+struct GatewayPlan {
+    changes: Vec<PlannedChange>,
+    /// The bridges whose setup could not be planned.
+    failed_bridges: BTreeSet<IfName>,
+}
+
+/// Plans to set up the gateways' bridges, and to add the missing gateways. Adds those gateways to
+/// `undo_state`.
+fn plan_gateway_setup(
+    ctx: &Context,
+    host: &mut NetlinkSocket,
+    nat: &HostNatConfig,
+    undo_state: &mut NatUndoState,
+) -> Result<GatewayPlan> {
+    let mut plan = GatewayPlan::default();
     let mut planned_bridges = vlan_link::AlreadyPlannedBridges::new();
     for (network, link, ip) in &nat.gateways {
-        let setup = vlan_link::plan_bridge_setup(ctx, host, link, &mut planned_bridges);
-        let is_netpipe_bridge = setup
-            .as_ref()
-            .is_ok_and(|(bridge, _)| bridge.host_link().is_none_or(is_created_by_netpipe));
-        let mut steps = setup.map(|(_, steps)| steps);
-        if let Ok(steps) = &mut steps
-            && !read_link_addresses(host, link)?.contains(ip)
-        {
-            steps.extend(plan_gateway_addition(link, *ip, is_netpipe_bridge));
-            undo_state.addresses.insert((link.clone(), *ip));
-        }
+        // A bridge that cannot be planned fails only its own network's change.
+        let steps = match vlan_link::plan_bridge_setup(ctx, host, link, &mut planned_bridges) {
+            Ok((bridge, mut steps)) => {
+                if !read_link_addresses(host, link)?.contains(ip) {
+                    let is_netpipe_bridge = bridge.host_link().is_none_or(is_created_by_netpipe);
+                    steps.extend(plan_gateway_addition(link, *ip, is_netpipe_bridge));
+                    undo_state.addresses.insert((link.clone(), *ip));
+                }
+                Ok(steps)
+            }
+            Err(error) => {
+                plan.failed_bridges.insert(link.clone());
+                Err(error)
+            }
+        };
 
-        if steps.is_err() {
-            failed_bridges.insert(link.clone());
-        }
         let description = format!("the gateway {ip} of network `{network}` is not up on `{link}`");
-        changes.extend(PlannedChange::for_network(network, description, steps));
+        plan.changes
+            .extend(PlannedChange::for_network(network, description, steps));
     }
-    Ok((changes, failed_bridges))
+    Ok(plan)
 }

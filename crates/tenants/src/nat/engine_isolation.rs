@@ -1,7 +1,8 @@
 //! Keeps netpipe's containers out of the networks of Docker, Podman and CNI. Those engines may rely
 //! on the drop policy of iptables' FORWARD chain, which netpipe's accept rules bypass, or may have
 //! no rules at all. Their bridges can have any name, so a bridge is recognised as an engine's by
-//! its name, its ports, the engine's firewall rules or the engine's files.
+//! its name, its ports, the engine's firewall rules or the engine's files. Start at
+//! `EngineBridgeFilter::from_host_bridges`.
 
 use std::cell::LazyCell;
 use std::net::IpAddr;
@@ -15,6 +16,7 @@ use netpipe_context::{Context, links};
 use netpipe_host::dns::server::is_engine_bridge;
 use netpipe_host::nat_undo::NatUndoState;
 use netpipe_host::setup::podman::PodmanNetworkDirs;
+use netpipe_sys::addr::InterfaceAddress;
 use netpipe_sys::firewall::NftExpr::{self, Drop};
 use netpipe_sys::firewall::PacketSide::{Destination, Source};
 use netpipe_sys::firewall::{
@@ -62,85 +64,64 @@ impl EngineBridgeFilter {
         nat: &HostNatConfig,
         undo_state: Option<&NatUndoState>,
     ) -> Result<Self> {
-        // Read the subnets behind each link, except netpipe's gateways and IPv6's link-local
-        // subnet.
         let mut host = ctx.open_host_netlink()?;
         let mut simulator = FirewallSimulator::open()?;
         let mut host_subnets = HostSubnets::read(&mut host, &mut simulator)?;
-        let [_, link_local] = crate::nft::link_local_subnets();
-        let gateways = undo_state
-            .iter()
-            .flat_map(|state| &state.addresses)
-            .map(|(_, ip)| ip);
-        for skipped in gateways.chain([&link_local]) {
-            host_subnets
-                .by_link
-                .retain(|(_, subnet)| subnet.network() != skipped.network());
-        }
-
-        // Sort the bridges into allowed and blocked. Only one of the two lists is used in the end.
-        let mut allowed_bridges =
-            Vec::from_iter(nat.gateways.iter().map(|(_, link, _)| link.to_string()));
+        host_subnets.ignore_gateways_and_link_local(undo_state);
         let podman_bridges =
             LazyCell::new(|| PodmanNetworkDirs::detect_under_root(Path::new("/")).list_bridges());
-        let mut blocked_bridges = Vec::new();
-        let mut owners = Vec::new();
+
+        let nat_bridges = Vec::from_iter(nat.gateways.iter().map(|(_, link, _)| link.to_string()));
+        let mut bridges = Vec::new();
         for link in
             link::list_bridges(&mut host).or_fail_with(|| "cannot list the bridges".into())?
         {
             let sample_ips = host_subnets.sample_ips_on_link(link.index);
-            // Never block a bridge that has the host's default route or belongs to netpipe, even if
-            // a container engine uses it too.
-            let is_shared = host_subnets.default_route_links.contains(&link.index)
-                || allowed_bridges.contains(&link.name);
+            let mut bridge = HostBridge {
+                name: link.name.clone(),
+                owner: identify_bridge_owner_by_rules(&mut simulator, &link.name, &sample_ips)?
+                    .or_else(|| identify_bridge_owner_by_name(&link.name)),
+                is_shared: host_subnets.default_route_links.contains(&link.index)
+                    || nat_bridges.contains(&link.name),
+                has_subnets: !sample_ips.is_empty(),
+            };
 
-            // Identify the engine by its firewall rules, else by the bridge's name, else by the
-            // bridge's ports or Podman's files.
-            let mut owner =
-                identify_bridge_owner_by_rules(&mut simulator, &link.name, &sample_ips)?
-                    .or_else(|| identify_bridge_owner_by_name(&link.name));
-            let may_belong_to_engine =
-                !sample_ips.is_empty() && !is_shared && !links::has_owner_mark(&link);
-            if owner.is_none() && may_belong_to_engine {
+            // Failing that, identify the engine by the bridge's ports or by Podman's files.
+            if bridge.may_have_unknown_engine() && !links::has_owner_mark(&link) {
                 if has_docker_veth_port(&mut host, &link)? {
-                    owner = Some(BridgeOwner::UnguardedDocker);
+                    bridge.owner = Some(BridgeOwner::UnguardedDocker);
                 } else if podman_bridges.contains(&link.name) {
-                    owner = Some(BridgeOwner::OtherEngine);
+                    bridge.owner = Some(BridgeOwner::OtherEngine);
                 }
             }
-            if let Some(owner) = owner {
-                owners.push(owner);
-            }
-
-            // Put the bridge on the allowlist, the blocklist or neither. A bridge on neither list
-            // is blocked only when the allowlist is in use. `docker*` and `podman*` need no
-            // blocklist entry, because the NAT table already blocks them by name.
-            let is_blocked_by_name = ["docker", "podman"]
-                .iter()
-                .any(|prefix| link.name.starts_with(prefix));
-            match owner {
-                _ if is_shared => allowed_bridges.push(link.name),
-                None if sample_ips.is_empty() => {}
-                None | Some(BridgeOwner::GuardedDocker) => allowed_bridges.push(link.name),
-                Some(_) if is_blocked_by_name => {}
-                Some(_) => blocked_bridges.push(link.name),
-            }
+            bridges.push(bridge);
         }
+        Ok(Self::from_identified_bridges(nat_bridges, bridges))
+    }
 
+    /// Lists the allowed bridges if the host runs an unguarded Docker, and otherwise the blocked
+    /// bridges. `nat_bridges` are those of netpipe's own NAT networks.
+    fn from_identified_bridges(nat_bridges: Vec<String>, mut bridges: Vec<HostBridge>) -> Self {
         // Docker writes its rules only after it has created a bridge, so a new bridge may look
         // unprotected. One protected bridge shows that this Docker protects all of its bridges.
-        let has_unguarded_docker = owners.contains(&BridgeOwner::UnguardedDocker)
-            && !owners.contains(&BridgeOwner::GuardedDocker);
-        let listed = if has_unguarded_docker {
-            allowed_bridges
+        let has_bridge_of = |owner| bridges.iter().any(|bridge| bridge.owner == Some(owner));
+        let has_unguarded_docker = has_bridge_of(BridgeOwner::UnguardedDocker)
+            && !has_bridge_of(BridgeOwner::GuardedDocker);
+
+        let mut listed = Vec::new();
+        if has_unguarded_docker {
+            listed.extend(nat_bridges);
+            bridges.retain(HostBridge::belongs_on_allowlist);
         } else {
-            blocked_bridges
-        };
+            bridges.retain(HostBridge::belongs_on_blocklist);
+        }
+        listed.extend(bridges.into_iter().map(|bridge| bridge.name));
+
         let element = |name| SetElement::new(BRIDGES_SET, &[NftValue::Link(name)], &[]);
-        Ok(Self {
+        Self {
             has_unguarded_docker,
             elements: listed.into_iter().map(element).collect(),
-        })
+        }
     }
 
     /// Builds the chain that drops packets to a blocked bridge.
@@ -155,6 +136,40 @@ impl EngineBridgeFilter {
         let rule =
             rule!("an engine's network" => match_link_kind_bridge(Destination), is_blocked, Drop);
         regular_chain(name, vec![rule])
+    }
+}
+
+/// What is known about one of the host's bridges. A bridge that belongs on neither list is blocked
+/// only when the allowlist is in use.
+struct HostBridge {
+    name: String,
+    /// The engine that uses the bridge, if any.
+    owner: Option<BridgeOwner>,
+    /// Whether the bridge has the host's default route or a gateway of netpipe. Such a bridge is
+    /// never blocked, even if an engine uses it too.
+    is_shared: bool,
+    has_subnets: bool,
+}
+
+impl HostBridge {
+    fn may_have_unknown_engine(&self) -> bool {
+        self.owner.is_none() && self.has_subnets && !self.is_shared
+    }
+
+    fn belongs_on_allowlist(&self) -> bool {
+        self.is_shared
+            || match self.owner {
+                None => self.has_subnets,
+                Some(owner) => owner == BridgeOwner::GuardedDocker,
+            }
+    }
+
+    fn belongs_on_blocklist(&self) -> bool {
+        // The NAT table already blocks `docker*` and `podman*` by name.
+        let is_blocked_by_name = ["docker", "podman"]
+            .iter()
+            .any(|prefix| self.name.starts_with(prefix));
+        self.owner.is_some() && !self.belongs_on_allowlist() && !is_blocked_by_name
     }
 }
 
@@ -182,20 +197,37 @@ impl HostSubnets {
                 }
             }
 
-            let Some(first_address) = addresses.first() else {
-                continue;
-            };
-            for ip in list_cni_container_ips(simulator, first_address.ip.ip())? {
-                let nearest = addresses
-                    .iter()
-                    .filter(|address| address.ip.contains(ip))
-                    .max_by_key(|address| address.ip.prefix());
-                if let Some(address) = nearest {
-                    subnets.by_link.push((address.link, ip.into()));
+            if let Some(first_address) = addresses.first() {
+                for ip in list_cni_container_ips(simulator, first_address.ip.ip())? {
+                    subnets.add_container_ip(ip, &addresses);
                 }
             }
         }
         Ok(subnets)
+    }
+
+    /// Puts a container's `ip` behind the link of the narrowest host subnet that contains it.
+    fn add_container_ip(&mut self, ip: IpAddr, host_addresses: &[InterfaceAddress]) {
+        let nearest = host_addresses
+            .iter()
+            .filter(|address| address.ip.contains(ip))
+            .max_by_key(|address| address.ip.prefix());
+        if let Some(address) = nearest {
+            self.by_link.push((address.link, ip.into()));
+        }
+    }
+
+    /// Forgets the subnets of the gateways that netpipe has added, and IPv6's link-local subnet.
+    fn ignore_gateways_and_link_local(&mut self, undo_state: Option<&NatUndoState>) {
+        let [_ipv4_link_local, ipv6_link_local] = crate::nft::link_local_subnets();
+        let gateways = undo_state
+            .iter()
+            .flat_map(|state| &state.addresses)
+            .map(|(_, ip)| ip);
+        for ignored in gateways.chain([&ipv6_link_local]) {
+            self.by_link
+                .retain(|(_, subnet)| subnet.network() != ignored.network());
+        }
     }
 
     /// Returns addresses behind `link`, with which to simulate the firewall.
@@ -246,33 +278,52 @@ fn identify_bridge_owner_by_rules(
     bridge: &str,
     samples: &[IpAddr],
 ) -> Result<Option<BridgeOwner>> {
-    let to_docker = NftVerdict::Jump("DOCKER".into());
-    let docker_nft_chain = format!("filter-forward-in__{bridge}");
     let mut owners = Vec::new();
-
-    for ip in samples {
-        let flow = SimulatedFlow::new_routed(bridge, *ip, bridge, *ip);
-        let mut verdicts_in =
-            |table, chain| simulator.certain_verdicts_in_chain(&flow, table, chain);
-        if verdicts_in("filter", "FORWARD")?.contains(&to_docker) {
-            owners.push(BridgeOwner::UnguardedDocker);
-        } else if verdicts_in("filter", "DOCKER-BRIDGE")?.contains(&to_docker)
-            || !verdicts_in("docker-bridges", &docker_nft_chain)?.is_empty()
-        {
-            owners.push(BridgeOwner::GuardedDocker);
-        } else if verdicts_in("filter", "NETAVARK_FORWARD")?.contains(&NftVerdict::Accept)
-            || verdicts_in("filter", CNI_FORWARD_CHAIN)?.contains(&NftVerdict::Accept)
-            || verdicts_in("netavark", "FORWARD")?.contains(&NftVerdict::Accept)
-        {
-            owners.push(BridgeOwner::OtherEngine);
-        } else if owners.contains(&BridgeOwner::GuardedDocker) && ip.is_ipv6() {
+    for &ip in samples {
+        if let Some(owner) = identify_owner_of_ip(simulator, bridge, ip)? {
+            owners.push(owner);
+        } else if ip.is_ipv6() && owners.contains(&BridgeOwner::GuardedDocker) {
             // Docker's `"ip6tables": false` leaves IPv6 without rules, even if IPv4 is protected.
+            // The IPv4 samples come first.
             owners.push(BridgeOwner::UnguardedDocker);
         }
     }
 
-    let is_unguarded = |owner: &&BridgeOwner| **owner != BridgeOwner::GuardedDocker;
-    Ok(owners.iter().find(is_unguarded).or(owners.first()).copied())
+    // The bridge counts as guarded only if no sample says otherwise.
+    let needs_blocking = |owner: &&BridgeOwner| **owner != BridgeOwner::GuardedDocker;
+    Ok(owners
+        .iter()
+        .find(needs_blocking)
+        .or(owners.first())
+        .copied())
+}
+
+/// Identifies the engine whose firewall rules match a flow within `bridge` from and to `ip`.
+fn identify_owner_of_ip(
+    simulator: &mut FirewallSimulator,
+    bridge: &str,
+    ip: IpAddr,
+) -> Result<Option<BridgeOwner>> {
+    let to_docker = NftVerdict::Jump("DOCKER".into());
+    let docker_nft_chain = format!("filter-forward-in__{bridge}");
+    let flow = SimulatedFlow::new_routed(bridge, ip, bridge, ip);
+    let mut verdicts_in = |table, chain| simulator.certain_verdicts_in_chain(&flow, table, chain);
+
+    // Docker before 28 jumps to its chain straight from FORWARD.
+    if verdicts_in("filter", "FORWARD")?.contains(&to_docker) {
+        return Ok(Some(BridgeOwner::UnguardedDocker));
+    }
+    // Later releases have a chain in between with iptables, or a chain per bridge with nftables.
+    if verdicts_in("filter", "DOCKER-BRIDGE")?.contains(&to_docker)
+        || !verdicts_in("docker-bridges", &docker_nft_chain)?.is_empty()
+    {
+        return Ok(Some(BridgeOwner::GuardedDocker));
+    }
+    // Podman's netavark with iptables, CNI's `firewall` plugin, and netavark with nftables.
+    let is_accepted = verdicts_in("filter", "NETAVARK_FORWARD")?.contains(&NftVerdict::Accept)
+        || verdicts_in("filter", CNI_FORWARD_CHAIN)?.contains(&NftVerdict::Accept)
+        || verdicts_in("netavark", "FORWARD")?.contains(&NftVerdict::Accept);
+    Ok(is_accepted.then_some(BridgeOwner::OtherEngine))
 }
 
 /// Identifies the engine that owns a bridge by the bridge's name. libvirt's bridges are left out,
@@ -313,7 +364,7 @@ pub fn has_non_engine_non_netpipe_bridge(ctx: &Context) -> Result<bool> {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn dockers_ports_differ_from_those_of_other_tools() {
+    fn only_dockers_veth_names_are_recognised() {
         assert!(super::is_docker_veth_name("veth1a2b3c4"));
         for other in [
             "veth0",

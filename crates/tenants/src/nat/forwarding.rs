@@ -4,6 +4,10 @@
 //! the FORWARD policy to DROP only if it finds that sysctl off. So forwarding is enabled on
 //! individual links, and the host's NAT table stops those links from routing other traffic. IPv6
 //! forwarding is enabled globally on kernels that cannot enable it per link.
+//!
+//! A *direct route* is a route between hosts that netpipe has added, and needs the same sysctls.
+//! The *undo state* records what NAT has changed: the per-link sysctls in `enabled_sysctls`, and in
+//! `ipv6` the values from before global IPv6 forwarding was turned on.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,6 +29,10 @@ use netpipe_sys::firewall::IpFamily;
 use netpipe_sys::forwarding::{DEFAULT_CONF_INTERFACE, global_sysctl_key, link_sysctl_key};
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::{link, sysctl};
+
+/// Values for the `ipv6` argument of the functions that handle both IP families.
+const IPV4: bool = false;
+const IPV6: bool = true;
 
 fn is_sysctl_off(key: &str) -> bool {
     sysctl::get(key).is_some_and(|value| value == "0")
@@ -77,12 +85,12 @@ pub(crate) fn required_forwarding_sysctls(
     undo_state: Option<&NatUndoState>,
 ) -> Result<BTreeMap<String, IfName>> {
     let mut needed = BTreeMap::new();
-    for ipv6 in [false, true]
-        .into_iter()
-        .filter(|ipv6| nat.needs_forwarding(*ipv6))
-    {
+    for ipv6 in [IPV4, IPV6] {
+        if !nat.needs_forwarding(ipv6) {
+            continue;
+        }
         let is_globally_on = !is_sysctl_off(global_sysctl_key(ipv6));
-        if ipv6 && (is_globally_on || !supports_per_link_forwarding(true)) {
+        if ipv6 && (is_globally_on || !supports_per_link_forwarding(IPV6)) {
             continue;
         }
 
@@ -102,18 +110,20 @@ pub(crate) fn required_forwarding_sysctls(
     Ok(needed)
 }
 
-fn sysctl_write_steps(key: &str, value: &str, before: &str) -> Vec<Step> {
-    vec![Step::new_set_sysctl(
-        NetnsSide::Host,
-        Sysctl::new(key, value),
-        before,
-    )]
+fn sysctl_write_steps(new: Sysctl, value_before: &str) -> Vec<Step> {
+    vec![Step::new_set_sysctl(NetnsSide::Host, new, value_before)]
 }
 
 fn plan_sysctl_enable(key: &str) -> PlannedChange {
+    let steps = sysctl_write_steps(Sysctl::new(key, "1"), "0");
+    PlannedChange::new(format!("the sysctl `{key}` is not 1"), steps)
+}
+
+fn plan_sysctl_disable(key: &str) -> PlannedChange {
+    let steps = sysctl_write_steps(Sysctl::new(key, "0"), "1");
     PlannedChange::new(
-        format!("the sysctl `{key}` is not 1"),
-        sysctl_write_steps(key, "1", "0"),
+        format!("the sysctl `{key}` is 1, but no network needs it"),
+        steps,
     )
 }
 
@@ -130,16 +140,14 @@ pub(crate) fn plan_sysctl_changes(
     let route_sysctls = direct_route::list_forwarding_sysctls(ctx)?;
 
     for (key, link) in needed {
-        if route_sysctls.get(key) == Some(&true) {
-            undo_state.enabled_sysctls.insert(key.clone(), link.clone());
-        }
-        // If the bridge does not exist yet, read the sysctl's default value, which the new bridge
-        // will inherit.
-        let value = sysctl::get(key)
-            .or_else(|| sysctl::get(&key.replace(&format!("/{link}/"), "/default/")));
-        if value.is_some_and(|value| value == "0") {
-            undo_state.enabled_sysctls.insert(key.clone(), link.clone());
+        let is_off = is_link_sysctl_off(key, link);
+        if is_off {
             changes.push(plan_sysctl_enable(key));
+        }
+        // NAT shares the duty to turn off a sysctl that a direct route has turned on.
+        let is_enabled_by_route = route_sysctls.get(key) == Some(&true);
+        if is_off || is_enabled_by_route {
+            undo_state.enabled_sysctls.insert(key.clone(), link.clone());
         }
     }
 
@@ -147,17 +155,28 @@ pub(crate) fn plan_sysctl_changes(
         may_turn_off(key) && !needed.contains_key(key) && !route_sysctls.contains_key(key)
     };
     for (key, _) in undo_state.enabled_sysctls.extract_if(.., is_obsolete) {
-        let is_forced_by_global = key.starts_with("net/ipv4/")
-            && key.ends_with("forwarding")
-            && !is_sysctl_off(global_sysctl_key(false));
-        if !is_forced_by_global && sysctl::get(&key).is_some_and(|value| value != "0") {
-            changes.push(PlannedChange::new(
-                format!("the sysctl `{key}` is 1, but no network needs it"),
-                sysctl_write_steps(&key, "0", "1"),
-            ));
+        if !is_forced_by_global_forwarding(&key)
+            && sysctl::get(&key).is_some_and(|value| value != "0")
+        {
+            changes.push(plan_sysctl_disable(&key));
         }
     }
     Ok(changes)
+}
+
+/// Returns whether the sysctl `key` of `link` is off. For a bridge that does not exist yet, reads
+/// the default value, which the new bridge will inherit.
+fn is_link_sysctl_off(key: &str, link: &IfName) -> bool {
+    let value =
+        sysctl::get(key).or_else(|| sysctl::get(&key.replace(&format!("/{link}/"), "/default/")));
+    value.is_some_and(|value| value == "0")
+}
+
+/// Returns whether `key` is a link's IPv4 forwarding, and another program has enabled it globally.
+fn is_forced_by_global_forwarding(key: &str) -> bool {
+    key.starts_with("net/ipv4/")
+        && key.ends_with("forwarding")
+        && !is_sysctl_off(global_sysctl_key(IPV4))
 }
 
 /// Plans to turn forwarding back on for the tenants' uplinks, which lose it when the global sysctl
@@ -205,6 +224,7 @@ pub(crate) fn find_links_forwarding_only_for_nat(
     }
 
     if is_ipv6_forwarding_set_by_netpipe(undo_state) {
+        // All links then forward IPv6 only for NAT, except those that direct routes use.
         let parse_link_name = |key: &String| {
             let rest = key.strip_prefix("net/ipv6/conf/")?;
             rest.split('/').next()?.parse().ok()
@@ -220,7 +240,8 @@ pub(crate) fn find_links_forwarding_only_for_nat(
 fn is_ipv6_forwarding_set_by_netpipe(undo_state: &NatUndoState) -> bool {
     let default = format!("net/ipv6/conf/{DEFAULT_CONF_INTERFACE}/forwarding");
     let has_saved = |key: &str| undo_state.ipv6.iter().any(|saved| saved.key == key);
-    has_saved(global_sysctl_key(true)) && (has_saved(&default) || is_sysctl_off(&default))
+    // If netpipe has saved the default too, the default says nothing about other programs.
+    has_saved(global_sysctl_key(IPV6)) && (has_saved(&default) || is_sysctl_off(&default))
 }
 
 /// Plans to turn global IPv6 forwarding on or off. Does nothing on Linux 6.17 and later, which can
@@ -233,52 +254,72 @@ pub(crate) fn plan_global_ipv6_forwarding(
 ) -> Result<Option<PlannedChange>> {
     // Check the kernel's support last: a lookup in /proc/sys/net gets slower with each network
     // namespace on the machine.
-    if (!nat.needs_forwarding(true) && undo_state.ipv6.is_empty())
-        || supports_per_link_forwarding(true)
-    {
+    let is_needed_by_nat = nat.needs_forwarding(IPV6);
+    if (!is_needed_by_nat && undo_state.ipv6.is_empty()) || supports_per_link_forwarding(IPV6) {
         return Ok(None);
     }
 
     let ipv6_route = direct_route::list_readable_records(ctx)?
         .into_iter()
-        .find(|ipv6_route| ipv6_route.subnet.is_ipv6());
-    let needs_forwarding = nat.needs_forwarding(true);
-    let turns_on = needs_forwarding && is_sysctl_off(global_sysctl_key(true));
-    let must_stay_on = needs_forwarding || ipv6_route.is_some();
-    if !turns_on && must_stay_on {
-        // One of netpipe's direct routes between hosts may have turned forwarding on. Copy the
-        // original sysctl values that it saved into NAT's undo state.
-        if undo_state.ipv6.is_empty()
-            && let Some(ipv6_route) = ipv6_route
-        {
-            undo_state.ipv6 = ipv6_route.saved;
-        }
-        return Ok(None);
+        .find(|route| route.subnet.is_ipv6());
+    if is_needed_by_nat && is_sysctl_off(global_sysctl_key(IPV6)) {
+        return plan_global_ipv6_enable(host, undo_state).map(Some);
+    }
+    if !is_needed_by_nat && ipv6_route.is_none() {
+        return plan_global_ipv6_disable(host, undo_state);
     }
 
+    // Forwarding stays on. A direct route may have turned it on, so copy the original sysctl values
+    // that the route has saved into NAT's undo state.
+    if undo_state.ipv6.is_empty()
+        && let Some(ipv6_route) = ipv6_route
+    {
+        undo_state.ipv6 = ipv6_route.saved;
+    }
+    Ok(None)
+}
+
+/// Plans to turn global IPv6 forwarding on, and saves the current sysctls in `undo_state`.
+fn plan_global_ipv6_enable(
+    host: &mut NetlinkSocket,
+    undo_state: &mut NatUndoState,
+) -> Result<PlannedChange> {
+    let steps = with_ipv6_planner(host, |planner| {
+        undo_state.ipv6 = planner.sysctls_to_save();
+        planner.plan_enable(RouteUplinkAndSavedSysctls::new(DEFAULT_CONF_INTERFACE, &[]))
+    })?;
+    let description = "the host does not forward IPv6".into();
+    Ok(PlannedChange::new(description, steps))
+}
+
+/// Plans to restore the sysctls that `undo_state` has saved, and takes them out of it.
+fn plan_global_ipv6_disable(
+    host: &mut NetlinkSocket,
+    undo_state: &mut NatUndoState,
+) -> Result<Option<PlannedChange>> {
+    let steps = with_ipv6_planner(host, |planner| {
+        let saved = std::mem::take(&mut undo_state.ipv6);
+        planner.plan_disable(
+            RouteUplinkAndSavedSysctls::new(DEFAULT_CONF_INTERFACE, &saved),
+            &[],
+        )
+    })?;
+    let description = "the host forwards IPv6, but no network needs it".into();
+    Ok((!steps.is_empty()).then(|| PlannedChange::new(description, steps)))
+}
+
+/// Reads the host's links and addresses, and returns the steps that `plan` derives from them.
+fn with_ipv6_planner(
+    host: &mut NetlinkSocket,
+    plan: impl FnOnce(&ForwardingPlanner<'_>) -> Vec<Step>,
+) -> Result<Vec<Step>> {
     let links = links::list(host)?;
     let addresses = links::list_addresses(host)?;
-    let forwarding = ForwardingPlanner {
+    Ok(plan(&ForwardingPlanner {
         ipv6: true,
         links: &links,
         addresses: &addresses,
         bridges: &[],
         read_sysctl: &sysctl::get,
-    };
-
-    if turns_on {
-        undo_state.ipv6 = forwarding.sysctls_to_save();
-        let description = "the host does not forward IPv6".into();
-        let steps =
-            forwarding.plan_enable(RouteUplinkAndSavedSysctls::new(DEFAULT_CONF_INTERFACE, &[]));
-        return Ok(Some(PlannedChange::new(description, steps)));
-    }
-
-    let saved = std::mem::take(&mut undo_state.ipv6);
-    let steps = forwarding.plan_disable(
-        RouteUplinkAndSavedSysctls::new(DEFAULT_CONF_INTERFACE, &saved),
-        &[],
-    );
-    let description = "the host forwards IPv6, but no network needs it".into();
-    Ok((!steps.is_empty()).then(|| PlannedChange::new(description, steps)))
+    }))
 }

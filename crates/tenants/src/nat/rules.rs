@@ -1,4 +1,17 @@
-//! Builds the host's nftables table for NAT and published ports.
+//! Builds the host's nftables table for NAT and published ports. Start at `build_nft_table`.
+//!
+//! Containers reach the host through an *uplink*, the veth pair from a tenant's router, or through
+//! the bridge of a NAT network. The table's base chains, in the order in which they see a packet:
+//!
+//! | Chain | Job |
+//! |---|---|
+//! | `source` | protects the loopback addresses, and exempts tenants' bridged frames from conntrack |
+//! | `publish`, `publish_own` | DNAT published ports, for others and for the host itself |
+//! | `input` | keeps tenants away from the host's own services |
+//! | `forward` | decides what the host routes |
+//! | `clients` | stops other programs from masquerading the tenants' clients |
+//! | `translate` | masquerades the containers' outbound traffic |
+//! | `leaving` | runs the checks that must see a packet after source NAT |
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -49,8 +62,12 @@ fn build_output_dnat_rules() -> Vec<NftRule> {
     // Do not DNAT connections to ::1, because the kernel cannot send from ::1 to another link. The
     // client is refused at once, and then tries 127.0.0.1.
     let ipv6_loopback = build_ip_network(Ipv6Addr::LOCALHOST.into(), 128);
-    let [_, link_local] = link_local_subnets();
-    published_port_dnat_rules(&[ipv6_loopback, link_local])
+    published_port_dnat_rules(&[ipv6_loopback, ipv6_link_local_subnet()])
+}
+
+fn ipv6_link_local_subnet() -> IpNetwork {
+    let [_ipv4, ipv6] = link_local_subnets();
+    ipv6
 }
 
 impl HostNatConfig {
@@ -71,39 +88,50 @@ impl HostNatConfig {
             .as_ref()
             .map(|direct_route_links| self.build_inter_bridge_ipv6_chain(direct_route_links));
 
-        let source = self.build_raw_prerouting_rules();
-        let publish = self.build_prerouting_dnat_rules();
-        let publish_own = build_output_dnat_rules();
-        let input =
+        let input_rules =
             build_unsolicited_input_drop_rules(UPLINK_IFNAME_PATTERN, "the host's own services");
-        let forward = self.build_forward_rules(nat_only, engine_chain.name);
-        let clients = self.build_keep_source_ip_rules();
-        let translate = self.build_masquerade_rules();
-        let leaving = self.build_rules_after_snat(&tunnel_chain, inter_bridge_chain.as_ref());
+        let forward_rules = self.build_forward_rules(nat_only, engine_chain.name);
+        let after_snat_rules =
+            self.build_rules_after_snat(&tunnel_chain, inter_bridge_chain.as_ref());
 
         let mut chains = vec![
-            base_chain("source", NfHook::Prerouting, RAW_PRIORITY, source),
-            base_chain("publish", NfHook::Prerouting, DSTNAT_PRIORITY, publish),
-            base_chain("publish_own", NfHook::Output, DSTNAT_PRIORITY, publish_own),
-            base_chain("input", NfHook::Input, FILTER_PRIORITY, input),
-            base_chain("forward", NfHook::Forward, FILTER_PRIORITY, forward),
+            base_chain(
+                "source",
+                NfHook::Prerouting,
+                RAW_PRIORITY,
+                self.build_raw_prerouting_rules(),
+            ),
+            base_chain(
+                "publish",
+                NfHook::Prerouting,
+                DSTNAT_PRIORITY,
+                self.build_prerouting_dnat_rules(),
+            ),
+            base_chain(
+                "publish_own",
+                NfHook::Output,
+                DSTNAT_PRIORITY,
+                build_output_dnat_rules(),
+            ),
+            base_chain("input", NfHook::Input, FILTER_PRIORITY, input_rules),
+            base_chain("forward", NfHook::Forward, FILTER_PRIORITY, forward_rules),
             base_chain(
                 "clients",
                 NfHook::Postrouting,
                 EARLY_SRCNAT_PRIORITY,
-                clients,
+                self.build_keep_source_ip_rules(),
             ),
             base_chain(
                 "translate",
                 NfHook::Postrouting,
                 LATE_SRCNAT_PRIORITY,
-                translate,
+                self.build_masquerade_rules(),
             ),
             base_chain(
                 "leaving",
                 NfHook::Postrouting,
                 AFTER_SRCNAT_PRIORITY,
-                leaving,
+                after_snat_rules,
             ),
             tunnel_chain,
             engine_chain,
@@ -140,10 +168,9 @@ impl HostNatConfig {
 
         // Do not DNAT packets for 127.0.0.1 from other machines: after translation the kernel would
         // no longer drop them as martians.
-        let [_, link_local] = link_local_subnets();
         rules.extend(published_port_dnat_rules(&[
             ipv4_loopback_subnet(),
-            link_local,
+            ipv6_link_local_subnet(),
         ]));
         rules
     }
@@ -181,6 +208,8 @@ impl HostNatConfig {
             .map(|(link, subnet)| (link.as_str(), *subnet))
     }
 
+    /// Builds the rules that run before conntrack. They drop containers' packets from or to a
+    /// loopback address, and leave tenants' bridged frames untracked.
     fn build_raw_prerouting_rules(&self) -> Vec<NftRule> {
         let mut rules = Vec::new();
         for side in [Source, Destination] {
@@ -217,66 +246,47 @@ impl HostNatConfig {
             rule!("no way in" => match_ifname(Destination, UPLINK_IFNAME_PATTERN), Drop),
         ];
 
-        // Block new connections into NAT networks, except routed connections into CNI's networks.
         for (bridge, subnet) in self.masqueraded_bridge_subnets() {
-            let inbound_rule = |comment, from, verdict| {
-                let to = match_ifname(Destination, bridge);
-                rule!(comment => from, to, Within(Destination, subnet), verdict)
-            };
-            if self.routable_from_outside.contains(&subnet) {
-                rules.push(inbound_rule(
-                    "no way in",
-                    match_ifname(Source, UPLINK_IFNAME_PATTERN),
-                    Drop,
-                ));
-                rules.push(inbound_rule(
-                    "CNI's routes",
-                    match_not_ifname(Source, bridge),
-                    Accept,
-                ));
-            } else {
-                rules.push(inbound_rule(
-                    "no way in",
-                    match_not_ifname(Source, bridge),
-                    Drop,
-                ));
-            }
+            rules.extend(self.build_inbound_block_rules(bridge, subnet));
         }
-
-        // Keep containers out of the engines' networks.
-        for name in self.uplink_and_bridge_names() {
-            let from = || match_ifname(Source, name);
-            let to_other_link = match_not_ifname(Destination, name);
-            // Drop invalid packets: NAT skips them, so they would leave with their untranslated
-            // source address.
-            rules.push(rule!("no connection" => from(), to_other_link, NftExpr::Invalid, Drop));
-            let is_other = |engine: &&str| !name.starts_with(engine.trim_end_matches('*'));
-            for engine in ENGINE_BRIDGE_PATTERNS.into_iter().filter(is_other) {
-                rules.push(
-                    rule!("an engine's network" => from(), match_ifname(Destination, engine), Drop),
-                );
-            }
-            rules.push(rule!("other bridges" => from(), NftExpr::Jump(engine_chain)));
+        for link in self.uplink_and_bridge_names() {
+            rules.push(build_invalid_packet_drop_rule(link));
+            rules.extend(build_engine_isolation_rules(link, engine_chain));
         }
-
-        // Stop the links that forward only for NAT from routing other traffic.
-        for (name, family) in &nat_only.links {
-            let from = match_ifname(Source, name.as_str());
-            let to_other_link = match_not_ifname(Destination, name.as_str());
-            rules.push(
-                rule!("the host is no router" => NftExpr::IsFamily(*family), from, to_other_link, Drop),
-            );
-        }
-
-        // If netpipe enabled IPv6 forwarding globally, forward only for containers and direct
-        // routes.
+        rules.extend(build_nat_only_link_drop_rules(nat_only));
         if let Some(direct_route_links) = &nat_only.all_ipv6_but {
-            rules.extend(self.build_container_ipv6_rules(direct_route_links));
-            rules.push(
-                rule!("perhaps bridged" => match_ipv6(), match_link_kind_bridge(Source), match_link_kind_bridge(Destination), Accept),
-            );
-            rules.push(rule!("the host is no router" => match_ipv6(), Drop));
+            rules.extend(self.build_global_ipv6_rules(direct_route_links));
         }
+        rules
+    }
+
+    /// Builds the rules that block new connections into a NAT network's `subnet` on `bridge`. Other
+    /// machines may route into a network of CNI, but tenants may not.
+    fn build_inbound_block_rules(&self, bridge: &str, subnet: IpNetwork) -> Vec<NftRule> {
+        let inbound_rule = |comment, from, verdict| {
+            let to = match_ifname(Destination, bridge);
+            rule!(comment => from, to, Within(Destination, subnet), verdict)
+        };
+        let from_other_link = match_not_ifname(Source, bridge);
+        if !self.routable_from_outside.contains(&subnet) {
+            return vec![inbound_rule("no way in", from_other_link, Drop)];
+        }
+
+        let from_tenant = match_ifname(Source, UPLINK_IFNAME_PATTERN);
+        vec![
+            inbound_rule("no way in", from_tenant, Drop),
+            inbound_rule("CNI's routes", from_other_link, Accept),
+        ]
+    }
+
+    /// Builds the rules for a host on which netpipe has enabled IPv6 forwarding globally. They
+    /// forward only for containers and direct routes.
+    fn build_global_ipv6_rules(&self, direct_route_links: &BTreeSet<IfName>) -> Vec<NftRule> {
+        let mut rules = self.build_container_ipv6_rules(direct_route_links);
+        // A packet between bridges may only be bridged. If it is routed, a later chain decides.
+        let [from_bridge, to_bridge] = [Source, Destination].map(match_link_kind_bridge);
+        rules.push(rule!("perhaps bridged" => match_ipv6(), from_bridge, to_bridge, Accept));
+        rules.push(rule!("the host is no router" => match_ipv6(), Drop));
         rules
     }
 
@@ -300,7 +310,7 @@ impl HostNatConfig {
 
         // Accept neighbour discovery: the packets that the kernel itself sends on a link appear to
         // have arrived through that link.
-        let [_, link_local] = link_local_subnets();
+        let link_local = ipv6_link_local_subnet();
         let multicast = build_ip_network(Ipv6Addr::new(0xff00, 0, 0, 0, 0, 0, 0, 0).into(), 8);
         let ndp_matches = [Within(Source, link_local), Within(Destination, multicast)]
             .into_iter()
@@ -312,35 +322,39 @@ impl HostNatConfig {
     }
 
     /// Builds the rules that stop other programs from masquerading a tenant's clients, because the
-    /// access lists need the clients' real addresses. Clients with private addresses, except
-    /// Tailscale's, may still be masqueraded: such an address may fall in one of the tenant's own
-    /// subnets, and would then get no replies.
+    /// access lists need the clients' real addresses. The first matching rule decides.
     fn build_keep_source_ip_rules(&self) -> Vec<NftRule> {
-        let mut exempt = vec![
-            match_not_ifname(Destination, UPLINK_IFNAME_PATTERN),
-            NftExpr::FromLocal,
-            match_link_kind_bridge(Source),
-        ];
-        exempt.extend(
-            self.uplink_and_bridge_names()
-                .into_iter()
-                .map(|name| match_ifname(Source, name)),
-        );
-
         let allow_masquerade = |term| rule!("may be masqueraded" => term, Accept);
-        let mut rules = Vec::from_iter(exempt.into_iter().map(allow_masquerade));
-        let from_subnet = |(ip, length)| Within(Source, build_ip_network(ip, length));
         let keep_source =
             |term, family| rule!("keeps its address" => term, NftExpr::KeepSource(family));
-        for subnet @ (ip, _) in TAILSCALE_SUBNETS {
-            rules.push(keep_source(from_subnet(subnet), IpFamily::from_ip(ip)));
+
+        // Leave alone what is not for a tenant, or comes from this host or its containers.
+        let mut rules = vec![
+            allow_masquerade(match_not_ifname(Destination, UPLINK_IFNAME_PATTERN)),
+            allow_masquerade(NftExpr::FromLocal),
+            allow_masquerade(match_link_kind_bridge(Source)),
+        ];
+        for link in self.uplink_and_bridge_names() {
+            rules.push(allow_masquerade(match_ifname(Source, link)));
         }
-        rules.extend(
-            access::desired::PRIVATE_SUBNETS
-                .map(from_subnet)
-                .map(allow_masquerade),
-        );
-        rules.extend(IpFamily::ALL.map(|family| keep_source(NftExpr::IsFamily(family), family)));
+
+        // Tailscale's clients keep their addresses, although those are private.
+        for (ip, length) in TAILSCALE_SUBNETS {
+            let from_tailscale = Within(Source, build_ip_network(ip, length));
+            rules.push(keep_source(from_tailscale, IpFamily::from_ip(ip)));
+        }
+        // Any other private address may fall in one of the tenant's own subnets, and would then get
+        // no replies.
+        for (ip, length) in access::desired::PRIVATE_SUBNETS {
+            rules.push(allow_masquerade(Within(
+                Source,
+                build_ip_network(ip, length),
+            )));
+        }
+        // All remaining clients keep their addresses.
+        for family in IpFamily::ALL {
+            rules.push(keep_source(NftExpr::IsFamily(family), family));
+        }
         rules
     }
 
@@ -378,4 +392,39 @@ impl HostNatConfig {
         }
         rules
     }
+}
+
+/// Builds the rule that drops invalid packets from `link`. NAT skips them, so they would leave with
+/// their untranslated source address.
+fn build_invalid_packet_drop_rule(link: &str) -> NftRule {
+    let from = match_ifname(Source, link);
+    let to_other_link = match_not_ifname(Destination, link);
+    rule!("no connection" => from, to_other_link, NftExpr::Invalid, Drop)
+}
+
+/// Builds the rules that keep the containers behind `link` out of the engines' networks.
+fn build_engine_isolation_rules(link: &str, engine_chain: &'static str) -> Vec<NftRule> {
+    let from = || match_ifname(Source, link);
+    let mut rules = Vec::new();
+    for pattern in ENGINE_BRIDGE_PATTERNS {
+        let matches_link_itself = link.starts_with(pattern.trim_end_matches('*'));
+        if !matches_link_itself {
+            let to_engine = match_ifname(Destination, pattern);
+            rules.push(rule!("an engine's network" => from(), to_engine, Drop));
+        }
+    }
+    rules.push(rule!("other bridges" => from(), NftExpr::Jump(engine_chain)));
+    rules
+}
+
+/// Builds the rules that stop the links that forward only for NAT from routing other traffic.
+fn build_nat_only_link_drop_rules(nat_only: &LinksForwardingOnlyForNat) -> Vec<NftRule> {
+    let mut rules = Vec::new();
+    for (link, family) in &nat_only.links {
+        let is_family = NftExpr::IsFamily(*family);
+        let from = match_ifname(Source, link.as_str());
+        let to_other_link = match_not_ifname(Destination, link.as_str());
+        rules.push(rule!("the host is no router" => is_family, from, to_other_link, Drop));
+    }
+    rules
 }

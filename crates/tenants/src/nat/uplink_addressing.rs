@@ -1,6 +1,6 @@
 //! Chooses the [range](TenantSnatRange) of source addresses that tenants' packets have on the host,
 //! and moves existing tenants to it. Until a range is chosen, the packets have the link-local
-//! address of the router's uplink.
+//! address of the router's uplink, its veth pair to the host. Start at `choose_and_store_range`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -21,7 +21,6 @@ use netpipe_plan::router::{NetnsConfigObject, names};
 use netpipe_sys::firewall::IpFamily;
 use netpipe_sys::firewall::{self, PacketSide};
 use netpipe_sys::netlink::NetlinkSocket;
-use netpipe_sys::route::routing_rule::RoutingRule;
 use netpipe_sys::route::{policy_routing, static_route};
 
 /// The shortest prefix that is a route to a specific subnet. A shorter prefix is a default route,
@@ -49,7 +48,7 @@ pub(crate) fn choose_and_store_range(
     managed_networks.snat_range = choose_tenant_snat_range(ctx, managed_networks)?;
     // Existing tenants already have traffic, so add the routes and accept rules for their new
     // addresses before any table uses those addresses.
-    if nat_undo::state_file_exists(ctx) {
+    if has_used_nat(ctx) {
         let mut changes = plan_missing_routes_to_snat_ips(ctx, managed_networks)?;
         changes.extend(super::forward_policy::plan_missing_iptables_accept_rules(
             &managed_networks.nat_config(),
@@ -59,6 +58,11 @@ pub(crate) fn choose_and_store_range(
 
     tenant_snat_range::save(ctx, managed_networks.snat_range)?;
     Ok(true)
+}
+
+/// Returns whether netpipe has already set up NAT on this host, which leaves an undo state file.
+fn has_used_nat(ctx: &Context) -> bool {
+    nat_undo::state_file_exists(ctx)
 }
 
 /// Deletes the saved address range once no tenant has outbound access over IPv4. Keeps the range
@@ -111,24 +115,35 @@ fn choose_tenant_snat_range(
     let used = list_subnets_used_on_host(ctx, &mut host, managed_networks)?;
     let private = TenantSnatRange::choose_unused(&used);
 
+    if !has_used_nat(ctx) {
+        return Ok(private);
+    }
+
     // Simulate the firewall for both ranges: a rule may accept the link-local range as part of a
-    // wider subnet, or through a set.
-    let mut count_blocking_rules = |range| {
-        managed_networks.snat_range = range;
-        let mut collector = FirewallBlockerCollector::new(ctx).ok()?;
-        for name in managed_networks.networks.keys() {
-            crate::firewall_check::check_outbound_access(&mut collector, managed_networks, name)
-                .ok()?;
-        }
-        Some(collector.blockers.len())
-    };
-    let private_is_blocked = nat_undo::state_file_exists(ctx)
-        && count_blocking_rules(private) > count_blocking_rules(link_local);
-    Ok(if private_is_blocked {
+    // wider subnet, or through a set. A failed simulation, `None`, counts as the lowest number.
+    let private_blockers = count_blocking_rules_with_range(ctx, managed_networks, private);
+    let link_local_blockers = count_blocking_rules_with_range(ctx, managed_networks, link_local);
+    Ok(if private_blockers > link_local_blockers {
         link_local
     } else {
         private
     })
+}
+
+/// Sets the range of `managed_networks` to `range`, and counts the firewall rules that then block
+/// outbound access. Returns `None` if the firewall cannot be simulated.
+fn count_blocking_rules_with_range(
+    ctx: &Context,
+    managed_networks: &mut ManagedNetworks,
+    range: TenantSnatRange,
+) -> Option<usize> {
+    managed_networks.snat_range = range;
+    let mut collector = FirewallBlockerCollector::new(ctx).ok()?;
+    for name in managed_networks.networks.keys() {
+        crate::firewall_check::check_outbound_access(&mut collector, managed_networks, name)
+            .ok()?;
+    }
+    Some(collector.blockers.len())
 }
 
 /// Returns the subnets and addresses that the host must still reach outside the tenants' range.
@@ -162,38 +177,37 @@ fn list_subnets_used_on_host(
 /// netpipe's NAT, because such rules are often just meant to stop forged packets from outside.
 fn admin_rules_use_link_local_range(ctx: &Context) -> Result<bool> {
     let range = names::uplink_supernet(IpFamily::V4);
-    let was_used = nat_undo::state_file_exists(ctx);
+    let had_nat = has_used_nat(ctx);
     let all_link_local = IpAddr::from([169, 254, 0, 0]);
     let refers_to_range = |(side, ip): (PacketSide, IpAddr)| {
         let is_any_link_local_source = side == PacketSide::Source && ip == all_link_local;
-        range.contains(ip) || (was_used && is_any_link_local_source)
+        range.contains(ip) || (had_nat && is_any_link_local_source)
     };
 
-    let rules = policy_routing::list_rules_except_tenant_exits(&mut ctx.open_host_netlink()?)
-        .or_fail_with(|| "cannot read the routing rules".into())?;
-    let endpoints = |rule: &RoutingRule| {
-        [
-            (PacketSide::Source, rule.from),
-            (PacketSide::Destination, rule.to),
-        ]
-    };
-    if rules
-        .iter()
-        .flat_map(endpoints)
-        .filter_map(|(side, subnet)| Some((side, subnet?.ip())))
+    if list_addresses_in_routing_rules(ctx)?
+        .into_iter()
         .any(refers_to_range)
     {
         return Ok(true);
     }
+    match firewall::addresses_in_foreign_rules(IpFamily::V4) {
+        Ok(addresses) => Ok(addresses.into_iter().any(refers_to_range)),
+        // Assume that an unreadable firewall mentions the range only on a host that had NAT.
+        Err(_) => Ok(had_nat),
+    }
+}
 
-    // If the firewall cannot be read, assume that it mentions the link-local range only on a host
-    // that already had NAT.
-    Ok(
-        firewall::addresses_in_foreign_rules(firewall::IpFamily::V4)
-            .map_or(was_used, |addresses| {
-                addresses.into_iter().any(refers_to_range)
-            }),
-    )
+/// Returns the source and destination addresses that the host's routing rules select.
+fn list_addresses_in_routing_rules(ctx: &Context) -> Result<Vec<(PacketSide, IpAddr)>> {
+    let rules = policy_routing::list_rules_except_tenant_exits(&mut ctx.open_host_netlink()?)
+        .or_fail_with(|| "cannot read the routing rules".into())?;
+
+    let mut addresses = Vec::new();
+    for rule in rules {
+        addresses.extend(rule.from.map(|subnet| (PacketSide::Source, subnet.ip())));
+        addresses.extend(rule.to.map(|subnet| (PacketSide::Destination, subnet.ip())));
+    }
+    Ok(addresses)
 }
 
 /// Plans the host's missing routes to the addresses of tenants whose uplinks are up.
@@ -215,26 +229,32 @@ pub(crate) fn plan_missing_routes_to_snat_ips(
     let link_by_address =
         BTreeMap::from_iter(addresses.iter().map(|address| (address.ip, address.link)));
     for number in managed_networks.tenants.values().copied() {
-        let [host_address, _] = names::uplink_address_pair(number, IpFamily::V4);
-        let route = managed_networks.snat_range.host_route_to_tenant(number);
-        let Some(route_object @ NetnsConfigObject::Route(route)) = &route else {
+        let Some(route) = managed_networks.snat_range.host_route_to_tenant(number) else {
             continue;
         };
-        if existing.contains(&route.to) {
-            continue;
-        }
-
-        // The route's gateway is only reachable once the uplink is up and has its address.
-        let Some(index) = link_by_address.get(&host_address) else {
-            continue;
-        };
-        let uplink = links::find(&mut host, &names::host_uplink_ifname(number))?;
-        if uplink.is_some_and(|link| link.up && link.index == *index) {
+        let is_missing =
+            matches!(&route, NetnsConfigObject::Route(route) if !existing.contains(&route.to));
+        if is_missing && is_uplink_ready(&mut host, number, &link_by_address)? {
             changes.push(PlannedChange::for_missing_object(
                 &HostOrRouterNetns::Host,
-                route_object,
+                &route,
             ));
         }
     }
     Ok(changes)
+}
+
+/// Returns whether a tenant's uplink is up and has the host's address, so that a route can lead
+/// through it. `link_by_address` maps each of the host's addresses to its link's index.
+fn is_uplink_ready(
+    host: &mut NetlinkSocket,
+    tenant_number: u16,
+    link_by_address: &BTreeMap<IpNetwork, u32>,
+) -> Result<bool> {
+    let [host_address, _router_address] = names::uplink_address_pair(tenant_number, IpFamily::V4);
+    let Some(index) = link_by_address.get(&host_address) else {
+        return Ok(false);
+    };
+    let uplink = links::find(host, &names::host_uplink_ifname(tenant_number))?;
+    Ok(uplink.is_some_and(|link| link.up && link.index == *index))
 }

@@ -1,5 +1,9 @@
 //! The users of one network, bridge or tunnel, and what happens when a user is added or removed.
 //! Does no I/O.
+//!
+//! Such an object is *permanent* if a command has claimed it. It is *inherited* once its creator
+//! has released it: whoever uses it last then removes it. A *topology* is a file that declares
+//! objects.
 
 use std::fmt;
 
@@ -35,7 +39,7 @@ pub enum ObjectUser {
         project: ComposeName,
         service: ComposeName,
     },
-    /// A Docker network, by its ID.
+    /// A Docker network that uses netpipe as its driver, by the network's ID.
     Driver(String),
     /// An engine's address pool, by its entry in the network's record.
     Pool(String),
@@ -109,15 +113,15 @@ impl ObjectUsage {
         others
     }
 
-    /// Returns whether the object is removed with its last user. Returns false for an object that a
-    /// command created, or that netpipe did not create.
+    /// Returns whether the object is temporary, so that it goes once all its users have gone.
+    /// Returns false for an object that a command created, or that netpipe did not create.
     pub fn is_removed_with_last_user(&self) -> bool {
         let RecordedObjectUsers { owner, sharing } = &self.recorded;
         !sharing.permanent && (owner.is_some() || sharing.inherited || self.is_created_by_engine)
     }
 
-    /// Returns whether the object is removed when `user` releases it. `is_creator` says whether the
-    /// object was created for `user`.
+    /// Returns whether a release by `user` removes the object now. That needs `user` to be the last
+    /// user, and either the creator (`is_creator`) or the user of an inherited object.
     pub fn is_removed_when_released_by(&self, user: &ObjectUser, is_creator: bool) -> bool {
         (is_creator || self.recorded.sharing.inherited) && self.users_besides(user).is_empty()
     }
@@ -196,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_command_created_records_no_users_and_stays() {
+    fn an_object_created_by_a_command_ignores_claims_and_releases() {
         let topology: TopologyName = "site".parse().unwrap();
         let usage = ObjectUsage::default();
         assert_eq!(usage.users_after_claim(None), usage.recorded);

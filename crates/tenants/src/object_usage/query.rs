@@ -1,4 +1,6 @@
-//! Finds the users of a network, bridge or tunnel in the store's records.
+//! Finds the users of a network, bridge or tunnel in the store's records. Start at
+//! `ObjectUsageReader::read_usage`. An *inherited* object is removed by its last user, whoever
+//! created it.
 
 use super::ownership::{NetworkBridgeOrTunnelName, ObjectUsage, ObjectUser, RecordedObjectUsers};
 use netpipe_base::Result;
@@ -50,6 +52,7 @@ impl NetworkBridgeOrTunnelRecord {
             sharing: sharing.clone(),
         };
         if let Self::Network(_, record) = self {
+            // These marks in a network's record also mean that the network goes with its last user.
             let is_temporary = record.compose
                 || record.users == [NetworkRecord::PLACEHOLDER_USER]
                 || record.is_declared_by_docker();
@@ -110,34 +113,17 @@ impl<'a> ObjectUsageReader<'a> {
         };
 
         add_compose_users(&mut usage, &engine_records.services, object);
-
-        for docker in &engine_records.docker_networks {
-            let is_user = match (object, record) {
-                (_, Some(NetworkBridgeOrTunnelRecord::Network(name, network))) => {
-                    docker_network_uses_netpipe_network(docker, name, network)
-                }
-                (NetworkBridgeOrTunnelName::Network(_), _) => false,
-                _ => links_of_docker_network(ctx, docker)?.contains(object),
-            };
-            if is_created_by_docker_network(docker, object) {
-                usage.is_created_by_engine = true;
-            }
-            if is_user && !docker.unfinished {
-                usage.engines.push(ObjectUser::Driver(docker.id.clone()));
-            }
-        }
-
+        add_docker_users(
+            ctx,
+            &mut usage,
+            &engine_records.docker_networks,
+            object,
+            record,
+        )?;
         if let Some(NetworkBridgeOrTunnelRecord::Network(_, network)) = record {
             add_address_pool_users(&mut usage, network);
         }
-
-        let name = match object {
-            NetworkBridgeOrTunnelName::Network(name) => name.as_str(),
-            NetworkBridgeOrTunnelName::Bridge(name) | NetworkBridgeOrTunnelName::Tunnel(name) => {
-                name.as_str()
-            }
-        };
-        if engine_records.unreadable_records_mention(name) {
+        if engine_records.unreadable_records_mention(object_name(object)) {
             usage.engines.push(ObjectUser::Unreadable);
         }
         Ok(usage)
@@ -156,6 +142,49 @@ impl<'a> ObjectUsageReader<'a> {
             None => cached.insert(self.ctx.registry()?.engine_records(host)?),
         })
     }
+}
+
+fn object_name(object: &NetworkBridgeOrTunnelName) -> &str {
+    match object {
+        NetworkBridgeOrTunnelName::Network(name) => name.as_str(),
+        NetworkBridgeOrTunnelName::Bridge(name) | NetworkBridgeOrTunnelName::Tunnel(name) => {
+            name.as_str()
+        }
+    }
+}
+
+fn add_docker_users(
+    ctx: &Context,
+    usage: &mut ObjectUsage,
+    docker_networks: &[DockerNetworkRecord],
+    object: &NetworkBridgeOrTunnelName,
+    record: Option<&NetworkBridgeOrTunnelRecord>,
+) -> Result<()> {
+    for docker in docker_networks {
+        if is_created_by_docker_network(docker, object) {
+            usage.is_created_by_engine = true;
+        }
+        if docker_network_uses_object(ctx, docker, object, record)? && !docker.unfinished {
+            usage.engines.push(ObjectUser::Driver(docker.id.clone()));
+        }
+    }
+    Ok(())
+}
+
+/// Returns whether `docker` uses `object`. A network without a `record` has no users.
+fn docker_network_uses_object(
+    ctx: &Context,
+    docker: &DockerNetworkRecord,
+    object: &NetworkBridgeOrTunnelName,
+    record: Option<&NetworkBridgeOrTunnelRecord>,
+) -> Result<bool> {
+    if let Some(NetworkBridgeOrTunnelRecord::Network(name, network)) = record {
+        return Ok(docker_network_uses_netpipe_network(docker, name, network));
+    }
+    if matches!(object, NetworkBridgeOrTunnelName::Network(_)) {
+        return Ok(false);
+    }
+    Ok(links_of_docker_network(ctx, docker)?.contains(object))
 }
 
 fn add_compose_users(
@@ -179,6 +208,7 @@ fn add_compose_users(
 
 fn add_address_pool_users(usage: &mut ObjectUsage, network: &NetworkRecord) {
     for user in &network.users {
+        // Only a network that was created for an engine lists users.
         usage.is_created_by_engine = true;
         let is_pool = user != NetworkRecord::PLACEHOLDER_USER
             && DockerNetworkRecord::user_id_to_key(user).is_none();
@@ -262,6 +292,7 @@ fn links_of_docker_network(
         _ => None,
     };
 
+    // `tunnel` was created for the Docker network, and `joined_tunnel` existed before.
     let tunnels = docker.tunnel.iter().chain(&docker.joined_tunnel).cloned();
     Ok(tunnels
         .map(NetworkBridgeOrTunnelName::Tunnel)
@@ -281,6 +312,7 @@ fn docker_network_uses_netpipe_network(
             || network.users.contains(&docker.network_user_id());
     }
 
+    // The Docker network may name the network as its link, or in its `network` option.
     if let Ok(LinkArg::Network(named)) = docker.link_arg() {
         return named == *name;
     }

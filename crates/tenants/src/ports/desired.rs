@@ -1,7 +1,8 @@
 //! Computes the DNAT map elements for published ports.
 //!
-//! Tenants' addresses may overlap, so the host translates a port to the uplink address of a
-//! tenant's router, and the router translates it again to the container.
+//! Tenants' addresses may overlap, so the host translates a port to the address of the uplink (the
+//! veth pair to a tenant's router), and the router translates it again to the container. Start at
+//! `build_port_forwards`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -25,6 +26,83 @@ pub struct PortForwardMaps {
     /// The forwards to service backends in each tenant's router. They belong in the service table,
     /// and several backends may share one port.
     pub backends: BTreeMap<TenantName, Vec<(AttachmentId, PortForward)>>,
+}
+
+impl ManagedNetworks {
+    /// Groups the attachments by the host ports that they publish. Leaves out detaching
+    /// attachments, and networks without outbound access. If an inconsistent store has given a port
+    /// to two attachments, the first keeps it.
+    fn publishers_by_host_port<'u>(
+        &'u self,
+        attachments: &'u [AttachmentRecord],
+    ) -> BTreeMap<HostPort, PortPublishers<'u>> {
+        let mut ports = BTreeMap::new();
+        for record in attachments.iter().filter(|record| !record.detaching) {
+            let spec = record
+                .network
+                .as_ref()
+                .and_then(|name| self.networks.get(name));
+            let Some(spec) = spec.filter(|spec| spec.has_outbound_nat()) else {
+                continue;
+            };
+
+            let tenant = spec.tenant.as_ref();
+            let service = record.published_ports_service();
+            let local_ports = record.publish.iter().filter(|port| !port.fabric);
+            let addresses = Vec::from_iter(record.addresses.iter().map(IpNetwork::ip));
+            for forward in build_direct_forwards(local_ports, &addresses) {
+                let host_port = HostPort {
+                    ipv6: forward.to.is_ipv6(),
+                    transport: forward.transport,
+                    number: forward.port,
+                    address: forward.address,
+                };
+                let publishers = ports.entry(host_port).or_insert(PortPublishers {
+                    tenant,
+                    service,
+                    forwards: Vec::new(),
+                });
+                let is_same_service = service.is_some()
+                    && (publishers.tenant, publishers.service) == (tenant, service);
+                if publishers.forwards.is_empty() || is_same_service {
+                    publishers.forwards.push((&record.owner, forward));
+                }
+            }
+        }
+        ports
+    }
+
+    /// Builds the host's and the routers' port forwards for the `attachments` of one host.
+    /// Fabric-wide ports are left out.
+    pub fn build_port_forwards(&self, attachments: &[AttachmentRecord]) -> PortForwardMaps {
+        let publishers_by_port = self.publishers_by_host_port(attachments);
+        let mut uplink_ports = UplinkPortAllocator::new(&publishers_by_port);
+
+        let mut maps = PortForwardMaps::default();
+        for (&host_port, publishers) in &publishers_by_port {
+            let (_, direct) = publishers.forwards[0];
+            let numbered_tenant = publishers
+                .tenant
+                .and_then(|tenant| self.tenants.get_key_value(tenant));
+            let Some((tenant, &tenant_number)) = numbered_tenant else {
+                // Without a tenant, the host forwards directly to the container.
+                maps.host.insert(direct);
+                continue;
+            };
+            let Some(uplink_port) = uplink_ports.assign(tenant, host_port) else {
+                continue;
+            };
+
+            let family = IpFamily::from_is_ipv6(host_port.ipv6);
+            let uplink_ip = self.snat_range.tenant_address(tenant_number, family);
+            maps.host.insert(PortForward {
+                to: SocketAddr::new(uplink_ip, uplink_port),
+                ..direct
+            });
+            maps.add_router_forwards(tenant, uplink_port, publishers);
+        }
+        maps
+    }
 }
 
 pub fn to_l4_protocol(protocol: PortProtocol) -> L4Protocol {
@@ -60,22 +138,33 @@ pub(crate) fn build_direct_forwards<'p>(
     ports: impl IntoIterator<Item = &'p PortMapping>,
     addresses: &[IpAddr],
 ) -> Vec<PortForward> {
-    let first_per_family =
-        [false, true].map(|ipv6| addresses.iter().find(|ip| ip.is_ipv6() == ipv6));
+    let first_ipv4 = addresses.iter().copied().find(IpAddr::is_ipv4);
+    let first_ipv6 = addresses.iter().copied().find(IpAddr::is_ipv6);
+
     let mut forwards = Vec::new();
-    for publish in ports {
-        let targets = first_per_family.iter().flatten();
-        for ip in targets.filter(|ip| publish.covers_ip_family(ip.is_ipv6())) {
-            let ports = publish.host_ports().zip(publish.container_port..=u16::MAX);
-            forwards.extend(ports.map(|(port, container_port)| PortForward {
-                address: publish.address.filter(|ip| !ip.is_unspecified()),
-                transport: to_l4_protocol(publish.protocol),
-                port,
-                to: SocketAddr::new(**ip, container_port),
-            }));
+    for mapping in ports {
+        for ip in first_ipv4.into_iter().chain(first_ipv6) {
+            if mapping.covers_ip_family(ip.is_ipv6()) {
+                forwards.extend(build_forwards_of_mapping(mapping, ip));
+            }
         }
     }
     forwards
+}
+
+/// Returns a forward to `container_ip` for each port in the range of `mapping`.
+fn build_forwards_of_mapping(
+    mapping: &PortMapping,
+    container_ip: IpAddr,
+) -> impl Iterator<Item = PortForward> {
+    // The container's ports count up from `container_port`, in step with the host's.
+    let port_pairs = mapping.host_ports().zip(mapping.container_port..=u16::MAX);
+    port_pairs.map(move |(port, container_port)| PortForward {
+        address: mapping.address.filter(|ip| !ip.is_unspecified()),
+        transport: to_l4_protocol(mapping.protocol),
+        port,
+        to: SocketAddr::new(container_ip, container_port),
+    })
 }
 
 /// The attachments that publish one host port: a single attachment, or several backends of one
@@ -87,118 +176,99 @@ struct PortPublishers<'u> {
     forwards: Vec<(&'u AttachmentId, PortForward)>,
 }
 
-/// Identifies a host port: whether it is IPv6, its protocol, its number, and the host address to
-/// which it is bound, if any.
-type HostPortKey = (bool, L4Protocol, u16, Option<IpAddr>);
+/// Identifies a port that the host publishes.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct HostPort {
+    ipv6: bool,
+    transport: L4Protocol,
+    number: u16,
+    /// The host's address to which the port is bound, if any.
+    address: Option<IpAddr>,
+}
 
-impl ManagedNetworks {
-    /// Groups the attachments by the host ports that they publish. Leaves out detaching
-    /// attachments, and networks without outbound access. If an inconsistent store has given a port
-    /// to two attachments, the first keeps it.
-    fn publishers_by_host_port<'u>(
-        &'u self,
-        attachments: &'u [AttachmentRecord],
-    ) -> BTreeMap<HostPortKey, PortPublishers<'u>> {
-        let mut ports = BTreeMap::new();
-        for record in attachments.iter().filter(|record| !record.detaching) {
-            let spec = record
-                .network
-                .as_ref()
-                .and_then(|name| self.networks.get(name));
-            let Some(spec) = spec.filter(|spec| spec.has_outbound_nat()) else {
-                continue;
-            };
+/// Identifies a port on a tenant's uplink.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct UplinkPort<'u> {
+    tenant: &'u TenantName,
+    ipv6: bool,
+    transport: L4Protocol,
+    number: u16,
+}
 
-            let tenant = spec.tenant.as_ref();
-            let service = record.published_ports_service();
-            let local_ports = record.publish.iter().filter(|port| !port.fabric);
-            let addresses = Vec::from_iter(record.addresses.iter().map(IpNetwork::ip));
-            for forward in build_direct_forwards(local_ports, &addresses) {
-                let ipv6 = forward.to.is_ipv6();
-                let key = (ipv6, forward.transport, forward.port, forward.address);
-                let publishers = ports.entry(key).or_insert(PortPublishers {
-                    tenant,
-                    service,
-                    forwards: Vec::new(),
-                });
-                let is_same_service = service.is_some()
-                    && (publishers.tenant, publishers.service) == (tenant, service);
-                if publishers.forwards.is_empty() || is_same_service {
-                    publishers.forwards.push((&record.owner, forward));
-                }
+impl<'u> UplinkPort<'u> {
+    fn with_number_of(tenant: &'u TenantName, host_port: HostPort) -> Self {
+        Self {
+            tenant,
+            ipv6: host_port.ipv6,
+            transport: host_port.transport,
+            number: host_port.number,
+        }
+    }
+}
+
+/// Chooses the uplink port for each host port, normally the one with the same number. If a tenant
+/// publishes the same number on two host addresses, the second gets an unused substitute.
+struct UplinkPortAllocator<'u> {
+    /// The ports that some host port prefers, which are never a substitute.
+    preferred: BTreeSet<UplinkPort<'u>>,
+    assigned: BTreeSet<UplinkPort<'u>>,
+}
+
+impl<'u> UplinkPortAllocator<'u> {
+    fn new(publishers_by_port: &BTreeMap<HostPort, PortPublishers<'u>>) -> Self {
+        let mut preferred = BTreeSet::new();
+        for (&host_port, publishers) in publishers_by_port {
+            if let Some(tenant) = publishers.tenant {
+                preferred.insert(UplinkPort::with_number_of(tenant, host_port));
             }
         }
-        ports
+        Self {
+            preferred,
+            assigned: BTreeSet::new(),
+        }
     }
 
-    /// Builds the host's and the routers' port forwards for the `attachments` of one host.
-    /// Fabric-wide ports are left out.
-    pub fn build_port_forwards(&self, attachments: &[AttachmentRecord]) -> PortForwardMaps {
-        let by_port = self.publishers_by_host_port(attachments);
-        let mut assigned = BTreeSet::new();
-        let mut forwards = PortForwardMaps::default();
-        // Collect the host port numbers that each tenant publishes, so that none of them is chosen
-        // below as a substitute port on the tenant's uplink.
-        let requested: BTreeSet<_> = by_port
-            .iter()
-            .map(|(&(ipv6, transport, port, _), publishers)| {
-                (publishers.tenant, ipv6, transport, port)
+    /// Returns the number of the uplink port for `host_port`, or `None` if no port is left.
+    fn assign(&mut self, tenant: &'u TenantName, host_port: HostPort) -> Option<u16> {
+        let same_number = UplinkPort::with_number_of(tenant, host_port);
+        let substitutes = (1..=u16::MAX)
+            .rev()
+            .map(|number| UplinkPort {
+                number,
+                ..same_number
             })
-            .collect();
+            .filter(|port| !self.preferred.contains(port));
+        let chosen = std::iter::once(same_number)
+            .chain(substitutes)
+            .find(|port| !self.assigned.contains(port))?;
+        self.assigned.insert(chosen);
+        Some(chosen.number)
+    }
+}
 
-        for (&(ipv6, transport, host_port, _), publishers) in &by_port {
-            // Without a tenant, the host forwards directly to the container.
-            let (_, forward) = publishers.forwards[0];
-            let tenant_and_number = publishers
-                .tenant
-                .and_then(|tenant| self.tenants.get_key_value(tenant));
-            let Some((tenant, number)) = tenant_and_number else {
-                forwards.host.insert(forward);
-                continue;
-            };
-
-            // Choose the port on the router's uplink, normally the same as the host port. If the
-            // tenant publishes the same port on two host addresses, the second gets an unused
-            // substitute port.
-            let at_router = |port| (publishers.tenant, ipv6, transport, port);
-            let spare_ports = (1..=u16::MAX)
-                .rev()
-                .filter(|port| !requested.contains(&at_router(*port)));
-            let mut ports = std::iter::once(host_port).chain(spare_ports);
-            let Some(port) = ports.find(|port| !assigned.contains(&at_router(*port))) else {
-                continue;
-            };
-            assigned.insert(at_router(port));
-
-            // Forward from the host to the router, and from the router to the container.
-            let uplink_address = SocketAddr::new(
-                self.snat_range
-                    .tenant_address(*number, IpFamily::from_is_ipv6(ipv6)),
-                port,
-            );
-            forwards.host.insert(PortForward {
-                to: uplink_address,
-                ..forward
-            });
-
-            let in_router = |forward| PortForward {
+impl PortForwardMaps {
+    /// Adds the router's forwards from `uplink_port` to each of the `publishers`.
+    fn add_router_forwards(
+        &mut self,
+        tenant: &TenantName,
+        uplink_port: u16,
+        publishers: &PortPublishers<'_>,
+    ) {
+        for &(owner, direct) in &publishers.forwards {
+            let forward = PortForward {
                 address: None,
-                port,
-                ..forward
+                port: uplink_port,
+                ..direct
             };
             if publishers.service.is_some() {
-                let shared = forwards.backends.entry(tenant.clone()).or_default();
-                shared.extend(
-                    publishers
-                        .forwards
-                        .iter()
-                        .map(|&(owner, forward)| (owner.clone(), in_router(forward))),
-                );
+                let backends = self.backends.entry(tenant.clone()).or_default();
+                backends.push((owner.clone(), forward));
             } else {
-                let router_forwards = forwards.routers.entry(tenant.clone()).or_default();
-                router_forwards.insert(in_router(forward));
+                self.routers
+                    .entry(tenant.clone())
+                    .or_default()
+                    .insert(forward);
             }
         }
-        forwards
     }
 }

@@ -1,5 +1,9 @@
 //! Works out which fabric-wide ports this host opens and which it leaves to a local program or
-//! container that already uses them, and plans the ports' part of a tenant's router.
+//! container that already uses them: start at `LocalFabricPorts::new`. A fabric-wide port is
+//! published on every host of the fabric, and leads to a service.
+//!
+//! Also plans the *ingress table* of a tenant's router, which passes the clients of such ports
+//! between the hosts: see the module `ingress`.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -26,6 +30,7 @@ use netpipe_sys::firewall::NftTableSnapshot;
 use netpipe_sys::listeners;
 use netpipe_sys::netns::Netns;
 
+/// The `holder` of a conflict with a socket whose process has not been looked up yet.
 const UNNAMED_SOCKET_OWNER_TEXT: &str = "a socket of this host";
 
 /// A port that is published on all hosts of the fabric, but that a local container or program also
@@ -92,46 +97,34 @@ impl LocalFabricPorts {
             return Ok(local_ports);
         }
 
-        // Find the claimed ports to which a local socket is bound.
-        let mut bound_ports = BTreeSet::new();
-        for protocol in PortProtocol::ALL {
-            let is_claimed = |port| claims.0.contains_key(&(protocol, port));
-            let ports = listeners::list_bound_ports_matching(to_l4_protocol(protocol), &is_claimed);
-            bound_ports.extend(ports.into_iter().map(|port| (protocol, port)));
-        }
-
+        let bound_ports = find_bound_ports(&claims);
         let is_in_nat_table = |forward: &PortForward| {
             nat.is_some_and(|nat| nat.elements.contains(&forward.nft_map_element()))
         };
-        for ((protocol, port), (tenant, service)) in claims.0 {
+
+        let FabricPortClaims(service_by_port) = claims;
+        for ((protocol, port), (tenant, service)) in service_by_port {
             let forwards = managed_networks.port_forwards_to_router(&tenant, protocol, port);
-            let publisher = published
-                .iter()
-                .find(|record| publishes_on_this_host(record, protocol, port));
-            let (local_user, is_open) = match publisher {
-                Some(record) => (Some(port_claims::describe_attachment(record)), false),
+            let local_user = LocalPortUser::find(published, &bound_ports, protocol, port);
+            let is_open = match local_user {
+                None => true,
+                Some(LocalPortUser::Attachment(_)) => false,
                 // Keep a port that is already forwarded to the service: otherwise any user of the
                 // host could take the port away from the service by binding a socket.
-                None if bound_ports.contains(&(protocol, port)) => (
-                    Some(UNNAMED_SOCKET_OWNER_TEXT.to_owned()),
-                    forwards.iter().any(is_in_nat_table),
-                ),
-                None => (None, true),
+                Some(LocalPortUser::Socket) => forwards.iter().any(is_in_nat_table),
             };
 
             if is_open {
-                if !forwards.iter().all(is_in_nat_table) {
-                    local_ports.needs_nat_update = true;
-                }
+                local_ports.needs_nat_update |= !forwards.iter().all(is_in_nat_table);
                 local_ports.forwards.extend(forwards);
             }
-            if let Some(holder) = local_user {
+            if let Some(local_user) = local_user {
                 local_ports.conflicts.push(FabricPortConflict {
                     protocol,
                     port,
                     tenant,
                     service,
-                    holder,
+                    holder: local_user.describe(),
                     is_open,
                 });
             }
@@ -145,7 +138,8 @@ impl LocalFabricPorts {
         }
 
         let managed_networks = lookup::read_managed_networks(ctx)?;
-        let nat = nft_diff::read_table(NAT_TABLE, true)?;
+        let with_elements = true;
+        let nat = nft_diff::read_table(NAT_TABLE, with_elements)?;
         Self::new(
             ctx,
             &managed_networks,
@@ -153,6 +147,48 @@ impl LocalFabricPorts {
             nat.as_ref(),
         )
     }
+}
+
+/// Whatever on this host competes with a service for a fabric-wide port.
+enum LocalPortUser<'r> {
+    Attachment(&'r AttachmentRecord),
+    Socket,
+}
+
+impl<'r> LocalPortUser<'r> {
+    fn find(
+        published: &'r [AttachmentRecord],
+        bound_ports: &BTreeSet<(PortProtocol, u16)>,
+        protocol: PortProtocol,
+        port: u16,
+    ) -> Option<Self> {
+        let mut records = published.iter();
+        if let Some(record) = records.find(|record| publishes_on_this_host(record, protocol, port))
+        {
+            return Some(Self::Attachment(record));
+        }
+        bound_ports
+            .contains(&(protocol, port))
+            .then_some(Self::Socket)
+    }
+
+    fn describe(&self) -> String {
+        match self {
+            Self::Attachment(record) => port_claims::describe_attachment(record),
+            Self::Socket => UNNAMED_SOCKET_OWNER_TEXT.to_owned(),
+        }
+    }
+}
+
+/// Returns the claimed ports to which a local socket is bound.
+fn find_bound_ports(FabricPortClaims(claims): &FabricPortClaims) -> BTreeSet<(PortProtocol, u16)> {
+    let mut bound_ports = BTreeSet::new();
+    for protocol in PortProtocol::ALL {
+        let is_claimed = |port| claims.contains_key(&(protocol, port));
+        let ports = listeners::list_bound_ports_matching(to_l4_protocol(protocol), &is_claimed);
+        bound_ports.extend(ports.into_iter().map(|port| (protocol, port)));
+    }
+    bound_ports
 }
 
 /// Returns whether an attachment publishes `port` on this host only.
@@ -192,43 +228,52 @@ pub fn find_ports_taken_on_this_host(ctx: &Context) -> Result<Vec<FabricPortConf
 
 /// Plans the change to a router's ingress table, which serves the fabric-wide ports. `hosts` is
 /// `None` if the tenant has no fabric-wide port, and `netns` is `None` if the router does not exist
-/// yet. `is_current` is false if the list of hosts may be stale.
+/// yet.
 pub(crate) fn plan_ingress_table_change(
     ctx: &Context,
-    TenantNameAndManagedNetworks {
-        managed_networks,
-        name: tenant,
-    }: TenantNameAndManagedNetworks<'_>,
+    tenant: TenantNameAndManagedNetworks<'_>,
     netns: Option<&Netns>,
     hosts: Option<&FabricHosts>,
-    is_current: bool,
+    is_host_list_current: bool,
 ) -> Result<Option<PlannedChange>> {
     let store = ctx.store_id()?;
-    let step_netns = HostOrRouterNetns::Router(names::router_netns_name(tenant, store));
     let existing = match netns {
-        Some(netns) => netns.run_inside(|| nft_diff::read_table(TABLE_NAME, false))??,
+        Some(netns) => read_ingress_chains(netns)?,
         None => None,
     };
-    let desired =
-        hosts.and_then(|hosts| managed_networks.build_ingress_table(tenant, hosts, store));
+    // Leave an existing table alone while the host list may be stale: the table may have rules for
+    // hosts that the list lacks.
+    if existing.is_some() && !is_host_list_current {
+        return Ok(None);
+    }
 
-    Ok(match (desired, existing) {
-        // Leave an existing table alone while the host list may be stale: the table may have rules
-        // for hosts that the list lacks.
-        (_, Some(_)) if !is_current => None,
-        (Some(desired), existing) => {
-            nft_diff::plan_table_change(&step_netns, existing, desired, Vec::new())
-        }
-        (None, existing) => existing.map(|_| {
-            let description =
-                format!("no port on every host needs the nftables table `{TABLE_NAME}`");
-            PlannedChange::from_step(
-                description,
-                &step_netns,
-                RouterStep::DelTable(TABLE_NAME, [].into()),
-            )
-        }),
-    })
+    let step_netns = HostOrRouterNetns::Router(names::router_netns_name(tenant.name, store));
+    let managed_networks = tenant.managed_networks;
+    let desired =
+        hosts.and_then(|hosts| managed_networks.build_ingress_table(tenant.name, hosts, store));
+    let Some(desired) = desired else {
+        return Ok(existing.is_some().then(|| plan_table_deletion(&step_netns)));
+    };
+
+    let translated_subnets = Vec::new();
+    Ok(nft_diff::plan_table_change(
+        &step_netns,
+        existing,
+        desired,
+        translated_subnets,
+    ))
+}
+
+/// Reads a router's ingress table, which has no set elements. Returns `None` if it is missing.
+fn read_ingress_chains(netns: &Netns) -> Result<Option<NftTableSnapshot>> {
+    let with_elements = false;
+    netns.run_inside(|| nft_diff::read_table(TABLE_NAME, with_elements))?
+}
+
+fn plan_table_deletion(netns: &HostOrRouterNetns) -> PlannedChange {
+    let description = format!("no port on every host needs the nftables table `{TABLE_NAME}`");
+    let step = RouterStep::DelTable(TABLE_NAME, BTreeSet::new());
+    PlannedChange::from_step(description, netns, step)
 }
 
 /// Plans the changes to an existing router whose tenant has gained its first fabric-wide port, or
@@ -246,9 +291,7 @@ pub(crate) fn plan_ingress_setup_or_teardown(
     }
 
     let needs_table = port_claims::read_fabric_port_claims(ctx)?.has_tenant(tenant);
-    let has_table = netns
-        .run_inside(|| nft_diff::read_table(TABLE_NAME, false))??
-        .is_some();
+    let has_table = read_ingress_chains(&netns)?.is_some();
     if has_table == needs_table {
         return Ok(Vec::new());
     }

@@ -2,6 +2,17 @@
 //! one at which a client's connection arrives. Its router sends the connection to a backend on any
 //! host, keeping the client's address. The backend's router records the ingress host in the
 //! connmark, and sends the replies back through that host.
+//!
+//! The chains of `build_ingress_table` do this in the backend's router:
+//!
+//! 1. `source` recognises an external client's packet from another host, and sets its fwmark.
+//!    `zones` then puts it into the conntrack zone of the ingress host.
+//! 2. `arriving` passes the packet to `senders`, which records the ingress host in the connmark.
+//! 3. `arriving`, or `own` for the router's own packets, copies that connmark to the fwmark of each
+//!    reply. The fwmark selects the route to the ingress host, and `leaving` clears it again.
+//!
+//! In the sending router, `forward` and `members` stop containers from posing as external clients,
+//! and `translate` gives the ingress host's own clients an address that is unique in the fabric.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -24,16 +35,25 @@ use netpipe_sys::route::static_route::StaticRoute;
 pub const TABLE_NAME: &str = "netpipe-ingress";
 
 /// The connmark of a connection that arrived through a published port. If the port was on another
-/// host, that host's number is added to this value.
+/// host, that host's number is added to this value. The plain value is also the fwmark of an
+/// external client's packet, until its connection has the connmark.
 pub(crate) const PUBLISHED_PORT_CONNMARK: u32 = 0x7000_0000;
 
 /// The priority that nft calls `mangle`.
 const MANGLE_PRIORITY: i32 = libc::NF_IP_PRI_MANGLE;
 
+/// The priority of the chain that marks external clients. It runs just before the router's source
+/// address check, which exempts the marked packets.
+const BEFORE_SOURCE_CHECK_PRIORITY: i32 = RAW_PRIORITY - 1;
+
+/// The bit that keeps the addresses of local clients apart from those of the uplinks.
+const LOCAL_CLIENT_ADDRESS_BIT: u128 = 1 << 32;
+
 fn connmark_for_ingress_host(host: u16) -> u32 {
     PUBLISHED_PORT_CONNMARK | u32::from(host)
 }
 
+/// Matches a connection that has arrived through a published port on any host.
 pub(crate) fn match_published_port_connmark() -> NftExpr {
     NftExpr::Mark(FwmarkExpr::ConnectionLike(PUBLISHED_PORT_CONNMARK))
 }
@@ -52,11 +72,12 @@ pub(crate) fn source_check_exemption_rule() -> NftRule {
 /// Returns the IPv6 source address that a host's local clients have when they reach backends on
 /// other hosts. No uplink has this address.
 fn local_client_snat_address(host: u16) -> Ipv6Addr {
-    let first = match names::uplink_supernet(IpFamily::V6).network() {
+    let uplinks_prefix = match names::uplink_supernet(IpFamily::V6).network() {
         IpAddr::V6(first) => first.to_bits(),
+        // The IPv6 supernet is never IPv4.
         IpAddr::V4(_) => 0,
     };
-    Ipv6Addr::from_bits(first | 1 << 32 | u128::from(host))
+    Ipv6Addr::from_bits(uplinks_prefix | LOCAL_CLIENT_ADDRESS_BIT | u128::from(host))
 }
 
 impl ManagedNetworks {
@@ -132,33 +153,49 @@ impl ManagedNetworks {
         store: StoreId,
     ) -> Option<NftTable> {
         let overlay = self.overlay.as_ref()?;
-        let senders = build_ingress_connmark_chain(overlay, hosts);
-        let zones = build_conntrack_zone_chain(overlay, hosts);
-        let members = self.build_member_source_check_chain(tenant);
+        let connmark_chain = build_ingress_connmark_chain(overlay, hosts);
+        let zone_chain = build_conntrack_zone_chain(overlay, hosts);
+        let source_check_chain = self.build_member_source_check_chain(tenant);
 
-        let source = build_external_client_rules(zones.name);
-        let arriving = build_prerouting_set_mark_nft_rules(senders.name);
-        let output = vec![build_reply_fwmark_rule()];
-        let translate = build_local_client_snat_rules(overlay);
+        let external_client_rules = build_external_client_rules(zone_chain.name);
+        let mark_rules = build_prerouting_set_mark_nft_rules(connmark_chain.name);
+        let own_reply_rules = vec![build_reply_fwmark_rule()];
+        let snat_rules = build_local_client_snat_rules(overlay);
 
         let to_other_host = || match_overlay_link(Destination);
         let from_container = match_not_ifname(Source, ROUTER_UPLINK_IFNAME);
-        let forward =
-            vec![rule!("to other hosts" => to_other_host(), from_container, Jump(members.name))];
+        let forward_rules = vec![
+            rule!("to other hosts" => to_other_host(), from_container, Jump(source_check_chain.name)),
+        ];
         // Clear the fwmark, which would otherwise influence the host's route for the tunnel packet.
         let clear_fwmark = NftExpr::Mark(FwmarkExpr::Set(0));
-        let leaving = vec![rule!("the mark stays here" => to_other_host(), clear_fwmark)];
+        let clear_mark_rules = vec![rule!("the mark stays here" => to_other_host(), clear_fwmark)];
 
         let chains = vec![
-            base_chain("source", NfHook::Prerouting, RAW_PRIORITY - 1, source),
-            base_chain("arriving", NfHook::Prerouting, MANGLE_PRIORITY, arriving),
-            base_chain("own", NfHook::Output, MANGLE_PRIORITY, output),
-            base_chain("forward", NfHook::Forward, FILTER_PRIORITY, forward),
-            base_chain("leaving", NfHook::Postrouting, MANGLE_PRIORITY, leaving),
-            base_chain("translate", NfHook::Postrouting, SRCNAT_PRIORITY, translate),
-            senders,
-            zones,
-            members,
+            base_chain(
+                "source",
+                NfHook::Prerouting,
+                BEFORE_SOURCE_CHECK_PRIORITY,
+                external_client_rules,
+            ),
+            base_chain("arriving", NfHook::Prerouting, MANGLE_PRIORITY, mark_rules),
+            base_chain("own", NfHook::Output, MANGLE_PRIORITY, own_reply_rules),
+            base_chain("forward", NfHook::Forward, FILTER_PRIORITY, forward_rules),
+            base_chain(
+                "leaving",
+                NfHook::Postrouting,
+                MANGLE_PRIORITY,
+                clear_mark_rules,
+            ),
+            base_chain(
+                "translate",
+                NfHook::Postrouting,
+                SRCNAT_PRIORITY,
+                snat_rules,
+            ),
+            connmark_chain,
+            zone_chain,
+            source_check_chain,
         ];
         Some(build_table(TABLE_NAME, store, chains))
     }
@@ -211,17 +248,18 @@ fn build_prerouting_set_mark_nft_rules(senders: &'static str) -> Vec<NftRule> {
         build_reply_fwmark_rule(),
         rule!("errors" => NftExpr::Connection(ConntrackExpr::Related), Accept),
     ];
-    for client in [
-        NftExpr::Mark(FwmarkExpr::Is(PUBLISHED_PORT_CONNMARK)),
-        Within(Source, next_hops),
-    ] {
+    // An external client has the fwmark. An IPv4 client on the ingress host itself has been
+    // masqueraded to that host's next hop address instead.
+    let external_client = NftExpr::Mark(FwmarkExpr::Is(PUBLISHED_PORT_CONNMARK));
+    let client_on_ingress_host = Within(Source, next_hops);
+    for client in [external_client, client_on_ingress_host] {
         rules.push(rule!("other hosts' ports" => match_overlay_link(Source), sent_by_client(), client, Jump(senders)));
     }
     rules
 }
 
-/// Builds the chain that records, in the connmark, which host has sent a packet. Drops packets from
-/// unknown hosts.
+/// Builds the chain that records, in the connmark, which host has sent a packet. The frame's source
+/// MAC identifies the host. Drops packets from unknown hosts, to which no reply could be routed.
 fn build_ingress_connmark_chain(overlay: &LocalOverlayConfig, hosts: &FabricHosts) -> NftChain {
     let record_sender = |number| {
         let from = NftExpr::Mark(FwmarkExpr::SentFrom(names::host_overlay_mac(number)));

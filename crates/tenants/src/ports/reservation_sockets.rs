@@ -1,8 +1,9 @@
 //! The sockets that the agent binds to published ports. They carry no traffic, and only stop other
-//! programs from binding those ports.
+//! programs from binding those ports. Start at `sync_sockets_with_published_ports`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::ops::RangeInclusive;
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::sync::{Mutex, OnceLock};
 
@@ -11,6 +12,7 @@ use crate::mesh::port_claims;
 use netpipe_base::{Result, lock_ignoring_poison};
 use netpipe_context::Context;
 use netpipe_registry::record::AttachmentRecord;
+use netpipe_registry::service::FabricPortClaims;
 use netpipe_spec::PortProtocol;
 use netpipe_sys::firewall::L4Protocol;
 use netpipe_sys::{fd_store, listeners, procfile};
@@ -23,9 +25,12 @@ const MAX_SOCKETS: u64 = 2048;
 /// systemd compares each socket that it receives with every socket that it already stores.
 const MAX_FD_STORE_PORTS: usize = 128;
 
-/// The reservation socket of each protocol and address. `None` means that another socket was using
-/// the port at the last attempt to bind it.
-type PortSockets = BTreeMap<(L4Protocol, SocketAddr), Option<OwnedFd>>;
+/// The protocol and the address of one reservation socket.
+type SocketKey = (L4Protocol, SocketAddr);
+
+/// The reservation sockets. `None` means that another socket was using the port at the last attempt
+/// to bind it.
+type PortSockets = BTreeMap<SocketKey, Option<OwnedFd>>;
 
 /// The agent's reservation sockets. Never initialised in any other process.
 static BOUND_SOCKETS: OnceLock<Mutex<PortSockets>> = OnceLock::new();
@@ -58,11 +63,58 @@ impl Drop for PortReservationGuard {
                 && let Some(socket) = socket
             {
                 let name = fd_store_name(protocol, address);
-                // Forget the guard, because dropping it would remove the socket from the store.
+                // Leak the handle of the stored socket, because dropping that handle would remove
+                // the socket from systemd's store.
                 std::mem::forget(fd_store::store_fd_for_next_process(&name, socket.as_fd()));
             }
         }
     }
+}
+
+/// Binds and closes reservation sockets to match the `published` ports. Does nothing unless this
+/// process is the agent. The caller must hold the routes lock.
+pub fn sync_sockets_with_published_ports(
+    ctx: &Context,
+    published: &[AttachmentRecord],
+) -> Result<()> {
+    let Some(sockets) = BOUND_SOCKETS.get() else {
+        return Ok(());
+    };
+
+    let desired = list_ports_to_bind(ctx, published)?;
+    let mut sockets = lock_ignoring_poison(sockets);
+    let mut inherited = take_sockets_of_previous_agent();
+
+    // Close the obsolete sockets first: a wildcard socket would block binding a single address on
+    // the same port.
+    sockets.retain(|key, _| desired.contains(key));
+    inherited.retain(|name, _| {
+        desired
+            .iter()
+            .any(|&(protocol, address)| fd_store_name(protocol, address) == *name)
+    });
+
+    // Reuse each existing socket, and bind the missing ones.
+    for (protocol, address) in desired {
+        let socket = sockets.entry((protocol, address)).or_default();
+        if socket.is_none() {
+            *socket = inherited
+                .remove(&fd_store_name(protocol, address))
+                .or_else(|| listeners::reserve_port_by_binding(protocol, address));
+        }
+    }
+    Ok(())
+}
+
+/// Takes over the sockets that the previous agent has left in systemd's store, by their names.
+fn take_sockets_of_previous_agent() -> BTreeMap<String, OwnedFd> {
+    let mut sockets = BTreeMap::new();
+    for name in fd_store::list_unclaimed_names(fd_store::RESERVED_PORT_FD_PREFIX) {
+        if let Some((socket, _)) = fd_store::claim_inherited_fd(&name) {
+            sockets.insert(name, socket);
+        }
+    }
+    sockets
 }
 
 /// Chooses the ports whose sockets are passed to the next agent, shortest ranges first. The next
@@ -89,53 +141,83 @@ fn fd_store_name(protocol: L4Protocol, address: SocketAddr) -> String {
     format!("{}{protocol:?}{address}", fd_store::RESERVED_PORT_FD_PREFIX).replace(':', "_")
 }
 
-/// Returns the ports that the agent should bind, preferring small ranges if there are too many.
-/// Leaves out the single-host ports of Podman and CNI runtimes. Those runtimes bind their ports
-/// themselves, some only after calling netpipe.
-fn list_ports_to_bind(ctx: &Context, published: &[AttachmentRecord]) -> Result<PortSockets> {
-    let mut claims = port_claims::read_fabric_port_claims(ctx)?.0;
-    // Skip a fabric-wide port that a local server already uses, so that the server can also bind it
-    // in the other IP family.
+/// Consecutive published ports.
+struct PublishedRange {
+    protocol: PortProtocol,
+    /// The host's address on which the ports are published, or `None` for all addresses.
+    address: Option<IpAddr>,
+    ports: RangeInclusive<u16>,
+}
+
+impl PublishedRange {
+    /// Returns two keys for each port: a wildcard in each IP family, or the range's address twice.
+    fn into_socket_keys(self) -> impl Iterator<Item = SocketKey> {
+        let protocol = to_l4_protocol(self.protocol);
+        let ips: [IpAddr; 2] = match self.address {
+            Some(ip) => [ip, ip],
+            None => [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()],
+        };
+        self.ports
+            .flat_map(move |port| ips.map(|ip| (protocol, SocketAddr::new(ip, port))))
+    }
+}
+
+/// Returns the sockets that the agent should bind, preferring small ranges if there are too many.
+fn list_ports_to_bind(
+    ctx: &Context,
+    published: &[AttachmentRecord],
+) -> Result<BTreeSet<SocketKey>> {
+    let mut ranges = list_free_fabric_ports(ctx)?;
+    ranges.extend(list_attachment_ports(published));
+    ranges.sort_by_key(|range| range.ports.len());
+
+    // Use at most a quarter of the process's file descriptors.
+    let limit = MAX_SOCKETS.min(procfile::raise_fd_limit() / 4);
+    let keys = ranges
+        .into_iter()
+        .flat_map(PublishedRange::into_socket_keys);
+    Ok(keys.take(limit as usize).collect())
+}
+
+/// Returns the fabric-wide ports, except those that a local server already uses. That server can
+/// then also bind its port in the other IP family.
+fn list_free_fabric_ports(ctx: &Context) -> Result<Vec<PublishedRange>> {
+    let FabricPortClaims(mut claims) = port_claims::read_fabric_port_claims(ctx)?;
     for protocol in PortProtocol::ALL {
         if claims.keys().any(|(claimed, _)| *claimed == protocol) {
-            let taken = listeners::list_bound_ports_matching(to_l4_protocol(protocol), &|port| {
-                claims.contains_key(&(protocol, port))
-            });
+            let is_claimed = |port| claims.contains_key(&(protocol, port));
+            let taken = listeners::list_bound_ports_matching(to_l4_protocol(protocol), &is_claimed);
             for port in taken {
                 claims.remove(&(protocol, port));
             }
         }
     }
 
-    let mut ranges: Vec<_> = claims
-        .into_keys()
-        .map(|(protocol, port)| (protocol, None, port..=port))
-        .collect();
+    let to_range = |(protocol, port)| PublishedRange {
+        protocol,
+        address: None,
+        ports: port..=port,
+    };
+    Ok(claims.into_keys().map(to_range).collect())
+}
+
+/// Returns the attachments' ports, except the single-host ports of Podman and CNI runtimes. Those
+/// runtimes bind their ports themselves, some only after calling netpipe.
+fn list_attachment_ports(published: &[AttachmentRecord]) -> Vec<PublishedRange> {
+    let mut ranges = Vec::new();
     for record in published.iter().filter(|record| !record.detaching) {
         let netpipe_binds = record.engine_network.is_none() || record.is_docker_endpoint();
-        let ports = record
-            .publish
-            .iter()
-            .filter(|port| netpipe_binds || port.fabric);
-        ranges.extend(ports.map(|port| (port.protocol, port.address, port.host_ports())));
+        for mapping in &record.publish {
+            if netpipe_binds || mapping.fabric {
+                ranges.push(PublishedRange {
+                    protocol: mapping.protocol,
+                    address: mapping.address,
+                    ports: mapping.host_ports(),
+                });
+            }
+        }
     }
-
-    ranges.sort_by_key(|(.., ports)| ports.len());
-    let sockets = ranges.into_iter().flat_map(|(protocol, address, ports)| {
-        // A port without an address needs a wildcard socket in each IP family.
-        let wildcards = [IpAddr::from([0; 4]), IpAddr::from([0_u16; 8])];
-        let ips = wildcards.map(|wildcard| address.unwrap_or(wildcard));
-        ports.flat_map(move |port| {
-            ips.map(|ip| (to_l4_protocol(protocol), SocketAddr::new(ip, port)))
-        })
-    });
-
-    // Use at most a quarter of the process's file descriptors.
-    let limit = MAX_SOCKETS.min(procfile::raise_fd_limit() / 4);
-    Ok(sockets
-        .take(limit as usize)
-        .map(|key| (key, None))
-        .collect())
+    ranges
 }
 
 /// Returns whether the agent has a socket for each port that it should bind, given the `published`
@@ -146,49 +228,14 @@ pub fn sockets_match_published_ports(
 ) -> Result<bool> {
     let desired = list_ports_to_bind(ctx, published)?;
     let sockets = BOUND_SOCKETS.get().map(lock_ignoring_poison);
-    let open = sockets
-        .iter()
-        .flat_map(|sockets| sockets.iter())
-        .filter_map(|(key, socket)| socket.as_ref().and(Some(key)));
-    Ok(open.eq(desired.keys())
-        && fd_store::list_unclaimed_names(fd_store::RESERVED_PORT_FD_PREFIX).is_empty())
-}
 
-/// Binds and closes reservation sockets to match the `published` ports. Does nothing unless this
-/// process is the agent. The caller must hold the routes lock.
-pub fn sync_sockets_with_published_ports(
-    ctx: &Context,
-    published: &[AttachmentRecord],
-) -> Result<()> {
-    let Some(sockets) = BOUND_SOCKETS.get() else {
-        return Ok(());
-    };
-
-    let mut desired = list_ports_to_bind(ctx, published)?;
-    let mut sockets = lock_ignoring_poison(sockets);
-    // Take over the sockets that the previous agent has left in systemd's store.
-    let names = fd_store::list_unclaimed_names(fd_store::RESERVED_PORT_FD_PREFIX).into_iter();
-    let claim =
-        |name: String| fd_store::claim_inherited_fd(&name).map(|(socket, _)| (name, socket));
-    let mut inherited = BTreeMap::from_iter(names.filter_map(claim));
-
-    // Close the obsolete sockets first: a wildcard socket would block binding a single address on
-    // the same port.
-    sockets.retain(|key, _| desired.contains_key(key));
-    inherited.retain(|name, _| {
-        desired
-            .keys()
-            .any(|&(protocol, address)| fd_store_name(protocol, address) == *name)
-    });
-
-    // Reuse each existing socket, and bind the missing ones.
-    for (&(protocol, address), socket) in &mut desired {
-        let existing = sockets.remove(&(protocol, address)).flatten();
-        let existing = existing.or_else(|| inherited.remove(&fd_store_name(protocol, address)));
-        *socket = existing.or_else(|| listeners::reserve_port_by_binding(protocol, address));
+    let mut bound = BTreeSet::new();
+    if let Some(sockets) = &sockets {
+        let open_sockets = sockets.iter().filter(|(_, socket)| socket.is_some());
+        bound.extend(open_sockets.map(|(key, _)| *key));
     }
-    *sockets = desired;
-    Ok(())
+    Ok(bound == desired
+        && fd_store::list_unclaimed_names(fd_store::RESERVED_PORT_FD_PREFIX).is_empty())
 }
 
 #[cfg(test)]

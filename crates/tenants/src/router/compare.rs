@@ -1,6 +1,11 @@
 //! Compares a tenant's router, which is a network namespace, with the desired state, and plans the
-//! changes. The router's uplink is its veth pair to the host, a VLAN link is a veth pair into a
-//! VLAN of a host bridge, and a port is the router's end of a container's veth pair.
+//! changes. Start at `plan_router_changes`.
+//!
+//! The router's uplink is its veth pair to the host, a VLAN link is a veth pair into a VLAN of a
+//! host bridge, and a port is the router's end of a container's veth pair. The desired state has
+//! two parts: `inside` for the router's namespace, and `outside` for the uplink's end on the host.
+//! Adding an object replaces any other with the same *replacement key*, such as a route to the same
+//! destination.
 
 use std::collections::BTreeSet;
 
@@ -26,96 +31,12 @@ use netpipe_registry::fabric::FabricHosts;
 use netpipe_registry::query::AttachmentFilter;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{IfName, TenantName};
+use netpipe_sys::link::Link;
 use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::netns::Netns;
 use netpipe_sys::netns::named_netns;
 use netpipe_sys::route::static_route;
 use netpipe_sys::{addr, sysctl};
-
-/// Returns whether a router looks complete: it has its links to the host, its bridges, and its
-/// nftables table, which is created last.
-pub(crate) fn router_has_links_and_nft_table(
-    ctx: &Context,
-    managed_networks: &ManagedNetworks,
-    tenant: &TenantName,
-) -> Result<bool> {
-    let Some(desired) = managed_networks.build_desired_router(tenant, ctx.store_id()?) else {
-        return Ok(false);
-    };
-    let Some(netns) = router::open_named_netns_if_exists(&desired.netns)? else {
-        return Ok(false);
-    };
-
-    let mut host = ctx.open_host_netlink()?;
-    let vlan_pairs = desired.vlan_links.iter().map(|vlan_link| &vlan_link.pair);
-    for pair in desired.uplink.iter().chain(vlan_pairs) {
-        if !links::find(&mut host, &pair.outside)?.is_some_and(|link| link.carrier) {
-            return Ok(false);
-        }
-    }
-
-    // Check the bridges too: the agent may not yet have added a network that another host has just
-    // created.
-    for object in &desired.inside {
-        if let NetnsConfigObject::Bridge(name) = object
-            && let Some(mut handle) = RouterNetnsHandle::open(&desired.netns)?
-            && links::find(&mut handle.netlink, name)?.is_none()
-        {
-            return Ok(false);
-        }
-    }
-
-    let table = netns.run_inside(|| nft_diff::read_table(ROUTER_TABLE, false))??;
-    Ok(table.is_some_and(|table| table.diff_against_desired(&desired.table).is_none()))
-}
-
-/// Returns whether the router's link `index` is in the desired state. A container's port must have
-/// exactly its desired addresses and routes. The loopback must have its service routes and no
-/// unexpected address. The cost does not grow with the number of other ports.
-pub fn is_container_veth_or_lo_in_sync(
-    ctx: &Context,
-    tenant: &TenantName,
-    index: u32,
-) -> Result<bool> {
-    let name = names::router_netns_name(tenant, ctx.store_id()?);
-    let managed_networks = lookup::read_managed_networks(ctx)?;
-    let Some(mut handle) = RouterNetnsHandle::open(&name)? else {
-        return Ok(false);
-    };
-    let Some(router_state) = handle.read_link_snapshot(index) else {
-        return Ok(false);
-    };
-    let netns = handle.netns;
-    drop(handle.netlink);
-
-    let link = &router_state.links[&index];
-    if link.is_loopback() {
-        let gateways = Vec::from_iter(
-            managed_networks
-                .networks_of_tenant(tenant)
-                .flat_map(|(_, spec)| &spec.gateways),
-        );
-        let mut addresses = router_state
-            .addresses
-            .iter()
-            .filter(|address| is_not_loopback_or_link_local6(address));
-        let has_only_gateways =
-            link.up && addresses.all(|address| gateways.contains(&&address.ip.ip()));
-        return Ok(has_only_gateways
-            && services::vips_have_routes_and_backends_veths(Some(&netns), &router_state, &[])?);
-    }
-
-    let routed = ctx
-        .registry()?
-        .find_attachments(&[AttachmentFilter::HostEnd(&link.name)])?;
-    let diff = NetnsDiff::new(
-        &name,
-        desired_container_veth_config(&managed_networks, &routed, &router_state),
-        Some(&netns),
-        &router_state,
-    )?;
-    Ok(!diff.desired.is_empty() && diff.plan_remaining_changes(true).is_empty())
-}
 
 /// Controls whether a plan may create or remove a router, and how thoroughly it compares the
 /// router.
@@ -139,6 +60,26 @@ pub(crate) enum RouterCreateOrRemovePolicy {
     Create,
 }
 
+impl RouterCreateOrRemovePolicy {
+    fn creates_unneeded_router(self) -> bool {
+        self == Self::Create
+    }
+
+    fn removes_router_with_containers(self) -> bool {
+        matches!(self, Self::Force | Self::Repair)
+    }
+
+    /// A caller that handles a single attachment converges that attachment's lists separately, and
+    /// needs no full comparison.
+    fn compares_all_access_lists(self) -> bool {
+        matches!(self, Self::None | Self::Force)
+    }
+
+    fn compares_all_services(self) -> bool {
+        matches!(self, Self::None | Self::Force | Self::Create)
+    }
+}
+
 /// Plans the changes that a tenant's router needs, in order. `removed_networks` are deleted
 /// networks whose VLAN links may still exist. If the tenant has no networks, plans the router's
 /// removal.
@@ -154,7 +95,7 @@ pub(crate) fn plan_router_changes(
     let mark = names::router_owner_mark(tenant, store);
     let mut handle = RouterNetnsHandle::open(&name)?;
     if handle.is_none()
-        && policy != RouterCreateOrRemovePolicy::Create
+        && !policy.creates_unneeded_router()
         && !lookup::host_needs_router_for_networks(ctx, managed_networks, tenant)?
     {
         return Ok(Vec::new());
@@ -166,6 +107,7 @@ pub(crate) fn plan_router_changes(
         Some(handle) => handle.read_snapshot()?,
         None => RouterNetlinkDump::default(),
     };
+
     // Delete the surplus links first, and the whole router if the tenant has no networks.
     let desired = managed_networks.build_desired_router(tenant, store);
     let mut changes = plan_extra_link_deletion(
@@ -177,10 +119,7 @@ pub(crate) fn plan_router_changes(
         removed_networks,
     );
     let Some(desired) = desired else {
-        let force = matches!(
-            policy,
-            RouterCreateOrRemovePolicy::Force | RouterCreateOrRemovePolicy::Repair
-        );
+        let force = policy.removes_router_with_containers();
         return Ok(plan_router_removal(name, &router_state, changes, force));
     };
 
@@ -219,26 +158,26 @@ fn plan_router_contents(
     desired: DesiredRouter,
     policy: RouterCreateOrRemovePolicy,
 ) -> Result<Vec<PlannedChange>> {
-    // Install the access lists before anything that forwards packets. A caller that handles a
-    // single attachment converges that attachment's lists separately, and needs no full comparison.
-    let full_comparison = matches!(
-        policy,
-        RouterCreateOrRemovePolicy::None | RouterCreateOrRemovePolicy::Force
-    );
-    let access_change = access::plan_access_table_change(ctx, snapshot, full_comparison)?;
+    // Install the access lists before anything that forwards packets.
+    let access_change =
+        access::plan_access_table_change(ctx, snapshot, policy.compares_all_access_lists())?;
     let mut changes = Vec::from_iter(access_change);
     changes.extend(plan_links_routes_and_tables(ctx, snapshot, desired)?);
 
-    // Insert the services before the router's main table, which must come last because its
-    // existence shows that the router is complete.
-    let table_position = changes
+    let service_changes =
+        services::plan_service_changes(ctx, snapshot, policy.compares_all_services())?;
+    insert_before_last_table_write(&mut changes, service_changes);
+    Ok(changes)
+}
+
+/// Inserts `additions` before the last change that writes an nftables table, or else at the end.
+/// The router's main table must come last, because its existence shows that the router is complete.
+fn insert_before_last_table_write(changes: &mut Vec<PlannedChange>, additions: Vec<PlannedChange>) {
+    let position = changes
         .iter()
         .rposition(PlannedChange::writes_nft_table)
         .unwrap_or(changes.len());
-    let compares_all_services = full_comparison || policy == RouterCreateOrRemovePolicy::Create;
-    let service_changes = services::plan_service_changes(ctx, snapshot, compares_all_services)?;
-    changes.splice(table_position..table_position, service_changes);
-    Ok(changes)
+    changes.splice(position..position, additions);
 }
 
 /// Plans the deletion of the router's uplink, VLAN links, tunnels and bridges that no network
@@ -351,7 +290,8 @@ fn desired_container_veth_config(
     objects
 }
 
-/// Plans the changes to a router's links, routes and small nftables tables.
+/// Plans the changes to a router's links and routes, and to its nftables tables except the two
+/// large ones, for access lists and services.
 fn plan_links_routes_and_tables(
     ctx: &Context,
     snapshot: &RouterSnapshot<'_>,
@@ -536,13 +476,13 @@ fn plan_small_nft_tables(
         )?);
     }
 
-    // Plan the `host-gateway` DNAT table. With `true`, its published ports are left to the agent,
-    // if one is running.
+    // An agent that is running keeps the published ports in the `host-gateway` table up to date.
+    let leaves_ports_to_agent = true;
     changes.push(host_member::host_gateway::plan_router_dnat_table_change(
         ctx,
         tenant_networks,
         routed,
-        true,
+        leaves_ports_to_agent,
     )?);
     changes.push(plan_router_nft_table_change(
         ctx, tenant, router, netns, &forwards,
@@ -604,62 +544,98 @@ fn plan_uplink_changes(
         return Ok(changes);
     };
 
-    // Read what the existing link has.
     let name: IfName = link.name.parse()?;
-    let addresses = addr::list_on_link(host, link.index)
-        .or_fail_with(|| format!("cannot read the addresses of `{name}`"))?;
-    let mut actual = change_plan::find_sysctls_already_set(&router.outside);
-    if link.up {
-        actual.insert(NetnsConfigObject::Up(name.clone()));
+    let actual = UplinkState::read(host, router, &link, &name)?;
+    changes.extend(plan_ipv6_forwarding_reset(router, &name));
+    for missing in router.outside.difference(&actual.objects) {
+        changes.push(PlannedChange::for_missing_object(
+            &HostOrRouterNetns::Host,
+            missing,
+        ));
     }
-    let to_object =
-        |address: &addr::InterfaceAddress| NetnsConfigObject::Address(name.clone(), address.ip);
-    actual.extend(addresses.iter().map(to_object));
-    actual.insert(NetnsConfigObject::Mtu(name.clone(), link.mtu));
+    changes.extend(plan_surplus_deletion(&router.outside, &actual.deletable));
+    Ok(changes)
+}
 
+/// What the uplink's end on the host currently has.
+struct UplinkState {
+    objects: BTreeSet<NetnsConfigObject>,
+    /// The addresses and routes among `objects` that netpipe deletes unless they are desired.
+    deletable: BTreeSet<NetnsConfigObject>,
+}
+
+impl UplinkState {
+    fn read(
+        host: &mut NetlinkSocket,
+        router: &DesiredRouter,
+        link: &Link,
+        name: &IfName,
+    ) -> Result<Self> {
+        let addresses = addr::list_on_link(host, link.index)
+            .or_fail_with(|| format!("cannot read the addresses of `{name}`"))?;
+        let mut objects = change_plan::find_sysctls_already_set(&router.outside);
+        objects.insert(NetnsConfigObject::Mtu(name.clone(), link.mtu));
+        if link.up {
+            objects.insert(NetnsConfigObject::Up(name.clone()));
+        }
+
+        let mut deletable = read_routes_to_tenant(host, link, name)?;
+        objects.extend(deletable.iter().cloned());
+        for address in &addresses {
+            let object = NetnsConfigObject::Address(name.clone(), address.ip);
+            if is_not_loopback_or_link_local6(address) {
+                deletable.insert(object.clone());
+            }
+            objects.insert(object);
+        }
+        Ok(Self { objects, deletable })
+    }
+}
+
+/// Returns the host's routes through the uplink to tenants' addresses. The administrator may have
+/// added other routes through the uplink, which are not compared.
+fn read_routes_to_tenant(
+    host: &mut NetlinkSocket,
+    uplink: &Link,
+    name: &IfName,
+) -> Result<BTreeSet<NetnsConfigObject>> {
     let mut routes = static_route::list_proto_static(host)
         .or_fail_with(|| "cannot read the host's routes".into())?;
-    // Compare only the routes to tenants' addresses, because the administrator may have added other
-    // routes through the uplink.
     routes.retain(|route| {
-        route.link == Some(link.index)
+        route.link == Some(uplink.index)
             && tenant_snat_range::private_to_link_local(route.to.ip()).is_some()
     });
-    let routes = routes
+    Ok(routes
         .iter()
-        .map(|route| NetnsConfigObject::Route(route.with_link(Some(name.clone()))));
-    actual.extend(routes.clone());
+        .map(|route| NetnsConfigObject::Route(route.with_link(Some(name.clone()))))
+        .collect())
+}
 
-    if let Some(reset) = plan_ipv6_forwarding_reset(router, &name) {
-        changes.push(reset);
-    }
-
-    let missing = router.outside.difference(&actual);
-    changes.extend(
-        missing.map(|object| PlannedChange::for_missing_object(&HostOrRouterNetns::Host, object)),
-    );
-
-    // Delete the surplus addresses and routes, unless adding a desired object replaces them.
-    let configured = addresses
-        .iter()
-        .filter(|address| is_not_loopback_or_link_local6(address))
-        .map(to_object);
-    let configured = BTreeSet::from_iter(routes.chain(configured));
+/// Plans to delete the host's `deletable` objects that are not `desired`, unless adding a desired
+/// object replaces them.
+fn plan_surplus_deletion(
+    desired: &BTreeSet<NetnsConfigObject>,
+    deletable: &BTreeSet<NetnsConfigObject>,
+) -> Vec<PlannedChange> {
     let replaced_keys = BTreeSet::from_iter(
-        router
-            .outside
+        desired
             .iter()
             .filter_map(NetnsConfigObject::replacement_key),
     );
-    let surplus = configured.difference(&router.outside).filter(|object| {
-        object
+
+    let mut changes = Vec::new();
+    for object in deletable.difference(desired) {
+        let is_replaced = object
             .replacement_key()
-            .is_none_or(|key| !replaced_keys.contains(&key))
-    });
-    changes.extend(
-        surplus.map(|object| PlannedChange::for_extra_object(&HostOrRouterNetns::Host, object)),
-    );
-    Ok(changes)
+            .is_some_and(|key| replaced_keys.contains(&key));
+        if !is_replaced {
+            changes.push(PlannedChange::for_extra_object(
+                &HostOrRouterNetns::Host,
+                object,
+            ));
+        }
+    }
+    changes
 }
 
 /// Returns all of the host's attachments that publish ports. Returns an empty list without reading
@@ -683,6 +659,103 @@ fn read_port_publishing_attachments(
         }
     }
     Ok(Vec::new())
+}
+
+/// Returns whether a router looks complete: it has its links to the host, its bridges, and its
+/// nftables table, which is created last.
+pub(crate) fn router_has_links_and_nft_table(
+    ctx: &Context,
+    managed_networks: &ManagedNetworks,
+    tenant: &TenantName,
+) -> Result<bool> {
+    let Some(desired) = managed_networks.build_desired_router(tenant, ctx.store_id()?) else {
+        return Ok(false);
+    };
+    let Some(netns) = router::open_named_netns_if_exists(&desired.netns)? else {
+        return Ok(false);
+    };
+
+    let mut host = ctx.open_host_netlink()?;
+    let vlan_pairs = desired.vlan_links.iter().map(|vlan_link| &vlan_link.pair);
+    for pair in desired.uplink.iter().chain(vlan_pairs) {
+        if !links::find(&mut host, &pair.outside)?.is_some_and(|link| link.carrier) {
+            return Ok(false);
+        }
+    }
+
+    // Check the bridges too: the agent may not yet have added a network that another host has just
+    // created.
+    for object in &desired.inside {
+        if let NetnsConfigObject::Bridge(name) = object
+            && let Some(mut handle) = RouterNetnsHandle::open(&desired.netns)?
+            && links::find(&mut handle.netlink, name)?.is_none()
+        {
+            return Ok(false);
+        }
+    }
+
+    let with_elements = false;
+    let table = netns.run_inside(|| nft_diff::read_table(ROUTER_TABLE, with_elements))??;
+    Ok(table.is_some_and(|table| table.diff_against_desired(&desired.table).is_none()))
+}
+
+/// Returns whether the router's link `index` is in the desired state. A container's port must have
+/// exactly its desired addresses and routes. The loopback must have its service routes and no
+/// unexpected address. The cost does not grow with the number of other ports.
+pub fn is_container_veth_or_lo_in_sync(
+    ctx: &Context,
+    tenant: &TenantName,
+    index: u32,
+) -> Result<bool> {
+    let name = names::router_netns_name(tenant, ctx.store_id()?);
+    let managed_networks = lookup::read_managed_networks(ctx)?;
+    let Some(mut handle) = RouterNetnsHandle::open(&name)? else {
+        return Ok(false);
+    };
+    let Some(router_state) = handle.read_link_snapshot(index) else {
+        return Ok(false);
+    };
+    // Only the namespace is needed from here on, so close the netlink socket.
+    let netns = handle.netns;
+    drop(handle.netlink);
+
+    let link = &router_state.links[&index];
+    if link.is_loopback() {
+        let no_attachments = [];
+        return Ok(link.up
+            && has_only_gateway_addresses(&managed_networks, tenant, &router_state)
+            && services::vips_have_routes_and_backends_veths(
+                Some(&netns),
+                &router_state,
+                &no_attachments,
+            )?);
+    }
+
+    let routed = ctx
+        .registry()?
+        .find_attachments(&[AttachmentFilter::HostEnd(&link.name)])?;
+    let desired = desired_container_veth_config(&managed_networks, &routed, &router_state);
+    let diff = NetnsDiff::new(&name, desired, Some(&netns), &router_state)?;
+    let are_remote_records_current = true;
+    Ok(!diff.desired.is_empty()
+        && diff
+            .plan_remaining_changes(are_remote_records_current)
+            .is_empty())
+}
+
+/// Returns whether each address that was added to the router's loopback is one of the gateways.
+fn has_only_gateway_addresses(
+    managed_networks: &ManagedNetworks,
+    tenant: &TenantName,
+    loopback_state: &RouterNetlinkDump,
+) -> bool {
+    let networks = managed_networks.networks_of_tenant(tenant);
+    let gateways = Vec::from_iter(networks.flat_map(|(_, spec)| &spec.gateways).copied());
+    loopback_state
+        .addresses
+        .iter()
+        .filter(|address| is_not_loopback_or_link_local6(address))
+        .all(|address| gateways.contains(&address.ip.ip()))
 }
 
 /// Plans the change to a router's main nftables table only. Plans nothing for a missing router,
@@ -727,14 +800,16 @@ fn plan_router_nft_table_change(
             )?);
     }
 
-    let (existing, translated) = match netns {
-        Some(netns) => (
-            netns.run_inside(|| nft_diff::read_table(ROUTER_TABLE, true))??,
-            router.translated,
-        ),
-        // A new router has no connections that began without NAT, so there are no stale flows to
-        // delete.
-        None => (None, Vec::new()),
+    let with_elements = true;
+    let existing = match netns {
+        Some(netns) => netns.run_inside(|| nft_diff::read_table(ROUTER_TABLE, with_elements))??,
+        None => None,
+    };
+    // A new router has no connections that began without NAT, so there are no stale flows to delete.
+    let translated = if netns.is_some() {
+        router.translated
+    } else {
+        Vec::new()
     };
     let step_netns = HostOrRouterNetns::Router(router.netns);
     Ok(nft_diff::plan_table_change(

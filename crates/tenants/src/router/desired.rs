@@ -1,5 +1,7 @@
 //! Computes the desired state of a tenant's router: a network namespace with a port for each routed
-//! container, a link into each VLAN, and an uplink to the host.
+//! container, a link into each VLAN, and an uplink to the host. Start at `build_desired_router`.
+//!
+//! Of a veth pair to the host, `inside` is the router's end and `outside` the host's end.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -12,7 +14,7 @@ use crate::managed_network::{ManagedNetworks, gateway_addresses};
 use crate::mesh::model::Mesh;
 use crate::{exit, underlay_firewall};
 use netpipe_plan::router::port::{build_route_object, port_master_and_up_objects};
-use netpipe_plan::router::{DesiredOverlayLink, NetnsConfigObject, names};
+use netpipe_plan::router::{DesiredOverlayLink, LocalOverlayConfig, NetnsConfigObject, names};
 use netpipe_spec::{IfName, Mac, NetworkName, NetworkSpec, StoreId, TenantName, VlanId};
 use netpipe_sys::firewall::IpFamily;
 use netpipe_sys::firewall::{NftExpr, NftTable};
@@ -95,6 +97,7 @@ pub struct DesiredRouter {
 impl DesiredRouter {
     /// Removes the rules that drop VXLAN packets which the host's table has not marked as verified.
     pub fn omit_vxlan_sender_checks(&mut self) {
+        // The host's table marks a verified packet with a priority, which only these rules test.
         let is_check = |term: &NftExpr| matches!(term, NftExpr::NotPriority(_));
         for table in self.rules_only_tables.iter_mut().chain([&mut self.table]) {
             for chain in &mut table.chains {
@@ -144,6 +147,24 @@ impl NetworkParts {
         });
     }
 
+    /// Adds the VXLAN link that joins a network's `bridge` to the other hosts' routers.
+    fn add_layer2_tunnel(
+        &mut self,
+        network: &NetworkName,
+        bridge: &IfName,
+        vni: u32,
+        overlay: &LocalOverlayConfig,
+        store: StoreId,
+    ) {
+        let name = names::layer2_vxlan_ifname(network);
+        self.inside
+            .extend(port_master_and_up_objects(&name, bridge));
+        // Give the link the MAC that every host's gateway has. VXLAN drops frames from its own MAC,
+        // so containers see only their local gateway.
+        let tunnel = overlay.desired_vxlan(name, vni, names::ROUTER_PORT_MAC, store);
+        self.tunnels.push(tunnel);
+    }
+
     /// Adds the gateway addresses and the routes of a network whose containers have routed ports.
     fn add_routed_network(&mut self, spec: &NetworkSpec) {
         for &gateway in &spec.gateways {
@@ -155,7 +176,10 @@ impl NetworkParts {
         // Add a blackhole route for each subnet, so that the router drops packets for unassigned
         // addresses and does not answer ARP for them.
         for &subnet in &spec.subnets {
-            self.inside.insert(build_route_object(subnet, None, None));
+            let no_link = None;
+            let no_gateway = None;
+            self.inside
+                .insert(build_route_object(subnet, no_link, no_gateway));
         }
     }
 }
@@ -177,7 +201,8 @@ impl ManagedNetworks {
         }
 
         for (network, spec) in self.networks_of_tenant(tenant) {
-            // A stretched network is one layer 2 segment across all hosts of the fabric.
+            // A stretched network is one layer 2 segment across all hosts of the fabric. Like a
+            // layer 2 network, it has a bridge in the router.
             let stretched = self.overlay.as_ref().zip(self.segments.get(network));
             let router_bridge =
                 (spec.layer2 || stretched.is_some()).then(|| names::layer2_bridge_ifname(network));
@@ -185,17 +210,12 @@ impl ManagedNetworks {
                 parts
                     .inside
                     .extend(desired_in_router_bridge_objects(bridge, spec));
-                if let Some((overlay, segment)) = stretched {
-                    // Give the network's VXLAN link the MAC that every host's gateway has. VXLAN
-                    // drops frames from its own MAC, so containers see only their local gateway.
-                    let name = names::layer2_vxlan_ifname(network);
-                    let vni = names::tenant_segment_to_vni(number, *segment);
-                    parts
-                        .inside
-                        .extend(port_master_and_up_objects(&name, bridge));
-                    let tunnel = overlay.desired_vxlan(name, vni, names::ROUTER_PORT_MAC, store);
-                    parts.tunnels.push(tunnel);
-                }
+            }
+            if let Some(bridge) = &router_bridge
+                && let Some((overlay, &segment)) = stretched
+            {
+                let vni = names::tenant_segment_to_vni(number, segment);
+                parts.add_layer2_tunnel(network, bridge, vni, overlay, store);
             }
 
             parts.add_vlan_link(network, spec, router_bridge.as_ref(), mark);
@@ -246,14 +266,9 @@ impl ManagedNetworks {
         let uplink = (!translated.is_empty()).then(new_uplink);
         let mut outside = BTreeSet::new();
         if let Some(pair) = &uplink {
-            self.collect_uplink_objects(
-                pair,
-                tenant,
-                number,
-                &translated,
-                &mut inside,
-                &mut outside,
-            );
+            let objects = self.build_uplink_objects(pair, tenant, number, &translated);
+            inside.extend(objects.inside);
+            outside = objects.outside;
         }
 
         let inputs = RouterTableInputs {
@@ -278,19 +293,15 @@ impl ManagedNetworks {
         })
     }
 
-    /// Adds the uplink's addresses, routes and settings to the desired state of the router's end
-    /// (`inside`) and of the host's end (`outside`). `subnets` are those with outbound access.
-    fn collect_uplink_objects(
+    /// Builds the uplink's addresses, routes and settings. `subnets` are those with outbound access.
+    fn build_uplink_objects(
         &self,
         pair: &RouterToHostVethPair,
         tenant: &TenantName,
         number: u16,
         subnets: &[IpNetwork],
-        inside: &mut BTreeSet<NetnsConfigObject>,
-        outside: &mut BTreeSet<NetnsConfigObject>,
-    ) {
-        add_desired_uplink_ip_config(pair, number, subnets, inside, outside);
-        let has_ipv4 = subnets.iter().any(IpNetwork::is_ipv4);
+    ) -> UplinkObjects {
+        let mut objects = UplinkObjects::with_ip_config(pair, number, subnets);
 
         // Give the uplink the fabric's MTU, so that containers can use jumbo frames as far as the
         // host.
@@ -299,28 +310,42 @@ impl ManagedNetworks {
             .map(|overlay| overlay.inner_mtu())
             .unwrap_or_default()
             .max(RouterToHostVethPair::DEFAULT_MTU);
-        inside.insert(NetnsConfigObject::Mtu(pair.inside.clone(), mtu));
-        outside.insert(NetnsConfigObject::Mtu(pair.outside.clone(), mtu));
+        objects
+            .inside
+            .insert(NetnsConfigObject::Mtu(pair.inside.clone(), mtu));
+        objects
+            .outside
+            .insert(NetnsConfigObject::Mtu(pair.outside.clone(), mtu));
 
-        let route = if has_ipv4 {
+        // The host has a route to the tenant if the tenant's IPv4 address on the host is private.
+        let has_ipv4 = subnets.iter().any(IpNetwork::is_ipv4);
+        let host_route = if has_ipv4 {
             self.snat_range.host_route_to_tenant(number)
         } else {
             None
         };
         if self.exits.contains_key(tenant) {
-            let families = subnets.iter().map(IpNetwork::is_ipv6);
-            inside.extend(families.map(|ipv6| {
-                exit::desired::kill_switch_multicast_mac_neighbour(&pair.inside, number, ipv6)
-            }));
-        } else if route.is_some() {
+            // Traffic must not bypass the tenant's exit. These entries stop it from leaving while
+            // the host lacks the exit's rules.
+            for subnet in subnets {
+                objects
+                    .inside
+                    .insert(exit::desired::kill_switch_multicast_mac_neighbour(
+                        &pair.inside,
+                        number,
+                        subnet.is_ipv6(),
+                    ));
+            }
+        } else if host_route.is_some() {
             // Add a static neighbour entry: the host ignores ARP from a link-local address that a
             // VPN's rules route elsewhere.
             let [host, _] = names::uplink_address_pair(number, IpFamily::V4);
             let neighbour =
                 NetnsConfigObject::Neighbour(pair.inside.clone(), host.ip(), pair.outside_mac);
-            inside.insert(neighbour);
+            objects.inside.insert(neighbour);
         }
-        outside.extend(route);
+        objects.outside.extend(host_route);
+        objects
     }
 
     fn build_arp_and_bridge_tables(&self, tenant: &TenantName, store: StoreId) -> Vec<NftTable> {
@@ -451,51 +476,87 @@ fn desired_sysctls(has_ipv6: bool) -> Vec<NetnsConfigObject> {
     sysctls
 }
 
-fn add_desired_uplink_ip_config(
-    pair: &RouterToHostVethPair,
-    number: u16,
-    subnets: &[IpNetwork],
-    inside: &mut BTreeSet<NetnsConfigObject>,
-    outside: &mut BTreeSet<NetnsConfigObject>,
-) {
-    let has_family = |ipv6| subnets.iter().any(|subnet| subnet.is_ipv6() == ipv6);
-    let on_host = |directory, name, value| {
-        NetnsConfigObject::new_link_sysctl(directory, &pair.outside, name, value)
-    };
+/// The desired state of the two ends of an uplink.
+struct UplinkObjects {
+    inside: BTreeSet<NetnsConfigObject>,
+    outside: BTreeSet<NetnsConfigObject>,
+}
 
-    let disable_ipv6 = if has_family(true) { "0" } else { "1" };
-    inside.insert(NetnsConfigObject::Up(pair.inside.clone()));
-    outside.extend([
-        NetnsConfigObject::Up(pair.outside.clone()),
-        on_host("ipv4/conf", "forwarding", "1"),
-        // Ports that are published on 127.0.0.1 need `route_localnet`. It is safe because a router
-        // forwards nothing to loopback addresses.
-        on_host("ipv4/conf", "route_localnet", "1"),
-        on_host("ipv6/conf", "accept_ra", "0"),
-        on_host("ipv6/conf", "disable_ipv6", disable_ipv6),
-    ]);
-    if has_family(true) {
-        // The host sends neighbour solicitations from a link-local address. Give it a static one,
-        // which is usable at once.
-        let link_local = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);
-        let link_local = names::build_ip_network(link_local.into(), 64);
-        outside.insert(NetnsConfigObject::Address(pair.outside.clone(), link_local));
-        outside.insert(on_host("ipv6/conf", "force_forwarding", "1"));
+impl UplinkObjects {
+    /// Returns the sysctls, addresses and routes for the IP families of `subnets`.
+    fn with_ip_config(
+        pair: &RouterToHostVethPair,
+        tenant_number: u16,
+        subnets: &[IpNetwork],
+    ) -> Self {
+        let has_ipv4 = subnets.iter().any(IpNetwork::is_ipv4);
+        let has_ipv6 = subnets.iter().any(IpNetwork::is_ipv6);
+        let mut objects = Self {
+            inside: BTreeSet::from([NetnsConfigObject::Up(pair.inside.clone())]),
+            outside: desired_host_end_settings(&pair.outside, has_ipv6),
+        };
+
+        if has_ipv4 {
+            objects.add_addresses_and_default_route(
+                pair,
+                tenant_number,
+                Ipv4Addr::UNSPECIFIED.into(),
+            );
+        }
+        if has_ipv6 {
+            objects.add_addresses_and_default_route(
+                pair,
+                tenant_number,
+                Ipv6Addr::UNSPECIFIED.into(),
+            );
+        }
+        objects
     }
 
-    let unspecified_ips: [IpAddr; 2] = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
-    for unspecified in unspecified_ips
-        .into_iter()
-        .filter(|unspecified| has_family(unspecified.is_ipv6()))
-    {
-        let [host, router] = names::uplink_address_pair(number, IpFamily::from_ip(unspecified));
-        outside.insert(NetnsConfigObject::Address(pair.outside.clone(), host));
-        inside.extend(address_and_subnet_route(&pair.inside, router));
+    /// Adds both ends' addresses, and the router's default route, in the family of `unspecified`.
+    fn add_addresses_and_default_route(
+        &mut self,
+        pair: &RouterToHostVethPair,
+        tenant_number: u16,
+        unspecified: IpAddr,
+    ) {
+        let [host, router] =
+            names::uplink_address_pair(tenant_number, IpFamily::from_ip(unspecified));
+        self.outside
+            .insert(NetnsConfigObject::Address(pair.outside.clone(), host));
+        self.inside
+            .extend(address_and_subnet_route(&pair.inside, router));
         let default = names::build_ip_network(unspecified, 0);
-        inside.insert(build_route_object(
+        self.inside.insert(build_route_object(
             default,
             Some(&pair.inside),
             Some(host.ip()),
         ));
     }
+}
+
+/// Returns the settings of the uplink's end on the host, `link`, that are the same for all tenants.
+fn desired_host_end_settings(link: &IfName, has_ipv6: bool) -> BTreeSet<NetnsConfigObject> {
+    let sysctl =
+        |directory, name, value| NetnsConfigObject::new_link_sysctl(directory, link, name, value);
+
+    let disable_ipv6 = if has_ipv6 { "0" } else { "1" };
+    let mut objects = BTreeSet::from([
+        NetnsConfigObject::Up(link.clone()),
+        sysctl("ipv4/conf", "forwarding", "1"),
+        // Ports that are published on 127.0.0.1 need `route_localnet`. It is safe because a router
+        // forwards nothing to loopback addresses.
+        sysctl("ipv4/conf", "route_localnet", "1"),
+        sysctl("ipv6/conf", "accept_ra", "0"),
+        sysctl("ipv6/conf", "disable_ipv6", disable_ipv6),
+    ]);
+    if has_ipv6 {
+        // The host sends neighbour solicitations from a link-local address. Give it a static one,
+        // which is usable at once.
+        let link_local = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);
+        let link_local = names::build_ip_network(link_local.into(), 64);
+        objects.insert(NetnsConfigObject::Address(link.clone(), link_local));
+        objects.insert(sysctl("ipv6/conf", "force_forwarding", "1"));
+    }
+    objects
 }

@@ -1,12 +1,15 @@
-//! Lets a router distinguish frames addressed to a container's neighbours from frames addressed to
-//! the gateway.
+//! Lets a router distinguish frames addressed to a container's neighbours, the other containers of
+//! its network, from frames addressed to the gateway.
 //!
-//! Proxy ARP replies with the port's MAC, which is also the gateway's MAC. So a container's route
-//! via a neighbour, such as a VPN container, would lead to the router, which would send the packets
-//! out through the host. These nftables tables give neighbours a different MAC in ARP replies, and
-//! accept frames for that MAC only within the sender's network.
+//! The router answers ARP for all containers with the port's MAC, which is also the gateway's MAC.
+//! Say that a container has a default route via a VPN container. Its frames would look like frames
+//! for the gateway, and the router would send them out through the host, past the VPN. So these
+//! nftables tables give neighbours a different MAC in ARP replies, and accept frames for that MAC
+//! only within the sender's network.
 
-use ipnetwork::IpNetwork;
+use std::net::IpAddr;
+
+use ipnetwork::{IpNetwork, Ipv4Network};
 
 use crate::nft::{FILTER_PRIORITY, RAW_PRIORITY, base_chain, build_table, regular_chain, rule};
 use netpipe_plan::router::names::PROXY_ARP_MAC;
@@ -24,51 +27,68 @@ pub(crate) fn build_nft_tables<'s>(
     store: StoreId,
     routed: impl Iterator<Item = &'s NetworkSpec>,
 ) -> [NftTable; 2] {
-    let mut same_network_rules = Vec::new();
-    let mut gateway_rules = Vec::new();
-    let mut rewrite_rules = Vec::new();
+    let networks = Vec::from_iter(routed);
+    [
+        build_frame_filter_table(store, &networks),
+        build_arp_rewrite_table(store, &networks),
+    ]
+}
 
-    // For each network, build the rules that accept frames within it, and the rules that rewrite
-    // ARP replies for all of its addresses except the gateway.
-    for spec in routed {
-        let subnets = || spec.subnets.iter().copied().filter(IpNetwork::is_ipv4);
-        for (from, to) in subnets().flat_map(|from| subnets().map(move |to| (from, to))) {
-            let from = Within(Source, from);
-            let to = Within(Destination, to);
-            same_network_rules
-                .push(rule!("one network" => to, from, NftExpr::SetPacketTypeHost, Accept));
-        }
-        for gateway in &spec.gateways {
-            if let std::net::IpAddr::V4(ip) = *gateway {
-                gateway_rules.push(rule!("the gateway" => NftExpr::ArpSender(ip, 32), Accept));
-            }
-        }
-        for subnet in subnets() {
-            if let IpNetwork::V4(subnet) = subnet {
-                let sender = NftExpr::ArpSender(subnet.ip(), subnet.prefix());
-                rewrite_rules
-                    .push(rule!("neighbours" => sender, NftExpr::SetArpSender(PROXY_ARP_MAC)));
+/// Builds the table that lets a frame for `PROXY_ARP_MAC` pass only within one network.
+fn build_frame_filter_table(store: StoreId, networks: &[&NetworkSpec]) -> NftTable {
+    let mut rules = Vec::new();
+    for spec in networks {
+        for source in ipv4_subnets(spec) {
+            for destination in ipv4_subnets(spec) {
+                let from = Within(Source, source.into());
+                let to = Within(Destination, destination.into());
+                // The MAC is a multicast one. The router forwards only frames addressed to itself.
+                let treat_as_unicast = NftExpr::SetPacketTypeHost;
+                rules.push(rule!("one network" => to, from, treat_as_unicast, Accept));
             }
         }
     }
+    // Any other frame uses a container as its gateway, which the router cannot honour.
+    rules.push(rule!("a container is no gateway" => NftExpr::Drop));
 
-    same_network_rules.push(rule!("a container is no gateway" => NftExpr::Drop));
-    let same_network_chain = regular_chain("inside", same_network_rules);
-    let dispatch = rule!("neighbours" => NftExpr::ToMac(PROXY_ARP_MAC), NftExpr::Jump(same_network_chain.name));
-    let frame_chains = vec![
+    let same_network_chain = regular_chain("inside", rules);
+    let to_neighbour = NftExpr::ToMac(PROXY_ARP_MAC);
+    let dispatch = rule!("neighbours" => to_neighbour, NftExpr::Jump(same_network_chain.name));
+    let chains = vec![
         base_chain("frames", NfHook::Prerouting, RAW_PRIORITY, vec![dispatch]),
         same_network_chain,
     ];
+    build_table(NEIGHBOURS_NFT_TABLE, store, chains)
+}
 
-    let arp_chains = vec![base_chain(
+/// Builds the table that puts `PROXY_ARP_MAC` into the ARP replies for all but the gateways.
+fn build_arp_rewrite_table(store: StoreId, networks: &[&NetworkSpec]) -> NftTable {
+    let mut rules = Vec::new();
+    for gateway in networks.iter().flat_map(|spec| &spec.gateways) {
+        if let IpAddr::V4(ip) = *gateway {
+            rules.push(rule!("the gateway" => NftExpr::ArpSender(ip, 32), Accept));
+        }
+    }
+    for subnet in networks.iter().flat_map(|spec| ipv4_subnets(spec)) {
+        let sender = NftExpr::ArpSender(subnet.ip(), subnet.prefix());
+        rules.push(rule!("neighbours" => sender, NftExpr::SetArpSender(PROXY_ARP_MAC)));
+    }
+
+    let chains = vec![base_chain(
         "answers",
         NfHook::Output,
         FILTER_PRIORITY,
-        [gateway_rules, rewrite_rules].concat(),
+        rules,
     )];
-    let arp = NftTable {
+    NftTable {
         family: NftFamily::Arp,
-        ..build_table(NEIGHBOURS_NFT_TABLE, store, arp_chains)
-    };
-    [build_table(NEIGHBOURS_NFT_TABLE, store, frame_chains), arp]
+        ..build_table(NEIGHBOURS_NFT_TABLE, store, chains)
+    }
+}
+
+fn ipv4_subnets(spec: &NetworkSpec) -> impl Iterator<Item = Ipv4Network> {
+    spec.subnets.iter().filter_map(|subnet| match subnet {
+        IpNetwork::V4(subnet) => Some(*subnet),
+        IpNetwork::V6(_) => None,
+    })
 }

@@ -1,4 +1,6 @@
 //! Plans the bridges of managed networks, and the veth pairs that connect a router to their VLANs.
+//! A router is a tenant's network namespace. An `AttachPoint` is here a Linux or Open vSwitch
+//! bridge, which may not exist yet.
 
 use std::collections::BTreeSet;
 
@@ -66,6 +68,7 @@ pub(crate) fn plan_bridge_setup(
         {
             bridge::finish_creation_steps(link, store, accept_ra().as_deref())?
         }
+        // An Open vSwitch bridge without a row in the database does not exist yet.
         AttachPoint::Ovs(switch) if switch.row.is_none() => {
             let mac = bridge::derive_bridge_mac(&ctx.host, name);
             ovs::create_bridge_steps(switch, store, mac, None, accept_ra().as_deref())
@@ -87,39 +90,16 @@ pub(crate) fn plan_veth_into_bridge_vlan(
     planned_bridges: &mut AlreadyPlannedBridges,
 ) -> (Option<PlannedChange>, bool) {
     let mut is_new = true;
-    let mut plan_steps = || {
-        let (attach_point, mut steps) =
-            plan_bridge_setup(ctx, host, &vlan_link.bridge, planned_bridges)?;
-        let host_end = veth_pair::plan_veth_pair(
-            host,
-            router,
-            router_state,
-            &vlan_link.pair,
-            link_kind::choose_link_mtu(&attach_point, None),
-        )?;
-        is_new = host_end.link.is_none();
+    let steps = plan_vlan_link_steps(
+        ctx,
+        host,
+        router,
+        router_state,
+        vlan_link,
+        planned_bridges,
+        &mut is_new,
+    );
 
-        let (steps_before, steps_after) = match &attach_point {
-            AttachPoint::Ovs(switch) => (
-                Vec::new(),
-                add_veth_to_ovs_vlan_steps(ctx, router, vlan_link, switch, is_new)?,
-            ),
-            _ => linux_bridge_port_steps(host, vlan_link, &attach_point, host_end.link.as_ref())?,
-        };
-        steps.extend(
-            steps_before
-                .into_iter()
-                .chain(host_end.steps)
-                .chain(steps_after),
-        );
-        // Bring the link up last, so that no frame passes while the port is in another VLAN.
-        if host_end.link.is_none_or(|link| !link.up) {
-            steps.push(Step::new_link_up(NetnsSide::Host, &vlan_link.pair.outside));
-        }
-        Ok(steps)
-    };
-
-    let steps: Result<Vec<Step>> = plan_steps();
     let network = &vlan_link.network;
     let bridge = &vlan_link.bridge;
     let vlan = vlan_link.vlan;
@@ -135,80 +115,148 @@ pub(crate) fn plan_veth_into_bridge_vlan(
     (change, is_new)
 }
 
-/// Returns the steps that put the host end of a router's VLAN link into a Linux bridge: those to
-/// run before the veth pair is created, and those to run after.
+/// Returns the steps that set up the bridge, the veth pair and its VLAN. Once the pair has been
+/// examined, sets `is_new` to whether it will be created, even if planning then fails.
+fn plan_vlan_link_steps(
+    ctx: &Context,
+    host: &mut NetlinkSocket,
+    router: &DesiredRouter,
+    router_state: &RouterNetlinkDump,
+    vlan_link: &RouterVlanLink,
+    planned_bridges: &mut AlreadyPlannedBridges,
+    is_new: &mut bool,
+) -> Result<Vec<Step>> {
+    let (attach_point, mut steps) =
+        plan_bridge_setup(ctx, host, &vlan_link.bridge, planned_bridges)?;
+    let requested_mtu = None;
+    let mtu = link_kind::choose_link_mtu(&attach_point, requested_mtu);
+    let host_end = veth_pair::plan_veth_pair(host, router, router_state, &vlan_link.pair, mtu)?;
+    *is_new = host_end.link.is_none();
+
+    if let AttachPoint::Ovs(switch) = &attach_point {
+        steps.extend(host_end.steps);
+        steps.extend(add_veth_to_ovs_vlan_steps(
+            ctx, router, vlan_link, switch, *is_new,
+        )?);
+    } else {
+        steps.extend(prepare_linux_bridge_steps(
+            host,
+            &vlan_link.bridge,
+            &attach_point,
+        )?);
+        let port_steps = linux_bridge_port_steps(
+            host,
+            vlan_link,
+            attach_point.host_link(),
+            host_end.link.as_ref(),
+        )?;
+        steps.extend(port_steps.before_creation);
+        steps.extend(host_end.steps);
+        steps.extend(port_steps.after_creation);
+    }
+
+    // Bring the link up last, so that no frame passes while the port is in another VLAN.
+    if host_end.link.is_none_or(|link| !link.up) {
+        steps.push(Step::new_link_up(NetnsSide::Host, &vlan_link.pair.outside));
+    }
+    Ok(steps)
+}
+
+/// Returns the steps that give the Linux bridge `name` VLAN filtering and its firewall rules.
+fn prepare_linux_bridge_steps(
+    host: &mut NetlinkSocket,
+    name: &IfName,
+    attach_point: &AttachPoint,
+) -> Result<Vec<Step>> {
+    let existing = attach_point.host_link();
+    let mut steps = Vec::new();
+    if !existing.is_some_and(|link| link.vlan_filtering) {
+        let has_filtering_option = false;
+        vlan_filtering::check_can_enable(host, attach_point, has_filtering_option).map_err(
+            |error| {
+                if existing.is_some_and(bridge::is_created_by_netpipe) {
+                    return error;
+                }
+                let command = format!("ip link set {name} type bridge vlan_filtering 1");
+                error.replace_hints(format!("turn it on: {command}"))
+            },
+        )?;
+        steps.push(Step::Vlan(VlanStep::new_enable_filtering(name)));
+    }
+
+    let nf_call = existing.map(|link| link.nf_call).unwrap_or_default();
+    let rules = firewall::missing_bridge_accept_rules(name.as_str(), nf_call)?;
+    if !rules.is_empty() {
+        steps.push(Step::AddRules(rules));
+    }
+    Ok(steps)
+}
+
+/// The steps to run before and after those that create a veth pair.
+#[derive(Default)]
+struct PortSteps {
+    before_creation: Vec<Step>,
+    after_creation: Vec<Step>,
+}
+
+/// Returns the steps that make the host end of a router's VLAN link a port of a Linux bridge, in
+/// the right VLAN. `bridge_link` and `host_end` are `None` if they do not exist yet.
 fn linux_bridge_port_steps(
     host: &mut NetlinkSocket,
     vlan_link: &RouterVlanLink,
-    attach_point: &AttachPoint,
+    bridge_link: Option<&Link>,
     host_end: Option<&Link>,
-) -> Result<(Vec<Step>, Vec<Step>)> {
-    let name = &vlan_link.bridge;
+) -> Result<PortSteps> {
     let port = &vlan_link.pair.outside;
-    let link = attach_point.host_link();
-    let mut steps_before = Vec::new();
-    let mut steps_after = Vec::new();
-
-    // Prepare the bridge: VLAN filtering, and the firewall's accept rules.
-    if !link.is_some_and(|link| link.vlan_filtering) {
-        vlan_filtering::check_can_enable(host, attach_point, false).map_err(|error| {
-            if link.is_some_and(bridge::is_created_by_netpipe) {
-                return error;
-            }
-            let command = format!("ip link set {name} type bridge vlan_filtering 1");
-            error.replace_hints(format!("turn it on: {command}"))
-        })?;
-        steps_before.push(Step::Vlan(VlanStep::new_enable_filtering(name)));
+    let mut steps = PortSteps::default();
+    if let Some(host_end) = host_end
+        && bridge_link.is_some_and(|link| host_end.master == Some(link.index))
+    {
+        let current_vlans = bridge_vlan::get_port_vlans(host, host_end.index)
+            .or_fail_with(|| format!("cannot read the VLANs of `{port}`"))?;
+        steps
+            .after_creation
+            .extend(set_access_vlan_step(vlan_link, current_vlans));
+        return Ok(steps);
     }
 
-    let rules = firewall::missing_bridge_accept_rules(
-        name.as_str(),
-        link.map(|link| link.nf_call).unwrap_or_default(),
-    )?;
-    if !rules.is_empty() {
-        steps_before.push(Step::AddRules(rules));
-    }
-
-    // Make the host end a port of the bridge, and set the port's VLANs.
-    let attached_end = host_end.filter(|host_end| {
-        host_end.master.is_some() && host_end.master == link.map(|link| link.index)
+    steps.after_creation.push(Step::SetMaster {
+        name: port.clone(),
+        master: Some(vlan_link.bridge.clone()),
+        before: None,
     });
-    let mut was_up = false;
-    let current_vlans = if let Some(host_end) = attached_end {
-        bridge_vlan::get_port_vlans(host, host_end.index)
-            .or_fail_with(|| format!("cannot read the VLANs of `{port}`"))?
-    } else {
-        was_up = host_end.is_some_and(|host_end| host_end.up);
-        steps_after.push(Step::SetMaster {
-            name: port.clone(),
-            master: Some(name.clone()),
-            before: None,
-        });
-        PortVlans::from_default_pvid(link.map_or(VlanId::new(1), |link| link.default_pvid))
-    };
-
-    let desired = PortVlans::for_access_port(vlan_link.vlan);
-    if current_vlans != desired {
-        steps_after.push(Step::Vlan(VlanStep::SetPortVlans {
-            port: port.clone(),
-            is_bridge_itself: false,
-            desired,
-            before: current_vlans,
-        }));
-    }
+    let default_vlan = bridge_link.map_or(VlanId::new(1), |link| link.default_pvid);
+    let initial_vlans = PortVlans::from_default_pvid(default_vlan);
+    steps
+        .after_creation
+        .extend(set_access_vlan_step(vlan_link, initial_vlans));
 
     // Keep the link down while it joins the bridge, because a new port starts in the default VLAN.
-    if was_up {
+    if host_end.is_some_and(|host_end| host_end.up) {
         let set_up = |up| {
             Step::Lan(HostIpConfigStep::SetAdmin {
                 name: port.clone(),
                 up,
             })
         };
-        steps_before.push(set_up(false));
-        steps_after.push(set_up(true));
+        steps.before_creation.push(set_up(false));
+        steps.after_creation.push(set_up(true));
     }
-    Ok((steps_before, steps_after))
+    Ok(steps)
+}
+
+/// Returns the step that puts the link's host end into its VLAN only, unless `current` does that.
+fn set_access_vlan_step(vlan_link: &RouterVlanLink, current: PortVlans) -> Option<Step> {
+    let desired = PortVlans::for_access_port(vlan_link.vlan);
+    if current == desired {
+        return None;
+    }
+    Some(Step::Vlan(VlanStep::SetPortVlans {
+        port: vlan_link.pair.outside.clone(),
+        is_bridge_itself: false,
+        desired,
+        before: current,
+    }))
 }
 
 fn add_veth_to_ovs_vlan_steps(

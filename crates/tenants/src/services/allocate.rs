@@ -20,7 +20,7 @@ use netpipe_spec::{NetworkName, NetworkSpec, ServiceName};
 
 type NamedNetworkRef<'n> = (&'n NetworkName, &'n NetworkSpec);
 
-/// The services that a change has created, or would create.
+/// The services that a change has created, or, before the change, those that it would create.
 #[derive(Debug, Default)]
 pub struct CreatedServiceIds(Vec<ServiceId>);
 
@@ -47,6 +47,146 @@ impl CreatedServiceIds {
             ));
         }
     }
+}
+
+/// Finds or creates each service of a backend, and fills in the services' addresses in `record`. If
+/// the store has lost a service, it is recreated with the addresses in `record`, provided that they
+/// are free. On failure, tries to remove the new services again.
+///
+/// The caller writes the record, and then calls [`recreate_services_if_removed`].
+pub fn ensure_backend_services(
+    ctx: &Context,
+    record: &mut AttachmentRecord,
+) -> Result<CreatedServiceIds> {
+    let mut created = CreatedServiceIds::default();
+    if record
+        .services()
+        .any(|service| service.addresses.is_empty())
+    {
+        if record.is_host_target() {
+            return Err(Error::usage("the host cannot be a backend of a service")
+                .with_hint("give the service to a container"));
+        }
+        check_named_network_allows_backends(ctx, &record.service_names(), record.network.as_ref())?;
+    }
+
+    let mut service_addresses = Vec::new();
+    for (id, service) in record.service_ids().zip(record.services()) {
+        match find_or_create_service(ctx, record, id, service, &mut created) {
+            Ok(addresses) => service_addresses.push(addresses),
+            Err(error) => {
+                // No router has the new services yet, so deleting their records is enough.
+                let is_new = |id: &ServiceId, _: &ServiceRecord| created.0.contains(id);
+                if !created.is_empty() {
+                    let _ = ctx.registry()?.remove_unused_services(is_new, &[]);
+                }
+                return Err(error);
+            }
+        }
+    }
+
+    let services = record
+        .backend
+        .iter_mut()
+        .flat_map(|backend| &mut backend.services);
+    for (service, addresses) in services.zip(service_addresses) {
+        service.addresses = addresses;
+    }
+    Ok(created)
+}
+
+/// Recreates a backend's services if `netpipe gc` has removed them before the backend's record was
+/// written. Once that record exists, `gc` keeps the services.
+pub fn recreate_services_if_removed(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
+    if record.backend.is_none() {
+        return Ok(());
+    }
+
+    let mut current = record.clone();
+    ensure_backend_services(ctx, &mut current)?;
+    let mut pairs = record.services().zip(current.services());
+    match pairs.find(|(before, current)| before != current) {
+        None => Ok(()),
+        Some((service, _)) => Err(Error::conflict(format!(
+            "another process has given service `{}` other addresses",
+            service.name
+        ))
+        .with_hint("try again")),
+    }
+}
+
+/// Returns the addresses of one service, creating the service if necessary and then adding it to
+/// `created`.
+fn find_or_create_service(
+    ctx: &Context,
+    backend: &AttachmentRecord,
+    id: ServiceId,
+    service: &ServiceNameAndVips,
+    created: &mut CreatedServiceIds,
+) -> Result<Vec<IpAddr>> {
+    let name = &service.name;
+    // A backend that has just joined the service has no record of its addresses yet.
+    let is_new_backend = service.addresses.is_empty();
+    let registry = ctx.registry()?;
+    // During an outage, trust the addresses in the record: the local copy of the store may be
+    // older.
+    if ctx.records.is_offline() && !is_new_backend {
+        return Ok(service.addresses.clone());
+    }
+
+    let (tenant, _) = &id;
+    for lost_races in 0..MAX_CAS_ATTEMPTS {
+        if let Some(existing) = registry.service(tenant, name)? {
+            return Ok(existing.addresses);
+        }
+        if let Some(outage) = ctx.records.outage_error() {
+            return Err(outage.with_prefix(&format!("cannot create service `{name}`")));
+        }
+        if is_new_backend {
+            FabricHosts::require_service_support(&find_hosts_on_older_release(ctx)?, name)?;
+        }
+
+        let networks = registry.readable_networks()?;
+        // Reuse the service addresses in the backend's record only on the first attempt. After a
+        // conflict, choose new ones, because the recorded addresses may be taken.
+        let record = if lost_races == 0
+            && let Some(restored) =
+                ServiceRecord::from_addresses(&networks, tenant, &service.addresses)
+        {
+            restored
+        } else {
+            choose_addresses_near_backend(ctx, backend, name, &networks, lost_races)?
+        };
+
+        if registry.add_service(&id, &record)? {
+            created.0.push(id);
+            return Ok(record.addresses);
+        }
+    }
+    Err(Error::failed("other processes keep taking the chosen addresses").with_hint("try again"))
+}
+
+/// Chooses addresses for the service `name` in the network of `backend`. If that network is full,
+/// first removes its unused services.
+fn choose_addresses_near_backend(
+    ctx: &Context,
+    backend: &AttachmentRecord,
+    name: &ServiceName,
+    networks: &NamedNetworkSpecs,
+    lost_races: u32,
+) -> Result<ServiceRecord> {
+    let network = find_attachment_network(backend, networks)
+        .filter(|(_, spec)| spec.tenant == backend.tenant);
+    let Some((network_name, spec)) = network else {
+        let reason = format!("service `{name}` cannot be created: its network was removed");
+        return Err(Error::conflict(reason).with_hint("see `netpipe network list`"));
+    };
+
+    let used = Vec::from_iter(backend.addresses.iter().map(IpNetwork::ip));
+    let backend_services = Vec::from_iter(backend.service_ids());
+    retry_after_reclaiming_addresses(ctx, network_name, &backend_services, || {
+        choose_service_addresses(ctx, name, (network_name, spec), &used, lost_races)
+    })
 }
 
 /// Returns the services among `names` that do not exist yet, and that a backend in `network` would
@@ -137,13 +277,11 @@ pub fn check_services_can_be_allocated(
     for name in names {
         if ctx.registry()?.service(tenant, name)?.is_none() {
             FabricHosts::require_service_support(&find_hosts_on_older_release(ctx)?, name)?;
-            let chosen = choose_service_addresses(ctx, name, network, &used, 0);
-            let is_full = chosen
-                .as_ref()
-                .is_err_and(|error| error.kind() == ErrorKind::Conflict);
+            let lost_races = 0;
+            let chosen = choose_service_addresses(ctx, name, network, &used, lost_races);
             // Do not fail the dry run if the full network has unused services: a real run would
             // free their addresses.
-            if is_full && has_unused_services(ctx, network_name)? {
+            if is_full(&chosen) && has_unused_services(ctx, network_name)? {
                 continue;
             }
             used.extend(chosen?.addresses);
@@ -173,173 +311,69 @@ fn find_attachment_network<'n>(
         .find(|(name, _)| record.network.as_ref() == Some(*name))
 }
 
-/// Finds or creates each service of a backend, and fills in the services' addresses in `record`. If
-/// the store has lost a service, it is recreated with the addresses in `record`, provided that they
-/// are free. On failure, tries to remove the new services again.
-///
-/// The caller writes the record, and then calls [`recreate_services_if_removed`].
-pub fn ensure_backend_services(
-    ctx: &Context,
-    record: &mut AttachmentRecord,
-) -> Result<CreatedServiceIds> {
-    let mut created = CreatedServiceIds::default();
-    if record
-        .services()
-        .any(|service| service.addresses.is_empty())
-    {
-        if record.is_host_target() {
-            return Err(Error::usage("the host cannot be a backend of a service")
-                .with_hint("give the service to a container"));
-        }
-        check_named_network_allows_backends(ctx, &record.service_names(), record.network.as_ref())?;
-    }
-
-    let mut service_addresses = Vec::new();
-    for (id, service) in record.service_ids().zip(record.services()) {
-        match find_or_create_service(ctx, record, (id, service), &mut created) {
-            Ok(addresses) => service_addresses.push(addresses),
-            Err(error) => {
-                // No router has the new services yet, so deleting their records is enough.
-                let is_new = |id: &ServiceId, _: &ServiceRecord| created.0.contains(id);
-                if !created.is_empty() {
-                    let _ = ctx.registry()?.remove_unused_services(is_new, &[]);
-                }
-                return Err(error);
-            }
-        }
-    }
-
-    let services = record
-        .backend
-        .iter_mut()
-        .flat_map(|backend| &mut backend.services);
-    for (service, addresses) in services.zip(service_addresses) {
-        service.addresses = addresses;
-    }
-    Ok(created)
-}
-
-/// Recreates a backend's services if `netpipe gc` has removed them before the backend's record was
-/// written. Once that record exists, `gc` keeps the services.
-pub fn recreate_services_if_removed(ctx: &Context, record: &AttachmentRecord) -> Result<()> {
-    if record.backend.is_none() {
-        return Ok(());
-    }
-
-    let mut current = record.clone();
-    ensure_backend_services(ctx, &mut current)?;
-    let mut pairs = record.services().zip(current.services());
-    match pairs.find(|(before, current)| before != current) {
-        None => Ok(()),
-        Some((service, _)) => Err(Error::conflict(format!(
-            "another process has given service `{}` other addresses",
-            service.name
-        ))
-        .with_hint("try again")),
-    }
-}
-
-/// Returns the addresses of one service, creating the service if necessary and then adding it to
-/// `created`.
-fn find_or_create_service(
-    ctx: &Context,
-    backend: &AttachmentRecord,
-    (id, ServiceNameAndVips { name, addresses }): (ServiceId, &ServiceNameAndVips),
-    created: &mut CreatedServiceIds,
-) -> Result<Vec<IpAddr>> {
-    let registry = ctx.registry()?;
-    // During an outage, trust the addresses in the record: the local copy of the store may be
-    // older.
-    if ctx.records.is_offline() && !addresses.is_empty() {
-        return Ok(addresses.clone());
-    }
-
-    let (tenant, _) = &id;
-    let used = Vec::from_iter(backend.addresses.iter().map(IpNetwork::ip));
-    for lost_races in 0..MAX_CAS_ATTEMPTS {
-        if let Some(existing) = registry.service(tenant, name)? {
-            return Ok(existing.addresses);
-        }
-        if let Some(outage) = ctx.records.outage_error() {
-            return Err(outage.with_prefix(&format!("cannot create service `{name}`")));
-        }
-        if addresses.is_empty() {
-            FabricHosts::require_service_support(&find_hosts_on_older_release(ctx)?, name)?;
-        }
-
-        let networks = registry.readable_networks()?;
-        // Reuse the service addresses in the backend's record only on the first attempt. After a
-        // conflict, choose new ones, because the recorded addresses may be taken.
-        let restored = if lost_races == 0 {
-            ServiceRecord::from_addresses(&networks, tenant, addresses)
-        } else {
-            None
-        };
-        let record = match (restored, find_attachment_network(backend, &networks)) {
-            (Some(restored), _) => restored,
-            (None, Some(network @ (network_name, spec))) if spec.tenant == backend.tenant => {
-                let backend_services = Vec::from_iter(backend.service_ids());
-                retry_after_reclaiming_addresses(ctx, network_name, &backend_services, || {
-                    choose_service_addresses(ctx, name, network, &used, lost_races)
-                })?
-            }
-            (None, _) => {
-                let reason = format!("service `{name}` cannot be created: its network was removed");
-                return Err(Error::conflict(reason).with_hint("see `netpipe network list`"));
-            }
-        };
-
-        if registry.add_service(&id, &record)? {
-            created.0.push(id);
-            return Ok(record.addresses);
-        }
-    }
-    Err(Error::failed("other processes keep taking the chosen addresses").with_hint("try again"))
-}
-
 /// Chooses a service's addresses: one free address of each IP family, from the top of its subnet,
 /// far from the addresses that `auto` and most users choose. `lost_races` counts the earlier
 /// choices that another process took first.
 fn choose_service_addresses(
     ctx: &Context,
     service: &ServiceName,
-    (name, spec): NamedNetworkRef<'_>,
+    (network_name, spec): NamedNetworkRef<'_>,
     used: &[IpAddr],
     lost_races: u32,
 ) -> Result<ServiceRecord> {
     let registry = ctx.registry()?;
-    let mut addresses = Vec::new();
-    for is_ipv6 in [false, true] {
-        // Use the first subnet of the family that is not full.
-        let mut chosen = Ok(Vec::new());
-        for subnet in spec
-            .subnets
-            .iter()
-            .filter(|subnet| subnet.is_ipv6() == is_ipv6)
-        {
-            let network = NetworkSpec {
-                subnets: vec![*subnet],
-                ..spec.clone()
-            };
-            let pool = AddressPool {
-                from_top: true,
-                ..AddressPool::new(name, &network, used)
-            };
-            chosen = pool.find_free_addresses(&registry, lost_races);
-            if !matches!(&chosen, Err(error) if error.kind() == ErrorKind::Conflict) {
-                break;
-            }
-        }
+    let choose_in_subnet = |subnet: IpNetwork| {
+        let network = NetworkSpec {
+            subnets: vec![subnet],
+            ..spec.clone()
+        };
+        let pool = AddressPool {
+            from_top: true,
+            ..AddressPool::new(network_name, &network, used)
+        };
+        pool.find_free_addresses(&registry, lost_races)
+    };
 
-        let error_context = format!("cannot give service `{service}` an address");
-        let chosen = chosen.map_err(|error| error.with_prefix(&error_context))?;
+    let (ipv4_subnets, ipv6_subnets): (Vec<_>, Vec<_>) =
+        spec.subnets.iter().copied().partition(IpNetwork::is_ipv4);
+    let mut addresses = Vec::new();
+    for subnets in [ipv4_subnets, ipv6_subnets] {
+        let chosen =
+            choose_in_first_subnet_with_room(&subnets, choose_in_subnet).map_err(|error| {
+                error.with_prefix(&format!("cannot give service `{service}` an address"))
+            })?;
         addresses.extend(chosen.iter().map(IpNetwork::ip));
     }
     Ok(ServiceRecord {
         version: RECORD_VERSION,
-        network: name.clone(),
+        network: network_name.clone(),
         addresses,
     })
+}
+
+/// Returns the result of `choose` for the first of `subnets` that is not full, or else for the last.
+/// Without subnets, chooses nothing.
+fn choose_in_first_subnet_with_room(
+    subnets: &[IpNetwork],
+    choose: impl Fn(IpNetwork) -> Result<Vec<IpNetwork>>,
+) -> Result<Vec<IpNetwork>> {
+    let Some((&last, earlier)) = subnets.split_last() else {
+        return Ok(Vec::new());
+    };
+    for &subnet in earlier {
+        let chosen = choose(subnet);
+        if !is_full(&chosen) {
+            return chosen;
+        }
+    }
+    choose(last)
+}
+
+/// Returns whether a choice of addresses has failed because no address is free.
+fn is_full<T>(choice: &Result<T>) -> bool {
+    choice
+        .as_ref()
+        .is_err_and(|error| error.kind() == ErrorKind::Conflict)
 }
 
 /// Runs `choose`. If it fails because the network is full, removes the network's unused services,
@@ -351,10 +385,7 @@ pub fn retry_after_reclaiming_addresses<T>(
     choose: impl Fn() -> Result<T>,
 ) -> Result<T> {
     let result = choose();
-    let is_full = result
-        .as_ref()
-        .is_err_and(|error| error.kind() == ErrorKind::Conflict);
-    if is_full && reclaim_unused_service_addresses(ctx, network, kept)? {
+    if is_full(&result) && reclaim_unused_service_addresses(ctx, network, kept)? {
         return choose();
     }
     result

@@ -1,5 +1,6 @@
 //! Compares a router's whole service table with the records of all hosts. A frontend is a service
-//! address or a published port, whose connections the table balances over backends.
+//! address or a published port, whose connections the table balances over backends. The mesh is the
+//! store's view of the other hosts. Start at `plan_service_changes`.
 
 use std::cell::OnceCell;
 use std::collections::BTreeSet;
@@ -42,12 +43,9 @@ pub(crate) fn plan_service_changes(
         return Ok(Vec::new());
     }
 
-    plan_tenant_nft_table_and_routes(
-        router,
-        ctx,
-        SERVICES_TABLE.open_in_netns(router.netns)?,
-        &OnceCell::new(),
-    )
+    let table = SERVICES_TABLE.open_in_netns(router.netns)?;
+    let empty_mesh_cache = OnceCell::new();
+    plan_tenant_nft_table_and_routes(ctx, router, table, &empty_mesh_cache)
 }
 
 /// Checks cheaply whether the service table agrees with the router's links and routes. Returns true
@@ -108,7 +106,7 @@ fn has_backend_without_port(
 }
 
 /// Returns whether a few small reads prove that the tenant has no services.
-fn tenant_has_no_services(router: &RouterSnapshot<'_>, ctx: &Context) -> Result<bool> {
+fn tenant_has_no_services(ctx: &Context, router: &RouterSnapshot<'_>) -> Result<bool> {
     let kv = ctx.records.kv()?;
     let has_backends = router
         .routed_attachments
@@ -132,19 +130,18 @@ fn tenant_has_no_services(router: &RouterSnapshot<'_>, ctx: &Context) -> Result<
     Ok(kv.get(&keys::node_enrolment_key(&ctx.host))?.is_some())
 }
 
-/// Returns the tenant's frontends (service addresses and published ports) with their remote and
-/// local backends. If the records of other hosts may be stale, also keeps the frontends and remote
-/// backends in `snapshot`, the kernel's current table.
+/// Returns the tenant's frontends with their remote and local backends. If the records of other
+/// hosts may be stale, also keeps the frontends and remote backends that `actual_table` has.
 fn desired_frontends(
-    router: &RouterSnapshot<'_>,
     ctx: &Context,
+    router: &RouterSnapshot<'_>,
     mesh_snapshot: &MeshSnapshot,
-    snapshot: &NftTableSnapshot,
+    actual_table: &NftTableSnapshot,
 ) -> Result<BackendsByFrontend> {
     let kept_frontends = if mesh_snapshot.is_current {
         BackendsByFrontend::default()
     } else {
-        BackendsByFrontend::from_set_elements(&snapshot.elements)
+        BackendsByFrontend::from_set_elements(&actual_table.elements)
     };
     let mesh_services = &mesh_snapshot.mesh.services;
     let unreachable = unreachable_hosts::read_from_state_file(&ctx.state_dir);
@@ -158,6 +155,7 @@ fn desired_frontends(
             && local_backends::router_port_if_healthy(record)
                 .is_some_and(|port| ports.contains(port))
     };
+    // Pair each local attachment with whether it should get new connections.
     let eligibility: Vec<_> = router
         .routed_attachments
         .iter()
@@ -176,21 +174,23 @@ fn desired_frontends(
 /// Plans the changes to a router's service table and service routes. `mesh_cache` keeps the other
 /// hosts' records, so that they are read only once for several routers.
 fn plan_tenant_nft_table_and_routes(
-    router: &RouterSnapshot<'_>,
     ctx: &Context,
+    router: &RouterSnapshot<'_>,
     table: Option<OpenNftTable>,
     mesh_cache: &OnceCell<MeshSnapshot>,
 ) -> Result<Vec<PlannedChange>> {
-    if table.is_none() && tenant_has_no_services(router, ctx)? {
+    if table.is_none() && tenant_has_no_services(ctx, router)? {
         return Ok(Vec::new());
     }
 
     tracing::debug!(tenant = %router.tenant, "comparing all services");
     let store = ctx.store_id()?;
+    // The desired frontends depend on the table's contents, so they are only known inside the
+    // callback, which passes their routes out.
     let mut desired_routes = BTreeSet::new();
     let change = SERVICES_TABLE.plan_full_sync(store, router.tenant, table, |actual| {
         let mesh_snapshot = get_or_read_mesh(ctx, mesh_cache)?;
-        let frontends = desired_frontends(router, ctx, mesh_snapshot, actual)?;
+        let frontends = desired_frontends(ctx, router, mesh_snapshot, actual)?;
         desired_routes = frontends.service_address_routes();
         if frontends.0.is_empty() {
             return Ok(None);
@@ -231,12 +231,8 @@ pub(super) fn converge_tenant_nft_table(
     mesh_cache: &OnceCell<MeshSnapshot>,
 ) -> Result<bool> {
     let changes = router_snapshot::with_freshly_read_snapshot(ctx, tenant, |router| {
-        plan_tenant_nft_table_and_routes(
-            router,
-            ctx,
-            SERVICES_TABLE.open_in_netns(router.netns)?,
-            mesh_cache,
-        )
+        let table = SERVICES_TABLE.open_in_netns(router.netns)?;
+        plan_tenant_nft_table_and_routes(ctx, router, table, mesh_cache)
     })?;
     ConvergePlan::from(changes).apply(ctx, None)
 }

@@ -1,9 +1,15 @@
 //! Rewrites only the frontends whose backends have changed in a router's service table. A frontend
 //! is a service address or a published port. The cost does not grow with the number of other
 //! services.
+//!
+//! `sync_services_of_local_attachments` handles this host's backends, and
+//! `apply_mesh_changes_to_frontends` those of other hosts. A *shared port* is published on this
+//! host only, by several backends of one service. The *hairpin set* holds the address of each
+//! active local backend, and so also shows whether an address is one.
 
 use std::cell::OnceCell;
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 
 use super::desired::{BackendOwnerHash, BackendsByFrontend, Frontend, hairpin_set_and_key};
 use super::table::{self, SERVICES_TABLE};
@@ -24,6 +30,94 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::TenantName;
 use netpipe_sys::firewall::{NftTableSnapshot, NftValue, OpenNftTable};
 use netpipe_sys::netlink::KernelResult;
+
+/// Converges the services of the local attachments in `records`, and of the attachments that they
+/// replace.
+pub(crate) fn sync_services_of_local_attachments(
+    ctx: &Context,
+    records: &[&AttachmentRecord],
+) -> Result<bool> {
+    let mut changed = false;
+    for (tenant, tenant_records) in group_attachments_by_tenant(records) {
+        let has_ports = tenant_records
+            .iter()
+            .any(|record| attachment_has_non_fabric_ports(record));
+        let has_backend = tenant_records.iter().any(|record| record.backend.is_some());
+        let affects_table =
+            has_backend || (has_ports && SERVICES_TABLE.open_for_tenant(ctx, tenant)?.is_some());
+        if affects_table {
+            let _lock = ctx.lock_services()?;
+            let plan = PartialTableReader::plan_frontend_changes(ctx, tenant, |reader| {
+                desired_attachment_frontends(ctx, reader, tenant, &tenant_records)
+            })?;
+            changed |= apply_or_resync_table(ctx, tenant, plan)?;
+        }
+    }
+    Ok(changed)
+}
+
+/// Removes a backend from its services. Called before the backend's link is removed.
+pub(crate) fn withdraw_backend(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
+    if record.backend.is_none() {
+        return Ok(false);
+    }
+
+    let leaving = AttachmentRecord {
+        detaching: true,
+        replaces: None,
+        ..record.clone()
+    };
+    sync_services_of_local_attachments(ctx, &[&leaving])
+}
+
+/// Returns whether the router's service table disagrees with a local attachment's record. Takes no
+/// lock.
+pub fn has_attachment_drift(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
+    let Some(tenant) = &record.tenant else {
+        return Ok(false);
+    };
+    if record.backend.is_none() {
+        return is_backend_in_table(ctx, tenant, record);
+    }
+
+    let plan = PartialTableReader::plan_frontend_changes(ctx, tenant, |reader| {
+        desired_attachment_frontends(ctx, reader, tenant, &[record])
+    })?;
+    match plan {
+        IncrementalPlan::Changes(changes) => Ok(!changes.is_empty()),
+        IncrementalPlan::NeedsFullSync => Ok(true),
+    }
+}
+
+/// Applies changes to services, and to other hosts' backends, to a tenant's router, in order.
+pub(crate) fn apply_mesh_changes_to_frontends(
+    ctx: &Context,
+    tenant: &TenantName,
+    changes: &[MeshChange],
+) -> Result<bool> {
+    let affected_frontends = Vec::from_iter(changes.iter().flat_map(|change| match change {
+        MeshChange::ServiceOpened(ip) => vec![Frontend::Address(*ip)],
+        MeshChange::BackendJoined(backend) | MeshChange::BackendLeft(backend) => {
+            backend.frontends().collect()
+        }
+        _ => Vec::new(),
+    }));
+    if affected_frontends.is_empty() {
+        return Ok(false);
+    }
+
+    // Taking the lock waits for any full comparison, or router creation, that read the store before
+    // these changes.
+    let _lock = ctx.lock_services()?;
+    let plan = PartialTableReader::plan_frontend_changes(ctx, tenant, |reader| {
+        let mut frontends = reader
+            .read_frontends(affected_frontends)
+            .or_fail_with(SERVICES_TABLE.read_error_message())?;
+        edit_frontends(ctx, &mut frontends, changes);
+        Ok(frontends)
+    })?;
+    apply_or_resync_table(ctx, tenant, plan)
+}
 
 /// Reads parts of a router's service table, and accumulates what has been read in `snapshot`.
 struct PartialTableReader {
@@ -128,20 +222,17 @@ impl PartialTableReader {
         after: &BackendsByFrontend,
         base_chains: impl Iterator<Item = &'f String>,
     ) -> KernelResult<()> {
-        let local_ips: BTreeSet<_> = before
-            .0
-            .iter()
-            .chain(&after.0)
-            .filter(|(frontend, _)| !frontend.is_published_port())
-            .flat_map(|(_, backends)| backends)
-            .filter(|(_, owner)| owner.is_local())
-            .map(|(target, _)| target.ip())
-            .collect();
+        let mut local_ips = local_backend_ips(before);
+        local_ips.extend(local_backend_ips(after));
         let mut keys = Vec::from_iter(local_ips.into_iter().map(hairpin_set_and_key));
+
+        // Each number of backends has a balancer chain, and a map element that jumps to it.
         let mut chains = Vec::from_iter(base_chains.cloned());
         for count in after.distinct_backend_counts() {
-            let ((chain, _), (verdict_map, jump)) = services::desired::build_balancer_chain(count);
-            chains.push(chain);
+            let (balancer, dispatch) = services::desired::build_balancer_chain(count);
+            let (chain_name, _rules) = balancer;
+            let (verdict_map, jump) = dispatch;
+            chains.push(chain_name);
             keys.push((verdict_map, jump.key));
         }
 
@@ -174,6 +265,22 @@ impl PartialTableReader {
         }
         Ok(eligibility)
     }
+}
+
+/// Returns the addresses of this host's backends behind the service addresses among `frontends`.
+fn local_backend_ips(BackendsByFrontend(frontends): &BackendsByFrontend) -> BTreeSet<IpAddr> {
+    let mut ips = BTreeSet::new();
+    for (frontend, backends) in frontends {
+        if frontend.is_published_port() {
+            continue;
+        }
+        for (target, owner) in backends {
+            if owner.is_local() {
+                ips.insert(target.ip());
+            }
+        }
+    }
+    ips
 }
 
 /// Applies an incremental plan to a service table. If the plan fails, perhaps because another
@@ -234,119 +341,82 @@ fn desired_attachment_frontends(
         }
     }
 
-    // Read the frontends that the attachments had before, and those that they have now.
-    let old_and_current_records = Vec::from_iter(records.iter().copied().chain(&current_records));
-    let backends = Vec::from_iter(
-        old_and_current_records
-            .iter()
-            .filter_map(|record| MeshBackend::from_record(record)),
-    );
-    let owners = BTreeSet::from_iter(
-        old_and_current_records
-            .iter()
-            .map(|record| BackendOwnerHash::for_local_attachment(record)),
-    );
-
-    // Read all shared ports, because one attachment's ports may shift other attachments to
-    // different uplink ports.
-    let has_local_ports = old_and_current_records
+    let all_versions = Vec::from_iter(records.iter().copied().chain(&current_records));
+    let has_host_ports = all_versions
         .iter()
         .any(|record| attachment_has_non_fabric_ports(record));
-    if has_local_ports {
-        reader
-            .read_shared_port_maps()
-            .or_fail_with(SERVICES_TABLE.read_error_message())?;
-    }
-    let mut frontends = reader
-        .read_frontends(backends.iter().flat_map(MeshBackend::frontends))
+    let mut frontends = read_frontends_of_attachments(reader, &all_versions, has_host_ports)
         .or_fail_with(SERVICES_TABLE.read_error_message())?;
 
     // Remove the changed attachments from their frontends, and add back those that still serve.
     let is_drained = is_this_host_drained(ctx)?;
+    let owners = BTreeSet::from_iter(
+        all_versions
+            .iter()
+            .map(|record| BackendOwnerHash::for_local_attachment(record)),
+    );
     frontends.remove_backends_if(|owner| owners.contains(&owner));
     let is_live = |record: &&AttachmentRecord| {
-        let is_detached = records
-            .iter()
-            .any(|other| other.detaching && other.owner == record.owner);
-        record.tenant.as_ref() == Some(tenant) && !is_detached
+        record.tenant.as_ref() == Some(tenant) && !is_marked_as_detaching(record, records)
     };
     let eligibility =
         reader.check_backend_eligibility(current_records.iter().filter(is_live), is_drained)?;
     local_backends::add_to_frontends(&mut frontends, &eligibility);
 
-    // Rebuild all frontends of shared host ports.
-    if has_local_ports {
+    if has_host_ports {
         let published = registry.attachments_publishing_ports()?;
         let eligibility =
             reader.check_backend_eligibility(published.iter().filter(is_live), is_drained)?;
-        frontends.remove_shared_port_frontends();
-        let managed_networks = lookup::read_managed_networks(ctx)?;
-        local_backends::add_to_shared_port_frontends(
-            &mut frontends,
-            managed_networks.for_tenant(tenant),
-            &published,
-            &eligibility,
-        );
+        rebuild_shared_ports(ctx, &mut frontends, tenant, &published, &eligibility)?;
     }
     Ok(frontends)
 }
 
-/// Converges the services of the local attachments in `records`, and of the attachments that they
-/// replace.
-pub(crate) fn sync_services_of_local_attachments(
-    ctx: &Context,
+/// Reads the frontends of which `records` are backends. With `has_host_ports`, also reads all shared
+/// ports, because one attachment's ports may shift other attachments to different uplink ports.
+fn read_frontends_of_attachments(
+    reader: &mut PartialTableReader,
     records: &[&AttachmentRecord],
-) -> Result<bool> {
-    let mut changed = false;
-    for (tenant, tenant_records) in group_attachments_by_tenant(records) {
-        let has_ports = tenant_records
+    has_host_ports: bool,
+) -> KernelResult<BackendsByFrontend> {
+    if has_host_ports {
+        reader.read_shared_port_maps()?;
+    }
+    let backends = Vec::from_iter(
+        records
             .iter()
-            .any(|record| attachment_has_non_fabric_ports(record));
-        let has_backend = tenant_records.iter().any(|record| record.backend.is_some());
-        let affects_table =
-            has_backend || (has_ports && SERVICES_TABLE.open_for_tenant(ctx, tenant)?.is_some());
-        if affects_table {
-            let _lock = ctx.lock_services()?;
-            let plan = PartialTableReader::plan_frontend_changes(ctx, tenant, |reader| {
-                desired_attachment_frontends(ctx, reader, tenant, &tenant_records)
-            })?;
-            changed |= apply_or_resync_table(ctx, tenant, plan)?;
-        }
-    }
-    Ok(changed)
+            .filter_map(|record| MeshBackend::from_record(record)),
+    );
+    reader.read_frontends(backends.iter().flat_map(MeshBackend::frontends))
 }
 
-/// Removes a backend from its services. Called before the backend's link is removed.
-pub(crate) fn withdraw_backend(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
-    if record.backend.is_none() {
-        return Ok(false);
-    }
-
-    let leaving = AttachmentRecord {
-        detaching: true,
-        replaces: None,
-        ..record.clone()
-    };
-    sync_services_of_local_attachments(ctx, &[&leaving])
+/// Returns whether the caller's version of `record`, among `changed_records`, is detaching.
+fn is_marked_as_detaching(
+    record: &AttachmentRecord,
+    changed_records: &[&AttachmentRecord],
+) -> bool {
+    changed_records
+        .iter()
+        .any(|changed| changed.detaching && changed.owner == record.owner)
 }
 
-/// Returns whether the router's service table disagrees with a local attachment's record. Takes no
-/// lock.
-pub fn has_attachment_drift(ctx: &Context, record: &AttachmentRecord) -> Result<bool> {
-    let Some(tenant) = &record.tenant else {
-        return Ok(false);
-    };
-    if record.backend.is_none() {
-        return is_backend_in_table(ctx, tenant, record);
-    }
-
-    let plan = PartialTableReader::plan_frontend_changes(ctx, tenant, |reader| {
-        desired_attachment_frontends(ctx, reader, tenant, &[record])
-    })?;
-    match plan {
-        IncrementalPlan::Changes(changes) => Ok(!changes.is_empty()),
-        IncrementalPlan::NeedsFullSync => Ok(true),
-    }
+/// Replaces all frontends of shared ports with those of the `published` attachments.
+fn rebuild_shared_ports(
+    ctx: &Context,
+    frontends: &mut BackendsByFrontend,
+    tenant: &TenantName,
+    published: &[AttachmentRecord],
+    eligibility: &[(&AttachmentRecord, bool)],
+) -> Result<()> {
+    frontends.remove_shared_port_frontends();
+    let managed_networks = lookup::read_managed_networks(ctx)?;
+    local_backends::add_to_shared_port_frontends(
+        frontends,
+        managed_networks.for_tenant(tenant),
+        published,
+        eligibility,
+    );
+    Ok(())
 }
 
 /// Returns whether a local attachment's first address is a backend of any service in the router's
@@ -366,36 +436,6 @@ fn is_backend_in_table(
     Ok(element
         .or_fail_with(SERVICES_TABLE.read_error_message())?
         .is_some())
-}
-
-/// Applies changes to services, and to other hosts' backends, to a tenant's router, in order.
-pub(crate) fn apply_mesh_changes_to_frontends(
-    ctx: &Context,
-    tenant: &TenantName,
-    changes: &[MeshChange],
-) -> Result<bool> {
-    let affected_frontends = Vec::from_iter(changes.iter().flat_map(|change| match change {
-        MeshChange::ServiceOpened(ip) => vec![Frontend::Address(*ip)],
-        MeshChange::BackendJoined(backend) | MeshChange::BackendLeft(backend) => {
-            backend.frontends().collect()
-        }
-        _ => Vec::new(),
-    }));
-    if affected_frontends.is_empty() {
-        return Ok(false);
-    }
-
-    // Taking the lock waits for any full comparison, or router creation, that read the store before
-    // these changes.
-    let _lock = ctx.lock_services()?;
-    let plan = PartialTableReader::plan_frontend_changes(ctx, tenant, |reader| {
-        let mut frontends = reader
-            .read_frontends(affected_frontends)
-            .or_fail_with(SERVICES_TABLE.read_error_message())?;
-        edit_frontends(ctx, &mut frontends, changes);
-        Ok(frontends)
-    })?;
-    apply_or_resync_table(ctx, tenant, plan)
 }
 
 /// Applies `changes` to `frontends`. Adds no backend of a host that is drained or unreachable.

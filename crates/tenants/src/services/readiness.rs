@@ -1,10 +1,10 @@
-//! Decides whether other hosts may trust the records of this host's backends and of its containers
-//! listed for discovery.
+//! Decides whether other hosts may trust the records of this host's service backends, and of its
+//! containers that are listed for discovery (netpipe's list of containers for proxies).
 //!
 //! After a power cut, the store still lists those containers as healthy. Until the records are
-//! corrected, the hub signals "not ready" in each reply to a probe. That signal is kernel state, so
-//! it needs neither a running agent nor the store, and even a very quick reboot cannot go
-//! unnoticed.
+//! corrected, the hub (the namespace with the fabric's tunnels) signals "not ready" in each reply
+//! to another host's ping. That signal is kernel state, so it needs neither a running agent nor the
+//! store, and even a very quick reboot cannot go unnoticed.
 
 use netpipe_base::Result;
 use netpipe_context::Context;
@@ -17,7 +17,7 @@ pub fn is_healthy_record_of_old_boot(record: &AttachmentRecord, boot: &str) -> b
     record.gets_new_connections() && record.boot_id != boot
 }
 
-/// Returns true unless a record from before the last reboot still shows one of this host's
+/// Returns whether this host is ready: no record from before the last reboot still shows one of its
 /// containers as healthy.
 ///
 /// During an outage the store cannot be corrected, so it is enough that a backend has restarted
@@ -26,26 +26,30 @@ pub fn is_healthy_record_of_old_boot(record: &AttachmentRecord, boot: &str) -> b
 pub fn has_no_stale_pre_reboot_health(ctx: &Context) -> Result<bool> {
     let current = ctx.registry()?.health_tracked_attachments()?;
     let boot = ctx.boot_id()?;
-    let has_restarted = |old: &AttachmentRecord| {
-        current.iter().any(|new| {
-            new.is_healthy_backend()
-                && (&new.tenant, &new.addresses) == (&old.tenant, &old.addresses)
-                && new.services().eq(old.services())
-        })
-    };
-
-    let pre_outage_values = ctx
-        .records
-        .read_pre_outage_values(&keys::one_host_attachments_prefix(&ctx.host))?;
     let is_stale = |record: &AttachmentRecord| is_healthy_record_of_old_boot(record, boot);
+    // During a store outage, other hosts still see the records as they were before the outage.
+    let own_prefix = keys::one_host_attachments_prefix(&ctx.host);
+    let pre_outage_values = ctx.records.read_pre_outage_values(&own_prefix)?;
     if current.iter().any(is_stale) {
         return Ok(false);
     }
 
-    // During a store outage, other hosts still see the records from before the outage. So each
-    // stale backend in those records must have restarted.
-    let mut pre_outage_backends = pre_outage_values
-        .iter()
-        .filter_map(|(key, value)| AttachmentRecord::decode_if_backend(key, value));
-    Ok(pre_outage_backends.all(|old| !is_stale(&old) || has_restarted(&old)))
+    for (key, value) in &pre_outage_values {
+        if let Some(backend) = AttachmentRecord::decode_if_backend(key, value)
+            && is_stale(&backend)
+            && !has_restarted(&backend, &current)
+        {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// Returns whether `current` has a healthy backend with the addresses and services of `old`.
+fn has_restarted(old: &AttachmentRecord, current: &[AttachmentRecord]) -> bool {
+    current.iter().any(|new| {
+        new.is_healthy_backend()
+            && (&new.tenant, &new.addresses) == (&old.tenant, &old.addresses)
+            && new.services().eq(old.services())
+    })
 }

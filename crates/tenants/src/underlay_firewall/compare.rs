@@ -1,4 +1,5 @@
-//! Compares the host's nftables table for the fabric with the desired table.
+//! Compares the host's nftables table for the fabric with the desired table. The membership is this
+//! host's own record of its fabric, and a host's `vtep` record has its tunnel endpoint.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -28,13 +29,16 @@ pub(crate) fn plan_host_table_change(
         return Ok(None);
     };
 
-    let existing = nft_diff::read_table(UNDERLAY_FIREWALL_TABLE, is_current)?;
+    // Set elements that are not read are not compared, so the sets stay as they are.
+    let with_elements = is_current;
+    let existing = nft_diff::read_table(UNDERLAY_FIREWALL_TABLE, with_elements)?;
     let store = ctx.store_id()?;
     let owner = table_owner_comment(store);
     if existing
         .as_ref()
         .is_some_and(|table| table.has_other_owner(&owner))
     {
+        // The error reads "another state directory VERB the nftables table".
         let verb = "of this host is in a fabric, and has";
         return Err(nft_diff::table_owned_by_other_store_error(
             UNDERLAY_FIREWALL_TABLE,
@@ -60,21 +64,26 @@ pub(crate) fn plan_host_table_change(
         &control_plane,
         store,
     );
+    let translated_subnets = Vec::new();
     Ok(nft_diff::plan_table_change(
         &HostOrRouterNetns::Host,
         existing,
         table,
-        Vec::new(),
+        translated_subnets,
     ))
 }
 
 /// Plans the deletion of the host's fabric table, unless it belongs to another store.
 pub(crate) fn plan_host_table_deletion(ctx: &Context) -> Result<Option<PlannedChange>> {
     let owner = table_owner_comment(ctx.store_id()?);
-    let existing = nft_diff::read_table(UNDERLAY_FIREWALL_TABLE, true)?
+    let with_elements = true;
+    let existing = nft_diff::read_table(UNDERLAY_FIREWALL_TABLE, with_elements)?
         .filter(|table| !table.has_other_owner(&owner));
+
+    // The description reads "nothing needs the nftables table".
+    let subject = "nothing";
     Ok(existing
-        .map(|table| nft_diff::plan_host_table_deletion(UNDERLAY_FIREWALL_TABLE, table, "nothing")))
+        .map(|table| nft_diff::plan_host_table_deletion(UNDERLAY_FIREWALL_TABLE, table, subject)))
 }
 
 /// Returns the external etcd's endpoints that are IP addresses. Host names are skipped, because
@@ -85,8 +94,13 @@ fn external_etcd_addresses(membership: &FabricMembership) -> Vec<SocketAddr> {
         .as_ref()
         .and_then(|etcd| KvClientConfig::parse_endpoints(&etcd.urls).ok());
     let urls = config.into_iter().flat_map(|config| config.endpoints);
-    urls.filter_map(|url| url.to_string().rsplit('/').next()?.parse().ok())
+    urls.filter_map(|url| parse_socket_address(&url.to_string()))
         .collect()
+}
+
+/// Parses the `IP:PORT` that follows the scheme of an endpoint's URL.
+fn parse_socket_address(url: &str) -> Option<SocketAddr> {
+    url.rsplit('/').next()?.parse().ok()
 }
 
 /// Returns the host's links that have a subnet which contains a host of the fabric, including this
@@ -97,7 +111,8 @@ fn find_fabric_lan_links(
     hosts: &FabricHosts,
 ) -> Result<BTreeSet<IfName>> {
     let mut netlink = ctx.open_host_netlink()?;
-    let host_ips = hosts.0.values().map(|(_, vtep)| vtep.address);
+    let FabricHosts(records_by_name) = hosts;
+    let host_ips = records_by_name.values().map(|(_, vtep)| vtep.address);
     let host_ips: Vec<IpAddr> = host_ips.chain([membership.local]).collect();
     let mut addresses = links::list_addresses(&mut netlink)?;
     addresses.retain(|address| host_ips.iter().any(|ip| address.ip.contains(*ip)));

@@ -2,7 +2,17 @@
 //! packets, and no tenant may reach the services of any host.
 //!
 //! The rules recognise the fabric's packets by their VNI or GRE key, so other tunnels on the same
-//! port are not affected.
+//! port are not affected. Start at `build_host_nft_table`, whose chains are:
+//!
+//! | Chain | Job |
+//! |---|---|
+//! | `source`, `forged` | drop arriving tunnel packets that fail the reverse path check |
+//! | `own` | keeps this host's tunnel packets out of conntrack, and on the right link |
+//! | `input` | accepts tunnel packets only from the fabric's hosts, and guards the host's services |
+//! | `forward`, `services` | keep tenants away from the other hosts' services |
+//! | `leaving`, `routed` | drop tunnel packets that containers send through NAT |
+//!
+//! The `build_unverified_*` functions and `build_tenant_encap_drop_rule` build rules for routers.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -41,11 +51,16 @@ const MIN_TENANT_MARKER_TTL: u8 = 160;
 /// The offset of the VNI in a UDP packet that carries VXLAN (RFC 7348 section 5).
 const VXLAN_VNI_OFFSET: u32 = 12;
 
+/// The bits of a VNI's first byte that all of the fabric's VNIs have in common.
+const FABRIC_VNI_MASK: u8 = 0xf0;
+
 /// The offset of the key in a GRE header without a checksum (RFC 2890 section 2).
 const GRE_KEY_OFFSET: u32 = 4;
 
-/// The maximum number of connections from one address to the store: `[client port, peer port]`.
-const MAX_STORE_CONNECTIONS_PER_IP: [u32; 2] = [512, 64];
+/// The maximum number of connections from one address to the store's client port.
+const MAX_CLIENT_CONNECTIONS_PER_IP: u32 = 512;
+/// The maximum number of connections from one address to the store's peer port.
+const MAX_PEER_CONNECTIONS_PER_IP: u32 = 64;
 
 const LAN_LINKS_SET: &str = "lans";
 
@@ -67,6 +82,87 @@ pub struct ControlPlanePortsAndLanLinks {
 }
 
 const ANTI_SPOOF_RULE_COMMENT: &str = "no container sends as a host";
+
+/// Builds the host's nftables table for the fabric.
+pub fn build_host_nft_table(
+    overlay: &LocalOverlayConfig,
+    hosts: &FabricHosts,
+    control_plane: &ControlPlanePortsAndLanLinks,
+    store: StoreId,
+) -> NftTable {
+    let senders_set = build_nft_address_set("hosts", IpFamily::from_ip(overlay.local));
+    let store_limits = StoreConnectionLimits::new(control_plane);
+    let anti_spoof_chain = build_anti_spoof_chain();
+    let from_containers_chain = build_drop_from_containers_chain();
+    let tenant_to_host_chain = build_tenant_to_peer_host_chain(overlay, control_plane);
+
+    // The reverse path check asks whether "the way back" leads through the link of arrival.
+    let check_reverse_path = [NftExpr::NoTrack, Jump(anti_spoof_chain.name)];
+    let source_rules = Vec::from_iter(rule_for_tunnel_packets(
+        overlay,
+        "the way back",
+        &check_reverse_path,
+    ));
+    // WireGuard authenticates its senders itself, so it has no rules that check them.
+    let checks_senders = !source_rules.is_empty();
+
+    let mut input_rules = build_sender_check_rules(overlay, &senders_set);
+    input_rules.extend(build_host_service_rules());
+    input_rules.extend(store_limits.rules);
+
+    let chains = vec![
+        base_chain("source", NfHook::Prerouting, RAW_PRIORITY, source_rules),
+        base_chain(
+            "own",
+            NfHook::Output,
+            RAW_PRIORITY,
+            build_output_rules(overlay, control_plane),
+        ),
+        base_chain("input", NfHook::Input, FILTER_PRIORITY, input_rules),
+        base_chain(
+            "forward",
+            NfHook::Forward,
+            FILTER_PRIORITY,
+            build_forward_rules(control_plane, tenant_to_host_chain.name),
+        ),
+        base_chain(
+            "leaving",
+            NfHook::Postrouting,
+            AFTER_SRCNAT_PRIORITY,
+            build_rules_after_snat(overlay, from_containers_chain.name),
+        ),
+        anti_spoof_chain,
+        from_containers_chain,
+        tenant_to_host_chain,
+    ];
+
+    let mut elements = build_host_address_elements(hosts);
+    elements.extend(control_plane.lans.iter().map(build_lan_link_element));
+    if checks_senders {
+        elements.extend(build_sender_elements(overlay, hosts, &senders_set));
+    }
+
+    NftTable {
+        sets: list_sets(store_limits.sets, senders_set),
+        elements,
+        ..build_table(UNDERLAY_FIREWALL_TABLE, store, chains)
+    }
+}
+
+/// Returns the table's sets. `addresses` has every address of the fabric's hosts, while
+/// `senders_set` has only the other hosts' tunnel endpoints.
+fn list_sets(connection_count_sets: Vec<NftSet>, senders_set: NftSet) -> Vec<NftSet> {
+    let mut sets =
+        Vec::from(IpFamily::ALL.map(|family| build_nft_address_set("addresses", family)));
+    sets.extend(connection_count_sets);
+    sets.push(senders_set);
+    sets.push(NftSet::new(LAN_LINKS_SET, &[NftDataType::Link], &[]));
+    sets
+}
+
+fn build_lan_link_element(link: &IfName) -> SetElement {
+    SetElement::new(LAN_LINKS_SET, &[NftValue::Link(link.to_string())], &[])
+}
 
 fn build_lan_accept_rule() -> NftRule {
     rule!("a LAN of the fabric" => NftExpr::In(LAN_LINKS_SET.into(), vec![SetKeyField::Link(Source)]), Accept)
@@ -124,7 +220,11 @@ fn rule_for_tunnel_packets(
         FabricTransport::Wireguard => return None,
         FabricTransport::Vxlan => [
             NftExpr::Port(Udp, Destination, overlay.port?),
-            NftExpr::Bits(VXLAN_VNI_OFFSET, vec![0xf0], vec![names::VNI_HIGH_BYTE]),
+            NftExpr::Bits(
+                VXLAN_VNI_OFFSET,
+                vec![FABRIC_VNI_MASK],
+                vec![names::VNI_HIGH_BYTE],
+            ),
         ],
         FabricTransport::Gre => [
             NftExpr::Protocol(libc::IPPROTO_GRE as u8),
@@ -194,64 +294,6 @@ pub(crate) fn build_tenant_encap_drop_rule(overlay: &LocalOverlayConfig) -> Opti
     rule_for_tunnel_packets(overlay, ANTI_SPOOF_RULE_COMMENT, &terms)
 }
 
-/// Builds the host's nftables table for the fabric.
-pub fn build_host_nft_table(
-    overlay: &LocalOverlayConfig,
-    hosts: &FabricHosts,
-    control_plane: &ControlPlanePortsAndLanLinks,
-    store: StoreId,
-) -> NftTable {
-    let family = IpFamily::from_ip(overlay.local);
-    let senders_set = build_nft_address_set("hosts", family);
-    let anti_spoof_chain = build_anti_spoof_chain();
-    let from_containers_chain = build_drop_from_containers_chain();
-    let tenant_to_host_chain = build_tenant_to_peer_host_chain(overlay, control_plane);
-
-    let mut sets =
-        Vec::from(IpFamily::ALL.map(|family| build_nft_address_set("addresses", family)));
-
-    let arriving = [NftExpr::NoTrack, Jump(anti_spoof_chain.name)];
-    let source = Vec::from_iter(rule_for_tunnel_packets(overlay, "the way back", &arriving));
-    let output = build_output_rules(overlay, control_plane);
-    let input = build_input_rules(overlay, &senders_set, control_plane, &mut sets);
-    let forward = build_forward_rules(control_plane, tenant_to_host_chain.name);
-    let leaving = build_rules_after_snat(overlay, from_containers_chain.name);
-
-    // WireGuard authenticates its senders itself, so it has no rules that check them.
-    let checks_senders = !source.is_empty();
-    let mut elements = build_host_address_elements(hosts);
-    if checks_senders {
-        elements.extend(build_sender_elements(overlay, hosts, &senders_set));
-    }
-    for name in &control_plane.lans {
-        let key = [NftValue::Link(name.to_string())];
-        elements.insert(SetElement::new(LAN_LINKS_SET, &key, &[]));
-    }
-    sets.push(senders_set);
-    sets.push(NftSet::new(LAN_LINKS_SET, &[NftDataType::Link], &[]));
-
-    let chains = vec![
-        base_chain("source", NfHook::Prerouting, RAW_PRIORITY, source),
-        base_chain("own", NfHook::Output, RAW_PRIORITY, output),
-        base_chain("input", NfHook::Input, FILTER_PRIORITY, input),
-        base_chain("forward", NfHook::Forward, FILTER_PRIORITY, forward),
-        base_chain(
-            "leaving",
-            NfHook::Postrouting,
-            AFTER_SRCNAT_PRIORITY,
-            leaving,
-        ),
-        anti_spoof_chain,
-        from_containers_chain,
-        tenant_to_host_chain,
-    ];
-    NftTable {
-        sets,
-        elements,
-        ..build_table(UNDERLAY_FIREWALL_TABLE, store, chains)
-    }
-}
-
 /// Builds the rules for the tunnel packets that this host sends.
 fn build_output_rules(
     overlay: &LocalOverlayConfig,
@@ -277,13 +319,13 @@ fn build_output_rules(
 /// Builds the rules for tenants' packets to the fabric's hosts and to an external etcd.
 fn build_forward_rules(
     control_plane: &ControlPlanePortsAndLanLinks,
-    services_chain: &'static str,
+    tenant_to_host_chain: &'static str,
 ) -> Vec<NftRule> {
     let mut rules =
         vec![rule!("no tenant" => match_not_ifname(Source, UPLINK_IFNAME_PATTERN), Accept)];
     for family in IpFamily::ALL {
         let to_fabric_host = match_fabric_host_destination(family);
-        rules.push(rule!("other hosts" => to_fabric_host, Jump(services_chain)));
+        rules.push(rule!("other hosts" => to_fabric_host, Jump(tenant_to_host_chain)));
     }
     for endpoint in &control_plane.etcd {
         let to = NftExpr::Within(Destination, endpoint.ip().into());
@@ -296,13 +338,16 @@ fn build_forward_rules(
 /// Builds the rules that stop containers from sending or receiving tunnel packets through NAT.
 fn build_rules_after_snat(
     overlay: &LocalOverlayConfig,
-    routed_chain: &'static str,
+    from_containers_chain: &'static str,
 ) -> Vec<NftRule> {
+    // No tunnel runs over TCP, and a router's VXLAN link may send tunnel packets.
     let mut rules = vec![
         rule!("no transport" => NftExpr::Protocol(Tcp as u8), Accept),
         rule!("a router's own tunnel" => NftExpr::LinkKind(Source, "vxlan"), Accept),
     ];
-    if let Some(rule) = rule_for_tunnel_packets(overlay, "containers", &[Jump(routed_chain)]) {
+    if let Some(rule) =
+        rule_for_tunnel_packets(overlay, "containers", &[Jump(from_containers_chain)])
+    {
         rules.push(rule);
     }
 
@@ -368,19 +413,15 @@ fn build_tenant_to_peer_host_chain(
     let mark =
         |family| rule!("from a tenant" => NftExpr::SetHops(family, TENANT_MARKER_TTL), Accept);
     rules.extend(IpFamily::ALL.map(mark));
+    // These two rules are reached only on a kernel that cannot set the TTL.
     rules.push(rule!("answers" => Established, Accept));
     rules.push(rule!("the kernel cannot mark it" => Drop));
     regular_chain("services", rules)
 }
 
-/// Builds the rules of the host's `input` chain, and adds to `sets` the sets in which those rules
-/// count connections.
-fn build_input_rules(
-    overlay: &LocalOverlayConfig,
-    senders: &NftSet,
-    control_plane: &ControlPlanePortsAndLanLinks,
-    sets: &mut Vec<NftSet>,
-) -> Vec<NftRule> {
+/// Builds the `input` rules that accept tunnel packets from `senders`, mark them as verified, and
+/// drop all other tunnel packets.
+fn build_sender_check_rules(overlay: &LocalOverlayConfig, senders: &NftSet) -> Vec<NftRule> {
     let family = IpFamily::from_ip(overlay.local);
     let is_host = NftExpr::In(
         senders.name.clone(),
@@ -391,43 +432,60 @@ fn build_input_rules(
         NftExpr::SetPriority(VERIFIED_SENDER_SKB_PRIORITY),
         Accept,
     ];
-    let transport = [
+    let rules = [
         rule_for_tunnel_packets(overlay, "hosts of the fabric", &accept_verified),
         // This rule exists for its conntrack expression, which makes the kernel reassemble
         // fragments before any rule runs. So no fragment can hide the VNI.
         rule_for_tunnel_packets(overlay, "needs whole packets", &[NftExpr::Invalid, Drop]),
         rule_for_tunnel_packets(overlay, "strangers", &[Drop]),
     ];
+    rules.into_iter().flatten().collect()
+}
 
-    let mut rules = Vec::from_iter(transport.into_iter().flatten());
-    rules.push(rule!("answers" => Established, Accept));
+/// Builds the `input` rules that drop new connections which another host has marked as a tenant's.
+fn build_host_service_rules() -> Vec<NftRule> {
+    let mut rules = vec![rule!("answers" => Established, Accept)];
     for family in IpFamily::ALL {
         let is_from_tenant = NftExpr::Hops(family, MIN_TENANT_MARKER_TTL, TENANT_MARKER_TTL);
         rules.push(rule!("the host's own services" => is_from_tenant, Drop));
     }
+    rules
+}
 
-    // Limit the connections from each address to the built-in store.
-    let ports = control_plane.store_ports.into_iter().flatten();
-    for ((port, limit), stem) in ports
-        .zip(MAX_STORE_CONNECTIONS_PER_IP)
-        .zip(["clients", "members"])
-    {
+/// The `input` rules that limit the connections from each address to the built-in store, and the
+/// sets in which they count.
+#[derive(Default)]
+struct StoreConnectionLimits {
+    rules: Vec<NftRule>,
+    sets: Vec<NftSet>,
+}
+
+impl StoreConnectionLimits {
+    fn new(control_plane: &ControlPlanePortsAndLanLinks) -> Self {
+        let mut limits = Self::default();
+        if let Some([client_port, peer_port]) = control_plane.store_ports {
+            limits.add_port(client_port, MAX_CLIENT_CONNECTIONS_PER_IP, "clients");
+            limits.add_port(peer_port, MAX_PEER_CONNECTIONS_PER_IP, "members");
+        }
+        limits
+    }
+
+    fn add_port(&mut self, port: u16, limit: u32, set_stem: &str) {
         // Limit both families: a store member that listens on the IPv6 wildcard address accepts
         // IPv4 too.
         for family in IpFamily::ALL {
             let set = NftSet::new_dynamic(
-                NftSet::name_with_family_suffix(stem, family),
+                NftSet::name_with_family_suffix(set_stem, family),
                 NftDataType::Address(family),
             );
             let too_many =
                 NftExpr::OverConnLimit(set.name.clone(), ConnlimitGrouping::Client(family), limit);
-            let port = NftExpr::Port(Tcp, Destination, port);
+            let to_port = NftExpr::Port(Tcp, Destination, port);
             let is_remote = match_not_ifname(Source, "lo");
-            rules.push(
-                rule!("too many connections to the store" => port, is_remote, too_many, Drop),
+            self.rules.push(
+                rule!("too many connections to the store" => to_port, is_remote, too_many, Drop),
             );
-            sets.push(set);
+            self.sets.push(set);
         }
     }
-    rules
 }

@@ -1,5 +1,13 @@
 //! Builds the parts of the access list table that belong to no attachment: the sets, the chains
-//! that dispatch a packet to its list, and the networks' default lists.
+//! that dispatch a packet to its list, and the networks' default lists. Start at
+//! `build_base_ruleset`.
+//!
+//! A packet enters the chain `forward`. Unless its connection is already allowed, it goes to
+//! `judge`, which sends it to the server's inbound list. If the server is outside the tenant,
+//! `judge` sends it to `leaving` instead, and from there to the client's outbound list.
+//!
+//! In a *simultaneous open*, containers on two hosts both send first. The *reverse check* then
+//! applies a list with client and server swapped: see the module `simultaneous_open`.
 
 use ipnetwork::IpNetwork;
 
@@ -53,8 +61,9 @@ pub fn build_nft_table_skeleton(store: StoreId) -> NftTable {
 /// Builds the rules of the base chain, which skip the access lists for a connection that a server's
 /// inbound list has already allowed.
 ///
-/// That verdict depends only on the addresses and the table, so it can be reused. The exception is
-/// a connection that a new route sends to the uplink, where the client's outbound list decides.
+/// That verdict depends only on the addresses and the table, so it can be reused. A packet that
+/// leaves through the uplink, the router's link to the host, never skips the lists: a route change
+/// may have moved its server out of the tenant, and then the client's outbound list decides.
 fn build_forward_chain_nft_rules() -> Vec<NftRule> {
     build_skip_if_allowed_nft_rules(
         DISPATCH_CHAIN,
@@ -107,64 +116,93 @@ pub fn build_base_ruleset(
         chains: build_unmatched_packet_chains(),
         elements: lan.build_set_elements().into_iter().collect(),
     };
-    // Build a chain for each default list of each subnet.
+    let mut defaults = add_default_list_chains(&mut ruleset, managed_networks, tenant);
+    defaults.extend(
+        kept_defaults
+            .iter()
+            .map(|&(direction, subnet)| DefaultList { direction, subnet }),
+    );
+
+    let subnets_with_inbound_list = subnets_with_list(&defaults, AccessDirection::In);
+    ruleset
+        .chains
+        .extend(simultaneous_open::build_reverse_check_chains(
+            subnets_with_inbound_list,
+        ));
+    ruleset.chains.extend([
+        (FORWARD_CHAIN.into(), build_forward_chain_nft_rules()),
+        (DISPATCH_CHAIN.into(), build_dispatch_chain_rules(&defaults)),
+        (OUTBOUND_CHAIN.into(), build_outbound_chain_rules(&defaults)),
+    ]);
+    ruleset
+}
+
+/// Identifies the chain of a network's default list for one of the network's subnets.
+struct DefaultList {
+    direction: AccessDirection,
+    subnet: IpNetwork,
+}
+
+/// Adds a chain for each default list of each of the tenant's subnets, and returns those lists.
+fn add_default_list_chains(
+    ruleset: &mut DesiredChainsAndElements,
+    managed_networks: &ManagedNetworks,
+    tenant: &TenantName,
+) -> Vec<DefaultList> {
     let mut defaults = Vec::new();
     for (_, spec) in managed_networks.networks_of_tenant(tenant) {
         let lists = (spec.inbound.as_ref(), spec.outbound.as_ref());
-        for subnet in &spec.subnets {
-            for (direction, rules) in access_lists_to_nft_rules(
-                managed_networks.for_tenant(tenant),
-                lists,
-                IpFamily::from_ip(subnet.ip()),
-            ) {
-                defaults.push((direction, *subnet));
+        for &subnet in &spec.subnets {
+            let family = IpFamily::from_ip(subnet.ip());
+            let chains =
+                access_lists_to_nft_rules(managed_networks.for_tenant(tenant), lists, family);
+            for (direction, rules) in chains {
+                defaults.push(DefaultList { direction, subnet });
                 ruleset
                     .chains
                     .insert(chain_name_for_ip_or_subnet(direction, subnet), rules);
             }
         }
     }
-    defaults.extend(kept_defaults);
+    defaults
+}
 
-    let guarded_subnets = defaults
+fn subnets_with_list(
+    defaults: &[DefaultList],
+    direction: AccessDirection,
+) -> impl Iterator<Item = IpNetwork> {
+    defaults
         .iter()
-        .filter(|(direction, _)| *direction == AccessDirection::In)
-        .map(|(_, subnet)| *subnet);
-    ruleset
-        .chains
-        .extend(simultaneous_open::build_reverse_check_chains(
-            guarded_subnets,
-        ));
+        .filter(move |list| list.direction == direction)
+        .map(|list| list.subnet)
+}
 
-    // A container's own list takes precedence over its network's default list.
-    let mut inbound_rules = build_rules_before_inbound_lists();
-    inbound_rules.extend(container_list_dispatch_rules(AccessDirection::In));
-    inbound_rules.extend(default_list_dispatch_rules(AccessDirection::In, &defaults));
+/// Builds `DISPATCH_CHAIN`. A container's own list takes precedence over its network's default.
+fn build_dispatch_chain_rules(defaults: &[DefaultList]) -> Vec<NftRule> {
+    let mut rules = build_rules_before_inbound_lists();
+    rules.extend(container_list_dispatch_rules(AccessDirection::In));
+    rules.extend(default_list_dispatch_rules(AccessDirection::In, defaults));
+    rules
+}
 
-    let mut outbound_rules = Vec::from(container_list_dispatch_rules(AccessDirection::Out));
-    outbound_rules.extend(default_list_dispatch_rules(AccessDirection::Out, &defaults));
-    outbound_rules.push(rule!("no list" => NftExpr::Accept));
-
-    ruleset.chains.extend([
-        (FORWARD_CHAIN.into(), build_forward_chain_nft_rules()),
-        (DISPATCH_CHAIN.into(), inbound_rules),
-        (OUTBOUND_CHAIN.into(), outbound_rules),
-    ]);
-    ruleset
+/// Builds `OUTBOUND_CHAIN`, with the same precedence. It accepts a client that has no list.
+fn build_outbound_chain_rules(defaults: &[DefaultList]) -> Vec<NftRule> {
+    let mut rules = Vec::from(container_list_dispatch_rules(AccessDirection::Out));
+    rules.extend(default_list_dispatch_rules(AccessDirection::Out, defaults));
+    rules.push(rule!("no list" => NftExpr::Accept));
+    rules
 }
 
 /// Builds the rules that send a packet to the default list of its subnet.
 fn default_list_dispatch_rules(
     direction: AccessDirection,
-    defaults: &[(AccessDirection, IpNetwork)],
+    defaults: &[DefaultList],
 ) -> Vec<NftRule> {
     let mut rules = Vec::new();
-    for &(list_direction, subnet) in defaults {
-        if list_direction == direction {
-            let within = ConntrackExpr::Within(direction.filtered_connection_end(), subnet);
-            let goto_list = goto_verdict(chain_name_for_ip_or_subnet(direction, subnet));
-            rules.push(rule!("a network's list" => NftExpr::Connection(within), goto_list));
-        }
+    for subnet in subnets_with_list(defaults, direction) {
+        let within = ConntrackExpr::Within(direction.filtered_connection_end(), subnet);
+        let goto_list = goto_verdict(chain_name_for_ip_or_subnet(direction, subnet));
+        rules.push(rule!("a network's list" => NftExpr::Connection(within), goto_list));
     }
     rules
 }
@@ -173,25 +211,11 @@ fn default_list_dispatch_rules(
 /// this router continue to those lists. Every other packet is accepted or dropped individually,
 /// either by these rules or in the outbound chain.
 fn build_rules_before_inbound_lists() -> Vec<NftRule> {
-    let mut rules = Vec::new();
-    for family in IpFamily::ALL {
-        let related = NftExpr::Connection(ConntrackExpr::Related);
-        let icmp = NftExpr::Protocol(icmp_protocol_number(family));
-        rules.push(rule!("errors" => related, icmp, NftExpr::Accept));
-    }
-    // Drop untracked packets: without a known client and server, they would bypass every access
-    // list.
-    rules.push(
-        rule!("no connection" => NftExpr::Connection(ConntrackExpr::Untracked), NftExpr::Drop),
-    );
-
     let overlay = names::routed_vxlan_ifname();
-    // Drop a SYN from another host that conntrack classifies as a reply. In such a simultaneous
-    // open, each host sees its own container as the client, so neither would apply an inbound list.
-    let is_reply = NftExpr::Connection(ConntrackExpr::SentBy(Destination));
-    let from_other_host = match_ifname(Source, overlay.as_str());
-    let [tcp, syn] = match_initial_syn();
-    rules.push(rule!("simultaneous open" => is_reply, from_other_host, tcp, syn, NftExpr::Drop));
+
+    let mut rules = Vec::from(IpFamily::ALL.map(accept_icmp_errors));
+    rules.push(drop_untracked_packets());
+    rules.push(drop_simultaneous_tcp_open(overlay.as_str()));
     rules.extend(simultaneous_open::build_non_tcp_jumps_to_reverse_check());
 
     // Skip the inbound lists if the server is outside the tenant, or on another host.
@@ -206,22 +230,51 @@ fn build_rules_before_inbound_lists() -> Vec<NftRule> {
         &NftExpr::Accept,
     ));
 
-    // Set the published-port connmark on replies too, because the connection may be older than the
-    // table.
-    for side in [Source, Destination] {
-        let sent_by = NftExpr::Connection(ConntrackExpr::SentBy(side));
-        let mark = NftExpr::Connection(ConntrackExpr::SetMark(ingress::PUBLISHED_PORT_CONNMARK));
-        rules.push(
-            rule!("published ports" => sent_by, match_ifname(side, names::ROUTER_UPLINK_IFNAME), mark),
-        );
-    }
-
-    for family in IpFamily::ALL {
-        let endpoints = [Source, Destination].map(|side| SetKeyField::Peer(family, side));
-        let is_hairpin = NftExpr::In(backend_hairpin_set(family).name, endpoints.into());
-        rules.push(rule!("a backend to itself" => is_hairpin, NftExpr::Accept));
-    }
+    rules.extend(mark_published_port_connections());
+    rules.extend(IpFamily::ALL.map(accept_backend_to_itself));
     rules
+}
+
+/// Builds the rule that accepts the ICMP errors of tracked connections.
+fn accept_icmp_errors(family: IpFamily) -> NftRule {
+    let related = NftExpr::Connection(ConntrackExpr::Related);
+    let icmp = NftExpr::Protocol(icmp_protocol_number(family));
+    rule!("errors" => related, icmp, NftExpr::Accept)
+}
+
+/// Builds the rule that drops untracked packets. Without a known client and server, they would
+/// bypass every access list.
+fn drop_untracked_packets() -> NftRule {
+    let untracked = NftExpr::Connection(ConntrackExpr::Untracked);
+    rule!("no connection" => untracked, NftExpr::Drop)
+}
+
+/// Builds the rule that drops a SYN from another host if conntrack classifies it as a reply. Each
+/// host then sees its own container as the client, so neither would apply an inbound list.
+fn drop_simultaneous_tcp_open(overlay_link: &str) -> NftRule {
+    let is_reply = NftExpr::Connection(ConntrackExpr::SentBy(Destination));
+    let from_other_host = match_ifname(Source, overlay_link);
+    let [tcp, syn] = match_initial_syn();
+    rule!("simultaneous open" => is_reply, from_other_host, tcp, syn, NftExpr::Drop)
+}
+
+/// Builds the rules that mark a connection whose client is behind the uplink. Replies set the mark
+/// too, because the connection may be older than the table.
+fn mark_published_port_connections() -> [NftRule; 2] {
+    [Source, Destination].map(|side| {
+        let sent_by = NftExpr::Connection(ConntrackExpr::SentBy(side));
+        let on_uplink = match_ifname(side, names::ROUTER_UPLINK_IFNAME);
+        let mark = NftExpr::Connection(ConntrackExpr::SetMark(ingress::PUBLISHED_PORT_CONNMARK));
+        rule!("published ports" => sent_by, on_uplink, mark)
+    })
+}
+
+/// Builds the rule that accepts a hairpin connection, which a service has balanced back to the
+/// backend that opened it.
+fn accept_backend_to_itself(family: IpFamily) -> NftRule {
+    let client_and_server = [Source, Destination].map(|side| SetKeyField::Peer(family, side));
+    let is_hairpin = NftExpr::In(backend_hairpin_set(family).name, client_and_server.into());
+    rule!("a backend to itself" => is_hairpin, NftExpr::Accept)
 }
 
 /// Builds the rules that give `verdict` to the requests and the replies of each connection whose
@@ -231,10 +284,13 @@ fn build_rules_for_servers_behind(
     link: &str,
     verdict: &NftExpr,
 ) -> [NftRule; 2] {
-    [(Source, Destination), (Destination, Source)].map(|(sender, link_side)| {
+    let build_rule = |sender, link_side| {
         let sent_by = NftExpr::Connection(ConntrackExpr::SentBy(sender));
         rule!(comment => sent_by, match_ifname(link_side, link), verdict.clone())
-    })
+    };
+    let requests_leaving_by_link = build_rule(Source, Destination);
+    let replies_arriving_by_link = build_rule(Destination, Source);
+    [requests_leaving_by_link, replies_arriving_by_link]
 }
 
 /// Builds the rules that send a packet to the container's own list, if the address has one.

@@ -1,5 +1,8 @@
 //! Builds the chains at the end of an access list, which log an unmatched packet and then drop it
 //! or, in watch mode, accept it.
+//!
+//! The deny log consists of nftables sets with one element per flow. The names and comments in the
+//! kernel say "note" for logging, and "pair" for a flow. Start at `build_unmatched_packet_chains`.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -29,6 +32,11 @@ pub const DENY_LOG_BURST: u32 = 512;
 const IPPROTO_TCP: u8 = L4Protocol::Tcp as u8;
 const IPPROTO_UDP: u8 = L4Protocol::Udp as u8;
 
+// The bits in the first field of a deny log key.
+const OUTBOUND_FLAG: u32 = 1;
+const WATCH_MODE_FLAG: u32 = 2;
+const VIA_PUBLISHED_PORT_FLAG: u32 = 4;
+
 /// A deny log entry: packets between two addresses that no access list entry allowed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DeniedFlowLogEntry {
@@ -49,217 +57,6 @@ pub struct DeniedFlowLogEntry {
     pub packets: u64,
     /// The time since the last packet.
     pub age: Duration,
-}
-
-/// Counts of the packets that matched no entry of a router's access lists, since the router's table
-/// was created.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct DeniedPacketTotals {
-    pub inbound: u64,
-    pub outbound: u64,
-    /// The packets, inbound and outbound, that were let through because the list is in `watch`
-    /// mode.
-    pub watched: u64,
-}
-
-impl DeniedPacketTotals {
-    /// Sums the packet counters of the chains that handle unmatched packets. `read_counter` returns
-    /// the counter of a chain's first rule.
-    pub fn from_chain_counters<E>(
-        mut read_counter: impl FnMut(&str) -> Result<u64, E>,
-    ) -> Result<Self, E> {
-        let mut totals = Self::default();
-        for (action, family) in all_unmatched_packet_actions() {
-            let total = match action.direction {
-                _ if action.is_watched => &mut totals.watched,
-                AccessDirection::In => &mut totals.inbound,
-                AccessDirection::Out => &mut totals.outbound,
-            };
-            *total += read_counter(&action.chain_name(family))?;
-        }
-        Ok(totals)
-    }
-}
-
-/// What happens to a packet that matches no access list entry: it is denied or, in watch mode, only
-/// logged.
-#[derive(Clone, Copy)]
-pub(super) struct UnmatchedPacketAction {
-    pub direction: AccessDirection,
-    pub is_watched: bool,
-}
-
-fn all_unmatched_packet_actions() -> impl Iterator<Item = (UnmatchedPacketAction, IpFamily)> {
-    AccessDirection::BOTH
-        .into_iter()
-        .flat_map(|direction| {
-            [false, true].map(|is_watched| UnmatchedPacketAction {
-                direction,
-                is_watched,
-            })
-        })
-        .flat_map(|action| IpFamily::ALL.map(|family| (action, family)))
-}
-
-/// This flag and the next two are bits in the first field of a deny log key.
-const OUTBOUND_FLAG: u32 = 1;
-const WATCH_MODE_FLAG: u32 = 2;
-const VIA_PUBLISHED_PORT_FLAG: u32 = 4;
-
-impl UnmatchedPacketAction {
-    pub(super) fn chain_name(self, family: IpFamily) -> String {
-        let verb = if self.is_watched { "watch" } else { "deny" };
-        NftSet::name_with_family_suffix(&format!("{verb}-{}", self.direction.as_str()), family)
-    }
-
-    /// Builds the rules that count and log an unmatched packet, and then give the verdict.
-    fn build_verdict_rules(self, family: IpFamily) -> Vec<NftRule> {
-        let jump_to_log = NftVerdict::Jump(format!("note-{}", self.chain_name(family)));
-        let mut rules = vec![rule!("no entry" => NftExpr::Count, NftExpr::Verdict(jump_to_log))];
-        let reset = rule!("ends the connection" => NftExpr::Protocol(IPPROTO_TCP), NftExpr::Reset);
-        let drop = || NftExpr::Verdict(NftVerdict::Drop);
-
-        if self.is_watched {
-            rules.push(rule!("watch" => NftExpr::Accept));
-            return rules;
-        }
-
-        match self.direction {
-            AccessDirection::In => {
-                // Drop a SYN without a reset: the client's name may still be on its way from
-                // another host, and then the retransmitted SYN passes.
-                let [is_tcp, is_syn] = match_initial_syn();
-                rules.extend([rule!("new connections" => is_tcp, is_syn, drop()), reset]);
-            }
-            AccessDirection::Out => {
-                rules.extend([reset, rule!("tells the client" => NftExpr::Prohibit)]);
-            }
-        }
-        rules.push(rule!("denied" => drop()));
-        rules
-    }
-
-    /// Builds the rules that add a flow to the deny log, unless the flow is new and its list has
-    /// exceeded the logging rate. `published_port_flag` is `VIA_PUBLISHED_PORT_FLAG` or 0.
-    fn build_logging_rules(self, family: IpFamily, published_port_flag: u32) -> Vec<NftRule> {
-        let mut flags = published_port_flag;
-        if self.direction == AccessDirection::Out {
-            flags |= OUTBOUND_FLAG;
-        }
-        if self.is_watched {
-            flags |= WATCH_MODE_FLAG;
-        }
-
-        let over_rate_limit = NftExpr::OverKeyRateLimit {
-            per_minute: 1,
-            set: log_rate_limit_set(family).name,
-            key: vec![
-                SetKeyField::Number(flags),
-                SetKeyField::Peer(family, self.direction.filtered_connection_end()),
-            ],
-            seconds: DENY_LOG_TIMEOUT_SECS,
-            burst: DENY_LOG_BURST,
-        };
-
-        let not_tcp_or_udp = vec![
-            NftExpr::NotProtocol(IPPROTO_TCP),
-            NftExpr::NotProtocol(IPPROTO_UDP),
-        ];
-        let mut rules = Vec::new();
-        for (protocol_match, has_port) in [
-            (vec![NftExpr::Protocol(IPPROTO_TCP)], true),
-            (vec![NftExpr::Protocol(IPPROTO_UDP)], true),
-            (not_tcp_or_udp, false),
-        ] {
-            let protocol_rule = |description, terms: &[NftExpr]| NftRule {
-                description,
-                terms: [&protocol_match[..], terms].concat(),
-            };
-            let set = deny_log_set(family, has_port).name;
-            let key = deny_log_key_fields(family, flags, has_port);
-
-            let is_new = NftExpr::NotIn(set.clone(), key.clone());
-            let skip = NftExpr::Verdict(NftVerdict::Return);
-            rules.push(protocol_rule(
-                "too many pairs",
-                &[is_new, over_rate_limit.clone(), skip],
-            ));
-
-            let add_to_log = NftExpr::TrackAndCount(set, key, DENY_LOG_TIMEOUT_SECS);
-            rules.push(protocol_rule("note", &[add_to_log]));
-        }
-        rules
-    }
-}
-
-/// Builds the chains that deny or, in watch mode, accept a packet that matches no access list
-/// entry.
-pub(super) fn build_unmatched_packet_chains() -> BTreeMap<String, Vec<NftRule>> {
-    all_unmatched_packet_actions()
-        .map(|(action, family)| {
-            (
-                action.chain_name(family),
-                action.build_verdict_rules(family),
-            )
-        })
-        .collect()
-}
-
-/// Builds the chains that add an unmatched packet to the deny log, and give no verdict.
-pub(super) fn build_log_only_chains() -> BTreeMap<String, Vec<NftRule>> {
-    let mut chains = BTreeMap::new();
-    for (action, family) in all_unmatched_packet_actions() {
-        let name = format!("note-{}", action.chain_name(family));
-        let mut rules = Vec::new();
-        if action.direction == AccessDirection::In {
-            let outside_chain = format!("{name}-outside");
-            chains.insert(
-                outside_chain.clone(),
-                action.build_logging_rules(family, VIA_PUBLISHED_PORT_FLAG),
-            );
-            rules.push(rule!("published ports" => ingress::match_published_port_connmark(), goto_verdict(outside_chain)));
-        }
-        rules.extend(action.build_logging_rules(family, 0));
-        chains.insert(name, rules);
-    }
-    chains
-}
-
-fn deny_log_key_fields(family: IpFamily, flags: u32, has_port: bool) -> Vec<SetKeyField> {
-    let [from, to] = [Source, Destination].map(|side| SetKeyField::Peer(family, side));
-    let mut key = vec![SetKeyField::Number(flags), from, to, SetKeyField::Protocol];
-    if has_port {
-        key.push(SetKeyField::ServerPort);
-    }
-    key
-}
-
-fn deny_log_set(family: IpFamily, has_port: bool) -> NftSet {
-    let stem = if has_port { "noted" } else { "noted-portless" };
-    let key = Vec::from_iter(
-        deny_log_key_fields(family, 0, has_port)
-            .into_iter()
-            .map(SetKeyField::key_type),
-    );
-    NftSet::new_with_timeouts(
-        NftSet::name_with_family_suffix(stem, family),
-        &key,
-        Some(MAX_DENY_LOG_ENTRIES),
-    )
-}
-
-pub fn deny_log_sets() -> impl Iterator<Item = NftSet> {
-    let sets_of_family = |family| [true, false].map(|has_port| deny_log_set(family, has_port));
-    IpFamily::ALL.into_iter().flat_map(sets_of_family)
-}
-
-pub(super) fn log_rate_limit_set(family: IpFamily) -> NftSet {
-    let key = [NftDataType::Number, NftDataType::Address(family)];
-    NftSet::new_with_timeouts(
-        NftSet::name_with_family_suffix("noting", family),
-        &key,
-        None,
-    )
 }
 
 impl DeniedFlowLogEntry {
@@ -294,4 +91,248 @@ impl DeniedFlowLogEntry {
             age: DENY_LOG_TIMEOUT.saturating_sub(element.expires_in),
         })
     }
+}
+
+/// Counts of the packets that matched no entry of a router's access lists, since the router's table
+/// was created.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct DeniedPacketTotals {
+    pub inbound: u64,
+    pub outbound: u64,
+    /// The packets, inbound and outbound, that were let through because the list is in `watch`
+    /// mode.
+    pub watched: u64,
+}
+
+impl DeniedPacketTotals {
+    /// Sums the packet counters of the chains that handle unmatched packets. `read_counter` returns
+    /// the counter of a chain's first rule.
+    pub fn from_chain_counters<E>(
+        mut read_counter: impl FnMut(&str) -> Result<u64, E>,
+    ) -> Result<Self, E> {
+        let mut totals = Self::default();
+        for (action, family) in all_unmatched_packet_actions() {
+            let total = if action.is_watched {
+                &mut totals.watched
+            } else if action.direction == AccessDirection::In {
+                &mut totals.inbound
+            } else {
+                &mut totals.outbound
+            };
+            *total += read_counter(&action.chain_name(family))?;
+        }
+        Ok(totals)
+    }
+}
+
+/// What happens to a packet that matches no access list entry: it is denied or, in watch mode, only
+/// logged.
+#[derive(Clone, Copy)]
+pub(super) struct UnmatchedPacketAction {
+    pub direction: AccessDirection,
+    pub is_watched: bool,
+}
+
+fn all_unmatched_packet_actions() -> impl Iterator<Item = (UnmatchedPacketAction, IpFamily)> {
+    let mut actions = Vec::new();
+    for direction in AccessDirection::BOTH {
+        for is_watched in [false, true] {
+            let action = UnmatchedPacketAction {
+                direction,
+                is_watched,
+            };
+            actions.extend(IpFamily::ALL.map(|family| (action, family)));
+        }
+    }
+    actions.into_iter()
+}
+
+/// How a logged flow's client has reached the server.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ClientPath {
+    Direct,
+    PublishedPort,
+}
+
+/// Which of a family's two deny log sets holds a flow. Only TCP and UDP flows have a port.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum FlowKind {
+    WithPort,
+    Portless,
+}
+
+impl UnmatchedPacketAction {
+    pub(super) fn chain_name(self, family: IpFamily) -> String {
+        let verb = if self.is_watched { "watch" } else { "deny" };
+        NftSet::name_with_family_suffix(&format!("{verb}-{}", self.direction.as_str()), family)
+    }
+
+    /// Builds the rules that count and log an unmatched packet, and then give the verdict.
+    fn build_verdict_rules(self, family: IpFamily) -> Vec<NftRule> {
+        let jump_to_log = NftVerdict::Jump(format!("note-{}", self.chain_name(family)));
+        let mut rules = vec![rule!("no entry" => NftExpr::Count, NftExpr::Verdict(jump_to_log))];
+        let reset = rule!("ends the connection" => NftExpr::Protocol(IPPROTO_TCP), NftExpr::Reset);
+        let drop = || NftExpr::Verdict(NftVerdict::Drop);
+
+        if self.is_watched {
+            rules.push(rule!("watch" => NftExpr::Accept));
+            return rules;
+        }
+
+        match self.direction {
+            AccessDirection::In => {
+                // Drop a SYN without a reset: the client's name may still be on its way from
+                // another host, and then the retransmitted SYN passes.
+                let [is_tcp, is_syn] = match_initial_syn();
+                rules.extend([rule!("new connections" => is_tcp, is_syn, drop()), reset]);
+            }
+            AccessDirection::Out => {
+                rules.extend([reset, rule!("tells the client" => NftExpr::Prohibit)]);
+            }
+        }
+        rules.push(rule!("denied" => drop()));
+        rules
+    }
+
+    /// Returns the first field of the deny log's keys for this action.
+    fn key_flags(self, path: ClientPath) -> u32 {
+        let mut flags = 0;
+        if self.direction == AccessDirection::Out {
+            flags |= OUTBOUND_FLAG;
+        }
+        if self.is_watched {
+            flags |= WATCH_MODE_FLAG;
+        }
+        if path == ClientPath::PublishedPort {
+            flags |= VIA_PUBLISHED_PORT_FLAG;
+        }
+        flags
+    }
+
+    /// Builds the rules that add a flow of any protocol to the deny log.
+    fn build_logging_rules(self, family: IpFamily, path: ClientPath) -> Vec<NftRule> {
+        let flags = self.key_flags(path);
+        let tcp = [NftExpr::Protocol(IPPROTO_TCP)];
+        let udp = [NftExpr::Protocol(IPPROTO_UDP)];
+        let other = [IPPROTO_TCP, IPPROTO_UDP].map(NftExpr::NotProtocol);
+
+        let mut rules = Vec::new();
+        rules.extend(self.build_protocol_logging_rules(family, flags, &tcp, FlowKind::WithPort));
+        rules.extend(self.build_protocol_logging_rules(family, flags, &udp, FlowKind::WithPort));
+        rules.extend(self.build_protocol_logging_rules(family, flags, &other, FlowKind::Portless));
+        rules
+    }
+
+    /// Builds the rules that log a flow that matches `protocol_match`, unless the flow is new and
+    /// its list has exceeded the logging rate.
+    fn build_protocol_logging_rules(
+        self,
+        family: IpFamily,
+        flags: u32,
+        protocol_match: &[NftExpr],
+        kind: FlowKind,
+    ) -> [NftRule; 2] {
+        let set = deny_log_set(family, kind).name;
+        let key = deny_log_key_fields(family, flags, kind);
+        let is_new = NftExpr::NotIn(set.clone(), key.clone());
+        let over_rate = self.match_over_logging_rate(family, flags);
+        let skip = NftExpr::Verdict(NftVerdict::Return);
+        let add_to_log = NftExpr::TrackAndCount(set, key, DENY_LOG_TIMEOUT_SECS);
+
+        let protocol_rule = |description, terms: &[NftExpr]| NftRule {
+            description,
+            terms: [protocol_match, terms].concat(),
+        };
+        [
+            protocol_rule("too many pairs", &[is_new, over_rate, skip]),
+            protocol_rule("note", &[add_to_log]),
+        ]
+    }
+
+    /// Matches if the list of the connection's container has logged too many new flows.
+    fn match_over_logging_rate(self, family: IpFamily, flags: u32) -> NftExpr {
+        NftExpr::OverKeyRateLimit {
+            per_minute: 1,
+            set: log_rate_limit_set(family).name,
+            key: vec![
+                SetKeyField::Number(flags),
+                SetKeyField::Peer(family, self.direction.filtered_connection_end()),
+            ],
+            seconds: DENY_LOG_TIMEOUT_SECS,
+            burst: DENY_LOG_BURST,
+        }
+    }
+}
+
+/// Builds the chains that deny or, in watch mode, accept a packet that matches no access list
+/// entry.
+pub(super) fn build_unmatched_packet_chains() -> BTreeMap<String, Vec<NftRule>> {
+    all_unmatched_packet_actions()
+        .map(|(action, family)| {
+            (
+                action.chain_name(family),
+                action.build_verdict_rules(family),
+            )
+        })
+        .collect()
+}
+
+/// Builds the chains that add an unmatched packet to the deny log, and give no verdict.
+pub(super) fn build_log_only_chains() -> BTreeMap<String, Vec<NftRule>> {
+    let mut chains = BTreeMap::new();
+    for (action, family) in all_unmatched_packet_actions() {
+        let name = format!("note-{}", action.chain_name(family));
+        let mut rules = Vec::new();
+        if action.direction == AccessDirection::In {
+            let outside_chain = format!("{name}-outside");
+            chains.insert(
+                outside_chain.clone(),
+                action.build_logging_rules(family, ClientPath::PublishedPort),
+            );
+            rules.push(rule!("published ports" => ingress::match_published_port_connmark(), goto_verdict(outside_chain)));
+        }
+        rules.extend(action.build_logging_rules(family, ClientPath::Direct));
+        chains.insert(name, rules);
+    }
+    chains
+}
+
+fn deny_log_key_fields(family: IpFamily, flags: u32, kind: FlowKind) -> Vec<SetKeyField> {
+    let [from, to] = [Source, Destination].map(|side| SetKeyField::Peer(family, side));
+    let mut key = vec![SetKeyField::Number(flags), from, to, SetKeyField::Protocol];
+    if kind == FlowKind::WithPort {
+        key.push(SetKeyField::ServerPort);
+    }
+    key
+}
+
+fn deny_log_set(family: IpFamily, kind: FlowKind) -> NftSet {
+    let stem = match kind {
+        FlowKind::WithPort => "noted",
+        FlowKind::Portless => "noted-portless",
+    };
+    // Only the fields' types matter here.
+    let any_flags = 0;
+    let fields = deny_log_key_fields(family, any_flags, kind);
+    let key = Vec::from_iter(fields.into_iter().map(SetKeyField::key_type));
+    NftSet::new_with_timeouts(
+        NftSet::name_with_family_suffix(stem, family),
+        &key,
+        Some(MAX_DENY_LOG_ENTRIES),
+    )
+}
+
+pub fn deny_log_sets() -> impl Iterator<Item = NftSet> {
+    let kinds = [FlowKind::WithPort, FlowKind::Portless];
+    let sets_of_family = move |family| kinds.map(|kind| deny_log_set(family, kind));
+    IpFamily::ALL.into_iter().flat_map(sets_of_family)
+}
+
+pub(super) fn log_rate_limit_set(family: IpFamily) -> NftSet {
+    let key = [NftDataType::Number, NftDataType::Address(family)];
+    NftSet::new_with_timeouts(
+        NftSet::name_with_family_suffix("noting", family),
+        &key,
+        None,
+    )
 }

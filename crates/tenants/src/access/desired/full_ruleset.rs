@@ -1,5 +1,9 @@
 //! Builds a router's complete access list table, and describes how the kernel's table differs from
-//! it.
+//! it. A router is a tenant's network namespace. Start at `build_desired_ruleset`.
+//!
+//! A patch deletes whatever the snapshot of the kernel's table has and the desired table lacks. So
+//! to keep an entry whose record is lost, the code *hides* the entry: it removes it from the
+//! snapshot.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -67,27 +71,68 @@ struct ClaimRank {
     has_link: bool,
 }
 
+/// The addresses that local attachments own, or that the router leads to local containers.
+struct LocalAddresses<'r> {
+    /// The attachment that owns each address.
+    attachments: BTreeMap<IpAddr, &'r AttachmentRecord>,
+    /// The addresses whose record is lost or unreadable. Such a container keeps its access lists,
+    /// just as it keeps its port.
+    unrecorded: BTreeSet<IpAddr>,
+}
+
 impl AccessTableInputs<'_> {
+    /// Returns the desired table, or `None` if nothing needs a table. Hides from `snapshot` the
+    /// chains and elements that must stay unchanged.
+    pub fn build_desired_ruleset(
+        &self,
+        snapshot: &mut NftTableSnapshot,
+    ) -> Option<DesiredChainsAndElements> {
+        let local = self.find_local_addresses();
+        let records = local.attachments.values().copied();
+        let has_lists = has_access_lists(self.managed_networks, self.tenant, records);
+        let keeps_chains = self.hide_chains_without_records(snapshot, &local);
+        let kept_defaults = self.hide_lost_network_defaults(snapshot);
+        if !has_lists && !keeps_chains && kept_defaults.is_empty() {
+            return None;
+        }
+        hide_elements_of_addresses(snapshot, &local.unrecorded);
+
+        let mut ruleset = build_base_ruleset(
+            self.managed_networks,
+            self.tenant,
+            &self.lan,
+            &kept_defaults,
+        );
+        ruleset.chains.extend(build_log_only_chains());
+        for (&ip, record) in &local.attachments {
+            add_desired_chains_for_attachment_ip(&mut ruleset, self.managed_networks, record, ip);
+        }
+        for (ip, ownership) in self.all_ownerships(snapshot, &local) {
+            ruleset.elements.extend(ownership.build_set_elements(ip));
+        }
+        Some(ruleset)
+    }
+
+    fn find_local_addresses(&self) -> LocalAddresses<'_> {
+        let attachments = self.local_attachments_by_address();
+        let routed_ips = self.routes.keys().copied();
+        let unrecorded = routed_ips
+            .filter(|ip| !attachments.contains_key(ip))
+            .collect();
+        LocalAddresses {
+            attachments,
+            unrecorded,
+        }
+    }
+
     /// Returns the local attachment that owns each address. The record of a removed container may
     /// still list an address that another container has received since.
     fn local_attachments_by_address(&self) -> BTreeMap<IpAddr, &AttachmentRecord> {
         let mut claims = Vec::new();
         for record in &self.records {
-            let port = record.router_port.as_ref().map(|port| port.as_str());
-            let has_link = port.map_or(!record.detaching, |port| self.links.contains(port));
-            let is_starting = record.is_unfinished() && !record.detaching;
             for address in record.routed_addresses() {
-                let ip = address.ip();
-                let is_routed = port.is_some() && self.routes.get(&ip).map(String::as_str) == port;
-                let is_unclaimed =
-                    !self.remote_members.contains_key(&ip) && !self.routes.contains_key(&ip);
-                if has_link || is_starting || (is_unclaimed && !record.detaching) {
-                    let rank = ClaimRank {
-                        is_starting,
-                        is_routed,
-                        has_link,
-                    };
-                    claims.push((rank, ip, record));
+                if let Some(rank) = self.rank_claim(record, address.ip()) {
+                    claims.push((rank, address.ip(), record));
                 }
             }
         }
@@ -101,122 +146,91 @@ impl AccessTableInputs<'_> {
             .collect()
     }
 
-    /// Removes the default lists of lost or unreadable networks from `snapshot`, so that they are
-    /// not deleted while containers still have routes in their subnets. Returns the direction and
-    /// subnet of each kept list.
-    fn preserve_lost_network_defaults(
-        &self,
-        snapshot: &mut NftTableSnapshot,
-    ) -> Vec<(AccessDirection, IpNetwork)> {
-        let networks = self.managed_networks.networks_of_tenant(self.tenant);
-        let known_subnets = Vec::from_iter(networks.flat_map(|(_, spec)| &spec.subnets));
-        let is_orphaned = |ip: &&IpAddr| !known_subnets.iter().any(|subnet| subnet.contains(**ip));
-        let orphaned_ips = Vec::from_iter(self.routes.keys().filter(is_orphaned));
-
-        let parse_used_default = |chain: &str| {
-            let (direction, subnet_text) =
-                parse_chain_direction_and_address(chain).filter(|(_, text)| text.contains('/'))?;
-            let subnet: IpNetwork = subnet_text.parse().ok()?;
-            let is_used = orphaned_ips.iter().any(|ip| subnet.contains(**ip));
-            is_used.then_some((direction, subnet))
+    /// Returns how strongly `record` claims its address `ip`, or `None` if it has no claim.
+    fn rank_claim(&self, record: &AttachmentRecord, ip: IpAddr) -> Option<ClaimRank> {
+        let port = record.router_port.as_ref().map(|port| port.as_str());
+        let rank = ClaimRank {
+            is_starting: record.is_unfinished() && !record.detaching,
+            is_routed: port.is_some() && self.routes.get(&ip).map(String::as_str) == port,
+            has_link: port.map_or(!record.detaching, |port| self.links.contains(port)),
         };
-
-        let mut kept = Vec::new();
-        snapshot
-            .chains
-            .retain(|chain, _| match parse_used_default(chain) {
-                Some(default_list) => {
-                    kept.push(default_list);
-                    false
-                }
-                None => true,
-            });
-        kept
-    }
-
-    /// Returns the desired table, or `None` if nothing needs a table. Removes from `snapshot` the
-    /// chains and elements that must stay unchanged.
-    pub fn build_desired_ruleset(
-        &self,
-        snapshot: &mut NftTableSnapshot,
-    ) -> Option<DesiredChainsAndElements> {
-        let local_attachments = self.local_attachments_by_address();
-        // A container whose record is lost or unreadable keeps its access lists, just as it keeps
-        // its port.
-        let unknown_ips: BTreeSet<_> = self
-            .routes
-            .keys()
-            .filter(|ip| !local_attachments.contains_key(*ip))
-            .copied()
-            .collect();
-
-        let has_lists = has_access_lists(
-            self.managed_networks,
-            self.tenant,
-            local_attachments.values().copied(),
-        );
-        let keeps_chains =
-            self.preserve_chains_without_records(snapshot, &local_attachments, &unknown_ips);
-        let kept_defaults = self.preserve_lost_network_defaults(snapshot);
-        if !has_lists && !keeps_chains && kept_defaults.is_empty() {
-            return None;
+        if rank.has_link || rank.is_starting {
+            return Some(rank);
         }
 
-        // Hide the set elements of addresses without an attachment record from `snapshot`, so that
-        // the patch does not delete them.
-        snapshot.elements.retain(|element| {
-            member_address_in_element(element).is_none_or(|ip| !unknown_ips.contains(&ip))
-        });
-        let mut ownerships = self.remote_ownerships(snapshot);
-        ownerships.retain(|ip, _| !unknown_ips.contains(ip));
-
-        // Build the shared chains, then the chains of each local address, then all owners and
-        // names.
-        let mut ruleset = build_base_ruleset(
-            self.managed_networks,
-            self.tenant,
-            &self.lan,
-            &kept_defaults,
-        );
-        ruleset.chains.extend(build_log_only_chains());
-        for (ip, record) in local_attachments {
-            ownerships.insert(
-                ip,
-                AddressOwnerAndNames::new(
-                    &AttachmentIdAndAccessListNames::from_record(record),
-                    true,
-                ),
-            );
-            add_desired_chains_for_attachment_ip(&mut ruleset, self.managed_networks, record, ip);
-        }
-        ruleset.elements.extend(
-            ownerships
-                .iter()
-                .flat_map(|(ip, ownership)| ownership.build_set_elements(*ip)),
-        );
-        Some(ruleset)
+        // An attachment that has lost its link keeps an address that no container uses.
+        let is_in_use = self.remote_members.contains_key(&ip) || self.routes.contains_key(&ip);
+        (!is_in_use && !record.detaching).then_some(rank)
     }
 
-    /// Removes from `snapshot` the chains of addresses whose attachment record or network record is
-    /// lost, so that those chains are not deleted. Returns whether there were any.
-    fn preserve_chains_without_records(
+    /// Hides the chains of addresses whose attachment record or network record is lost. Returns
+    /// whether there were any.
+    fn hide_chains_without_records(
         &self,
         snapshot: &mut NftTableSnapshot,
-        local_attachments: &BTreeMap<IpAddr, &AttachmentRecord>,
-        unknown_ips: &BTreeSet<IpAddr>,
+        local: &LocalAddresses<'_>,
     ) -> bool {
         let chains_before = snapshot.chains.len();
-        for ip in unknown_ips {
+        for ip in &local.unrecorded {
             for chain in chain_names_for_address(*ip) {
                 snapshot.chains.remove(&chain);
             }
         }
-        for (ip, record) in local_attachments {
+        for (ip, record) in &local.attachments {
             if self.routes.contains_key(ip) {
                 preserve_lost_network_chains(snapshot, self.managed_networks, record, *ip);
             }
         }
         snapshot.chains.len() < chains_before
+    }
+
+    /// Hides the default lists of lost or unreadable networks, as long as containers have routes in
+    /// their subnets. Returns the direction and subnet of each hidden list.
+    fn hide_lost_network_defaults(
+        &self,
+        snapshot: &mut NftTableSnapshot,
+    ) -> Vec<(AccessDirection, IpNetwork)> {
+        let orphaned_ips = self.routed_ips_outside_known_subnets();
+        let chains = Vec::from_iter(snapshot.chains.keys().cloned());
+
+        let mut hidden = Vec::new();
+        for chain in chains {
+            if let Some((direction, subnet)) = parse_default_list_chain(&chain)
+                && orphaned_ips.iter().any(|&ip| subnet.contains(ip))
+            {
+                snapshot.chains.remove(&chain);
+                hidden.push((direction, subnet));
+            }
+        }
+        hidden
+    }
+
+    fn routed_ips_outside_known_subnets(&self) -> Vec<IpAddr> {
+        let networks = self.managed_networks.networks_of_tenant(self.tenant);
+        let known_subnets = Vec::from_iter(networks.flat_map(|(_, spec)| &spec.subnets));
+        let is_known = |ip: IpAddr| known_subnets.iter().any(|subnet| subnet.contains(ip));
+        self.routes
+            .keys()
+            .copied()
+            .filter(|&ip| !is_known(ip))
+            .collect()
+    }
+
+    /// Returns the owner and names of each recorded address. A local owner wins over a remote one.
+    fn all_ownerships(
+        &self,
+        snapshot: &NftTableSnapshot,
+        local: &LocalAddresses<'_>,
+    ) -> BTreeMap<IpAddr, AddressOwnerAndNames> {
+        let mut ownerships = self.remote_ownerships(snapshot);
+        ownerships.retain(|ip, _| !local.unrecorded.contains(ip));
+
+        let is_local = true;
+        for (&ip, record) in &local.attachments {
+            let member = AttachmentIdAndAccessListNames::from_record(record);
+            ownerships.insert(ip, AddressOwnerAndNames::new(&member, is_local));
+        }
+        ownerships
     }
 
     /// Returns the owner and names of each address on another host. If the records may be outdated,
@@ -225,10 +239,11 @@ impl AccessTableInputs<'_> {
         &self,
         snapshot: &NftTableSnapshot,
     ) -> BTreeMap<IpAddr, AddressOwnerAndNames> {
+        let is_local = false;
         let mut ownerships: BTreeMap<_, _> = self
             .remote_members
             .iter()
-            .map(|(ip, member)| (*ip, AddressOwnerAndNames::new(member, false)))
+            .map(|(ip, member)| (*ip, AddressOwnerAndNames::new(member, is_local)))
             .collect();
         if !self.is_current {
             let mut in_kernel = AddressOwnerAndNames::parse_map_elements(&snapshot.elements);
@@ -239,12 +254,32 @@ impl AccessTableInputs<'_> {
     }
 }
 
-/// Returns the container address to which a set element belongs, if any.
-fn member_address_in_element(element: &SetElement) -> Option<IpAddr> {
+/// Parses the chain name of a network's default list. Returns `None` for any other chain.
+fn parse_default_list_chain(chain: &str) -> Option<(AccessDirection, IpNetwork)> {
+    let (direction, address_or_subnet) = parse_chain_direction_and_address(chain)?;
+    if !address_or_subnet.contains('/') {
+        return None;
+    }
+    Some((direction, address_or_subnet.parse().ok()?))
+}
+
+/// Hides the set elements that belong to any of `ips`.
+fn hide_elements_of_addresses(snapshot: &mut NftTableSnapshot, ips: &BTreeSet<IpAddr>) {
+    snapshot.elements.retain(|element| {
+        let container_ip = address_in_list_element(element).or_else(|| address_in_element(element));
+        container_ip.is_none_or(|ip| !ips.contains(&ip))
+    });
+}
+
+/// Returns the container's address in an element that selects its lists. `address_in_element` does
+/// the same for the elements that record its owner and names.
+fn address_in_list_element(element: &SetElement) -> Option<IpAddr> {
     match (&element.key[..], &element.value[..]) {
+        // An element of a map from addresses to chains, or of the set of backends that may connect
+        // to themselves.
         ([NftValue::Address(ip)], [NftValue::Verdict(_)])
         | ([NftValue::Address(ip), NftValue::Address(_)], []) => Some(*ip),
-        _ => address_in_element(element),
+        _ => None,
     }
 }
 
@@ -262,7 +297,7 @@ fn describe_chain(chain: &str) -> String {
 fn describe_element(element: &SetElement) -> String {
     if let Some(ip) = address_in_element(element) {
         format!("the names of {ip}")
-    } else if let Some(ip) = member_address_in_element(element) {
+    } else if let Some(ip) = address_in_list_element(element) {
         format!("the lists of {ip}")
     } else {
         "the addresses of `lan` and `host`".to_owned()

@@ -1,6 +1,9 @@
 //! Builds the chain that enforces the access list of one address or subnet, with rules for each
-//! list entry. The "reverse check" runs a packet through a list with client and server swapped, for
-//! connections in which both ends may have sent first.
+//! list entry. Start at `add_desired_chains_for_attachment_ip` and `access_lists_to_nft_rules`.
+//!
+//! The "reverse check" runs a packet through a list with client and server swapped, for connections
+//! in which both ends may have sent first. Conntrack calls the client `Source` and the server
+//! `Destination`, so the reverse check finds each on the other side.
 
 use std::net::IpAddr;
 
@@ -23,7 +26,7 @@ use crate::ports::desired::to_l4_protocol;
 use crate::ports::ingress;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::access::{
-    InboundList, InboundSource, OutboundDestination, OutboundList, PortRange,
+    AccessLists, InboundList, InboundSource, OutboundDestination, OutboundList, PortRange,
 };
 use netpipe_spec::{NetworkSpec, PortProtocol};
 use netpipe_sys::firewall::PacketSide::{self, Destination, Source};
@@ -31,6 +34,110 @@ use netpipe_sys::firewall::{
     ConntrackExpr, DesiredChainsAndElements, IpFamily, NftDataType, NftExpr, NftRule, NftSet,
     NftTableSnapshot, NftValue, NftVerdict, SetElement, SetKeyField,
 };
+
+/// Expressions that must all match. An empty condition matches every packet.
+type Condition = Vec<NftExpr>;
+
+const ALWAYS: Condition = Vec::new();
+
+/// Which way round an inbound list is applied to a tracked connection.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Check {
+    Normal,
+    Reverse,
+}
+
+impl Check {
+    fn client_side(self) -> PacketSide {
+        match self {
+            Self::Normal => Source,
+            Self::Reverse => Destination,
+        }
+    }
+
+    fn server_side(self) -> PacketSide {
+        match self {
+            Self::Normal => Destination,
+            Self::Reverse => Source,
+        }
+    }
+}
+
+/// Adds the chains for one address of a local attachment to `ruleset`. A network's default lists
+/// apply by subnet, so only an address outside the network's subnets needs a copy of them.
+pub fn add_desired_chains_for_attachment_ip(
+    ruleset: &mut DesiredChainsAndElements,
+    managed_networks: &ManagedNetworks,
+    record: &AttachmentRecord,
+    ip: IpAddr,
+) {
+    let Some(tenant) = &record.tenant else {
+        return;
+    };
+
+    // Let a backend connect to itself through its service.
+    let family = IpFamily::from_ip(ip);
+    if record.backend.is_some() {
+        let key = [ip; 2].map(NftValue::Address);
+        let hairpin_element = SetElement::new(backend_hairpin_set(family).name, &key, &[]);
+        ruleset.elements.insert(hairpin_element);
+    }
+
+    let lists = select_lists_needing_chains(managed_networks, record, ip);
+    let chains = access_lists_to_nft_rules(
+        managed_networks.for_tenant(tenant),
+        (lists.inbound.as_ref(), lists.outbound.as_ref()),
+        family,
+    );
+    for (direction, rules) in chains {
+        add_chain_and_map_element(ruleset, direction, ip, rules);
+    }
+}
+
+/// Returns the attachment's lists that the chains of its network's subnets do not apply to `ip`.
+fn select_lists_needing_chains(
+    managed_networks: &ManagedNetworks,
+    record: &AttachmentRecord,
+    ip: IpAddr,
+) -> AccessLists {
+    let network = record
+        .network
+        .as_ref()
+        .and_then(|name| managed_networks.networks.get(name));
+    let is_outside_subnets =
+        network.is_some_and(|spec| !spec.subnets.iter().any(|subnet| subnet.contains(ip)));
+    let defaults = network
+        .map(NetworkSpec::default_access_lists)
+        .unwrap_or_default();
+    let mut lists = record.own_access_lists().with_defaults(defaults);
+    if is_outside_subnets {
+        return lists;
+    }
+
+    if record.inbound.is_none() {
+        lists.inbound = None;
+    }
+    if record.outbound.is_none() {
+        lists.outbound = None;
+    }
+    lists
+}
+
+/// Adds the chain of one of the lists of `ip`, and the map element that leads to the chain.
+fn add_chain_and_map_element(
+    ruleset: &mut DesiredChainsAndElements,
+    direction: AccessDirection,
+    ip: IpAddr,
+    rules: Vec<NftRule>,
+) {
+    let chain = chain_name_for_ip_or_subnet(direction, ip);
+    let verdict = NftValue::Verdict(NftVerdict::Goto(chain.clone()));
+    let map = address_to_chain_map(direction, IpFamily::from_ip(ip)).name;
+    ruleset
+        .elements
+        .insert(SetElement::new(map, &[NftValue::Address(ip)], &[verdict]));
+    ruleset.chains.insert(chain, rules);
+}
 
 /// Returns the set that holds each local backend's address twice, as client and as server. The set
 /// detects a backend that connects to itself, because nftables cannot compare two fields of a
@@ -44,10 +151,11 @@ pub(super) fn backend_hairpin_set(family: IpFamily) -> NftSet {
 /// set.
 pub fn nft_set_keys_for_address(ip: IpAddr) -> [(NftSet, Vec<NftValue>); 3] {
     let family = IpFamily::from_ip(ip);
-    let key = |parts| vec![NftValue::Address(ip); parts];
-    let [inbound, outbound] =
-        AccessDirection::BOTH.map(|direction| (address_to_chain_map(direction, family), key(1)));
-    [inbound, outbound, (backend_hairpin_set(family), key(2))]
+    let address = || NftValue::Address(ip);
+    let [inbound, outbound] = AccessDirection::BOTH
+        .map(|direction| (address_to_chain_map(direction, family), vec![address()]));
+    let hairpin = (backend_hairpin_set(family), vec![address(), address()]);
+    [inbound, outbound, hairpin]
 }
 
 /// Parses the name of an access list's chain into its direction and its address or subnet, as text.
@@ -64,58 +172,6 @@ pub fn chain_names_for_address(ip: IpAddr) -> [String; 2] {
     AccessDirection::BOTH.map(|direction| chain_name_for_ip_or_subnet(direction, ip))
 }
 
-/// Adds the chains for one address of a local attachment to `ruleset`. A network's default lists
-/// apply by subnet, so only an address outside the network's subnets needs a copy of them.
-pub fn add_desired_chains_for_attachment_ip(
-    ruleset: &mut DesiredChainsAndElements,
-    managed_networks: &ManagedNetworks,
-    record: &AttachmentRecord,
-    ip: IpAddr,
-) {
-    let Some(tenant) = &record.tenant else {
-        return;
-    };
-
-    // Select the lists that need a chain for this address.
-    let network = record
-        .network
-        .as_ref()
-        .and_then(|name| managed_networks.networks.get(name));
-    let is_outside_subnets =
-        network.is_some_and(|spec| !spec.subnets.iter().any(|subnet| subnet.contains(ip)));
-    let defaults = network
-        .map(NetworkSpec::default_access_lists)
-        .unwrap_or_default();
-    let effective = record.own_access_lists().with_defaults(defaults);
-    let needs_inbound_chain = is_outside_subnets || record.inbound.is_some();
-    let needs_outbound_chain = is_outside_subnets || record.outbound.is_some();
-    let lists = (
-        effective.inbound.as_ref().filter(|_| needs_inbound_chain),
-        effective.outbound.as_ref().filter(|_| needs_outbound_chain),
-    );
-
-    // Let a backend connect to itself through its service.
-    let family = IpFamily::from_ip(ip);
-    if record.backend.is_some() {
-        let key = [ip; 2].map(NftValue::Address);
-        let hairpin_element = SetElement::new(backend_hairpin_set(family).name, &key, &[]);
-        ruleset.elements.insert(hairpin_element);
-    }
-
-    // Add each list's chain, and the map element that leads to the chain.
-    for (direction, rules) in
-        access_lists_to_nft_rules(managed_networks.for_tenant(tenant), lists, family)
-    {
-        let chain = chain_name_for_ip_or_subnet(direction, ip);
-        let verdict = NftValue::Verdict(NftVerdict::Goto(chain.clone()));
-        let map = address_to_chain_map(direction, family).name;
-        ruleset
-            .elements
-            .insert(SetElement::new(map, &[NftValue::Address(ip)], &[verdict]));
-        ruleset.chains.insert(chain, rules);
-    }
-}
-
 /// Keeps an address's copies of its network's default lists if the network's record is lost or
 /// unreadable. Removes those chains from `snapshot`, so that the patch does not delete them.
 /// Returns whether there were any such chains.
@@ -130,9 +186,12 @@ pub fn preserve_lost_network_chains(
         return false;
     }
 
-    let has_own_lists = [record.inbound.is_some(), record.outbound.is_some()];
     let mut has_copies = false;
-    for (direction, has_own_list) in AccessDirection::BOTH.into_iter().zip(has_own_lists) {
+    for direction in AccessDirection::BOTH {
+        let has_own_list = match direction {
+            AccessDirection::In => record.inbound.is_some(),
+            AccessDirection::Out => record.outbound.is_some(),
+        };
         if has_own_list {
             continue;
         }
@@ -201,7 +260,7 @@ fn build_connection_accept_rule(comment: &'static str, parts: &[&[NftExpr]]) -> 
     }
 }
 
-fn match_server_ports(ports: PortRange, server: PacketSide) -> Vec<NftExpr> {
+fn match_server_ports(ports: PortRange, server: PacketSide) -> Condition {
     vec![
         NftExpr::Protocol(to_l4_protocol(ports.protocol) as u8),
         NftExpr::Connection(ConntrackExpr::Ports(server, ports.first, ports.last)),
@@ -210,81 +269,35 @@ fn match_server_ports(ports: PortRange, server: PacketSide) -> Vec<NftExpr> {
 
 /// Returns the expressions that match a connection whose `side` is in `subnet`, or `None` if the
 /// subnet is of the other IP family.
-fn subnet_match_exprs(
-    family: IpFamily,
-    side: PacketSide,
-    subnet: IpNetwork,
-) -> Option<Vec<NftExpr>> {
+fn subnet_match_exprs(family: IpFamily, side: PacketSide, subnet: IpNetwork) -> Option<Condition> {
     if IpFamily::from_ip(subnet.ip()) != family {
         return None;
     }
     let matches_everything = subnet.prefix() == 0;
     if matches_everything {
-        return Some(Vec::new());
+        return Some(ALWAYS);
     }
     Some(vec![NftExpr::Connection(ConntrackExpr::Within(
         side, subnet,
     ))])
 }
 
-/// Returns the alternative expression lists that match a client from `source`. `side` says which
-/// side of the tracked connection the client is: `Source` normally, and `Destination` in the
-/// reverse check.
-fn inbound_source_to_nft_matches(
+/// Returns the conditions under which a connection's client is from `source`. Any one of them
+/// suffices, so an empty list matches no client.
+fn client_conditions(
     tenant: TenantNameAndManagedNetworks<'_>,
     source: &InboundSource,
     family: IpFamily,
-    side: PacketSide,
-) -> Vec<Vec<NftExpr>> {
-    let outside = |subnet| NftExpr::Connection(ConntrackExpr::Outside(Source, subnet));
-    let via_published_port =
-        |terms: &[NftExpr]| [&[ingress::match_published_port_connmark()][..], terms].concat();
-
+    check: Check,
+) -> Vec<Condition> {
+    let side = check.client_side();
     match source {
-        InboundSource::Any => vec![Vec::new()],
-        // Build no rule when the list is applied in reverse, to catch two containers that both sent
-        // first. `lan` and `internet` clients come through a published port, and are never part of
-        // such a simultaneous open.
-        InboundSource::Lan | InboundSource::Internet if side == Destination => Vec::new(),
-        InboundSource::Host if side == Destination => {
-            vec![vec![match_member_name(family, side, "host")]]
-        }
-        InboundSource::Lan => vec![via_published_port(&[
-            match_in_lan(family, Source),
-            outside(all_tenant_router_uplinks_subnet(family)),
-        ])],
-        InboundSource::Internet if family == IpFamily::V4 => {
-            let loopback = IpAddr::from(HOST_LOOPBACK_SNAT_ADDRESS).into();
-            vec![via_published_port(&[
-                match_not_in_lan(family, Source),
-                outside(loopback),
-            ])]
-        }
-        InboundSource::Internet => {
-            let containers = NftExpr::Connection(ConntrackExpr::Within(
-                Source,
-                all_tenant_router_uplinks_subnet(family),
-            ));
-            vec![
-                via_published_port(&[match_not_in_lan(family, Source)]),
-                via_published_port(&[containers]),
-            ]
-        }
-        InboundSource::Host => {
-            let is_host_address = NftExpr::In(
-                host_address_set(family).name,
-                vec![SetKeyField::Peer(family, Source)],
-            );
-            // Match the host's address only on connections through a port published on this host.
-            // Through another host's port, containers of every tenant arrive with this host's
-            // address too.
-            let via_local_port =
-                NftExpr::Connection(ConntrackExpr::HasMark(ingress::PUBLISHED_PORT_CONNMARK));
-            vec![
-                vec![via_local_port, is_host_address],
-                vec![match_member_name(family, side, "host")],
-            ]
-        }
+        InboundSource::Any => vec![ALWAYS],
+        // These clients come through a published port, so both ends cannot have sent first.
+        InboundSource::Lan | InboundSource::Internet if check == Check::Reverse => Vec::new(),
+        InboundSource::Lan => vec![lan_client_condition(family)],
+        InboundSource::Internet => internet_client_conditions(family),
+        InboundSource::Host => host_client_conditions(family, check),
         InboundSource::Subnet(subnet) => Vec::from_iter(subnet_match_exprs(family, side, *subnet)),
         InboundSource::Network(name) => {
             let spec = tenant.managed_networks.networks.get(name);
@@ -298,6 +311,58 @@ fn inbound_source_to_nft_matches(
     }
 }
 
+/// Matches a client from the LAN at a published port. This host's containers do not count.
+fn lan_client_condition(family: IpFamily) -> Condition {
+    let uplinks = all_tenant_router_uplinks_subnet(family);
+    vec![
+        ingress::match_published_port_connmark(),
+        match_in_lan(family, Source),
+        NftExpr::Connection(ConntrackExpr::Outside(Source, uplinks)),
+    ]
+}
+
+/// Matches the clients at a published port that are not from the LAN. They include this host's
+/// containers, which arrive with the address of their tenant's uplink.
+fn internet_client_conditions(family: IpFamily) -> Vec<Condition> {
+    let via_published_port = ingress::match_published_port_connmark;
+    let not_in_lan = match_not_in_lan(family, Source);
+    match family {
+        // A client on the host's loopback has an IPv4 address outside `lan`, but counts as `host`.
+        IpFamily::V4 => {
+            let loopback = IpAddr::from(HOST_LOOPBACK_SNAT_ADDRESS).into();
+            let not_loopback = NftExpr::Connection(ConntrackExpr::Outside(Source, loopback));
+            vec![vec![via_published_port(), not_in_lan, not_loopback]]
+        }
+        // The uplinks' IPv6 addresses are private, so the `lan` set contains them.
+        IpFamily::V6 => {
+            let uplinks = all_tenant_router_uplinks_subnet(family);
+            let from_uplink = NftExpr::Connection(ConntrackExpr::Within(Source, uplinks));
+            vec![
+                vec![via_published_port(), not_in_lan],
+                vec![via_published_port(), from_uplink],
+            ]
+        }
+    }
+}
+
+/// Matches the host as a client: at a published port, or as a member of the tenant's network.
+fn host_client_conditions(family: IpFamily, check: Check) -> Vec<Condition> {
+    let as_member = vec![match_member_name(family, check.client_side(), "host")];
+    if check == Check::Reverse {
+        return vec![as_member];
+    }
+
+    // Match the host's address only on connections through a port published on this host. Through
+    // another host's port, containers of every tenant arrive with this host's address too.
+    let via_local_port =
+        NftExpr::Connection(ConntrackExpr::HasMark(ingress::PUBLISHED_PORT_CONNMARK));
+    let is_host_address = NftExpr::In(
+        host_address_set(family).name,
+        vec![SetKeyField::Peer(family, Source)],
+    );
+    vec![vec![via_local_port, is_host_address], as_member]
+}
+
 /// Builds the rules that check a UDP connection in reverse, because both of its ends may have sent
 /// first. See [`simultaneous_open`].
 fn build_udp_simultaneous_open_rules(
@@ -305,46 +370,48 @@ fn build_udp_simultaneous_open_rules(
     list: &InboundList,
     family: IpFamily,
 ) -> Vec<NftRule> {
-    let reverse_accept_rule = |ports: &[NftExpr], client: &[NftExpr]| {
-        build_packet_accept_rule(
-            "both send first",
-            &[
-                &[simultaneous_open::match_reverse_check_fwmark()],
-                ports,
-                client,
-                &[simultaneous_open::clear_fwmark_expr()],
-            ],
-        )
-    };
-
     if list.watch {
-        return vec![reverse_accept_rule(&[], &[])];
+        return vec![build_reverse_accept_rule(&ALWAYS, &ALWAYS)];
     }
 
     let mut rules = Vec::new();
     for entry in &list.entries {
-        let udp_ranges = entry
-            .ports
-            .iter()
-            .filter(|range| range.protocol == PortProtocol::Udp);
-        let mut ports = Vec::from_iter(udp_ranges.map(|range| match_server_ports(*range, Source)));
-        if entry.ports.is_empty() {
-            ports.push(Vec::new());
-        }
-        for client in entry
+        let port_conditions = reverse_udp_port_conditions(&entry.ports);
+        let clients = entry
             .from
             .iter()
-            .flat_map(|source| inbound_source_to_nft_matches(tenant, source, family, Destination))
-        {
-            rules.extend(
-                ports
-                    .iter()
-                    .map(|ports| reverse_accept_rule(ports, &client)),
-            );
+            .flat_map(|source| client_conditions(tenant, source, family, Check::Reverse));
+        for client in clients {
+            for ports in &port_conditions {
+                rules.push(build_reverse_accept_rule(ports, &client));
+            }
         }
     }
     rules.push(simultaneous_open::goto_reverse_denied_chain_rule());
     rules
+}
+
+/// Returns a condition for each UDP range among an entry's `ranges`, for the reverse check. An
+/// entry without ranges allows every port.
+fn reverse_udp_port_conditions(ranges: &[PortRange]) -> Vec<Condition> {
+    if ranges.is_empty() {
+        return vec![ALWAYS];
+    }
+    ranges
+        .iter()
+        .filter(|range| range.protocol == PortProtocol::Udp)
+        .map(|range| match_server_ports(*range, Check::Reverse.server_side()))
+        .collect()
+}
+
+/// Builds a rule that accepts a matching packet during the reverse check, and ends that check.
+fn build_reverse_accept_rule(ports: &[NftExpr], client: &[NftExpr]) -> NftRule {
+    let in_reverse_check = [simultaneous_open::match_reverse_check_fwmark()];
+    let end_reverse_check = [simultaneous_open::clear_fwmark_expr()];
+    build_packet_accept_rule(
+        "both send first",
+        &[&in_reverse_check, ports, client, &end_reverse_check],
+    )
 }
 
 /// Builds the rules for an inbound list's entries. A client that may reach some ports may also send
@@ -357,11 +424,11 @@ fn inbound_list_to_nft_rules(
     let mut rules = Vec::new();
     let mut ping_rules = Vec::new();
     for entry in &list.entries {
-        for client in entry
+        let clients = entry
             .from
             .iter()
-            .flat_map(|source| inbound_source_to_nft_matches(tenant, source, family, Source))
-        {
+            .flat_map(|source| client_conditions(tenant, source, family, Check::Normal));
+        for client in clients {
             if entry.ports.is_empty() {
                 rules.push(build_connection_accept_rule("entry", &[&client]));
                 continue;
@@ -369,7 +436,7 @@ fn inbound_list_to_nft_rules(
             let ports = entry
                 .ports
                 .iter()
-                .map(|range| match_server_ports(*range, Destination));
+                .map(|range| match_server_ports(*range, Check::Normal.server_side()));
             rules.extend(
                 ports.map(|ports| build_connection_accept_rule("entry", &[&ports, &client])),
             );
@@ -395,7 +462,7 @@ fn outbound_list_to_nft_rules(list: &OutboundList, family: IpFamily) -> Vec<NftR
             .map(|range| match_server_ports(range, Destination))
             .unwrap_or_default();
         let destination_match = match &entry.to {
-            OutboundDestination::Any => Some(Vec::new()),
+            OutboundDestination::Any => Some(ALWAYS),
             OutboundDestination::Lan => Some(vec![match_in_lan(family, Destination)]),
             OutboundDestination::Internet => Some(vec![match_not_in_lan(family, Destination)]),
             OutboundDestination::Subnet(subnet) => subnet_match_exprs(family, Destination, *subnet),

@@ -1,8 +1,9 @@
-//! Stores the names by which access lists refer to a tenant's containers, as hashes in one nftables
-//! set per IP family.
+//! Stores the names by which access lists refer to a tenant's members, which are its containers and
+//! the connected host. The names are stored as hashes, in one nftables set per IP family.
 //!
-//! The kernel cannot look up that set's elements by address. So the owner map serves as an index:
-//! for each address, it has the owning attachment at position 0 and the names from position 1 on.
+//! The kernel cannot look up that set's elements by address. So the owner map, called `holders` in
+//! nftables, serves as an index: for each address, it has the owning attachment at position 0 and
+//! the names from position 1 on.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -24,7 +25,9 @@ const IS_LOCAL_BIT: u32 = 1;
 /// position.
 const OWNER_POSITION: u32 = 0;
 
-/// Identifies the attachment that owns an address.
+/// Identifies the attachment that owns an address. It is as large as a name's hash, so that it fits
+/// the owner map. Each field is therefore half of a hash: the first of the port's, and the second
+/// of the ID's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AddressOwnerHash {
     /// The hash of the name of the attachment's port on the router, which survives a rename.
@@ -70,6 +73,7 @@ pub struct AddressOwnerAndNames {
     names: Vec<NameHash>,
 }
 
+/// Returns the set of names, whose key is the two halves of a name's hash, and an address.
 pub(super) fn name_hash_and_ip_pairs_set(family: IpFamily) -> NftSet {
     let key = [
         NftDataType::Number,
@@ -79,6 +83,7 @@ pub(super) fn name_hash_and_ip_pairs_set(family: IpFamily) -> NftSet {
     NftSet::new(NftSet::name_with_family_suffix("names", family), &key, &[])
 }
 
+/// Returns the owner map, from an address and a position to two numbers.
 pub(super) fn ip_to_owner_and_names_nft_map(family: IpFamily) -> NftSet {
     let key = [NftDataType::Address(family), NftDataType::Number];
     NftSet::new(
@@ -103,6 +108,7 @@ pub(super) fn match_member_name(family: IpFamily, side: PacketSide, name: &str) 
 /// Returns the address in an element of the names set or of the owner map.
 pub(super) fn address_in_element(element: &SetElement) -> Option<IpAddr> {
     match element.key[..] {
+        // The owner map's key is an address and a position. A name's key is a hash and an address.
         [NftValue::Address(ip), NftValue::Number(_)] | [_, _, NftValue::Address(ip)] => Some(ip),
         _ => None,
     }
@@ -158,44 +164,56 @@ impl AddressOwnerAndNames {
 
     /// Returns the elements for `ip` in both the owner map and the set of names.
     pub fn build_set_elements(&self, ip: IpAddr) -> Vec<SetElement> {
-        let owner_digest = NameHash([self.owner.router_port_hash, self.owner.id_hash]);
-        let digests = std::iter::once(&owner_digest).chain(&self.names);
-        let index_elements = (OWNER_POSITION..).zip(digests).map(|(position, digest)| {
-            let (set, key) = owner_map_key_at_position(ip, position);
-            SetElement::new(set.name, &key, &digest.to_nft_values())
-        });
-        let name_elements = self
-            .name_set_keys(ip)
-            .map(|(set, key)| SetElement::new(set.name, &key, &[]));
-        index_elements.chain(name_elements).collect()
+        let owner_value = [self.owner.router_port_hash, self.owner.id_hash].map(NftValue::Number);
+        let name_values = self.names.iter().map(|name| name.to_nft_values());
+        let map_values = std::iter::once(owner_value).chain(name_values);
+
+        let mut elements = Vec::new();
+        for (position, value) in (OWNER_POSITION..).zip(map_values) {
+            let (map, key) = owner_map_key_at_position(ip, position);
+            elements.push(SetElement::new(map.name, &key, &value));
+        }
+        for (set, key) in self.name_set_keys(ip) {
+            elements.push(SetElement::new(set.name, &key, &[]));
+        }
+        elements
     }
 }
 
 /// Returns the addresses that `patch` takes from their owners, or gives to new owners. Owners are
 /// compared by their router port, so renaming an owner does not count as a change.
 pub fn find_ips_changing_owner_in_patch(patch: &NftTablePatch) -> VacatedAndTakenAddresses {
-    let ips_and_ports = |elements: &[SetElement]| -> BTreeSet<_> {
-        AddressOwnerAndNames::parse_map_elements(elements)
-            .into_iter()
-            .map(|(ip, ownership)| (ip, ownership.owner.router_port_hash))
-            .collect()
-    };
-    let removed = ips_and_ports(&patch.element_changes.removed);
-    let added = ips_and_ports(&patch.element_changes.added);
+    let old_owners = AddressOwnerAndNames::parse_map_elements(&patch.element_changes.removed);
+    let new_owners = AddressOwnerAndNames::parse_map_elements(&patch.element_changes.added);
 
-    let vacated = BTreeSet::from_iter(removed.difference(&added).map(|(ip, _)| *ip));
-    let removed_local = AddressOwnerAndNames::parse_map_elements(&patch.element_changes.removed)
-        .into_iter()
-        .filter(|(_, ownership)| ownership.owner.is_local());
+    let vacated = ips_without_same_port_in(&old_owners, &new_owners);
+    let taken = ips_without_same_port_in(&new_owners, &old_owners);
+    let was_local = |ip: &IpAddr| old_owners.get(ip).is_some_and(|old| old.owner.is_local());
+    let vacated_on_this_host = vacated.iter().copied().filter(was_local).collect();
+
     VacatedAndTakenAddresses {
-        ended: removed_local
-            .map(|(ip, _)| ip)
-            .filter(|ip| vacated.contains(ip))
-            .collect(),
+        // A container that leaves this host loses the addresses that DNS has resolved for it.
+        ended: vacated_on_this_host,
         resolved_address_sets: IpFamily::ALL.map(resolved_ips_set).into(),
         vacated,
-        taken: added.difference(&removed).map(|(ip, _)| *ip).collect(),
+        // A new owner does not inherit the address's entries in the deny log.
+        taken,
         pair_sets: Vec::from_iter(deny_log_sets()),
         pair_timeout: DENY_LOG_TIMEOUT,
     }
+}
+
+/// Returns the addresses in `owners` that `others` lacks, or gives to another router port.
+fn ips_without_same_port_in(
+    owners: &BTreeMap<IpAddr, AddressOwnerAndNames>,
+    others: &BTreeMap<IpAddr, AddressOwnerAndNames>,
+) -> BTreeSet<IpAddr> {
+    let mut ips = BTreeSet::new();
+    for (ip, ownership) in owners {
+        let other_port = others.get(ip).map(|other| other.owner.router_port_hash);
+        if other_port != Some(ownership.owner.router_port_hash) {
+            ips.insert(*ip);
+        }
+    }
+    ips
 }

@@ -1,12 +1,16 @@
 //! Applies access lists when two containers on different hosts both send first, between the same
 //! pair of ports.
 //!
-//! Each router tracks its local container as the client and treats the peer's packets as replies,
-//! so neither inbound list would apply. Therefore a router also checks such a connection in
-//! reverse. If the local container's inbound list does not allow the peer, the container's packets
-//! cannot be legitimate replies, and the router flags them with a special TTL. A router that
-//! receives a flagged packet as a reply drops it, unless the receiver's inbound list allows the
-//! sender.
+//! Say that A and B are these containers. A's router tracks A as the client and takes B's packets
+//! for replies, and B's router does the opposite, so neither inbound list would apply. Therefore:
+//!
+//! 1. When A sends, A's router runs the *reverse check*: it applies A's inbound list to B.
+//! 2. If that list does not allow B, A's packet cannot be a legitimate reply. The router flags the
+//!    packet with a special TTL.
+//! 3. B's router sees a flagged "reply", and runs the reverse check too. It drops the packet unless
+//!    B's inbound list allows A.
+
+use std::ops::RangeInclusive;
 
 use ipnetwork::IpNetwork;
 
@@ -55,32 +59,42 @@ pub(super) fn goto_reverse_denied_chain_rule() -> NftRule {
 /// Builds the rules that send packets of a possible simultaneous open to the reverse check. TCP and
 /// ICMP are exempt, because their headers show which packet is a reply.
 pub(super) fn build_non_tcp_jumps_to_reverse_check() -> Vec<NftRule> {
-    let overlay = |side| match_ifname(side, names::routed_vxlan_ifname().as_str());
-    let sent_by = |side| NftExpr::Connection(ConntrackExpr::SentBy(side));
+    let mut rules = vec![check_outgoing_requests()];
+    rules.extend(IpFamily::ALL.map(check_incoming_flagged_replies));
+    rules
+}
+
+/// Builds the rule for step 1: a local client sends to another host.
+fn check_outgoing_requests() -> NftRule {
+    let to_other_host = match_ifname(Destination, names::routed_vxlan_ifname().as_str());
+    let is_request = NftExpr::Connection(ConntrackExpr::SentBy(Source));
     let exempt_protocols = [
         L4Protocol::Tcp as u8,
         icmp_protocol_number(IpFamily::V4),
         icmp_protocol_number(IpFamily::V6),
     ];
 
-    let mut outgoing_rule = rule!("both may send first" => overlay(Destination), sent_by(Source));
-    outgoing_rule
-        .terms
+    let mut rule = rule!("both may send first" => to_other_host, is_request);
+    rule.terms
         .extend(exempt_protocols.map(NftExpr::NotProtocol));
-    outgoing_rule
-        .terms
-        .push(goto_verdict(REVERSE_CHECK_CHAIN.into()));
+    rule.terms.push(goto_verdict(REVERSE_CHECK_CHAIN.into()));
+    rule
+}
 
+/// Builds the rule for step 3: a flagged packet from another host looks like a reply.
+fn check_incoming_flagged_replies(family: IpFamily) -> NftRule {
+    let from_other_host = match_ifname(Source, names::routed_vxlan_ifname().as_str());
+    let is_reply = NftExpr::Connection(ConntrackExpr::SentBy(Destination));
     // The sending router flags a packet with `NOT_A_REPLY_TTL`. Match one less, because this router
     // decrements the TTL before the packet reaches this chain.
     let flagged_ttl = NOT_A_REPLY_TTL - 1;
-    let mut rules = vec![outgoing_rule];
-    for family in IpFamily::ALL {
-        let is_flagged = NftExpr::Hops(family, flagged_ttl, flagged_ttl);
-        let goto_check = goto_verdict(REVERSE_CHECK_CHAIN.into());
-        rules.push(rule!("both have sent first" => overlay(Source), sent_by(Destination), is_flagged, goto_check));
-    }
-    rules
+    let is_flagged = match_ttl_in(family, flagged_ttl..=flagged_ttl);
+    let goto_check = goto_verdict(REVERSE_CHECK_CHAIN.into());
+    rule!("both have sent first" => from_other_host, is_reply, is_flagged, goto_check)
+}
+
+fn match_ttl_in(family: IpFamily, range: RangeInclusive<u8>) -> NftExpr {
+    NftExpr::Hops(family, *range.start(), *range.end())
 }
 
 /// Builds the chains of the reverse check. `defaults` are the subnets whose network has a default
@@ -117,15 +131,15 @@ fn build_reverse_check_rules(defaults: impl Iterator<Item = IpNetwork>) -> Vec<N
     rules
 }
 
-/// Builds the rules for packets that fail the reverse check. They drop an arriving packet, and flag
-/// a leaving packet.
+/// Builds the rules for packets that fail the reverse check. They drop an arriving packet, which
+/// only looks like a reply (step 3), and flag a leaving packet (step 2).
 fn build_reverse_denied_rules() -> Vec<NftRule> {
     let is_reply = NftExpr::Connection(ConntrackExpr::SentBy(Destination));
     let mut rules = vec![rule!("it is no answer" => is_reply, NftExpr::Drop)];
 
     for family in IpFamily::ALL {
         // Leave a TTL of 1 unchanged, so that a traceroute probe still expires at the next router.
-        let has_ttl_above_1 = NftExpr::Hops(family, 2, u8::MAX);
+        let has_ttl_above_1 = match_ttl_in(family, 2..=u8::MAX);
         let flag = NftExpr::SetHops(family, NOT_A_REPLY_TTL);
         rules.push(rule!("tell the other host" => has_ttl_above_1, flag));
     }

@@ -1,8 +1,11 @@
 //! Resolves a tenant's exit, which is the link or the addresses that the user chose for its
-//! outbound traffic, to a source address, a link and routes on this host.
+//! outbound traffic, to a source address, a link and routes on this host. Each IP family is
+//! resolved separately. Start at `resolve_egress_path`.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use ipnetwork::IpNetwork;
 
 use netpipe_plan::router::names;
 use netpipe_spec::{IfName, TenantExitSelector, escape_and_truncate};
@@ -133,52 +136,66 @@ impl HostRoutingState {
         };
         let source = source.ok_or_else(|| ExitUnavailable::NoAddressOn(name.clone()))?;
 
-        let required_link = self.compute_egress_link_routes(link, ipv6);
+        let required_link = self
+            .build_egress_link(link, ipv6)
+            .ok_or_else(|| ExitUnavailable::NoLink(name.clone()))?;
         Ok(EgressSourceIpAndLink {
             source: source.ip.ip(),
-            required_link: Some(
-                required_link.ok_or_else(|| ExitUnavailable::NoLink(name.clone()))?,
-            ),
+            required_link: Some(required_link),
         })
     }
 
     /// Resolves an exit that lists source addresses, to the first of them that is on a link that is
-    /// up. If that link is a secondary internet link, packets must leave through it, because the
-    /// primary link's provider would drop them.
+    /// up.
     fn resolve_address_exit(
         &self,
         addresses: &[IpAddr],
         ipv6: bool,
     ) -> Result<EgressSourceIpAndLink, ExitUnavailable> {
-        let mut reason = ExitUnavailable::NoAddressOfFamily;
-        for &source in addresses.iter().filter(|ip| ip.is_ipv6() == ipv6) {
-            let has_source = |link: &&Link| {
-                let mut usable = self.usable_addresses(ipv6);
-                usable.any(|address| address.link == link.index && address.ip.ip() == source)
+        let sources = Vec::from_iter(addresses.iter().copied().filter(|ip| ip.is_ipv6() == ipv6));
+        if sources.is_empty() {
+            return Err(ExitUnavailable::NoAddressOfFamily);
+        }
+
+        // A link that is down explains the failure better than a missing address.
+        let mut reason = ExitUnavailable::AddressNotOnHost;
+        for source in sources {
+            let Some(link) = self.find_link_with_address(source) else {
+                continue;
             };
-            let candidate_links = self.links.iter().filter(has_source);
-            match candidate_links.min_by_key(|link| !link.up) {
-                Some(link) if link.up => {
-                    let is_primary_link = self.default_links[usize::from(ipv6)] == Some(link.index);
-                    let has_default_route = self.routes_on_link(link, ipv6).any(Route::is_default);
-                    let required_link = if has_default_route && !is_primary_link {
-                        self.compute_egress_link_routes(link, ipv6)
-                    } else {
-                        None
-                    };
-                    return Ok(EgressSourceIpAndLink {
-                        source,
-                        required_link,
-                    });
-                }
-                Some(link) => reason = ExitUnavailable::Down(link.name.clone()),
-                None if reason == ExitUnavailable::NoAddressOfFamily => {
-                    reason = ExitUnavailable::AddressNotOnHost;
-                }
-                None => {}
+            if link.up {
+                let required_link = self.require_link_if_secondary(link, ipv6);
+                return Ok(EgressSourceIpAndLink {
+                    source,
+                    required_link,
+                });
             }
+            reason = ExitUnavailable::Down(link.name.clone());
         }
         Err(reason)
+    }
+
+    /// Returns a link on which `ip` is a usable address, preferably one that is up.
+    fn find_link_with_address(&self, ip: IpAddr) -> Option<&Link> {
+        let has_ip = |link: &&Link| {
+            let mut usable = self.usable_addresses(ip.is_ipv6());
+            usable.any(|address| address.link == link.index && address.ip.ip() == ip)
+        };
+        let candidates = Vec::from_iter(self.links.iter().filter(has_ip));
+        let up_link = candidates.iter().find(|link| link.up);
+        up_link.or(candidates.first()).copied()
+    }
+
+    /// Returns `link` as the required link if it is a secondary internet link. Packets with its
+    /// address must leave through it, because the primary link's provider would drop them.
+    fn require_link_if_secondary(&self, link: &Link, ipv6: bool) -> Option<EgressLink> {
+        let [ipv4_primary, ipv6_primary] = self.default_links;
+        let primary_link = if ipv6 { ipv6_primary } else { ipv4_primary };
+        let has_default_route = self.routes_on_link(link, ipv6).any(Route::is_default);
+        if !has_default_route || primary_link == Some(link.index) {
+            return None;
+        }
+        self.build_egress_link(link, ipv6)
     }
 
     fn routes_on_link(&self, link: &Link, ipv6: bool) -> impl Iterator<Item = &Route> {
@@ -189,64 +206,75 @@ impl HostRoutingState {
     }
 
     /// Builds the routes that send a tenant's outbound traffic through `link`: copies of the link's
-    /// own routes, and a default route. The default route uses the gateway of the link's route with
-    /// the shortest prefix, if there is one. Returns `None` if the link's name is not a valid
-    /// `IfName`.
-    fn compute_egress_link_routes(&self, link: &Link, ipv6: bool) -> Option<EgressLink> {
-        let copy_route = |destination, original: Option<&Route>| Route {
-            onlink: original.is_some_and(|route| route.onlink),
-            ..Route::new(
-                destination,
-                original.and_then(|route| route.gateway),
-                link.index,
-                None,
-            )
-        };
-
-        let is_default_or_via_gateway =
-            |route: &&Route| route.is_default() || route.gateway.is_some();
-        let widest_route = self
-            .routes_on_link(link, ipv6)
-            .filter(is_default_or_via_gateway)
-            .min_by_key(|route| route.destination.prefix());
+    /// own routes, and a default route. Returns `None` if the link's name is not a valid `IfName`.
+    fn build_egress_link(&self, link: &Link, ipv6: bool) -> Option<EgressLink> {
+        let name = link.name.parse().ok()?;
+        let widest_route = self.find_widest_outward_route(link, ipv6);
+        let has_gateway = widest_route.is_some_and(|route| route.gateway.is_some());
         let is_ethernet = link.hardware == libc::ARPHRD_ETHER;
 
-        let mut routes: Vec<Route> = Vec::new();
         // Copy no routes for a tunnel without gateways: its default route covers all other routes.
-        if is_ethernet || widest_route.is_some_and(|route| route.gateway.is_some()) {
-            let mut link_routes = Vec::from_iter(
-                self.routes_on_link(link, ipv6)
-                    .filter(|route| !route.is_default()),
-            );
-            // Put direct routes first, because a route's gateway must be reachable when it is
-            // added.
-            link_routes.sort_by_key(|route| route.gateway.is_some());
-            for route in link_routes.into_iter().take(MAX_COPIED_ROUTES) {
-                if routes
-                    .iter()
-                    .all(|copied| copied.destination != route.destination)
-                {
-                    routes.push(copy_route(route.destination, Some(route)));
-                }
-            }
-        }
-
-        let unspecified: IpAddr = if ipv6 {
-            Ipv6Addr::UNSPECIFIED.into()
+        let mut routes = if is_ethernet || has_gateway {
+            self.copy_specific_routes(link, ipv6)
         } else {
-            Ipv4Addr::UNSPECIFIED.into()
+            Vec::new()
         };
-        routes.push(copy_route(
-            names::build_ip_network(unspecified, 0),
-            widest_route,
-        ));
+
+        let everything = default_destination(ipv6);
+        routes.push(match widest_route {
+            Some(route) => copy_next_hop(route, everything),
+            None => Route::new(everything, None, link.index, None),
+        });
         Some(EgressLink {
-            link: link.name.parse().ok()?,
+            link: name,
             routes,
             lacks_gateway: is_ethernet && widest_route.is_none(),
             has_carrier: link.carrier,
         })
     }
+
+    /// Returns the link's default route or, failing that, its widest route through a gateway.
+    fn find_widest_outward_route(&self, link: &Link, ipv6: bool) -> Option<&Route> {
+        self.routes_on_link(link, ipv6)
+            .filter(|route| route.is_default() || route.gateway.is_some())
+            .min_by_key(|route| route.destination.prefix())
+    }
+
+    /// Returns copies of the link's routes other than default routes, one for each destination.
+    fn copy_specific_routes(&self, link: &Link, ipv6: bool) -> Vec<Route> {
+        let link_routes = self.routes_on_link(link, ipv6);
+        let mut originals = Vec::from_iter(link_routes.filter(|route| !route.is_default()));
+        // Put direct routes first, because a route's gateway must be reachable when it is added.
+        originals.sort_by_key(|route| route.gateway.is_some());
+
+        let mut copies: Vec<Route> = Vec::new();
+        for route in originals.into_iter().take(MAX_COPIED_ROUTES) {
+            if copies
+                .iter()
+                .all(|copy| copy.destination != route.destination)
+            {
+                copies.push(copy_next_hop(route, route.destination));
+            }
+        }
+        copies
+    }
+}
+
+/// Returns a route to `destination` with the link, the gateway and the `onlink` flag of `original`.
+fn copy_next_hop(original: &Route, destination: IpNetwork) -> Route {
+    Route {
+        onlink: original.onlink,
+        ..Route::new(destination, original.gateway, original.link, None)
+    }
+}
+
+fn default_destination(ipv6: bool) -> IpNetwork {
+    let unspecified: IpAddr = if ipv6 {
+        Ipv6Addr::UNSPECIFIED.into()
+    } else {
+        Ipv4Addr::UNSPECIFIED.into()
+    };
+    names::build_ip_network(unspecified, 0)
 }
 
 #[cfg(test)]
@@ -254,13 +282,13 @@ mod tests {
     use super::*;
 
     /// Returns a host on which `eth0` has the default route, `eth1` has a separate gateway, `eth2`
-    /// has no gateway, and `eth3` is down.
+    /// has no gateway, `eth3` is down, and `wg0` is a tunnel.
     fn sample_host_state() -> HostRoutingState {
         let link = |(index, name): (u32, &str)| Link {
             index,
             name: name.into(),
             up: name != "eth3",
-            hardware: u16::from(name != "wg0"),
+            hardware: if name == "wg0" { 0 } else { libc::ARPHRD_ETHER },
             ..Link::default()
         };
         let address = |link| InterfaceAddress {
@@ -292,6 +320,7 @@ mod tests {
         }
     }
 
+    /// Formats the source, and any required link with its routes. `?` marks a missing gateway.
     fn describe_egress_path(exit: &str, ipv6: bool) -> String {
         match sample_host_state().resolve_egress_path(&exit.parse().unwrap(), ipv6) {
             Err(reason) => reason.to_string(),
@@ -310,14 +339,14 @@ mod tests {
     }
 
     #[test]
-    fn an_exit_has_a_source_and_perhaps_a_link() {
-        let second =
+    fn an_exit_resolves_to_its_source_address_and_required_link() {
+        let via_eth1 =
             "10.0.2.2 by eth1: 10.0.2.0/24, 10.9.0.0/16 via 10.0.2.9, default via 10.0.2.1";
         for (exit, expected) in [
             ("192.0.2.1,10.0.4.2,10.0.1.2", "10.0.1.2"),
             ("10.0.3.2", "10.0.3.2"),
-            ("10.0.2.2", second),
-            ("eth1", second),
+            ("10.0.2.2", via_eth1),
+            ("eth1", via_eth1),
             ("eth2", "10.0.3.2 by eth2: default?"),
             ("wg0", "10.0.5.2 by wg0: default"),
             ("wg1", "this host has no link `wg1`"),

@@ -23,9 +23,10 @@ use netpipe_sys::route::tenant_exit_rule::TenantExitRule;
 /// The ID of a tenant's exit routing table is this number plus the tenant's number.
 const ROUTING_TABLE_BASE: u32 = 7_110_000;
 
-/// The priority of the exits' routing rules, unless a competing rule would come first. It is below
-/// 5210, where Tailscale's rules start. It leaves lower priorities free, because wg-quick adds
-/// rules without a priority, and the kernel then counts down from the first rule.
+/// The priority of the exits' routing rules, unless a competing rule would come first. Rules with
+/// smaller numbers come first, and Tailscale's rules start at 5210. The numbers below this one stay
+/// free, because wg-quick adds rules without a priority, and the kernel then counts down from the
+/// first rule.
 const ROUTING_RULE_PRIORITY: u32 = 5000;
 
 /// The ID of the `local` routing table, which has the host's own addresses (linux/rtnetlink.h).
@@ -48,46 +49,6 @@ pub struct ResolvedExit {
     pub address: IpAddr,
     /// The source address and link with which the packets leave the host, or why there is none.
     pub egress_path: Result<EgressSourceIpAndLink, ExitUnavailable>,
-}
-
-impl ManagedNetworks {
-    /// Returns one `ResolvedExit` for each tenant with an exit and each IP family in which the
-    /// tenant has outbound access.
-    pub fn resolve_exits(&self, host: &HostRoutingState) -> Vec<ResolvedExit> {
-        let mut exits = Vec::new();
-        for (tenant, exit) in &self.exits {
-            let Some(&number) = self.tenants.get(tenant) else {
-                continue;
-            };
-            for ipv6 in [false, true] {
-                if !self.has_outbound_access(tenant, ipv6) {
-                    continue;
-                }
-                let family = IpFamily::from_is_ipv6(ipv6);
-                exits.push(ResolvedExit {
-                    tenant: tenant.clone(),
-                    number,
-                    exit: exit.clone(),
-                    address: self.snat_range.tenant_address(number, family),
-                    egress_path: host.resolve_egress_path(exit, ipv6),
-                });
-            }
-        }
-        exits
-    }
-}
-
-/// Returns a neighbour entry that acts as a kill switch: it makes a tenant's router send its frames
-/// for the host to a multicast MAC. The host forwards such frames only after the nftables table
-/// [`TABLE_NAME`] has marked them as addressed to the host. So no packet leaves while that table is
-/// missing.
-pub(crate) fn kill_switch_multicast_mac_neighbour(
-    uplink: &IfName,
-    number: u16,
-    ipv6: bool,
-) -> NetnsConfigObject {
-    let [host, _] = names::uplink_address_pair(number, IpFamily::from_is_ipv6(ipv6));
-    NetnsConfigObject::Neighbour(uplink.clone(), host.ip(), names::PROXY_ARP_MAC)
 }
 
 impl ResolvedExit {
@@ -123,22 +84,27 @@ impl ResolvedExit {
             return Vec::new();
         }
 
-        let address = self.address;
+        let priority = self.choose_rule_priority(others);
+        let build_rule = |table| TenantExitRule {
+            priority,
+            address: self.address,
+            table,
+        };
+        let outbound_rule = build_rule(Some(self.routing_table_id()));
+        // A rule without a table is the one for the replies.
+        let reply_rule = build_rule(None);
+        vec![outbound_rule, reply_rule]
+    }
 
-        // Rank just ahead of the first competing rule, but never at 0, which the `local` rule has.
-        let priority = others
-            .iter()
-            .filter(|rule| self.could_be_routed_by(rule))
-            .map(|rule| rule.priority.unwrap_or(0).saturating_sub(1).max(1))
-            .fold(ROUTING_RULE_PRIORITY, u32::min);
-
-        Vec::from(
-            [Some(self.routing_table_id()), None].map(|table| TenantExitRule {
-                priority,
-                address,
-                table,
-            }),
-        )
+    /// Returns `ROUTING_RULE_PRIORITY`, or the priority just ahead of an earlier competing rule.
+    fn choose_rule_priority(&self, others: &[RoutingRule]) -> u32 {
+        let mut priority = ROUTING_RULE_PRIORITY;
+        for rule in others.iter().filter(|rule| self.could_be_routed_by(rule)) {
+            let just_ahead = rule.priority.unwrap_or(0).saturating_sub(1);
+            priority = priority.min(just_ahead);
+        }
+        // Priority 0 belongs to the rule for the `local` table.
+        priority.max(1)
     }
 
     /// Returns whether `rule` could send the tenant's packets to a routing table other than `local`.
@@ -162,6 +128,46 @@ impl ResolvedExit {
             .is_none_or(|input| input == uplink.as_str());
         matches_source && matches_input
     }
+}
+
+impl ManagedNetworks {
+    /// Returns one `ResolvedExit` for each tenant with an exit and each IP family in which the
+    /// tenant has outbound access.
+    pub fn resolve_exits(&self, host: &HostRoutingState) -> Vec<ResolvedExit> {
+        let mut exits = Vec::new();
+        for (tenant, exit) in &self.exits {
+            let Some(&number) = self.tenants.get(tenant) else {
+                continue;
+            };
+            for ipv6 in [false, true] {
+                if !self.has_outbound_access(tenant, ipv6) {
+                    continue;
+                }
+                let family = IpFamily::from_is_ipv6(ipv6);
+                exits.push(ResolvedExit {
+                    tenant: tenant.clone(),
+                    number,
+                    exit: exit.clone(),
+                    address: self.snat_range.tenant_address(number, family),
+                    egress_path: host.resolve_egress_path(exit, ipv6),
+                });
+            }
+        }
+        exits
+    }
+}
+
+/// Returns a neighbour entry that acts as a kill switch: it makes a tenant's router send its frames
+/// for the host to `PROXY_ARP_MAC`, which is a multicast MAC. The host forwards such frames only
+/// after the nftables table [`TABLE_NAME`] has marked them as addressed to the host. So no packet
+/// leaves while that table is missing.
+pub(crate) fn kill_switch_multicast_mac_neighbour(
+    uplink: &IfName,
+    number: u16,
+    ipv6: bool,
+) -> NetnsConfigObject {
+    let [host, _] = names::uplink_address_pair(number, IpFamily::from_is_ipv6(ipv6));
+    NetnsConfigObject::Neighbour(uplink.clone(), host.ip(), names::PROXY_ARP_MAC)
 }
 
 #[cfg(test)]

@@ -1,6 +1,17 @@
 //! Builds the host's nftables table for tenants with an exit, which is the source address or link
 //! that all of a tenant's outbound traffic must use. The table marks the tenant's packets for the
 //! exit's routing table, translates their source, and drops those that would leave another way.
+//!
+//! A packet arrives on the uplink, the veth pair from the tenant's router, and passes these chains:
+//!
+//! 1. `unseal` makes the router's frame one that the host forwards.
+//! 2. `steer` sets the fwmark that selects the exit's routing table.
+//! 3. `forward` rejects the packet unless it is about to leave through the exit.
+//! 4. `translate` gives it the exit's source address.
+//! 5. `leaving` drops it if it still has another source address.
+//!
+//! The last three jump to `on_host`, which exempts packets to this host's own containers. The bit
+//! `EXIT_FWMARK` also serves as a connmark, for connections that have arrived through the exit.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -36,8 +47,51 @@ const LOCAL_CONTAINERS_CHAIN: &str = "on_host";
 /// sets its marks, but before firewalld's reverse path check.
 const FWMARK_CHAIN_PRIORITY: i32 = -90;
 
-/// The byte offset of the TCP flags, and the SYN bit (RFC 9293 section 3.1).
-const TCP_SYN_OFFSET_AND_MASK: (u32, u8) = (13, 0x02);
+/// The byte offset of the flags in a TCP header (RFC 9293 section 3.1).
+const TCP_FLAGS_OFFSET: u32 = 13;
+const TCP_SYN_FLAG: u8 = 0x02;
+
+/// Builds the whole table. `nat` supplies the bridges of this host's containers.
+pub fn build_exit_nft_table(
+    exits: &[ResolvedExit],
+    nat: &HostNatConfig,
+    store: StoreId,
+) -> NftTable {
+    // A router with an exit sends its frames to a multicast MAC, which the host does not forward.
+    // This rule turns them into frames for the host, so nothing leaves without this table.
+    let from_exit_tenant = NftExpr::In(TENANT_UPLINKS_SET.into(), vec![SetKeyField::Link(Source)]);
+    let unseal = rule!("these frames are not forwarded without this table" => from_exit_tenant, NftExpr::SetPacketTypeHost);
+    let chains = vec![
+        base_chain("unseal", NfHook::Prerouting, RAW_PRIORITY, vec![unseal]),
+        base_chain(
+            "steer",
+            NfHook::Prerouting,
+            FWMARK_CHAIN_PRIORITY,
+            build_fwmark_rules(exits),
+        ),
+        base_chain(
+            "forward",
+            NfHook::Forward,
+            FILTER_PRIORITY,
+            build_forward_only_via_exit_rules(exits),
+        ),
+        build_snat_chain(exits),
+        base_chain(
+            "leaving",
+            NfHook::Postrouting,
+            AFTER_SRCNAT_PRIORITY,
+            build_wrong_snat_drop_rules(),
+        ),
+        regular_chain(
+            LOCAL_CONTAINERS_CHAIN,
+            build_local_container_accept_rules(nat),
+        ),
+    ];
+
+    let mut table = nft::build_table(TABLE_NAME, store, chains);
+    add_sets_and_elements(&mut table, exits);
+    table
+}
 
 /// Returns the name of the uplink to which an element of the exit table belongs.
 pub fn parse_uplink_from_set_element(element: &SetElement) -> Option<&str> {
@@ -51,14 +105,17 @@ fn build_non_exit_accept_rule() -> NftRule {
     rule!("no tenant with an exit" => NftExpr::NotIn(TENANT_UPLINKS_SET.into(), vec![SetKeyField::Link(Source)]), Accept)
 }
 
+/// Builds the rule that accepts packets from a connection's server, here a tenant's container.
 fn build_reply_accept_rule() -> NftRule {
     rule!("answers of published ports" => NftExpr::Connection(ConntrackExpr::SentBy(Destination)), Accept)
 }
 
-fn dnat_jump_to_local_containers_rule() -> NftRule {
+/// Builds the rule that sends packets with a translated destination to `LOCAL_CONTAINERS_CHAIN`.
+fn build_local_container_jump_rule() -> NftRule {
     rule!("published ports" => Translated, Jump(LOCAL_CONTAINERS_CHAIN))
 }
 
+/// Matches a connection on which a packet has arrived through the exit's link.
 fn match_exit_connmark() -> NftExpr {
     NftExpr::Connection(ConntrackExpr::HasBits(EXIT_FWMARK))
 }
@@ -69,7 +126,7 @@ fn match_from_tenant_uplink(exit: &ResolvedExit) -> NftExpr {
 
 /// Builds the rules that set the fwmark on packets that must use the exit's routing table. Packets
 /// that arrive through the exit get the mark too, because `rp_filter` looks up their reverse path.
-fn build_nft_rules_setting_fwmark(exits: &[ResolvedExit]) -> Vec<NftRule> {
+fn build_fwmark_rules(exits: &[ResolvedExit]) -> Vec<NftRule> {
     let mark = || NftExpr::AddMark(EXIT_FWMARK);
     let mut rules = Vec::new();
     for exit in exits {
@@ -97,8 +154,7 @@ fn build_nft_rules_setting_fwmark(exits: &[ResolvedExit]) -> Vec<NftRule> {
 /// ports of this host's containers, are exempt.
 fn build_forward_only_via_exit_rules(exits: &[ResolvedExit]) -> Vec<NftRule> {
     let tcp = NftExpr::Protocol(L4Protocol::Tcp as u8);
-    let (offset, bit) = TCP_SYN_OFFSET_AND_MASK;
-    let syn = NftExpr::Bits(offset, vec![bit], vec![bit]);
+    let syn = NftExpr::Bits(TCP_FLAGS_OFFSET, vec![TCP_SYN_FLAG], vec![TCP_SYN_FLAG]);
 
     // Clamp the MSS: a VPN link has a smaller MTU than the container's link, and path MTU discovery
     // fails with many servers.
@@ -122,10 +178,12 @@ fn build_forward_only_via_exit_rules(exits: &[ResolvedExit]) -> Vec<NftRule> {
         });
     }
 
+    // The packet is not leaving through the exit. Drop it if its connection has used the exit, even
+    // if it is a reply.
     rules.extend([
         rule!("only by the exit" => match_exit_connmark(), Drop),
         build_reply_accept_rule(),
-        dnat_jump_to_local_containers_rule(),
+        build_local_container_jump_rule(),
     ]);
     // Reject, so that the client gets an error at once. The drop rule is for a kernel that cannot
     // reject.
@@ -136,7 +194,7 @@ fn build_forward_only_via_exit_rules(exits: &[ResolvedExit]) -> Vec<NftRule> {
 fn build_snat_chain(exits: &[ResolvedExit]) -> NftChain {
     let mut rules = vec![
         build_non_exit_accept_rule(),
-        dnat_jump_to_local_containers_rule(),
+        build_local_container_jump_rule(),
     ];
     for exit in exits {
         let Ok(egress_path) = &exit.egress_path else {
@@ -168,7 +226,7 @@ fn build_wrong_snat_drop_rules() -> Vec<NftRule> {
         build_non_exit_accept_rule(),
         to_router,
         build_reply_accept_rule(),
-        dnat_jump_to_local_containers_rule(),
+        build_local_container_jump_rule(),
     ];
 
     rules.extend(IpFamily::ALL.map(|family| {
@@ -180,7 +238,8 @@ fn build_wrong_snat_drop_rules() -> Vec<NftRule> {
             NftSet::name_with_family_suffix(SOURCE_ADDRESSES_SET, family),
             key,
         );
-        rule!("the exit's address" => has_exit_source, NftExpr::FromLocal, Accept)
+        let is_still_host_address = NftExpr::FromLocal;
+        rule!("the exit's address" => has_exit_source, is_still_host_address, Accept)
     }));
     rules.push(rule!("only with the exit's address" => Drop));
     rules
@@ -188,53 +247,12 @@ fn build_wrong_snat_drop_rules() -> Vec<NftRule> {
 
 /// Builds the rules that accept packets to this host's own containers, because those packets do not
 /// leave the host.
-fn rules_accepting_to_local_containers(nat: &HostNatConfig) -> Vec<NftRule> {
+fn build_local_container_accept_rules(nat: &HostNatConfig) -> Vec<NftRule> {
     let bridges = nat.gateways.iter().map(|(_, bridge, _)| bridge.as_str());
     let link_patterns =
         BTreeSet::from_iter(bridges.chain([UPLINK_IFNAME_PATTERN, "docker*", "br-*", "podman*"]));
     let accept = |name| rule!("containers of this host" => match_ifname(Destination, name), Accept);
     link_patterns.into_iter().map(accept).collect()
-}
-
-pub fn build_exit_nft_table(
-    exits: &[ResolvedExit],
-    nat: &HostNatConfig,
-    store: StoreId,
-) -> NftTable {
-    // A router with an exit sends its frames to a multicast MAC, which the host does not forward.
-    // This rule turns them into frames for the host, so nothing leaves without this table.
-    let from_exit_tenant = NftExpr::In(TENANT_UPLINKS_SET.into(), vec![SetKeyField::Link(Source)]);
-    let unseal = rule!("these frames are not forwarded without this table" => from_exit_tenant, NftExpr::SetPacketTypeHost);
-    let chains = vec![
-        base_chain("unseal", NfHook::Prerouting, RAW_PRIORITY, vec![unseal]),
-        base_chain(
-            "steer",
-            NfHook::Prerouting,
-            FWMARK_CHAIN_PRIORITY,
-            build_nft_rules_setting_fwmark(exits),
-        ),
-        base_chain(
-            "forward",
-            NfHook::Forward,
-            FILTER_PRIORITY,
-            build_forward_only_via_exit_rules(exits),
-        ),
-        build_snat_chain(exits),
-        base_chain(
-            "leaving",
-            NfHook::Postrouting,
-            AFTER_SRCNAT_PRIORITY,
-            build_wrong_snat_drop_rules(),
-        ),
-        regular_chain(
-            LOCAL_CONTAINERS_CHAIN,
-            rules_accepting_to_local_containers(nat),
-        ),
-    ];
-
-    let mut table = nft::build_table(TABLE_NAME, store, chains);
-    add_sets_and_elements(&mut table, exits);
-    table
 }
 
 /// Adds the set of the tenants' uplinks, and the sets that pair each uplink with its source address.

@@ -1,4 +1,11 @@
 //! Converts frontends and their backends to and from the set elements of the service table.
+//!
+//! A frontend is a service address or a published port. Its backends are numbered by *position*, and
+//! three maps describe it:
+//!
+//! - frontend → number of backends
+//! - frontend and position → the backend's *target*, the address to which connections go
+//! - frontend and position → the backend's *owner*, a hash of its attachment
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -27,24 +34,26 @@ impl BackendsByFrontend {
         let mut owners = BTreeMap::new();
 
         for element in elements {
-            let Some(slot @ (frontend, position)) = Frontend::from_set_element(element) else {
+            let Some((frontend, position)) = Frontend::from_set_element(element) else {
                 continue;
             };
-            // A key without a backend index comes from the map of backend counts, and identifies
-            // the frontend itself.
-            if position.is_none() {
+            // Only the map of backend counts has keys without a position.
+            let Some(position) = position else {
                 frontends.add_frontend(frontend);
-            } else if let [NftValue::Number(host), NftValue::Number(attachment)] = element.value[..]
-            {
-                owners.insert(slot, BackendOwnerHash { host, attachment });
+                continue;
+            };
+
+            // The other two maps differ in their values: an owner is two numbers.
+            if let [NftValue::Number(host), NftValue::Number(attachment)] = element.value[..] {
+                owners.insert((frontend, position), BackendOwnerHash { host, attachment });
             } else if let Some(target) = backend_address_in_element(element) {
-                targets.push((slot, target));
+                targets.push((frontend, position, target));
             }
         }
 
-        for (slot @ (frontend, _), target) in targets {
+        for (frontend, position, target) in targets {
             if let Some(backends) = frontends.0.get_mut(&frontend)
-                && let Some(owner) = owners.get(&slot)
+                && let Some(owner) = owners.get(&(frontend, position))
             {
                 backends.insert(target, *owner);
             }
@@ -117,9 +126,10 @@ impl BackendsByFrontend {
                 .keys()
                 .filter_map(|name| backend_count_in_chain_name(name)),
         );
-        for (chain, (_, element)) in counts.into_iter().map(build_balancer_chain) {
+        for count in counts {
+            let (chain, (_verdict_map, jump_element)) = build_balancer_chain(count);
             ruleset.chains.extend([chain]);
-            ruleset.elements.insert(element);
+            ruleset.elements.insert(jump_element);
         }
 
         for (frontend, backends) in &self.0 {
@@ -205,15 +215,19 @@ fn addresses_with_backends(elements: &[SetElement]) -> BTreeSet<IpAddr> {
 
 /// Returns the tracked connections that an edit of the service table makes stale.
 pub fn conntrack_flows_made_stale_by_edit(edit: &SetElementChanges) -> StaleServiceFlows {
+    // An address that gets its first backend has had no translation, so its flows are stale too.
+    let served_before = addresses_with_backends(&edit.removed);
+    let served_now = addresses_with_backends(&edit.added);
     let mut stale = StaleServiceFlows {
-        first_served: &addresses_with_backends(&edit.added)
-            - &addresses_with_backends(&edit.removed),
+        first_served: served_now.difference(&served_before).copied().collect(),
         ..StaleServiceFlows::default()
     };
 
     // Find the backends that have left. A backend that is both removed and added has only moved to
-    // another index in its frontend's list.
-    let departed = &backends_in_elements(&edit.removed) - &backends_in_elements(&edit.added);
+    // another position.
+    let added = backends_in_elements(&edit.added);
+    let mut departed = backends_in_elements(&edit.removed);
+    departed.retain(|backend| !added.contains(backend));
     for (frontend, backend) in departed {
         match frontend {
             Frontend::Address(ip) => stale.left_addresses.insert((ip, backend.ip())),

@@ -1,6 +1,10 @@
 //! Builds the chains of the service table. They are all NAT chains, so only the first packet of a
 //! connection passes through them. A hairpin is a connection that is balanced back to the backend
 //! that opened it.
+//!
+//! A frontend is a service address or a published port. The chain `choose` puts the frontend's number
+//! of backends, N, into the packet's mark, and jumps to the balancer chain `one_of_N`. That chain
+//! picks a random position below N, and translates the packet to the backend at that position.
 
 use super::TABLE_NAME;
 use super::maps::{FrontendKind, FrontendNftMaps, hairpin_set};
@@ -54,7 +58,8 @@ pub fn build_nft_maps_and_empty_chains(store: StoreId) -> NftTable {
     }
 }
 
-/// Returns the nftables maps of the host ports that this host's backends share.
+/// Returns the nftables maps of the ports that several backends (replicas) on this host publish
+/// together, on this host only.
 pub fn nft_maps_for_replica_host_ports() -> impl Iterator<Item = NftSet> {
     let port_maps =
         FrontendNftMaps::all_kinds_and_families().filter(|maps| maps.kind == FrontendKind::Port);
@@ -74,8 +79,9 @@ fn backend_count_verdict_map() -> NftSet {
     NftSet::new("chains", &[NftDataType::Number], &[NftDataType::Verdict])
 }
 
-/// Matches the input link for a kind of frontend. Only ports may be reached through the uplink, not
-/// service addresses, because the router accepts every connection that has been translated.
+/// Matches the link through which a kind of frontend may be reached: a port through the uplink, and
+/// a service address through any other link. The router accepts every translated connection, so a
+/// service address would otherwise be open to the outside.
 fn match_iifname_for_frontend_kind(maps: FrontendNftMaps) -> NftExpr {
     if maps.is_keyed_by_port() {
         match_ifname(Source, ROUTER_UPLINK_IFNAME)
@@ -100,41 +106,15 @@ fn build_random_dnat_rules(comment: &'static str, count: u32) -> impl Iterator<I
 
 /// Builds the two chains that every service table has: backend selection and hairpin SNAT.
 pub fn build_dnat_and_hairpin_chains() -> DesiredChainsAndElements {
-    // Look up the frontend's number of backends, store it in the packet's mark, and jump to the
-    // balancer chain for that number.
-    let count_rule = |maps: FrontendNftMaps| {
-        let mut terms = vec![match_iifname_for_frontend_kind(maps)];
-        if maps.is_keyed_by_port() {
-            terms.push(NftExpr::IsFamily(maps.family));
-        }
-        terms.push(NftExpr::MarkMap(
-            maps.backend_count_map().name,
-            maps.key_fields(),
-        ));
-        terms.push(NftExpr::VerdictMap(
-            backend_count_verdict_map().name,
-            vec![SetKeyField::Mark],
-        ));
-        NftRule {
-            description: "the number of backends",
-            terms,
-        }
-    };
-
-    // Fall back to the first backend: the table may change between a packet's two lookups, and
-    // leave the chosen position empty.
-    let choose = FrontendNftMaps::all_kinds_and_families()
-        .map(count_rule)
-        .chain(build_random_dnat_rules("amid a change", 1));
-    let hairpin = IpFamily::ALL.map(|family| {
-        let key = [Source, Destination].map(|side| SetKeyField::Address(family, side));
-        let is_hairpin = NftExpr::In(hairpin_set(family).name, key.into());
-        rule!("a backend that gets itself" => is_hairpin, NftExpr::SnatToDestination(family))
-    });
-
     let chains = [
-        (BACKEND_SELECTION_CHAIN.into(), choose.collect()),
-        (HAIRPIN_SNAT_CHAIN.into(), hairpin.into()),
+        (
+            BACKEND_SELECTION_CHAIN.into(),
+            build_backend_selection_rules(),
+        ),
+        (
+            HAIRPIN_SNAT_CHAIN.into(),
+            IpFamily::ALL.map(build_hairpin_snat_rule).into(),
+        ),
     ];
     DesiredChainsAndElements {
         chains: chains.into(),
@@ -142,9 +122,49 @@ pub fn build_dnat_and_hairpin_chains() -> DesiredChainsAndElements {
     }
 }
 
+fn build_backend_selection_rules() -> Vec<NftRule> {
+    let mut rules =
+        Vec::from_iter(FrontendNftMaps::all_kinds_and_families().map(build_balancer_jump_rule));
+    // Fall back to the first backend: the table may change between a packet's two lookups, and
+    // leave the chosen position empty.
+    let first_backend_only = 1;
+    rules.extend(build_random_dnat_rules("amid a change", first_backend_only));
+    rules
+}
+
+/// Builds the rule that stores a frontend's number of backends in the packet's mark, and jumps to
+/// the balancer chain for that number.
+fn build_balancer_jump_rule(maps: FrontendNftMaps) -> NftRule {
+    let mut terms = vec![match_iifname_for_frontend_kind(maps)];
+    if maps.is_keyed_by_port() {
+        terms.push(NftExpr::IsFamily(maps.family));
+    }
+    terms.push(NftExpr::MarkMap(
+        maps.backend_count_map().name,
+        maps.key_fields(),
+    ));
+    terms.push(NftExpr::VerdictMap(
+        backend_count_verdict_map().name,
+        vec![SetKeyField::Mark],
+    ));
+    NftRule {
+        description: "the number of backends",
+        terms,
+    }
+}
+
+/// Builds the rule that gives a hairpin another source address. The backend would drop a packet
+/// from its own address.
+fn build_hairpin_snat_rule(family: IpFamily) -> NftRule {
+    let key = [Source, Destination].map(|side| SetKeyField::Address(family, side));
+    let is_hairpin = NftExpr::In(hairpin_set(family).name, key.into());
+    rule!("a backend that gets itself" => is_hairpin, NftExpr::SnatToDestination(family))
+}
+
 /// Returns the balancer chain for frontends with `count` backends, and the verdict map with the
 /// element that jumps to the chain.
 pub fn build_balancer_chain(count: u32) -> ((String, Vec<NftRule>), (NftSet, SetElement)) {
+    // The mark has only carried the number of backends to this chain.
     let mut rules = vec![rule!("the mark was the number" => NftExpr::ClearMark)];
     if count == 0 {
         let tcp = NftExpr::Protocol(L4Protocol::Tcp as u8);
