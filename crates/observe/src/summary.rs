@@ -1,16 +1,21 @@
 //! The summary that `netpipe status` shows: hosts, store, backup, networks, services and all
-//! problems. The field names are the keys of `status --json`.
+//! problems. The field names are the keys of `status --json`. Start reading at
+//! `StatusSummary::read`.
+//!
+//! A fabric is a set of hosts that are joined by tunnels and share a store; `ctx.membership` is set
+//! if this host is in one. A manager is a host of a fabric that keeps a copy of the store.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use serde::Serialize;
 
-use crate::fabric::{self, FabricHostRole};
+use crate::fabric::{self, FabricHostRole, FabricHostStatus, FabricStatus};
 use crate::finding::{Finding, serialize_as_brief_json};
 use crate::health::HealthReport;
 use crate::host_list;
 use netpipe_context::Context;
+use netpipe_registry::Registry;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{NetworkName, ServiceName, TenantName};
 
@@ -78,74 +83,37 @@ impl StatusSummary {
             .filter(Finding::is_problem_or_warning)
             .partition(Finding::is_problem);
 
-        // Read the attachments of all hosts, to count containers.
         let registry = ctx.registry().ok();
-        let online_registry = match &registry {
-            Some(registry) if !ctx.records.is_offline() => Some(registry),
+        let is_online = registry.is_some() && !ctx.records.is_offline();
+        let attachments = match &registry {
+            Some(registry) => read_attachments_of_all_hosts(registry),
+            None => Vec::new(),
+        };
+        let fabric_status = match &health.fabric {
+            Some(Ok(status)) => Some(status),
             _ => None,
         };
-        let attachments = registry
-            .as_ref()
-            .and_then(|registry| registry.read_all_hosts_records().ok())
-            .map_or_else(Vec::new, |records| records.attachments.records);
+        let fabric_hosts = fabric_status.map_or(&[][..], |status| &status.hosts);
 
-        let fabric_status = health
-            .fabric
-            .as_ref()
-            .and_then(|result| result.as_ref().ok());
-        let fabric_hosts = || fabric_status.iter().flat_map(|status| &status.hosts);
-        let is_online = online_registry.is_some();
-
-        // Take the host names from the fabric's status. If that status is unavailable, read them
-        // from the shared store.
-        let mut host_names: BTreeSet<String> =
-            fabric_hosts().map(|host| host.name.clone()).collect();
-        if is_online && fabric_status.is_none() && ctx.records.is_shared() {
-            host_names.extend(
-                host_list::list_with_agents(ctx)
-                    .unwrap_or_default()
-                    .into_keys(),
-            );
-        }
-        host_names.insert(ctx.host.clone());
-
-        // Build a row for each host.
         let mut hosts = Vec::new();
-        for name in host_names {
-            let fabric_host = fabric_hosts().find(|host| host.name == name);
-            hosts.push(PerHostStatusRow {
-                address: fabric_host.map(|host| host.address),
-                manager: fabric_host.is_some_and(|host| host.role != FabricHostRole::Host),
-                drained: health.services.drained.contains(&name),
-                reachable: fabric_host.and_then(|host| Some(host.probe?.small)),
-                containers: count_containers(&attachments, |record| record.owner.host == name),
-                problems: problems
-                    .iter()
-                    .filter(|problem| problem.host.as_ref() == Some(&name))
-                    .count(),
+        for name in list_host_names(ctx, fabric_status, is_online) {
+            let fabric_host = fabric_hosts.iter().find(|host| host.name == name);
+            hosts.push(summarise_host(
                 name,
-            });
+                fabric_host,
+                health,
+                &attachments,
+                &problems,
+            ));
         }
-
-        // Summarise the networks, the store and the backups.
-        let network_specs = online_registry
-            .and_then(|registry| registry.readable_networks().ok())
-            .unwrap_or_default();
-        let networks = network_specs
-            .into_iter()
-            .map(|(name, spec)| NetworkContainerCount {
-                containers: count_containers(&attachments, |record| {
-                    record.network.as_ref() == Some(&name)
-                }),
-                tenant: spec.tenant,
-                name,
-            });
-
-        let up_to_date_managers = fabric_hosts().filter(|host| host.member_keeps_up == Some(true));
+        let networks = match &registry {
+            Some(registry) if is_online => summarise_networks(registry, &attachments),
+            _ => Vec::new(),
+        };
         let store = StoreHealthSummary {
             place: describe_store_location(ctx),
             answers: is_online,
-            copies: up_to_date_managers.map(|host| host.name.clone()).collect(),
+            copies: list_up_to_date_managers(fabric_hosts),
         };
         let backup = match &ctx.membership {
             Some(membership) if is_online => fabric::LatestBackupTimes::read(ctx, membership).ok(),
@@ -157,12 +125,91 @@ impl StatusSummary {
             hosts,
             store,
             backup,
-            networks: networks.collect(),
+            networks,
             services: health.services.all.iter().map(summarise_service).collect(),
             problems,
             warnings,
         }
     }
+}
+
+/// Returns the readable attachments, or none if the store cannot be read.
+fn read_attachments_of_all_hosts(registry: &Registry<'_>) -> Vec<AttachmentRecord> {
+    match registry.read_all_hosts_records() {
+        Ok(snapshot) => snapshot.attachments.records,
+        Err(_) => Vec::new(),
+    }
+}
+
+/// Returns the names of this host and the fabric's hosts. Without the fabric's status, reads the
+/// other names from the shared store, if that is online.
+fn list_host_names(
+    ctx: &Context,
+    fabric_status: Option<&FabricStatus>,
+    is_online: bool,
+) -> BTreeSet<String> {
+    let mut names = BTreeSet::from([ctx.host.clone()]);
+    if let Some(status) = fabric_status {
+        names.extend(status.hosts.iter().map(|host| host.name.clone()));
+    } else if is_online && ctx.records.is_shared() {
+        names.extend(
+            host_list::list_with_agents(ctx)
+                .unwrap_or_default()
+                .into_keys(),
+        );
+    }
+    names
+}
+
+/// Builds the row of the host `name`. `fabric_host` is the host's entry in the fabric's status.
+fn summarise_host(
+    name: String,
+    fabric_host: Option<&FabricHostStatus>,
+    health: &HealthReport,
+    attachments: &[AttachmentRecord],
+    problems: &[Finding],
+) -> PerHostStatusRow {
+    let probe = fabric_host.and_then(|host| host.probe);
+    PerHostStatusRow {
+        address: fabric_host.map(|host| host.address),
+        // Both other roles are managers, with or without a vote in the store.
+        manager: fabric_host.is_some_and(|host| host.role != FabricHostRole::Host),
+        drained: health.services.drained.contains(&name),
+        // `small` says whether a small ping returned.
+        reachable: probe.map(|probe| probe.small),
+        containers: count_containers(attachments, |record| record.owner.host == name),
+        problems: problems
+            .iter()
+            .filter(|problem| problem.host.as_ref() == Some(&name))
+            .count(),
+        name,
+    }
+}
+
+fn summarise_networks(
+    registry: &Registry<'_>,
+    attachments: &[AttachmentRecord],
+) -> Vec<NetworkContainerCount> {
+    let mut networks = Vec::new();
+    for (name, spec) in registry.readable_networks().unwrap_or_default() {
+        let containers =
+            count_containers(attachments, |record| record.network.as_ref() == Some(&name));
+        networks.push(NetworkContainerCount {
+            name,
+            tenant: spec.tenant,
+            containers,
+        });
+    }
+    networks
+}
+
+/// Returns the names of the managers whose server of the store has responded with the latest data.
+fn list_up_to_date_managers(hosts: &[FabricHostStatus]) -> Vec<String> {
+    hosts
+        .iter()
+        .filter(|host| host.member_keeps_up == Some(true))
+        .map(|host| host.name.clone())
+        .collect()
 }
 
 /// Counts the distinct containers that have an attachment matching `filter`.

@@ -1,6 +1,13 @@
 //! The data of `netpipe graph --access`: which connections the access lists allow, and which were
-//! denied. Field names and values are the stable `--json` output.
+//! denied. Field names and values are the stable `--json` output. Start reading at
+//! `build_access_graphs`.
+//!
+//! In this file, a service is a Compose service with all its replicas, or a single container. Only
+//! the field `AccessNode::services` is about load-balanced services. A flow is logged traffic that
+//! a list has denied or watched. Its owner is the container with that list, and its peer is the
+//! other end.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
@@ -66,6 +73,75 @@ pub struct AllowedOrDeniedEdge {
     pub packets: Option<u64>,
 }
 
+/// The service nodes that each name in an inbound list matches.
+type NodesBySource = BTreeMap<InboundSource, BTreeSet<usize>>;
+
+impl CollectedDenyLogs {
+    /// Builds the graph of `tenant`, or of each tenant that has access lists.
+    pub fn build_access_graphs(&self, tenant: Option<&TenantName>) -> Result<Vec<AccessGraph>> {
+        let tenants = match tenant {
+            None => self.attachments.tenants_with_access_lists(),
+            Some(tenant) if self.attachments.tenants().contains(tenant) => [tenant].into(),
+            Some(tenant) => {
+                let error = Error::not_found(format!("no such tenant: {tenant}"));
+                return Err(error.with_hint("see all tenants: netpipe tenant list"));
+            }
+        };
+
+        let mut flows = self.still_denied_flows();
+        flows.retain(|flow| flow.owner.is_some() && !flow.is_only_trace_probes());
+        Ok(tenants
+            .into_iter()
+            .map(|tenant| self.build_tenant_graph(tenant, &flows))
+            .collect())
+    }
+
+    fn build_tenant_graph(
+        &self,
+        tenant: &TenantName,
+        flows: &[DeniedFlowWithContainers<'_>],
+    ) -> AccessGraph {
+        let services = self.group_attachments_by_service(tenant);
+        let mut builder = AccessGraphBuilder::default();
+
+        // Add a node for each service, and remember by which names an inbound list can refer to it.
+        let mut nodes_by_source = NodesBySource::new();
+        for (name, attachments) in &services {
+            let index = builder.add_service_node(name, attachments);
+            for source in attachments
+                .iter()
+                .flat_map(|attachment| attachment.inbound_source_names())
+            {
+                nodes_by_source.entry(source).or_default().insert(index);
+            }
+        }
+
+        for attachment in services.values().flatten() {
+            builder.add_allowed_edges(attachment, &nodes_by_source);
+        }
+        let tenant_flows = flows.iter().filter(|denied| denied.flow.tenant == *tenant);
+        builder.add_denied_edges(&Vec::from_iter(tenant_flows));
+        builder.into_graph(tenant)
+    }
+
+    /// Returns the attachments of `tenant` by the name of their service.
+    fn group_attachments_by_service(
+        &self,
+        tenant: &TenantName,
+    ) -> BTreeMap<&str, Vec<&AttachmentWithAccessLists>> {
+        let mut services = BTreeMap::<_, Vec<_>>::new();
+        for attachment in &self.attachments.all {
+            if attachment.tenant == *tenant {
+                services
+                    .entry(attachment.label.as_str())
+                    .or_default()
+                    .push(attachment);
+            }
+        }
+        services
+    }
+}
+
 #[derive(Default)]
 struct AccessGraphBuilder {
     nodes: Vec<AccessNode>,
@@ -100,28 +176,49 @@ impl AccessGraphBuilder {
         state: AccessVerdict,
         ports: &[String],
     ) -> &mut AllowedOrDeniedEdge {
-        let edge = self
-            .edges
-            .entry((from, to, state))
-            .or_insert_with(|| AllowedOrDeniedEdge {
+        match self.edges.entry((from, to, state)) {
+            Entry::Vacant(vacant) => vacant.insert(AllowedOrDeniedEdge {
                 from,
                 to,
                 state,
-                ports: ports.iter().take(1).cloned().collect(),
+                ports: ports.to_vec(),
                 packets: None,
-            });
-
-        if ports.is_empty() || edge.ports.is_empty() {
-            edge.ports.clear();
-        } else {
-            edge.ports.extend_from_slice(ports);
+            }),
+            Entry::Occupied(occupied) => {
+                let edge = occupied.into_mut();
+                let covers_all_ports = ports.is_empty() || edge.ports.is_empty();
+                if covers_all_ports {
+                    edge.ports.clear();
+                } else {
+                    edge.ports.extend_from_slice(ports);
+                }
+                edge
+            }
         }
-        edge
     }
 
-    /// Adds the node of a service. If the replicas' access lists differ, the node shows the first
-    /// list of each direction.
-    fn add_service_node(&mut self, name: &str, attachments: &[&AttachmentWithAccessLists]) {
+    /// Returns the finished graph, with each edge's ports sorted numerically and without duplicates.
+    fn into_graph(self, tenant: &TenantName) -> AccessGraph {
+        let mut edges = Vec::from_iter(self.edges.into_values());
+        for edge in &mut edges {
+            let sort_key = |text: &String| (text.parse::<PortRange>().ok(), text.clone());
+            edge.ports.sort_by_cached_key(sort_key);
+            edge.ports.dedup();
+        }
+        AccessGraph {
+            tenant: tenant.to_string(),
+            nodes: self.nodes,
+            edges,
+        }
+    }
+
+    /// Adds the node of a service, and returns its index. If the replicas' access lists differ, the
+    /// node shows the first list of each direction.
+    fn add_service_node(
+        &mut self,
+        name: &str,
+        attachments: &[&AttachmentWithAccessLists],
+    ) -> usize {
         let index = self.ensure_node(AccessNodeKind::Service, name);
         let node = &mut self.nodes[index];
         let replicas = || attachments.iter();
@@ -137,14 +234,14 @@ impl AccessGraphBuilder {
             replicas().find_map(|attachment| Some(attachment.inbound.as_ref()?.to_string()));
         node.outbound =
             replicas().find_map(|attachment| Some(attachment.outbound.as_ref()?.to_string()));
+        index
     }
 
-    /// Adds an edge for each entry of a container's access lists. `nodes_by_source` maps each name
-    /// that an inbound list can use to the service nodes that the name matches.
+    /// Adds an edge for each entry of a container's access lists.
     fn add_allowed_edges(
         &mut self,
         attachment: &AttachmentWithAccessLists,
-        nodes_by_source: &BTreeMap<InboundSource, BTreeSet<usize>>,
+        nodes_by_source: &NodesBySource,
     ) {
         let own_node = self.ensure_node(AccessNodeKind::Service, &attachment.label);
         for entry in attachment.inbound.iter().flat_map(|list| &list.entries) {
@@ -169,8 +266,7 @@ impl AccessGraphBuilder {
         }
     }
 
-    /// Adds an edge for each logged flow. Clients outside the tenant are merged under a keyword
-    /// such as `internet`, because there may be thousands.
+    /// Adds an edge between the owner and the peer of each flow, and counts the flow's packets.
     fn add_denied_edges(&mut self, flows: &[&DeniedFlowWithContainers<'_>]) {
         let mut destinations: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
         for flow in flows {
@@ -194,10 +290,10 @@ impl AccessGraphBuilder {
                 FlowClientOrDestination::Destination(_) => (own_node, peer_node),
             };
 
-            let edge =
-                self.add_or_merge_edge(ends, flow.verdict(), &[flow.flow.traffic.to_string()]);
+            let logged = flow.flow;
+            let edge = self.add_or_merge_edge(ends, flow.verdict(), &[logged.traffic.to_string()]);
             let packets = edge.packets.get_or_insert_default();
-            *packets = packets.saturating_add(flow.flow.packets);
+            *packets = packets.saturating_add(logged.packets);
         }
     }
 }
@@ -209,10 +305,13 @@ fn peer_node_of_flow(
     flow: &DeniedFlowWithContainers<'_>,
     merge_destinations: bool,
 ) -> (AccessNodeKind, String) {
+    let is_from_tenant_container = flow.client.is_some();
     match &flow.peer {
-        FlowClientOrDestination::Client(_) if flow.client.is_some() => {
+        FlowClientOrDestination::Client(_) if is_from_tenant_container => {
             (AccessNodeKind::Service, flow.peer_name.clone())
         }
+        // Other clients are merged under a keyword such as `internet`, because there may be
+        // thousands.
         FlowClientOrDestination::Client(client) => {
             let is_public = client.matching_sources.contains(&InboundSource::Internet);
             let source = if is_public {
@@ -228,80 +327,6 @@ fn peer_node_of_flow(
         ),
         FlowClientOrDestination::Destination(_) => {
             (AccessNodeKind::Destination, flow.peer_name.clone())
-        }
-    }
-}
-
-impl CollectedDenyLogs {
-    /// Builds the graph of `tenant`, or of each tenant that has access lists.
-    pub fn build_access_graphs(&self, tenant: Option<&TenantName>) -> Result<Vec<AccessGraph>> {
-        let tenants = match tenant {
-            None => self.attachments.tenants_with_access_lists(),
-            Some(tenant) if self.attachments.tenants().contains(tenant) => [tenant].into(),
-            Some(tenant) => {
-                let error = Error::not_found(format!("no such tenant: {tenant}"));
-                return Err(error.with_hint("see all tenants: netpipe tenant list"));
-            }
-        };
-
-        let mut flows = self.still_denied_flows();
-        flows.retain(|flow| flow.owner.is_some() && !flow.is_only_trace_probes());
-        Ok(tenants
-            .into_iter()
-            .map(|tenant| self.build_tenant_graph(tenant, &flows))
-            .collect())
-    }
-
-    fn build_tenant_graph(
-        &self,
-        tenant: &TenantName,
-        flows: &[DeniedFlowWithContainers<'_>],
-    ) -> AccessGraph {
-        let mut builder = AccessGraphBuilder::default();
-        let mut services = BTreeMap::<_, Vec<_>>::new();
-        for attachment in self
-            .attachments
-            .all
-            .iter()
-            .filter(|attachment| attachment.tenant == *tenant)
-        {
-            services
-                .entry(attachment.label.as_str())
-                .or_default()
-                .push(attachment);
-        }
-
-        // Add a node for each service, and remember by which names an inbound list can refer to it.
-        let mut nodes_by_source: BTreeMap<InboundSource, BTreeSet<usize>> = BTreeMap::new();
-        for (name, attachments) in &services {
-            builder.add_service_node(name, attachments);
-            let index = builder.ensure_node(AccessNodeKind::Service, name);
-            for source in attachments
-                .iter()
-                .flat_map(|attachment| attachment.inbound_source_names())
-            {
-                nodes_by_source.entry(source).or_default().insert(index);
-            }
-        }
-
-        for attachment in services.values().flatten() {
-            builder.add_allowed_edges(attachment, &nodes_by_source);
-        }
-        let tenant_flows = flows.iter().filter(|flow| flow.flow.tenant == *tenant);
-        builder.add_denied_edges(&Vec::from_iter(tenant_flows));
-
-        // Sort each edge's ports numerically, and remove duplicates.
-        let mut edges = Vec::from_iter(builder.edges.into_values());
-        for edge in &mut edges {
-            let sort_key = |text: &String| (text.parse::<PortRange>().ok(), text.clone());
-            edge.ports.sort_by_cached_key(sort_key);
-            edge.ports.dedup();
-        }
-
-        AccessGraph {
-            tenant: tenant.to_string(),
-            nodes: builder.nodes,
-            edges,
         }
     }
 }

@@ -1,5 +1,10 @@
 //! The denied and watched traffic that one host has logged, in the form that is sent to other
-//! hosts. Reading the log needs neither the store nor the records.
+//! hosts. Reading the log needs neither the store nor the records. Start reading at
+//! `HostDenyLog::read`.
+//!
+//! An access list is a container's inbound or outbound firewall rules, which the router of the
+//! container's tenant applies. A list with `watch` logs the traffic that it does not allow, instead
+//! of blocking it. A lookup is a container's DNS query, which an outbound list can refuse too.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,10 +21,11 @@ use netpipe_dns::lookup_report::{self, ClientResolvedAndRefusedNames};
 use netpipe_registry::record::{AttachmentRecord, RECORD_VERSION, encode};
 use netpipe_spec::access::TrafficProtocolPort;
 use netpipe_spec::{DnsAlias, TenantName};
+use netpipe_tenants::access;
 use netpipe_tenants::access::desired::{
     AccessDirection, DENY_LOG_BURST, DeniedFlowLogEntry, HostLanAddresses, MAX_DENY_LOG_ENTRIES,
 };
-use netpipe_tenants::{access, lookup};
+use netpipe_tenants::lookup::list_tenants_with_router;
 
 /// The maximum size of the encoded flows in a host's response to a deny log query. The size is
 /// limited because every agent receives each response through its watch of the store.
@@ -108,7 +114,7 @@ impl HostDenyLog {
             probes: probe_log::read_recent_trace_probes(ctx),
             ..Self::default()
         };
-        let routers = lookup::list_tenants_with_router(ctx)?;
+        let routers = list_tenants_with_router(ctx)?;
         if routers.is_empty() {
             return Ok(log);
         }
@@ -122,6 +128,8 @@ impl HostDenyLog {
         log.add_refused_lookups(&lookups);
 
         for record in lookup_report::query_last_owners_of_freed_ips(&ctx.state_dir) {
+            // In a fabric, the container may have been logged by a list on another host. Otherwise
+            // it matters only if this host has access lists for its tenant.
             if let Some(tenant) = &record.tenant
                 && (ctx.fabric_overlay().is_some() || access::router_has_access_table(ctx, tenant)?)
             {
@@ -139,15 +147,25 @@ impl HostDenyLog {
         lan: &HostLanAddresses,
         lookups: &[ClientResolvedAndRefusedNames],
     ) {
-        for container_ip in find_log_limit_hits(entries) {
-            self.limit_hits.insert((tenant.clone(), container_ip));
+        for container_ip in find_rate_limited_containers(entries) {
+            self.limit_hits.insert((tenant.clone(), Some(container_ip)));
+        }
+        if is_any_log_set_full(entries) {
+            let whole_router = None;
+            self.limit_hits.insert((tenant.clone(), whole_router));
         }
 
-        let lookups_by_client: BTreeMap<_, _> = lookups
-            .iter()
-            .filter(|lookup| lookup.tenant == *tenant)
-            .flat_map(|lookup| lookup.clients.iter().map(move |ip| (*ip, lookup)))
-            .collect();
+        let mut lookups_by_client = BTreeMap::new();
+        for client_lookups in lookups {
+            if client_lookups.tenant == *tenant {
+                lookups_by_client.extend(
+                    client_lookups
+                        .clients
+                        .iter()
+                        .map(|ip| (*ip, client_lookups)),
+                );
+            }
+        }
         for entry in entries {
             let client_lookups = lookups_by_client.get(&entry.from).copied();
             self.flows
@@ -166,16 +184,15 @@ impl HostDenyLog {
             }
         }
 
-        for lookup in lookups {
+        for client_lookups in lookups {
             let is_connected_name = |name: &DnsAlias| {
-                lookup
-                    .clients
-                    .iter()
-                    .any(|ip| connected_names.contains(&(lookup.tenant.clone(), *ip, name.clone())))
+                client_lookups.clients.iter().any(|ip| {
+                    connected_names.contains(&(client_lookups.tenant.clone(), *ip, name.clone()))
+                })
             };
-            for flow in refused_lookups_to_flows(lookup) {
-                let is_redundant =
-                    lookup.is_watched && flow.destination_names().iter().any(is_connected_name);
+            for flow in refused_lookups_to_flows(client_lookups) {
+                let is_redundant = client_lookups.is_watched
+                    && flow.destination_names().iter().any(is_connected_name);
                 if !is_redundant {
                     self.flows.push(flow);
                 }
@@ -184,33 +201,14 @@ impl HostDenyLog {
     }
 
     /// Drops the flows and exited containers that do not fit into a response.
-    ///
-    /// Flows are kept round-robin, one from each access list, so that a port scan of one container
-    /// does not crowd out the other containers. Within a list, flows from clients inside the tenant
-    /// come first, and then busier flows come before quieter ones.
     fn truncate_for_response(mut self) -> Self {
-        let priority = |flow: &LoggedFlow| {
-            let is_outside = !matches!(flow.peer, LoggedPeer::Member(_));
-            (is_outside, Reverse(flow.packets))
-        };
-        self.flows.sort_by_key(priority);
-
-        // Number the flows of each list, and then interleave the lists by those numbers.
-        let mut counts = BTreeMap::new();
-        let mut turns = Vec::new();
-        for flow in std::mem::take(&mut self.flows) {
-            let is_outbound = matches!(flow.peer, LoggedPeer::Destination { .. });
-            let list = (flow.tenant.clone(), flow.container_ip, is_outbound);
-            let count = counts.entry(list).or_insert(0_usize);
-            *count += 1;
-            turns.push((*count, flow));
-        }
-        turns.sort_by_key(|(turn, _)| *turn);
-
         self.ended.truncate(MAX_ENDED_ATTACHMENTS);
-        let total = turns.len();
+
+        let total = self.flows.len();
         let mut bytes = 0;
-        for (_, flow) in turns {
+        for flow in order_flows_fairly(std::mem::take(&mut self.flows)) {
+            // Each flow also needs a comma. A flow that cannot be encoded uses up the whole
+            // response.
             bytes += encode(&flow).map_or(MAX_RESPONSE_BYTES, |text| text.len() + 1);
             if bytes > MAX_RESPONSE_BYTES {
                 break;
@@ -222,43 +220,85 @@ impl HostDenyLog {
     }
 }
 
-/// Returns the address of each container whose list has logged enough flows to be rate-limited,
-/// plus `None` if one of the router's nftables log sets is full.
-fn find_log_limit_hits(entries: &[DeniedFlowLogEntry]) -> Vec<Option<IpAddr>> {
-    let mut set_sizes = BTreeMap::new();
-    let mut list_sizes = BTreeMap::new();
+/// Orders the flows round-robin, one from each access list, so that a port scan of one container
+/// does not crowd out the other containers. Within a list, flows from clients inside the tenant
+/// come first, and then busier flows come before quieter ones.
+fn order_flows_fairly(mut flows: Vec<LoggedFlow>) -> Vec<LoggedFlow> {
+    flows.sort_by_key(|flow| {
+        let is_outside = !matches!(flow.peer, LoggedPeer::Member(_));
+        (is_outside, Reverse(flow.packets))
+    });
+
+    // Number the flows of each list, and then interleave the lists by those numbers.
+    let mut counts = BTreeMap::new();
+    let mut turns = Vec::new();
+    for flow in flows {
+        let is_outbound = matches!(flow.peer, LoggedPeer::Destination { .. });
+        let list = (flow.tenant.clone(), flow.container_ip, is_outbound);
+        let count = counts.entry(list).or_insert(0_usize);
+        *count += 1;
+        turns.push((*count, flow));
+    }
+    turns.sort_by_key(|(turn, _)| *turn);
+    turns.into_iter().map(|(_, flow)| flow).collect()
+}
+
+/// The entries of a router's log that count towards the same rate limit.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct RateLimitGroup {
+    container_ip: IpAddr,
+    direction: AccessDirection,
+    is_watched: bool,
+    is_from_outside: bool,
+}
+
+/// Returns the address of each container whose list has logged enough flows to be rate-limited.
+fn find_rate_limited_containers(entries: &[DeniedFlowLogEntry]) -> Vec<IpAddr> {
+    let mut group_sizes = BTreeMap::new();
     for entry in entries {
-        let container_ip = match entry.direction {
-            AccessDirection::In => entry.to,
-            AccessDirection::Out => entry.from,
+        let group = RateLimitGroup {
+            container_ip: container_ip_of_entry(entry),
+            direction: entry.direction,
+            is_watched: entry.is_watched,
+            is_from_outside: entry.is_from_outside,
         };
-        let list = (
-            container_ip,
-            entry.direction,
-            entry.is_watched,
-            entry.is_from_outside,
-        );
-        *list_sizes.entry(list).or_insert(0) += 1;
-        // Count the entries of each nftables log set. The router has four: IPv4 and IPv6, each for
-        // traffic with and without a port.
-        let is_portless = entry.port == 0;
-        let log_set = (container_ip.is_ipv6(), is_portless);
+        *group_sizes.entry(group).or_insert(0) += 1;
+    }
+
+    group_sizes.retain(|_, count| *count >= DENY_LOG_BURST);
+    group_sizes
+        .into_keys()
+        .map(|group| group.container_ip)
+        .collect()
+}
+
+/// One of the four nftables sets that hold a router's log.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct LogSet {
+    is_ipv6: bool,
+    has_ports: bool,
+}
+
+fn is_any_log_set_full(entries: &[DeniedFlowLogEntry]) -> bool {
+    let mut set_sizes = BTreeMap::new();
+    for entry in entries {
+        let log_set = LogSet {
+            is_ipv6: container_ip_of_entry(entry).is_ipv6(),
+            has_ports: entry.port != 0,
+        };
         *set_sizes.entry(log_set).or_insert(0) += 1;
     }
-
-    list_sizes.retain(|_, count| *count >= DENY_LOG_BURST);
-    let is_full = set_sizes
+    set_sizes
         .values()
-        .any(|count| *count >= MAX_DENY_LOG_ENTRIES);
+        .any(|count| *count >= MAX_DENY_LOG_ENTRIES)
+}
 
-    let mut hits: Vec<_> = list_sizes
-        .into_keys()
-        .map(|(container_ip, ..)| Some(container_ip))
-        .collect();
-    if is_full {
-        hits.push(None);
+/// Returns the address of the container whose access list logged the entry.
+fn container_ip_of_entry(entry: &DeniedFlowLogEntry) -> IpAddr {
+    match entry.direction {
+        AccessDirection::In => entry.to,
+        AccessDirection::Out => entry.from,
     }
-    hits
 }
 
 /// Converts an entry of a router's log. `lookups` has the DNS lookups of the entry's source, which
@@ -300,13 +340,14 @@ fn log_entry_to_flow(
     }
 }
 
+/// Returns a flow for each name that a container's outbound list does not allow.
 fn refused_lookups_to_flows(
-    lookup: &ClientResolvedAndRefusedNames,
+    client_lookups: &ClientResolvedAndRefusedNames,
 ) -> impl Iterator<Item = LoggedFlow> {
-    lookup.refused.iter().filter_map(|(name, queries)| {
+    client_lookups.refused.iter().filter_map(|(name, queries)| {
         Some(LoggedFlow {
-            tenant: lookup.tenant.clone(),
-            container_ip: *lookup.clients.first()?,
+            tenant: client_lookups.tenant.clone(),
+            container_ip: *client_lookups.clients.first()?,
             peer: LoggedPeer::Destination {
                 address: None,
                 names: vec![name.clone()],
@@ -314,9 +355,11 @@ fn refused_lookups_to_flows(
             },
             traffic: TrafficProtocolPort::Lookup,
             packets: *queries,
-            is_watched: lookup.is_watched,
+            is_watched: client_lookups.is_watched,
             age: None,
-            is_searched: !lookup.is_watched && lookup.searched.contains(name),
+            // A watching list lets the name resolve, so the resolver had no refusal to retry with
+            // its search domains.
+            is_searched: !client_lookups.is_watched && client_lookups.searched.contains(name),
         })
     })
 }
@@ -327,7 +370,8 @@ mod tests {
     use netpipe_registry::record::decode;
 
     #[test]
-    fn a_scan_of_one_container_leaves_room_for_the_others_in_an_answer() {
+    fn truncation_keeps_a_quiet_container_beside_a_scanned_one() {
+        const TCP: u8 = 6;
         let flow = |container_ip: &str, port, packets| LoggedFlow {
             tenant: "shop".parse().unwrap(),
             container_ip: container_ip.parse().unwrap(),
@@ -335,7 +379,7 @@ mod tests {
                 "203.0.113.1".parse().unwrap(),
                 vec![ExternalClientZone::Internet],
             ),
-            traffic: TrafficProtocolPort::from_protocol_and_port(6, port),
+            traffic: TrafficProtocolPort::from_protocol_and_port(TCP, port),
             packets,
             is_watched: false,
             age: Some(0),
@@ -351,6 +395,7 @@ mod tests {
         };
 
         let value = encode(&log.truncate_for_response()).unwrap();
+        // The limit applies to the flows. The other fields add a few bytes.
         assert!(value.len() < MAX_RESPONSE_BYTES + 100);
         let decoded: HostDenyLog = decode(b"answer", &value).unwrap();
         assert_eq!(decoded.flows.len() + decoded.left_out, 10_001);

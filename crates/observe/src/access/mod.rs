@@ -2,10 +2,12 @@
 //!
 //! An access list is a container's inbound or outbound firewall rules. A list with `watch` logs the
 //! traffic that it does not allow, instead of blocking it. A flow is the logged traffic between one
-//! container and one peer, on one port.
+//! container and one peer, on one port; messages to the user call it a pair. An ended container is
+//! one that has exited and no longer has its address.
 //!
 //! Each host reports its raw `deny_log`. The querying host resolves the addresses to names, and
-//! evaluates each logged flow again against the current access lists.
+//! evaluates each logged flow again against the current access lists. Start reading at
+//! `CollectedDenyLogs::collect_from_all_hosts`.
 
 pub mod access_graph;
 mod denied_flow;
@@ -26,12 +28,13 @@ use deny_log::HostDenyLog;
 use netpipe_base::{Error, Result};
 use netpipe_context::Context;
 use netpipe_context::records::host_query::HostQueryKind;
+use netpipe_registry::fabric::FabricHosts;
 use netpipe_registry::record::decode;
 use netpipe_registry::{host, keys};
 use netpipe_spec::{Target, escape_and_truncate, find_similar_name};
 use netpipe_tenants::access::desired::{DENY_LOG_BURST, MAX_DENY_LOG_ENTRIES};
 use netpipe_tenants::mesh;
-use tenant_attachments::TenantAttachmentIndex;
+use tenant_attachments::{AttachmentWithAccessLists, TenantAttachmentIndex};
 
 /// The deny logs of all hosts that responded, with the attachment records needed to interpret them.
 pub struct CollectedDenyLogs {
@@ -63,13 +66,9 @@ impl CollectedDenyLogs {
         let mut collected = Self::from_local_log(ctx, HostDenyLog::read(ctx)?)?;
 
         if ctx.records.is_offline() {
-            let mut other_hosts = mesh::read_fabric_hosts(ctx)?
-                .0
-                .into_keys()
-                .collect::<BTreeSet<_>>();
-            other_hosts.remove(&ctx.host);
-            for host in other_hosts {
-                collected.add_gap(&host, "was not queried, because the store does not respond");
+            let FabricHosts(fabric_hosts) = mesh::read_fabric_hosts(ctx)?;
+            for host in fabric_hosts.keys().filter(|host| **host != ctx.host) {
+                collected.add_gap(host, "was not queried, because the store does not respond");
             }
         } else {
             collected.fetch_remote_logs(ctx)?;
@@ -94,56 +93,30 @@ impl CollectedDenyLogs {
     /// container in a tenant that uses access lists. This includes hosts with no access list of
     /// their own, because their logs record the probes that `netpipe trace` sent.
     fn fetch_remote_logs(&mut self, ctx: &Context) -> Result<()> {
-        let remote_attachments = || {
-            self.attachments
-                .all
-                .iter()
-                .filter(|attachment| attachment.host() != ctx.host)
-        };
-        let hosts_with_lists: BTreeSet<_> = remote_attachments()
-            .filter(|attachment| attachment.has_access_list())
-            .map(|attachment| attachment.host().to_owned())
-            .collect();
         let tenants = self.attachments.tenants_with_access_lists();
-        let mut queried_hosts: BTreeSet<_> = remote_attachments()
-            .filter(|attachment| tenants.contains(&attachment.tenant))
-            .map(|attachment| attachment.host().to_owned())
-            .collect();
+        let mut queried_hosts =
+            self.other_hosts_where(ctx, |attachment| tenants.contains(&attachment.tenant));
         if queried_hosts.is_empty() {
             return Ok(());
         }
-
-        // Query the hosts through the store. If the query fails, report the hosts' logs as missing
-        // instead of returning an error.
         let agents = host::list_running_agents(ctx.records.kv()?)?;
         queried_hosts.retain(|host| agents.contains_key(host));
-        let (responses, failure) = match ctx.records.publish_query_and_wait(
-            HostQueryKind::Denied,
-            &queried_hosts,
-            &ctx.interrupt,
-        ) {
-            Ok(responses) => (responses, None),
-            Err(error) => (BTreeMap::new(), Some(error)),
-        };
+
+        // A failed query only leaves gaps, unless the command was interrupted.
+        let query_error = self.query_and_store_logs(ctx, &queried_hosts).err();
         ctx.interrupt.fail_if_interrupted()?;
 
-        for (host, value) in responses {
-            if let Ok(log) = decode(&keys::query_response_key(&host), &value) {
-                self.logs.insert(host, log);
-            }
-        }
-
-        // Report a missing log for each host that has an access list but sent no readable log.
-        for host in hosts_with_lists {
+        // A log is reported as missing only if its host has an access list.
+        for host in self.other_hosts_where(ctx, AttachmentWithAccessLists::has_access_list) {
             if self.logs.contains_key(&host) {
                 continue;
             }
-            let reason = match &failure {
-                _ if !queried_hosts.contains(&host) => {
-                    "did not respond, because no agent runs there".into()
-                }
-                Some(error) => format!("could not be queried: {error}"),
-                None => "did not respond in time".to_owned(),
+            let reason = if !queried_hosts.contains(&host) {
+                "did not respond, because no agent runs there".to_owned()
+            } else if let Some(error) = &query_error {
+                format!("could not be queried: {error}")
+            } else {
+                "did not respond in time".to_owned()
             };
             self.add_gap(
                 &host,
@@ -153,8 +126,35 @@ impl CollectedDenyLogs {
         Ok(())
     }
 
-    /// Adds exited containers to the attachment index, if a logged flow has the container's
-    /// address, or if `denied --suggest` must repeat the container's Compose labels.
+    /// Returns the other hosts that have an attachment for which `is_selected` holds.
+    fn other_hosts_where(
+        &self,
+        ctx: &Context,
+        is_selected: impl Fn(&AttachmentWithAccessLists) -> bool,
+    ) -> BTreeSet<String> {
+        self.attachments
+            .all
+            .iter()
+            .filter(|attachment| attachment.host() != ctx.host && is_selected(attachment))
+            .map(|attachment| attachment.host().to_owned())
+            .collect()
+    }
+
+    /// Asks `hosts` for their logs through the store, and keeps the readable logs that arrive in time.
+    fn query_and_store_logs(&mut self, ctx: &Context, hosts: &BTreeSet<String>) -> Result<()> {
+        let responses =
+            ctx.records
+                .publish_query_and_wait(HostQueryKind::Denied, hosts, &ctx.interrupt)?;
+        for (host, value) in responses {
+            if let Ok(log) = decode(&keys::query_response_key(&host), &value) {
+                self.logs.insert(host, log);
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds ended containers to the attachment index, if a logged flow has the container's address,
+    /// or if `denied --suggest` must repeat the container's Compose labels.
     fn add_ended_containers(&mut self) {
         let flows = self.logs.values().flat_map(|log| &log.flows);
         let mut logged_addresses = BTreeSet::new();
@@ -184,10 +184,13 @@ impl CollectedDenyLogs {
         for (host, log) in &self.logs {
             for (tenant, container_ip) in &log.limit_hits {
                 let reason = match container_ip {
+                    // Without a container, the limit is that of the whole log of the tenant's
+                    // router.
                     None => format!(
                         "has recorded {MAX_DENY_LOG_ENTRIES} pairs of tenant `{tenant}`, which \
                          is the limit, and records no new ones until some expire"
                     ),
+                    // The container's own list has reached its rate limit.
                     Some(ip) => format!(
                         "has recorded {DENY_LOG_BURST} pairs or more for a list of `{}`, and may \
                          have missed others: it now adds only one a minute",
@@ -211,8 +214,8 @@ impl CollectedDenyLogs {
         }
     }
 
-    /// Returns whether any container has an access list. With a target, considers only the
-    /// containers of the target's tenants.
+    /// Returns whether any tenant uses access lists. With a `target`, returns whether that target
+    /// is in such a tenant, even if it has no list of its own.
     pub fn has_access_lists(&self, target: Option<&Target>) -> bool {
         let tenants = self.attachments.tenants_with_access_lists();
         self.attachments.all.iter().any(|attachment| {

@@ -1,5 +1,9 @@
 //! Suggests access lists that would allow the logged traffic. Field names are the stable `--json`
-//! output.
+//! output. Start reading at `suggest_access_lists`.
+//!
+//! An access list is a container's inbound or outbound firewall rules. A list with `watch` logs the
+//! traffic that it does not allow, instead of blocking it. A flow is the logged traffic between one
+//! container and one peer, on one port. A service is a Compose service or a single container.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -107,19 +111,8 @@ fn suggest_access_lists_for_service(
     attachments: &[&AttachmentWithAccessLists],
     flows: &[DeniedFlowWithContainers<'_>],
 ) -> Option<AccessListSuggestion> {
-    let inbound = merge_current_lists_of_replicas(
-        attachments
-            .iter()
-            .filter_map(|attachment| attachment.inbound.as_ref()),
-    );
-    let outbound = merge_current_lists_of_replicas(
-        attachments
-            .iter()
-            .filter_map(|attachment| attachment.outbound.as_ref()),
-    );
-    let is_watched = inbound.as_ref().is_some_and(|list| list.watch)
-        || outbound.as_ref().is_some_and(|list| list.watch);
-    let is_repeated = !is_watched && flows.is_empty();
+    let mut lists = ServiceLists::current(attachments);
+    let is_repeated = !lists.is_watched() && flows.is_empty();
     let has_labels = attachments
         .iter()
         .any(|attachment| attachment.has_compose_access_labels());
@@ -127,72 +120,114 @@ fn suggest_access_lists_for_service(
         return None;
     }
 
-    // Extend the current lists so that they allow the logged flows.
-    let mut clients = Vec::new();
-    let mut destinations = Vec::new();
-    for flow in flows.iter().filter(|flow| should_suggest_flow(flow)) {
-        match &flow.peer {
-            FlowClientOrDestination::Client(client) => clients.push((client, flow.flow.traffic)),
-            FlowClientOrDestination::Destination(to) => destinations.push((to, flow.flow.traffic)),
-        }
-    }
-    let (inbound, inbound_precision) = inbound.map(|list| list.extended_to_allow(&clients)).unzip();
-    let (outbound, outbound_precision) = outbound
-        .map(|list| list.extended_to_allow(&destinations))
-        .unzip();
-
     let mut notes = format_suggestion_caveats(flows);
-    push_precision_note(&mut notes, AccessDirection::In, inbound_precision);
-    push_precision_note(&mut notes, AccessDirection::Out, outbound_precision);
+    notes.extend(lists.extend_to_allow(flows));
 
-    // A host has no labels, so suggest a command for it.
-    let host_attachment = attachments
+    // A host has no labels, so it gets a command instead, which sets only the inbound list.
+    let mut command = None;
+    if let Some(host) = attachments
         .iter()
-        .find(|attachment| attachment.record.is_host_target());
-    let command = host_attachment.and_then(|host_attachment| {
-        let network = host_attachment.record.network.as_ref()?;
-        let list = inbound.as_ref()?;
-        Some(format!("netpipe attach host net:{network} --in '{list}'"))
-    });
+        .find(|attachment| attachment.record.is_host_target())
+    {
+        command = format_host_command(host, lists.inbound.as_ref());
+        lists.outbound = None;
+    }
 
-    let (project, compose_service) = first_attachment
-        .record
-        .compose_project_and_service()
-        .map(|(project, service)| (project.into(), service.into()))
-        .unzip();
+    let compose_names = first_attachment.record.compose_project_and_service();
     Some(AccessListSuggestion {
         tenant: first_attachment.tenant.clone(),
         service: first_attachment.label.clone(),
-        project,
-        compose_service,
-        inbound,
-        outbound: if host_attachment.is_none() {
-            outbound
-        } else {
-            None
-        },
+        project: compose_names.map(|(project, _)| project.into()),
+        compose_service: compose_names.map(|(_, service)| service.into()),
+        inbound: lists.inbound,
+        outbound: lists.outbound,
         command,
         notes,
         is_repeated,
     })
 }
 
-/// Adds a note if a suggested list does not match the logged traffic exactly.
-fn push_precision_note(
-    notes: &mut Vec<String>,
+/// Returns the command that gives the host's attachment the list `inbound`.
+fn format_host_command(
+    host: &AttachmentWithAccessLists,
+    inbound: Option<&InboundList>,
+) -> Option<String> {
+    let network = host.record.network.as_ref()?;
+    let list = inbound?;
+    Some(format!("netpipe attach host net:{network} --in '{list}'"))
+}
+
+/// The access lists of a service. A list is `None` if no replica has one.
+struct ServiceLists {
+    inbound: Option<InboundList>,
+    outbound: Option<OutboundList>,
+}
+
+impl ServiceLists {
+    fn current(attachments: &[&AttachmentWithAccessLists]) -> Self {
+        let inbound_lists = attachments
+            .iter()
+            .filter_map(|attachment| attachment.inbound.as_ref());
+        let outbound_lists = attachments
+            .iter()
+            .filter_map(|attachment| attachment.outbound.as_ref());
+        Self {
+            inbound: merge_current_lists_of_replicas(inbound_lists),
+            outbound: merge_current_lists_of_replicas(outbound_lists),
+        }
+    }
+
+    fn is_watched(&self) -> bool {
+        self.inbound.as_ref().is_some_and(|list| list.watch)
+            || self.outbound.as_ref().is_some_and(|list| list.watch)
+    }
+
+    /// Extends the lists so that they allow the flows that are not left out. Returns a note for each
+    /// list that does not match those flows exactly.
+    fn extend_to_allow(&mut self, flows: &[DeniedFlowWithContainers<'_>]) -> Vec<String> {
+        let mut clients = Vec::new();
+        let mut destinations = Vec::new();
+        for denied in flows
+            .iter()
+            .filter(|denied| LeftOutReason::of(denied).is_none())
+        {
+            let traffic = denied.flow.traffic;
+            match &denied.peer {
+                FlowClientOrDestination::Client(client) => clients.push((client, traffic)),
+                FlowClientOrDestination::Destination(to) => destinations.push((to, traffic)),
+            }
+        }
+
+        let mut notes = Vec::new();
+        if let Some(list) = &mut self.inbound {
+            let (extended, precision) = list.extended_to_allow(&clients);
+            *list = extended;
+            notes.extend(format_precision_note(AccessDirection::In, precision));
+        }
+        if let Some(list) = &mut self.outbound {
+            let (extended, precision) = list.extended_to_allow(&destinations);
+            *list = extended;
+            notes.extend(format_precision_note(AccessDirection::Out, precision));
+        }
+        notes
+    }
+}
+
+/// Returns a note if a suggested list does not match the logged traffic exactly.
+fn format_precision_note(
     direction: AccessDirection,
-    precision: Option<ListExtensionPrecision>,
-) {
+    precision: ListExtensionPrecision,
+) -> Option<String> {
     let direction = direction.as_str();
     match precision {
-        Some(ListExtensionPrecision::Widened) => notes.push(format!(
+        ListExtensionPrecision::Widened => Some(format!(
             "`{direction}` allows more than was seen, because a list has at most {MAX_ENTRIES} \
              entries"
         )),
-        Some(ListExtensionPrecision::Full) => notes.push(format!(
+        ListExtensionPrecision::Full => Some(format!(
             "`{direction}` has no room for the traffic that was seen"
         )),
-        Some(ListExtensionPrecision::Exact) | None => {}
+        ListExtensionPrecision::Exact => None,
     }
 }
 
@@ -209,90 +244,137 @@ fn merge_current_lists_of_replicas<'l, E: Clone + PartialEq + 'l>(
     })
 }
 
-/// Returns whether the suggested access list should allow this flow. These flows are excluded:
-/// probes of `netpipe trace`, flows from masqueraded clients, and DNS lookups that may result from
-/// a search domain. So are flows from removed containers, because any container may get their
-/// address next.
-fn should_suggest_flow(flow: &DeniedFlowWithContainers<'_>) -> bool {
-    !flow.is_only_trace_probes()
-        && !flow.is_client_removed
-        && !flow.peer.is_masqueraded()
-        && !flow.flow.is_searched
+/// Why the suggested lists do not allow a logged flow.
+#[derive(Clone, Copy)]
+enum LeftOutReason {
+    /// Only `netpipe trace` has sent the traffic.
+    TraceProbes,
+    /// The flow is a DNS lookup that may result from a search domain.
+    SearchDomain,
+    /// The client's own address is hidden by NAT.
+    Masqueraded,
+    /// The client has been removed, and any container may get its address next.
+    ClientRemoved,
 }
 
-/// Returns why a flow is left out of the suggestion, and the text that identifies the flow.
-fn explain_left_out_flow(flow: &DeniedFlowWithContainers<'_>) -> (&'static str, String) {
-    let traffic = flow.flow.traffic;
-    let reason = if flow.is_only_trace_probes() {
-        "left out, because only `netpipe trace` has sent it:"
-    } else if flow.flow.is_searched {
-        "left out, because a resolver has added a search domain; if the name exists, add:"
-    } else if flow.peer.is_masqueraded() {
-        let reason =
-            "left out, because a container or a masqueraded client came by the published port:";
-        return (reason, traffic.to_string());
-    } else {
-        "left out, because no container has the address any more:"
-    };
-    (reason, flow.peer.format_allow_entry(traffic))
+impl LeftOutReason {
+    /// Returns `None` if the suggested lists should allow the flow.
+    fn of(denied: &DeniedFlowWithContainers<'_>) -> Option<Self> {
+        if denied.is_only_trace_probes() {
+            Some(Self::TraceProbes)
+        } else if denied.flow.is_searched {
+            Some(Self::SearchDomain)
+        } else if denied.peer.is_masqueraded() {
+            Some(Self::Masqueraded)
+        } else if denied.is_client_removed {
+            Some(Self::ClientRemoved)
+        } else {
+            None
+        }
+    }
+
+    fn note_heading(self) -> &'static str {
+        match self {
+            Self::TraceProbes => "left out, because only `netpipe trace` has sent it:",
+            Self::SearchDomain => {
+                "left out, because a resolver has added a search domain; if the name exists, add:"
+            }
+            Self::Masqueraded => {
+                "left out, because a container or a masqueraded client came by the published port:"
+            }
+            Self::ClientRemoved => "left out, because no container has the address any more:",
+        }
+    }
+
+    /// Returns the text that identifies the flow in the note.
+    fn format_flow(self, denied: &DeniedFlowWithContainers<'_>) -> String {
+        let traffic = denied.flow.traffic;
+        match self {
+            Self::Masqueraded => traffic.to_string(),
+            _ => denied.peer.format_allow_entry(traffic),
+        }
+    }
 }
 
 /// Returns notes on the flows that were left out, and on the suggested entries that need a review.
+/// A note is a heading, followed by the entries that it applies to.
 fn format_suggestion_caveats(flows: &[DeniedFlowWithContainers<'_>]) -> Vec<String> {
-    let (suggested, left_out): (Vec<_>, Vec<_>) =
-        flows.iter().partition(|flow| should_suggest_flow(flow));
-    // Collect the peers that have a flow with a port. Their pings and DNS lookups need no note: any
-    // list entry for a peer also allows DNS lookups of that peer and, for a client, its pings.
+    let mut entries_by_heading: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+    let mut suggested = Vec::new();
+    for denied in flows {
+        match LeftOutReason::of(denied) {
+            Some(reason) => {
+                let entries = entries_by_heading
+                    .entry(reason.note_heading().to_owned())
+                    .or_default();
+                entries.insert(reason.format_flow(denied));
+            }
+            None => suggested.push(denied),
+        }
+    }
+
     let peers_with_ports: BTreeSet<_> = suggested
         .iter()
-        .filter(|flow| flow.flow.traffic.ports().is_some())
-        .map(|flow| (flow.peer.direction(), &flow.peer_name))
+        .filter(|denied| denied.flow.traffic.ports().is_some())
+        .map(|denied| (denied.peer.direction(), &denied.peer_name))
         .collect();
-
-    let ping_reason = format!("port {PING_PLACEHOLDER_PORT} stands for the pings of");
-    let mut entries_by_reason: BTreeMap<&str, BTreeSet<String>> = BTreeMap::new();
-    let mut add_note = |reason, text: String| {
-        entries_by_reason.entry(reason).or_default().insert(text);
-    };
-    // Note each flow that was left out.
-    for flow in left_out {
-        let (reason, text) = explain_left_out_flow(flow);
-        add_note(reason, text);
-    }
-
-    // Note the suggested entries that the user should review.
-    for flow in &suggested {
-        let direction = flow.peer.direction();
-        let traffic = flow.flow.traffic;
-        let is_inbound_ping =
-            direction == AccessDirection::In && traffic == TrafficProtocolPort::Ping;
-        let is_lookup = traffic == TrafficProtocolPort::Lookup;
-        let peer_has_port_flow = peers_with_ports.contains(&(direction, &flow.peer_name));
-        if (is_inbound_ping || is_lookup) && peer_has_port_flow {
+    for denied in &suggested {
+        // Any list entry for a peer also allows DNS lookups of that peer and, for a client, its
+        // pings. So these need no note if the peer has a flow with a port.
+        let traffic = denied.flow.traffic;
+        let is_implied = is_inbound_ping(denied) || traffic == TrafficProtocolPort::Lookup;
+        if is_implied && peers_with_ports.contains(&(denied.peer.direction(), &denied.peer_name)) {
             continue;
         }
-
-        let entry = || flow.peer.format_allow_entry(traffic);
-        if is_inbound_ping {
-            add_note(ping_reason.as_str(), entry());
-        } else if is_lookup {
-            add_note("only the name was seen, so add the port:", entry());
-        } else if !matches!(traffic, TrafficProtocolPort::Port(..)) {
-            add_note("all ports, for pings or another protocol:", entry());
-        }
-        if flow.verdict() == AccessVerdict::Denied {
-            add_note("denied so far:", entry());
-        }
-        if flow.probe_packets > 0 {
-            add_note("also sent by `netpipe trace`:", entry());
+        for heading in review_headings_for_flow(denied) {
+            entries_by_heading
+                .entry(heading)
+                .or_default()
+                .insert(denied.peer.format_allow_entry(traffic));
         }
     }
 
-    let format_note = |(reason, entries): (&str, BTreeSet<String>)| {
-        let more = entries.len().saturating_sub(MAX_ENTRIES_PER_NOTE);
-        let more = (more > 0).then(|| format!("and {more} more"));
-        let shown = entries.into_iter().take(MAX_ENTRIES_PER_NOTE);
-        format!("{reason} {}", join_with_commas(shown.chain(more)))
-    };
-    entries_by_reason.into_iter().map(format_note).collect()
+    entries_by_heading
+        .into_iter()
+        .map(|(heading, entries)| format_note(&heading, entries))
+        .collect()
+}
+
+fn is_inbound_ping(denied: &DeniedFlowWithContainers<'_>) -> bool {
+    denied.peer.direction() == AccessDirection::In
+        && denied.flow.traffic == TrafficProtocolPort::Ping
+}
+
+/// Returns a heading for each reason to review the suggested entry for a flow.
+fn review_headings_for_flow(denied: &DeniedFlowWithContainers<'_>) -> Vec<String> {
+    let traffic = denied.flow.traffic;
+    let mut headings = Vec::new();
+    if is_inbound_ping(denied) {
+        // An entry without ports would open all ports, so the entry has an arbitrary port.
+        headings.push(format!(
+            "port {PING_PLACEHOLDER_PORT} stands for the pings of"
+        ));
+    } else if traffic == TrafficProtocolPort::Lookup {
+        headings.push("only the name was seen, so add the port:".into());
+    } else if !matches!(traffic, TrafficProtocolPort::Port(..)) {
+        headings.push("all ports, for pings or another protocol:".into());
+    }
+
+    if denied.verdict() == AccessVerdict::Denied {
+        headings.push("denied so far:".into());
+    }
+    if denied.probe_packets > 0 {
+        headings.push("also sent by `netpipe trace`:".into());
+    }
+    headings
+}
+
+/// Formats a note that quotes at most `MAX_ENTRIES_PER_NOTE` entries, and counts the rest.
+fn format_note(heading: &str, entries: BTreeSet<String>) -> String {
+    let more = entries.len().saturating_sub(MAX_ENTRIES_PER_NOTE);
+    let mut shown = Vec::from_iter(entries.into_iter().take(MAX_ENTRIES_PER_NOTE));
+    if more > 0 {
+        shown.push(format!("and {more} more"));
+    }
+    format!("{heading} {}", join_with_commas(shown))
 }

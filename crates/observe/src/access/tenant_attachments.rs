@@ -1,5 +1,12 @@
 //! An index of all tenants' containers on all hosts, with their access lists and the names by which
-//! the lists refer to them.
+//! the lists refer to them. Start reading at `TenantAttachmentIndex::read`.
+//!
+//! A tenant is an isolated group of networks, and an attachment is a container's interface in one
+//! of them. An access list is a container's inbound or outbound firewall rules.
+//!
+//! Two kinds of containers are no longer running. A stopped container still has its address, which
+//! Docker has reserved, and only its name is known. An ended container has given up its address,
+//! and is known from a host's copy of its last record.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -122,9 +129,240 @@ impl FlowClientOrDestination {
     }
 }
 
+/// Returns whether `address` is one that a tenant's outbound traffic is masqueraded to: that of a
+/// router's uplink to the host, or one of the range for the tenants' source NAT.
 fn is_uplink_or_snat_address(address: IpAddr) -> bool {
-    names::uplink_supernet(IpFamily::from_ip(address)).contains(address)
-        || tenant_snat_range::private_to_link_local(address).is_some()
+    let is_uplink = names::uplink_supernet(IpFamily::from_ip(address)).contains(address);
+    // Only an address of that range can be converted.
+    let is_in_snat_range = tenant_snat_range::private_to_link_local(address).is_some();
+    is_uplink || is_in_snat_range
+}
+
+/// Identifies the containers that count as one service.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub enum ServiceGroupKey<'a> {
+    /// The replicas of a Compose service, in all tenants.
+    Compose { project: &'a str, service: &'a str },
+    /// Any other container, by its display name.
+    Container {
+        tenant: &'a TenantName,
+        label: &'a str,
+    },
+}
+
+/// The attachments of all tenants on all hosts, which can be looked up by address.
+#[derive(Default)]
+pub struct TenantAttachmentIndex {
+    pub all: Vec<AttachmentWithAccessLists>,
+    /// The index in `all` of each address's owner.
+    index_by_address: BTreeMap<(TenantName, IpAddr), usize>,
+    /// The container names of addresses that Docker has reserved. A stopped container keeps its
+    /// address, but has no entry in `all`.
+    stopped: BTreeMap<(TenantName, IpAddr), String>,
+    managed_networks: TenantAndNatNetworkList,
+}
+
+impl TenantAttachmentIndex {
+    pub fn read(ctx: &Context) -> Result<Self> {
+        let mut index = Self {
+            managed_networks: TenantAndNatNetworkList::read(ctx)?,
+            ..Self::default()
+        };
+        if index.managed_networks.tenants().is_empty() {
+            return Ok(index);
+        }
+
+        let records = ctx.registry()?.read_all_hosts_records()?;
+        for record in records.attachments.records {
+            index.add_attachment(record);
+        }
+        index.qualify_duplicate_labels();
+        Ok(index)
+    }
+
+    /// Adds an attachment to the index. Ignores an attachment that is not in a tenant's network.
+    fn add_attachment(&mut self, record: AttachmentRecord) {
+        let Some(tenant) = record.tenant.clone() else {
+            return;
+        };
+        let Some(network_name) = &record.network else {
+            return;
+        };
+        let Some(network) = self.managed_networks.find_by_name(network_name) else {
+            return;
+        };
+
+        for address in record.static_and_leased_addresses() {
+            let key = (tenant.clone(), address.ip());
+            self.index_by_address.insert(key, self.all.len());
+        }
+
+        let service = record.compose_service();
+        let alias = record.aliases.first().map(|name| name.as_str());
+        let name = service.or(record.container_name()).or(alias);
+        self.all.push(AttachmentWithAccessLists {
+            tenant,
+            label: name.map_or_else(|| record.owner.target.to_string(), str::to_owned),
+            inbound: record.effective_inbound_list(&network.spec),
+            outbound: record.effective_outbound_list(&network.spec),
+            record,
+        });
+    }
+
+    /// Adds ended containers whose addresses are still free. `records` must list the most recent
+    /// container first. Each added container gets the access lists of the newest container of its
+    /// service.
+    pub fn add_ended_containers<'r>(
+        &mut self,
+        records: impl Iterator<Item = &'r AttachmentRecord>,
+    ) {
+        let first_added = self.all.len();
+        for record in records {
+            let are_addresses_free = record
+                .tenant_addresses()
+                .all(|(tenant, ip)| self.find_by_address(tenant, ip).is_none());
+            if are_addresses_free {
+                self.add_attachment(record.clone());
+            }
+        }
+
+        for index in first_added..self.all.len() {
+            self.copy_lists_and_label_from_newer_replica(index);
+        }
+        self.qualify_duplicate_labels();
+    }
+
+    /// Gives the ended container at `index` the lists and the label of the newest container of its
+    /// service, if there is one. Newer containers come earlier in `all`.
+    fn copy_lists_and_label_from_newer_replica(&mut self, index: usize) {
+        let ended = &self.all[index];
+        let Some(newer) = self.all[..index].iter().find(|candidate| {
+            candidate.tenant == ended.tenant
+                && candidate.service_group_key() == ended.service_group_key()
+        }) else {
+            return;
+        };
+        let inbound = newer.inbound.clone();
+        let outbound = newer.outbound.clone();
+        let label = newer.label.clone();
+
+        let ended = &mut self.all[index];
+        ended.inbound = inbound;
+        ended.outbound = outbound;
+        ended.label = label;
+    }
+
+    /// Replaces each display name that is ambiguous within a tenant by `PROJECT-SERVICE` or
+    /// `host@NAME`. Hosts, and same-named services of different Compose projects, must be told
+    /// apart because they have separate access lists.
+    fn qualify_duplicate_labels(&mut self) {
+        let key = |attachment: &AttachmentWithAccessLists| {
+            (attachment.tenant.clone(), attachment.label.clone())
+        };
+        let mut qualified_by_label: BTreeMap<_, BTreeSet<String>> = BTreeMap::new();
+        for attachment in &self.all {
+            if let Some(qualified) = attachment.qualified_label() {
+                qualified_by_label
+                    .entry(key(attachment))
+                    .or_default()
+                    .insert(qualified);
+            }
+        }
+
+        for attachment in &mut self.all {
+            let is_shared = qualified_by_label
+                .get(&key(attachment))
+                .is_some_and(|labels| labels.len() > 1);
+            if is_shared && let Some(qualified) = attachment.qualified_label() {
+                attachment.label = qualified;
+            }
+        }
+    }
+
+    /// Adds the names of stopped containers, because a job that was denied has often exited before
+    /// anybody runs `netpipe denied`.
+    pub fn with_stopped_containers(mut self, ctx: &Context) -> Result<Self> {
+        let TenantAndNatNetworkList(networks) = &self.managed_networks;
+        for network in networks {
+            let Some(tenant) = &network.spec.tenant else {
+                continue;
+            };
+            let allocations = ctx.registry()?.used_address_results(Some(&network.name))?;
+            // `flatten` skips the records that cannot be read.
+            for (_, ip, address_record) in allocations.into_iter().flatten() {
+                if let Some(ReservationNote::Docker(_, container)) =
+                    address_record.note.as_deref().map(ReservationNote::from)
+                    && !container.name.is_empty()
+                {
+                    self.stopped.insert((tenant.clone(), ip), container.name);
+                }
+            }
+        }
+        Ok(self)
+    }
+
+    pub fn find_by_address(
+        &self,
+        tenant: &TenantName,
+        ip: IpAddr,
+    ) -> Option<&AttachmentWithAccessLists> {
+        self.all
+            .get(*self.index_by_address.get(&(tenant.clone(), ip))?)
+    }
+
+    /// Returns the name of the container that has this address in the tenant, even if the container
+    /// has stopped.
+    pub fn name_by_address(&self, tenant: &TenantName, ip: IpAddr) -> Option<&str> {
+        let indexed_label = self
+            .find_by_address(tenant, ip)
+            .map(|attachment| &attachment.label);
+        let name = indexed_label.or_else(|| self.stopped.get(&(tenant.clone(), ip)));
+        name.map(String::as_str)
+    }
+
+    pub fn name_or_address(&self, tenant: &TenantName, ip: IpAddr) -> String {
+        let name = self.name_by_address(tenant, ip);
+        name.map_or_else(|| ip.to_string(), str::to_owned)
+    }
+
+    /// Builds the `Client` peer for an address inside the tenant, with the names by which an
+    /// inbound list can match that address.
+    pub fn client_by_address(
+        &self,
+        tenant: &TenantName,
+        address: IpAddr,
+    ) -> FlowClientOrDestination {
+        let mut matching_sources = match self.find_by_address(tenant, address) {
+            Some(attachment) => attachment.inbound_source_names(),
+            None => Vec::from_iter(
+                self.name_by_address(tenant, address)
+                    .and_then(InboundSource::from_container_name),
+            ),
+        };
+        if matching_sources.is_empty() {
+            matching_sources.push(InboundSource::Subnet(address.into()));
+        }
+        if let Some(network) = self.managed_networks.find_by_address(tenant, address) {
+            matching_sources.push(InboundSource::Network(network.name.clone()));
+        }
+        FlowClientOrDestination::Client(InboundClient {
+            address,
+            matching_sources,
+        })
+    }
+
+    pub fn tenants(&self) -> BTreeSet<&TenantName> {
+        self.managed_networks.tenants()
+    }
+
+    /// Returns the tenants in which some container has an access list.
+    pub fn tenants_with_access_lists(&self) -> BTreeSet<&TenantName> {
+        self.all
+            .iter()
+            .filter(|attachment| attachment.has_access_list())
+            .map(|attachment| &attachment.tenant)
+            .collect()
+    }
 }
 
 /// A container's attachment to a tenant, with its effective access lists.
@@ -213,37 +451,45 @@ impl AttachmentWithAccessLists {
     /// stable: a service name survives the container's replacement.
     pub fn inbound_source_names(&self) -> Vec<InboundSource> {
         let record = &self.record;
-        let list_names = self.record.access_list_names();
-        let job_service = record.compose.as_ref().and_then(|role| role.job_of.first());
-        let service = record
-            .compose_service()
-            .or(job_service.map(|service| service.as_str()));
-        let backend_of = record.services().map(|service| service.name.as_str());
-        let preferred = service
-            .into_iter()
-            .chain(backend_of)
-            .chain(record.container_name());
+        let list_names = record.access_list_names();
 
-        let aliases = record.aliases.iter().map(|name| name.as_str());
-        let names = preferred
-            .chain(aliases)
-            .chain(list_names.iter().map(String::as_str));
+        let mut names: Vec<&str> = Vec::new();
+        names.extend(self.own_or_job_compose_service());
+        names.extend(record.services().map(|service| service.name.as_str()));
+        names.extend(record.container_name());
+        names.extend(record.aliases.iter().map(|name| name.as_str()));
+        names.extend(list_names.iter().map(String::as_str));
 
         let mut sources = Vec::new();
         if record.is_host_target() {
             sources.push(InboundSource::Host);
         }
-        sources.extend(names.filter_map(InboundSource::from_container_name));
+        sources.extend(
+            names
+                .into_iter()
+                .filter_map(InboundSource::from_container_name),
+        );
         sources
     }
 
-    /// Returns the key by which containers are grouped into services. For a Compose container, the
-    /// key is its project and service, regardless of the tenant. For any other container, the key
-    /// is its tenant and display name.
-    pub fn service_group_key(&self) -> (Option<&TenantName>, &str, &str) {
+    /// Returns the container's Compose service or, for a job (a one-off container), the service that it
+    /// runs for.
+    fn own_or_job_compose_service(&self) -> Option<&str> {
+        if let Some(service) = self.record.compose_service() {
+            return Some(service);
+        }
+        let job_service = self.record.compose.as_ref()?.job_of.first()?;
+        Some(job_service.as_str())
+    }
+
+    /// Returns the key by which containers are grouped into services.
+    pub fn service_group_key(&self) -> ServiceGroupKey<'_> {
         match self.record.compose_project_and_service() {
-            Some((project, service)) => (None, project, service),
-            None => (Some(&self.tenant), "", &self.label),
+            Some((project, service)) => ServiceGroupKey::Compose { project, service },
+            None => ServiceGroupKey::Container {
+                tenant: &self.tenant,
+                label: &self.label,
+            },
         }
     }
 
@@ -260,206 +506,5 @@ impl AttachmentWithAccessLists {
         self.record
             .compose_project_and_service()
             .map(|(project, service)| format!("{project}-{service}"))
-    }
-}
-
-#[derive(Default)]
-pub struct TenantAttachmentIndex {
-    pub all: Vec<AttachmentWithAccessLists>,
-    /// The index in `all` of each address's owner.
-    index_by_address: BTreeMap<(TenantName, IpAddr), usize>,
-    /// The container names of addresses that Docker has reserved. A stopped container keeps its
-    /// address, but has no entry in `all`.
-    stopped: BTreeMap<(TenantName, IpAddr), String>,
-    managed_networks: TenantAndNatNetworkList,
-}
-
-impl TenantAttachmentIndex {
-    pub fn read(ctx: &Context) -> Result<Self> {
-        let mut index = Self {
-            managed_networks: TenantAndNatNetworkList::read(ctx)?,
-            ..Self::default()
-        };
-        if index.managed_networks.tenants().is_empty() {
-            return Ok(index);
-        }
-
-        let records = ctx.registry()?.read_all_hosts_records()?;
-        for record in records.attachments.records {
-            index.add_attachment(record);
-        }
-        index.qualify_duplicate_labels();
-        Ok(index)
-    }
-
-    /// Adds an attachment to the index. Ignores an attachment that is not in a tenant's network.
-    fn add_attachment(&mut self, record: AttachmentRecord) {
-        let network = record
-            .network
-            .as_ref()
-            .and_then(|name| self.managed_networks.find_by_name(name));
-        let Some((tenant, network)) = record.tenant.clone().zip(network) else {
-            return;
-        };
-
-        for address in record.static_and_leased_addresses() {
-            let key = (tenant.clone(), address.ip());
-            self.index_by_address.insert(key, self.all.len());
-        }
-
-        let service = record.compose_service();
-        let alias = record.aliases.first().map(|name| name.as_str());
-        let name = service.or(record.container_name()).or(alias);
-        self.all.push(AttachmentWithAccessLists {
-            tenant,
-            label: name.map_or_else(|| record.owner.target.to_string(), str::to_owned),
-            inbound: record.effective_inbound_list(&network.spec),
-            outbound: record.effective_outbound_list(&network.spec),
-            record,
-        });
-    }
-
-    /// Adds exited containers whose addresses are now free. `records` must list the most recent
-    /// container first. Each added container gets the access lists of the newest container of its
-    /// service.
-    pub fn add_ended_containers<'r>(
-        &mut self,
-        records: impl Iterator<Item = &'r AttachmentRecord>,
-    ) {
-        let first_added = self.all.len();
-        for record in records {
-            let are_addresses_free = record
-                .tenant_addresses()
-                .all(|(tenant, ip)| self.find_by_address(tenant, ip).is_none());
-            if are_addresses_free {
-                self.add_attachment(record.clone());
-            }
-        }
-
-        // Copy the lists and the label from a newer container of the same service.
-        for index in first_added..self.all.len() {
-            let (newer, rest) = self.all.split_at_mut(index);
-            let ended = &mut rest[0];
-            let current = newer.iter().find(|candidate| {
-                candidate.tenant == ended.tenant
-                    && candidate.service_group_key() == ended.service_group_key()
-            });
-            if let Some(current) = current {
-                ended.inbound.clone_from(&current.inbound);
-                ended.outbound.clone_from(&current.outbound);
-                ended.label.clone_from(&current.label);
-            }
-        }
-        self.qualify_duplicate_labels();
-    }
-
-    /// Replaces each display name that is ambiguous within a tenant by `PROJECT-SERVICE` or
-    /// `host@NAME`. Hosts, and same-named services of different Compose projects, must be told
-    /// apart because they have separate access lists.
-    fn qualify_duplicate_labels(&mut self) {
-        let key = |attachment: &AttachmentWithAccessLists| {
-            (attachment.tenant.clone(), attachment.label.clone())
-        };
-        let mut qualified_by_label: BTreeMap<_, BTreeSet<String>> = BTreeMap::new();
-        for attachment in &self.all {
-            if let Some(qualified) = attachment.qualified_label() {
-                qualified_by_label
-                    .entry(key(attachment))
-                    .or_default()
-                    .insert(qualified);
-            }
-        }
-
-        for attachment in &mut self.all {
-            let is_shared = qualified_by_label
-                .get(&key(attachment))
-                .is_some_and(|labels| labels.len() > 1);
-            if is_shared && let Some(qualified) = attachment.qualified_label() {
-                attachment.label = qualified;
-            }
-        }
-    }
-
-    /// Adds the names of stopped containers, because a job that was denied has often exited before
-    /// anybody runs `netpipe denied`.
-    pub fn with_stopped_containers(mut self, ctx: &Context) -> Result<Self> {
-        for network in &self.managed_networks.0 {
-            let Some(tenant) = &network.spec.tenant else {
-                continue;
-            };
-            let allocations = ctx.registry()?.used_address_results(Some(&network.name))?;
-            for (_, ip, address_record) in allocations.into_iter().flatten() {
-                if let Some(ReservationNote::Docker(_, container)) =
-                    address_record.note.as_deref().map(ReservationNote::from)
-                    && !container.name.is_empty()
-                {
-                    self.stopped.insert((tenant.clone(), ip), container.name);
-                }
-            }
-        }
-        Ok(self)
-    }
-
-    pub fn find_by_address(
-        &self,
-        tenant: &TenantName,
-        ip: IpAddr,
-    ) -> Option<&AttachmentWithAccessLists> {
-        self.all
-            .get(*self.index_by_address.get(&(tenant.clone(), ip))?)
-    }
-
-    /// Returns the name of the container that has this address in the tenant, even if the container
-    /// has stopped.
-    pub fn name_by_address(&self, tenant: &TenantName, ip: IpAddr) -> Option<&str> {
-        let indexed_label = self
-            .find_by_address(tenant, ip)
-            .map(|attachment| &attachment.label);
-        let name = indexed_label.or_else(|| self.stopped.get(&(tenant.clone(), ip)));
-        name.map(String::as_str)
-    }
-
-    pub fn name_or_address(&self, tenant: &TenantName, ip: IpAddr) -> String {
-        let name = self.name_by_address(tenant, ip);
-        name.map_or_else(|| ip.to_string(), str::to_owned)
-    }
-
-    /// Builds the `Client` peer for an address inside the tenant, with the names by which an
-    /// inbound list can match that address.
-    pub fn client_by_address(
-        &self,
-        tenant: &TenantName,
-        address: IpAddr,
-    ) -> FlowClientOrDestination {
-        let mut matching_sources = match self.find_by_address(tenant, address) {
-            Some(attachment) => attachment.inbound_source_names(),
-            None => Vec::from_iter(
-                self.name_by_address(tenant, address)
-                    .and_then(InboundSource::from_container_name),
-            ),
-        };
-        if matching_sources.is_empty() {
-            matching_sources.push(InboundSource::Subnet(address.into()));
-        }
-        if let Some(network) = self.managed_networks.find_by_address(tenant, address) {
-            matching_sources.push(InboundSource::Network(network.name.clone()));
-        }
-        FlowClientOrDestination::Client(InboundClient {
-            address,
-            matching_sources,
-        })
-    }
-
-    pub fn tenants(&self) -> BTreeSet<&TenantName> {
-        self.managed_networks.tenants()
-    }
-
-    /// Returns the tenants in which some container has an access list.
-    pub fn tenants_with_access_lists(&self) -> BTreeSet<&TenantName> {
-        self.all
-            .iter()
-            .filter(|attachment| attachment.has_access_list())
-            .map(|attachment| &attachment.tenant)
-            .collect()
     }
 }

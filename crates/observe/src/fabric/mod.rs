@@ -1,18 +1,26 @@
 //! The state of a fabric as this host sees it: each host's records, and the results of probing the
 //! tunnels.
 //!
-//! A manager is a host that runs a member of the fabric's store, and a voter is a manager whose
-//! member votes in Raft. The hub is the network namespace from which a host probes the other hosts.
+//! A fabric is a set of hosts that are joined by tunnels and share a store. A manager is a host
+//! that runs a member of that store, and a voter is a manager whose member votes in Raft. The hub
+//! is the network namespace from which a host probes the other hosts. Each host has two records:
+//! `node` says who it is, and `vtep` says how its tunnel endpoint is reached.
+//!
+//! Start reading at `probe_hosts_and_collect_status`.
 
+mod backup;
 mod faults;
+mod host_faults;
+mod outage;
 mod settle;
 
-pub use faults::{
-    LatestBackupTimes, NO_AGENT_MESSAGE, START_MEMBERS_HINT, explain_fault_in_host_status,
-    packet_loss_finding, probe_store_and_explain_tls_failure,
-};
+pub use backup::LatestBackupTimes;
+pub use faults::NO_AGENT_MESSAGE;
+pub use host_faults::{explain_fault_in_host_status, packet_loss_finding};
+pub use outage::{START_MEMBERS_HINT, probe_store_and_explain_tls_failure};
+pub(crate) use settle::probe_all_hosts_once;
 pub use settle::{
-    VOTER_PROMOTION_TIMEOUT, is_store_restore_or_voter_change_recent, shorten_timeout_if_no_quorum,
+    VOTER_PROMOTION_TIMEOUT, may_faults_clear_by_themselves, shorten_timeout_if_no_quorum,
     wait_for_settled_status,
 };
 
@@ -26,7 +34,7 @@ use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_context::records::membership::{FabricFileName, FabricMembership};
 use netpipe_plan::router::names;
-use netpipe_registry::fabric::{NodeRecord, VtepRecord};
+use netpipe_registry::fabric::{FabricHosts, NodeRecord, VtepRecord};
 use netpipe_registry::host;
 use netpipe_spec::FabricTransport;
 use netpipe_sys::firewall::IpFamily;
@@ -40,8 +48,8 @@ const MAX_PARALLEL_PROBES: usize = 64;
 /// The IP packet size of a small ping probe, in bytes.
 const SMALL_PROBE_BYTES: u32 = 84;
 
-/// A TCP port that is closed in every host's hub (the namespace for the fabric's probes). The
-/// kernel answers the probe with a reset, so no process needs to listen on the port.
+/// A TCP port that is closed in every host's hub. The kernel answers the probe with a reset, so no
+/// process needs to listen on the port.
 const CLOSED_PROBE_PORT: u16 = 9;
 
 /// The value of `FabricStatus::store` if the fabric runs its own store rather than an external
@@ -93,6 +101,13 @@ pub struct FabricHostStatus {
     pub probe: Option<HostTunnelProbeResult>,
 }
 
+impl FabricHostStatus {
+    /// Returns whether the host was probed, and did not answer even a small ping.
+    pub(crate) fn is_known_unreachable(&self) -> bool {
+        self.probe.is_some_and(|probe| !probe.small)
+    }
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum FabricHostRole {
@@ -135,10 +150,141 @@ impl HostTunnelProbeResult {
     }
 }
 
-/// Probes the tunnel to the host that has `host_number` in the fabric. The calling thread must be
-/// in the hub, the network namespace that holds the fabric's links. With `measure`, also measures
-/// the packet loss if full-size packets pass, or the path MTU if they do not.
-fn probe_tunnel_to_host(host_number: u16, mtu: u32, measure: bool) -> HostTunnelProbeResult {
+/// Probes the other hosts and returns the fabric's status. An unresponsive host is retried until
+/// `timeout`, because it may not have learnt of this host yet.
+///
+/// `max_hosts` is set for the quick check right after a join. That check probes at most that many
+/// hosts, only those with a running agent, and leaves out the state of the store's members.
+pub fn probe_hosts_and_collect_status(
+    ctx: &Context,
+    membership: &FabricMembership,
+    max_hosts: Option<usize>,
+    timeout: Duration,
+) -> Result<FabricStatus> {
+    let is_full_check = max_hosts.is_none();
+    let mut numbered_hosts = list_recorded_hosts(ctx, membership)?;
+    let to_probe = select_hosts_to_probe(&mut numbered_hosts, max_hosts);
+    probe_until_reachable(ctx, to_probe, timeout)?;
+
+    let mut hosts: Vec<_> = numbered_hosts.into_iter().map(|host| host.status).collect();
+    if is_full_check && !ctx.records.is_offline() {
+        probe_which_voters_are_caught_up(ctx, membership, &mut hosts);
+    }
+
+    let mut faults = faults::find_own_host_and_store_faults(ctx, membership, &hosts)?;
+    for host in &hosts {
+        faults.extend(explain_fault_in_host_status(
+            &membership.overlay_config(),
+            host,
+        ));
+    }
+    faults.extend(faults::find_removed_hosts_still_recorded(ctx)?);
+    // Right after a join, new managers still need time to become voters.
+    if is_full_check && membership.etcd.is_none() {
+        faults.extend(find_managers_without_vote(membership, &hosts));
+    }
+
+    Ok(FabricStatus {
+        transport: membership.fabric.transport,
+        port: membership.fabric.port,
+        mtu: membership.overlay_config().inner_mtu(),
+        store: membership
+            .etcd
+            .as_ref()
+            .map_or(BUILT_IN_STORE_LABEL.into(), |etcd| etcd.urls.clone()),
+        store_answers: !ctx.records.is_offline(),
+        warnings: backup::missing_or_stale_backup_findings(ctx, membership)?,
+        hosts,
+        faults,
+    })
+}
+
+/// Returns all other hosts or, with `max_hosts`, at most that many of those whose agent is running.
+fn select_hosts_to_probe(
+    hosts: &mut [NumberedHost],
+    max_hosts: Option<usize>,
+) -> Vec<&mut NumberedHost> {
+    let other_hosts = hosts.iter_mut().filter(|host| !host.status.this_host);
+    match max_hosts {
+        Some(max_hosts) => other_hosts
+            .filter(|host| host.status.agent == Some(true))
+            .take(max_hosts)
+            .collect(),
+        None => other_hosts.collect(),
+    }
+}
+
+/// Probes the `pending` hosts, and repeats the probes of the unreachable ones until `timeout`.
+fn probe_until_reachable(
+    ctx: &Context,
+    mut pending: Vec<&mut NumberedHost>,
+    timeout: Duration,
+) -> Result<()> {
+    let deadline = Instant::now() + timeout;
+    while !pending.is_empty() {
+        probe_hosts_in_parallel(ctx, &mut pending, ProbeDepth::Measure)?;
+        pending.retain(|host| host.status.is_known_unreachable() && Instant::now() < deadline);
+    }
+    Ok(())
+}
+
+/// Lists all hosts of the fabric, and probes each other host once if `should_probe` returns true
+/// for it. `measure` adds a measurement of the packet loss or the path MTU. Returns an empty list
+/// without a fabric.
+pub fn list_and_probe_hosts(
+    ctx: &Context,
+    measure: bool,
+    should_probe: impl Fn(&FabricHostStatus) -> bool,
+) -> Result<Vec<FabricHostStatus>> {
+    let Some(membership) = &ctx.membership else {
+        return Ok(Vec::new());
+    };
+
+    let depth = if measure {
+        ProbeDepth::Measure
+    } else {
+        ProbeDepth::PassOrFail
+    };
+    let mut hosts = list_recorded_hosts(ctx, membership)?;
+    let to_probe = hosts
+        .iter_mut()
+        .filter(|host| !host.status.this_host && should_probe(&host.status));
+    probe_hosts_in_parallel(ctx, &mut Vec::from_iter(to_probe), depth)?;
+    Ok(hosts.into_iter().map(|host| host.status).collect())
+}
+
+/// Probes the tunnels to the other hosts with a running agent, and returns their faults. Returns an
+/// empty list without a fabric.
+pub fn find_tunnel_faults(ctx: &Context) -> Result<Vec<Finding>> {
+    let measure = true;
+    let hosts = list_and_probe_hosts(ctx, measure, |host| host.agent == Some(true))?;
+    let tunnel_fault = |host: &FabricHostStatus| {
+        if host.probe?.all_passed() {
+            packet_loss_finding(host)
+        } else {
+            explain_fault_in_host_status(&ctx.fabric_overlay()?, host)
+        }
+    };
+    Ok(hosts.iter().filter_map(tunnel_fault).collect())
+}
+
+/// A host's status, with the number in the fabric that determines the address at which it is probed.
+struct NumberedHost {
+    number: u16,
+    status: FabricHostStatus,
+}
+
+/// How thoroughly a tunnel is probed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ProbeDepth {
+    /// Only finds out which kinds of packets pass.
+    PassOrFail,
+    /// Also measures the packet loss if full-size packets pass, or the path MTU if they do not.
+    Measure,
+}
+
+/// Probes the tunnel to the host that has `host_number`. The calling thread must be in the hub.
+fn probe_tunnel_to_host(host_number: u16, mtu: u32, depth: ProbeDepth) -> HostTunnelProbeResult {
     let next_hop = names::overlay_next_hop_ip_of_host(host_number, IpFamily::V4);
     let Some(round_trip) = reachability::measure_unfragmented_rtt(next_hop, SMALL_PROBE_BYTES)
     else {
@@ -158,47 +304,49 @@ fn probe_tunnel_to_host(host_number: u16, mtu: u32, measure: bool) -> HostTunnel
         largest: None,
     };
 
-    if measure && full {
+    if depth == ProbeDepth::PassOrFail {
+        return result;
+    }
+    if full {
         result.lost_percent = reachability::measure_loss_percent(next_hop, round_trip);
-    } else if measure {
+    } else {
         result.largest = Some(reachability::find_path_mtu(SMALL_PROBE_BYTES..mtu, passes));
     }
     result
 }
 
-/// Probes the tunnels to `hosts`, and stores each result in the host's `probe` field. Each host is
-/// paired with its number in the fabric. Does nothing if the network namespace of the fabric's
-/// links (the hub) does not exist.
+/// Probes the tunnels to `hosts`, and stores each result in the host's `probe` field. Does nothing if
+/// the hub does not exist.
 fn probe_hosts_in_parallel(
     ctx: &Context,
-    hosts: &mut [&mut (u16, FabricHostStatus)],
-    measure: bool,
+    hosts: &mut [&mut NumberedHost],
+    depth: ProbeDepth,
 ) -> Result<()> {
     let Some(hub) = lookup::open_fabric_hub_netns(ctx)? else {
         return Ok(());
     };
 
-    // Start the probe threads from inside the fabric's network namespace (the hub). A new thread
-    // inherits the namespace of the thread that spawns it.
+    // A new thread inherits the namespace of the thread that spawns it, so spawn them inside the
+    // hub.
     hub.run_inside(|| {
         for batch in hosts.chunks_mut(MAX_PARALLEL_PROBES) {
-            probe_batch(batch, measure);
+            probe_batch(batch, depth);
         }
     })
 }
 
 /// Probes each host of a batch in its own thread.
-fn probe_batch(batch: &mut [&mut (u16, FabricHostStatus)], measure: bool) {
+fn probe_batch(batch: &mut [&mut NumberedHost], depth: ProbeDepth) {
     std::thread::scope(|scope| {
         let mut threads = Vec::new();
-        for (number, host) in &*batch {
-            let number = *number;
-            let mtu = host.mtu;
-            threads.push(scope.spawn(move || probe_tunnel_to_host(number, mtu, measure)));
+        for host in &*batch {
+            let number = host.number;
+            let mtu = host.status.mtu;
+            threads.push(scope.spawn(move || probe_tunnel_to_host(number, mtu, depth)));
         }
 
-        for (thread, (_, host)) in threads.into_iter().zip(batch) {
-            host.probe = Some(thread.join().unwrap_or_default());
+        for (thread, host) in threads.into_iter().zip(batch) {
+            host.status.probe = Some(thread.join().unwrap_or_default());
         }
     });
 }
@@ -217,12 +365,8 @@ fn derive_host_role_from_records(
     }
 }
 
-/// Lists the fabric's hosts from the records, without probing them. Each host is paired with its
-/// number in the fabric.
-fn list_recorded_hosts(
-    ctx: &Context,
-    membership: &FabricMembership,
-) -> Result<Vec<(u16, FabricHostStatus)>> {
+/// Lists the fabric's hosts from the records, without probing them.
+fn list_recorded_hosts(ctx: &Context, membership: &FabricMembership) -> Result<Vec<NumberedHost>> {
     let fabric_hosts = mesh::read_fabric_hosts(ctx)?;
     let overlay = membership.overlay_config();
     let agents = if ctx.records.is_offline() {
@@ -234,111 +378,41 @@ fn list_recorded_hosts(
     let own_records = overlay.find_own_host_records(&fabric_hosts);
     let relays = relay_candidate_hosts(&fabric_hosts);
 
-    let to_status = |(name, records): (&String, &(NodeRecord, VtepRecord))| {
+    let FabricHosts(records_by_name) = &fabric_hosts;
+    let mut hosts = Vec::new();
+    for (name, records) in records_by_name {
         let (node, vtep) = records;
-        let relay = match own_records {
-            Some(local_records) if *name != membership.name => {
-                choose_relay_between_hosts(local_records, records, &relays)
-                    .and_then(|relay| fabric_hosts.find_by_key_digest(relay.0.key))
-            }
-            _ => None,
-        };
-        let host = FabricHostStatus {
+        let this_host = *name == membership.name;
+        let mut relay = None;
+        if !this_host
+            && let Some(own_records) = own_records
+            && let Some((relay_node, _)) = choose_relay_between_hosts(own_records, records, &relays)
+            && let Some((relay_name, _)) = fabric_hosts.find_by_key_digest(relay_node.key)
+        {
+            relay = Some(relay_name.to_owned());
+        }
+
+        let status = FabricHostStatus {
+            name: name.clone(),
             address: vtep.address,
             role: derive_host_role_from_records(membership, node, vtep),
-            this_host: *name == membership.name,
+            this_host,
             behind_nat: vtep.behind_nat,
             port: vtep.port.or(membership.fabric.port),
-            relay: relay.map(|(name, _)| name.to_owned()),
+            relay,
             member_fails: vtep.member_fails,
             member_keeps_up: None,
             agent: agents.as_ref().map(|agents| agents.contains_key(name)),
             drained: drained.contains_key(name),
             mtu: overlay.inner_mtu_to_peer(vtep.mtu),
             probe: None,
-            name: name.clone(),
         };
-        (node.number, host)
-    };
-    Ok(fabric_hosts.0.iter().map(to_status).collect())
-}
-
-/// Lists all hosts of the fabric, and probes each other host once if `should_probe` returns true
-/// for it. `measure` adds a measurement of the packet loss or the path MTU. Returns an empty list
-/// without a fabric.
-pub fn list_and_probe_hosts(
-    ctx: &Context,
-    measure: bool,
-    should_probe: impl Fn(&FabricHostStatus) -> bool,
-) -> Result<Vec<FabricHostStatus>> {
-    let Some(membership) = &ctx.membership else {
-        return Ok(Vec::new());
-    };
-
-    let mut hosts = list_recorded_hosts(ctx, membership)?;
-    let to_probe = hosts
-        .iter_mut()
-        .filter(|(_, host)| !host.this_host && should_probe(host));
-    probe_hosts_in_parallel(ctx, &mut Vec::from_iter(to_probe), measure)?;
-    Ok(hosts.into_iter().map(|(_, host)| host).collect())
-}
-
-/// Probes the other hosts and returns the fabric's status. With `max_hosts`, probes at most that
-/// many hosts, and only those with a running agent. An unresponsive host is retried until
-/// `timeout`, because it may not have learnt of this host yet.
-pub fn probe_hosts_and_collect_status(
-    ctx: &Context,
-    membership: &FabricMembership,
-    max_hosts: Option<usize>,
-    timeout: Duration,
-) -> Result<FabricStatus> {
-    let mut numbered_hosts = list_recorded_hosts(ctx, membership)?;
-    let deadline = Instant::now() + timeout;
-    let mut pending: Vec<_> = numbered_hosts
-        .iter_mut()
-        .filter(|(_, host)| !host.this_host && (max_hosts.is_none() || host.agent == Some(true)))
-        .take(max_hosts.unwrap_or(usize::MAX))
-        .collect();
-    while !pending.is_empty() {
-        probe_hosts_in_parallel(ctx, &mut pending, true)?;
-        pending.retain(|(_, host)| {
-            host.probe.is_some_and(|probe| !probe.small) && Instant::now() < deadline
+        hosts.push(NumberedHost {
+            number: node.number,
+            status,
         });
     }
-
-    let mut hosts: Vec<_> = numbered_hosts.into_iter().map(|(_, host)| host).collect();
-    if max_hosts.is_none() && !ctx.records.is_offline() {
-        probe_which_voters_are_caught_up(ctx, membership, &mut hosts);
-    }
-
-    // Collect the faults of this host, of the store, and of each other host.
-    let mut faults = faults::find_own_host_and_store_faults(ctx, membership, &hosts)?;
-    faults.extend(
-        hosts
-            .iter()
-            .filter_map(|host| explain_fault_in_host_status(&membership.overlay_config(), host)),
-    );
-    faults.extend(faults::find_removed_hosts_still_recorded(ctx)?);
-
-    // Report managers without a vote, except right after a join (when `max_hosts` is set): new
-    // managers need time to become voters.
-    if membership.etcd.is_none() && max_hosts.is_none() {
-        faults.extend(find_managers_without_vote(membership, &hosts));
-    }
-
-    Ok(FabricStatus {
-        transport: membership.fabric.transport,
-        port: membership.fabric.port,
-        mtu: membership.overlay_config().inner_mtu(),
-        store: membership
-            .etcd
-            .as_ref()
-            .map_or(BUILT_IN_STORE_LABEL.into(), |etcd| etcd.urls.clone()),
-        store_answers: !ctx.records.is_offline(),
-        warnings: faults::missing_or_stale_backup_findings(ctx, membership)?,
-        hosts,
-        faults,
-    })
+    Ok(hosts)
 }
 
 /// Returns a finding for each manager that is not a voter yet, unless the manager is known to be
@@ -357,25 +431,9 @@ fn find_managers_without_vote(
 
     hosts
         .iter()
-        .filter(|host| {
-            host.role == FabricHostRole::Manager && host.probe.is_none_or(|probe| probe.small)
-        })
+        .filter(|host| host.role == FabricHostRole::Manager && !host.is_known_unreachable())
         .map(|host| faults::new_finding_for_host(FindingCode::StoreLags, &host.name, detail, &hint))
         .collect()
-}
-
-/// Probes the tunnels to the other hosts with a running agent, and returns their faults. Returns an
-/// empty list without a fabric.
-pub fn find_tunnel_faults(ctx: &Context) -> Result<Vec<Finding>> {
-    let hosts = list_and_probe_hosts(ctx, true, |host| host.agent == Some(true))?;
-    let tunnel_fault = |host: &FabricHostStatus| {
-        if host.probe?.all_passed() {
-            packet_loss_finding(host)
-        } else {
-            explain_fault_in_host_status(&ctx.fabric_overlay()?, host)
-        }
-    };
-    Ok(hosts.iter().filter_map(tunnel_fault).collect())
 }
 
 /// Queries the voters' store members and sets `member_keeps_up`. Unreachable voters are skipped:
@@ -387,9 +445,7 @@ fn probe_which_voters_are_caught_up(
 ) {
     let voters: Vec<_> = hosts
         .iter_mut()
-        .filter(|host| {
-            host.role == FabricHostRole::Voter && host.probe.is_none_or(|probe| probe.small)
-        })
+        .filter(|host| host.role == FabricHostRole::Voter && !host.is_known_unreachable())
         .collect();
 
     let address_of = |host: &&mut FabricHostStatus| {

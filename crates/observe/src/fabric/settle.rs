@@ -1,12 +1,18 @@
-//! Decides how long a status report waits. A report waits while the store's voters (the managers
-//! that vote in Raft) are changing, so that it shows no transient fault right after a join. It
-//! waits only briefly for a store that has lost its quorum.
+//! Decides how long a status report waits. A report waits while the store's voters are changing, so
+//! that it shows no transient fault right after a join. It waits only briefly for a store that has
+//! lost its quorum.
+//!
+//! A fabric is a set of hosts that are joined by tunnels and share a store. A manager is a host
+//! that keeps a copy of that store, and a voter is a manager that votes in Raft.
 
 use std::net::{SocketAddr, TcpStream};
 use std::sync::mpsc;
 use std::time::Duration;
 
-use super::{BUILT_IN_STORE_LABEL, FabricHostRole, FabricStatus, probe_hosts_and_collect_status};
+use super::{
+    BUILT_IN_STORE_LABEL, FabricHostRole, FabricHostStatus, FabricStatus,
+    probe_hosts_and_collect_status,
+};
 use netpipe_base::{Result, unix_now_secs};
 use netpipe_context::records::ELECTION_TIMEOUT;
 use netpipe_context::records::membership::{FabricFileName, FabricMembership};
@@ -22,45 +28,64 @@ const AGENT_RESTART_GRACE: Duration = Duration::from_secs(5);
 /// How long after its creation a restored or recovered store counts as new.
 const NEW_STORE_SECS: u64 = 60;
 
-/// Returns whether the fabric's current faults may clear without intervention. This holds in two
-/// cases. Either the store was just created, restored or recovered, and every host has a working
-/// tunnel or a running agent. Or all tunnels work, and the store's voting members are changing or
-/// have just changed.
-pub fn is_store_restore_or_voter_change_recent(ctx: &Context, status: &FabricStatus) -> bool {
-    let hosts = || status.hosts.iter();
-    let membership_age = || {
-        let file = FabricFileName::Membership
-            .path(&ctx.state_dir)
-            .metadata()
-            .ok()?;
-        file.modified().ok()?.elapsed().ok()
-    };
+const SETTLE_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-    // Read the fabric record from the store, and fall back to the local copy. The record's epoch is
-    // the store's creation time, and the local copy may still have an older epoch.
-    let stored = ctx
-        .records
-        .kv()
-        .and_then(fabric::read_fabric_record)
-        .ok()
-        .flatten();
-    let fabric_record = stored.or_else(|| Some(ctx.membership.as_ref()?.fabric.clone()));
-    let tunnel_works =
-        |host: &super::FabricHostStatus| host.probe.is_none_or(|probe| probe.all_passed());
-
-    let is_store_new = fabric_record
-        .is_some_and(|record| unix_now_secs().abs_diff(record.epoch()) < NEW_STORE_SECS);
-    if is_store_new && hosts().all(|host| tunnel_works(host) || host.agent == Some(true)) {
+/// Returns whether the fabric's current faults may clear without intervention, because the store is
+/// new or its voters are changing.
+pub fn may_faults_clear_by_themselves(ctx: &Context, status: &FabricStatus) -> bool {
+    // After a restore, a running agent repairs its host's tunnel.
+    let can_recover =
+        |host: &FabricHostStatus| has_no_tunnel_fault(host) || host.agent == Some(true);
+    if is_store_new(ctx) && status.hosts.iter().all(can_recover) {
         return true;
     }
 
-    let has_manager_without_vote = hosts().any(|host| host.role == FabricHostRole::Manager);
-    let agents_may_be_restarting =
-        hosts().count() > 1 && membership_age().is_some_and(|age| age < AGENT_RESTART_GRACE);
-    status.store == BUILT_IN_STORE_LABEL
+    are_voters_changing(ctx, status)
         && !status.faults.is_empty()
-        && hosts().all(tunnel_works)
-        && (has_manager_without_vote || agents_may_be_restarting)
+        && status.hosts.iter().all(has_no_tunnel_fault)
+}
+
+fn has_no_tunnel_fault(host: &FabricHostStatus) -> bool {
+    host.probe.is_none_or(|probe| probe.all_passed())
+}
+
+/// Returns whether the store was just created, restored or recovered.
+fn is_store_new(ctx: &Context) -> bool {
+    // The fabric record's epoch is the store's creation time. Prefer the record in the store,
+    // because the local copy may still have an older epoch.
+    let epoch = if let Ok(Some(stored)) = ctx.records.kv().and_then(fabric::read_fabric_record) {
+        stored.epoch()
+    } else if let Some(membership) = &ctx.membership {
+        membership.fabric.epoch()
+    } else {
+        return false;
+    };
+    unix_now_secs().abs_diff(epoch) < NEW_STORE_SECS
+}
+
+/// Returns whether a manager has yet to become a voter, or the voters have just changed.
+fn are_voters_changing(ctx: &Context, status: &FabricStatus) -> bool {
+    let uses_external_etcd = status.store != BUILT_IN_STORE_LABEL;
+    if uses_external_etcd {
+        return false;
+    }
+
+    let has_manager_without_vote = status
+        .hosts
+        .iter()
+        .any(|host| host.role == FabricHostRole::Manager);
+    let agents_may_be_restarting = status.hosts.len() > 1
+        && membership_file_age(ctx).is_some_and(|age| age < AGENT_RESTART_GRACE);
+    has_manager_without_vote || agents_may_be_restarting
+}
+
+/// Returns how long ago this host last wrote its membership file, which lists the voters.
+fn membership_file_age(ctx: &Context) -> Option<Duration> {
+    let metadata = FabricFileName::Membership
+        .path(&ctx.state_dir)
+        .metadata()
+        .ok()?;
+    metadata.modified().ok()?.elapsed().ok()
 }
 
 /// Probes all hosts, and retries while the faults may be due to a new store or to changing voters.
@@ -71,24 +96,38 @@ pub fn wait_for_settled_status(
     membership: &FabricMembership,
     reopen: impl Fn() -> Result<Context>,
 ) -> Result<FabricStatus> {
-    let retry_timer =
-        (ctx.interrupt).retry_timer(VOTER_PROMOTION_TIMEOUT, Duration::from_millis(500));
-    let mut status = probe_hosts_and_collect_status(ctx, membership, None, Duration::ZERO)?;
+    let retry_timer = ctx
+        .interrupt
+        .retry_timer(VOTER_PROMOTION_TIMEOUT, SETTLE_RETRY_INTERVAL);
+    let mut status = probe_all_hosts_once(ctx, membership)?;
     while !status.faults.is_empty()
-        && is_store_restore_or_voter_change_recent(ctx, &status)
+        && may_faults_clear_by_themselves(ctx, &status)
         && retry_timer.sleep_before_retry()?
     {
         let ctx = reopen()?;
         let Some(membership) = &ctx.membership else {
             break;
         };
-        status = probe_hosts_and_collect_status(&ctx, membership, None, Duration::ZERO)?;
+        status = probe_all_hosts_once(&ctx, membership)?;
     }
     Ok(status)
 }
 
+/// Returns the fabric's status after one probe of every other host, without retries.
+pub(crate) fn probe_all_hosts_once(
+    ctx: &Context,
+    membership: &FabricMembership,
+) -> Result<FabricStatus> {
+    let max_hosts = None;
+    let retry_timeout = Duration::ZERO;
+    probe_hosts_and_collect_status(ctx, membership, max_hosts, retry_timeout)
+}
+
 /// A manager that has not accepted a connection within this time counts as down.
 const MANAGER_CONNECT_TIMEOUT: Duration = Duration::from_millis(600);
+
+/// How long the store is still tried if no majority of the managers accepts a connection.
+const NO_QUORUM_PROBE_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Sets the timeout for probing the fabric's own store. The timeout is short if at least half of
 /// the managers are unreachable, because no leader can be elected then.
@@ -116,12 +155,15 @@ pub fn shorten_timeout_if_no_quorum(settings: &mut ResolvedHostOptions) {
     }
     drop(sender);
 
-    // If no majority of the managers accepted a connection, shorten the timeout but still try the
-    // store. A manager that this host cannot reach may still reach the other managers.
-    let has_majority = accepted.iter().nth(managers.len() / 2).is_some();
+    // Stop waiting as soon as a majority has accepted.
+    let majority = managers.len() / 2 + 1;
+    let has_majority = accepted.iter().take(majority).count() == majority;
+
+    // Without a majority, shorten the timeout but still try the store. A manager that this host
+    // cannot reach may still reach the other managers.
     remote.access.probe_timeout = Some(if has_majority {
         ELECTION_TIMEOUT
     } else {
-        MANAGER_CONNECT_TIMEOUT / 3
+        NO_QUORUM_PROBE_TIMEOUT
     });
 }

@@ -1,6 +1,16 @@
 //! A finding: the result of one check, in the form that commands, the metrics and other hosts use.
 //!
-//! A problem makes `netpipe status` fail. A warning, also called a risk, does not.
+//! A problem makes `netpipe status` fail. A warning, also called a risk, does not. The fields of a
+//! `Finding` are a stable format, and encode its severity as follows:
+//!
+//! | Severity      | `code` | `status`     | `is_risk` |
+//! |---------------|--------|--------------|-----------|
+//! | nothing wrong | `None` | `Ok`, `Info` |           |
+//! | warning       | `Some` | `Warn`       | `true`    |
+//! | problem       | `Some` | `Warn`       | `false`   |
+//! | fatal problem | `Some` | `Bad`        | `false`   |
+//!
+//! A finding whose `matters` is false counts as neither a problem nor a warning.
 
 mod codes;
 
@@ -9,7 +19,7 @@ pub use codes::FindingCode;
 use serde::{Deserialize, Serialize, Serializer};
 use serde_json::json;
 
-use codes::{FINDING_CODE_RULES, FindingCodeDefinition, Severity};
+use codes::{FINDING_CODE_DEFINITIONS, FindingCodeDefinition, Severity};
 use netpipe_base::{Error, Result};
 use netpipe_spec::escape_and_truncate;
 
@@ -67,7 +77,8 @@ impl Default for Finding {
 
 impl FindingCode {
     pub fn definition(self) -> &'static FindingCodeDefinition {
-        let (_, definition) = &FINDING_CODE_RULES[self as usize];
+        // The table lists the codes in the order of the enum's variants.
+        let (_, definition) = &FINDING_CODE_DEFINITIONS[self as usize];
         definition
     }
 
@@ -80,10 +91,15 @@ impl FindingCode {
     ) -> Finding {
         let definition = self.definition();
         let subject = subject.to_string();
-        let check = Some(definition.check).filter(|name| !name.is_empty());
+        // A code without a check name of its own is reported under its subject.
+        let check = if definition.check.is_empty() {
+            subject.clone()
+        } else {
+            definition.check.to_owned()
+        };
         Finding {
             code: Some(self),
-            check: check.unwrap_or(&subject).into(),
+            check,
             subject,
             host: None,
             status: match definition.severity {
@@ -229,9 +245,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_manual_has_each_code_with_its_severity_and_time() {
+    fn status_md_lists_each_code_with_its_severity_and_min_duration() {
         let page = include_str!("../../../../docs/status.md");
-        for (code, definition) in FINDING_CODE_RULES {
+        for (code, definition) in FINDING_CODE_DEFINITIONS {
             let kind = match (definition.severity, definition.min_duration.as_secs()) {
                 (Severity::Warning, 0) => "warning".into(),
                 (_, 0) => "problem".into(),
@@ -245,9 +261,10 @@ mod tests {
     /// A cycle in `explained_by` would make all findings of the cycle hide each other.
     #[test]
     fn no_code_explains_itself() {
-        for (code, definition) in FINDING_CODE_RULES {
+        for (code, definition) in FINDING_CODE_DEFINITIONS {
             let mut causes = definition.explained_by.to_vec();
-            for _ in FINDING_CODE_RULES {
+            // Without a cycle, a chain of causes ends within as many steps as there are codes.
+            for _step in 0..FINDING_CODE_DEFINITIONS.len() {
                 causes = Vec::from_iter(
                     causes
                         .iter()

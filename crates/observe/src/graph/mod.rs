@@ -1,5 +1,9 @@
 //! Builds the graph of hosts, bridges, VLANs, NICs, tunnels, routers and containers. The records
-//! describe all hosts; the kernel supplies the state of this host's links.
+//! describe all hosts; the kernel supplies the state of this host's links. Start reading at
+//! `build_network_graph`.
+//!
+//! An attachment is a container's interface, and becomes an edge. The state `Recorded` means that
+//! an element is known only from the records.
 
 mod fabric;
 pub mod model;
@@ -35,6 +39,7 @@ struct GraphBuilder<'a> {
     services: &'a AllServicesStatus,
 }
 
+/// Builds the graph of all hosts, and warns about the records that cannot be read.
 pub fn build_network_graph(ctx: &Context) -> Result<NetworkGraph> {
     let all_records = ctx.registry()?.read_all_hosts_records()?;
     for broken in &all_records.unreadable {
@@ -49,24 +54,15 @@ pub fn build_network_graph(ctx: &Context) -> Result<NetworkGraph> {
         builder.ensure_bridge_node(&ctx.host, &bridge.link.name, LinkKind::Bridge);
     }
 
-    // Add the attachments: this host's with their kernel state, and those of other hosts as
-    // recorded.
-    for listed in list::local_attachments(ctx, None)? {
-        let kernel = match listed.peer {
-            Some((_, KernelLinkState::Missing)) => KernelLinkState::Missing,
-            _ => listed.kernel,
-        };
-        builder.add_attachment_edge(&listed.record, kernel_to_graph_state(kernel));
-    }
-    let is_remote = |record: &&AttachmentRecord| record.owner.host != ctx.host;
-    for record in all_records.attachments.records.iter().filter(is_remote) {
-        builder.add_attachment_edge(record, GraphElementState::Recorded);
-    }
+    builder.add_local_attachments(ctx)?;
+    builder.add_remote_attachments(&all_records.attachments.records);
     for broken in all_records.attachments.unreadable {
-        // Skip this host's unreadable records, because `local_attachments` has already warned about
-        // them.
-        let owner = broken.owner.as_ref();
-        if owner.is_none_or(|owner| owner.host != ctx.host) {
+        // `add_local_attachments` has already warned about this host's unreadable records.
+        let is_local = broken
+            .owner
+            .as_ref()
+            .is_some_and(|owner| owner.host == ctx.host);
+        if !is_local {
             ctx.warn(broken.to_string());
         }
     }
@@ -83,28 +79,34 @@ pub fn build_network_graph(ctx: &Context) -> Result<NetworkGraph> {
     tunnels::add_tunnel_nodes_and_edges(&mut builder, &tunnel_ends);
     fabric::probe_hosts_and_add_to_graph(ctx, &mut builder)?;
 
-    // Add the addresses of this host's bridges, and mark the hosts without an agent.
     for bridge in &bridges {
-        let id = format!("bridge:{}/{}", ctx.host, bridge.link.name);
-        if let Some(node) = builder.node_mut(NodeKind::Bridge, &id) {
-            let addresses = bridge
-                .addresses
-                .iter()
-                .filter(|address| !address.link_scope);
-            node.addresses = addresses.map(|address| address.ip.to_string()).collect();
-        }
+        builder.set_local_bridge_addresses(bridge);
     }
-
     if ctx.records.is_shared() {
         mark_hosts_without_agent(ctx, &mut builder)?;
     }
     Ok(builder.into_graph())
 }
 
+/// Returns the ID of the node of `host`.
+fn host_node_id(host: &str) -> String {
+    format!("host:{host}")
+}
+
+/// Returns the ID of any other node: `KIND:HOST/NAME`.
+fn node_id(kind: NodeKind, host: &str, name: &str) -> String {
+    format!("{}:{host}/{name}", kind.as_str())
+}
+
+/// Returns the last part of an ID from `node_id`.
+fn name_in_node_id(id: &str) -> &str {
+    id.rsplit('/').next().unwrap_or_default()
+}
+
 fn mark_hosts_without_agent(ctx: &Context, builder: &mut GraphBuilder<'_>) -> Result<()> {
     for (name, agent) in host_list::list_with_agents(ctx)? {
         if agent.is_none()
-            && let Some(node) = builder.node_mut(NodeKind::Host, &format!("host:{name}"))
+            && let Some(node) = builder.node_mut(NodeKind::Host, &host_node_id(&name))
         {
             node.about = Some("no agent".into());
         }
@@ -161,6 +163,43 @@ impl<'a> GraphBuilder<'a> {
         })
     }
 
+    /// Adds this host's attachments, with their state in the kernel.
+    fn add_local_attachments(&mut self, ctx: &Context) -> Result<()> {
+        let any_target = None;
+        for listed in list::local_attachments(ctx, any_target)? {
+            // A veth pair between two containers is one edge, which is missing if either end is.
+            let is_peer_missing = matches!(listed.peer, Some((_, KernelLinkState::Missing)));
+            let kernel = if is_peer_missing {
+                KernelLinkState::Missing
+            } else {
+                listed.kernel
+            };
+            self.add_attachment_edge(&listed.record, kernel_to_graph_state(kernel));
+        }
+        Ok(())
+    }
+
+    /// Adds those of `records` that belong to other hosts.
+    fn add_remote_attachments(&mut self, records: &[AttachmentRecord]) {
+        for record in records {
+            if record.owner.host != self.local_host {
+                self.add_attachment_edge(record, GraphElementState::Recorded);
+            }
+        }
+    }
+
+    /// Copies the addresses of a bridge of this host to its node, if the bridge is in the graph.
+    fn set_local_bridge_addresses(&mut self, bridge: &bridge::LinuxBridge) {
+        let id = node_id(NodeKind::Bridge, self.local_host, &bridge.link.name);
+        if let Some(node) = self.node_mut(NodeKind::Bridge, &id) {
+            let addresses = bridge
+                .addresses
+                .iter()
+                .filter(|address| !address.link_scope);
+            node.addresses = addresses.map(|address| address.ip.to_string()).collect();
+        }
+    }
+
     fn insert_node_if_absent(&mut self, node: GraphNode) -> &mut GraphNode {
         let key = (node.kind, node.id.clone());
         self.nodes.entry(key).or_insert(node)
@@ -176,7 +215,7 @@ impl<'a> GraphBuilder<'a> {
         state: GraphElementState,
     ) -> &mut GraphNode {
         self.ensure_host_node(host);
-        let id = format!("{}:{host}/{name}", kind.as_str());
+        let id = node_id(kind, host, name);
         self.insert_node_if_absent(GraphNode::new(kind, id, name, Some(host), state))
     }
 
@@ -187,7 +226,7 @@ impl<'a> GraphBuilder<'a> {
         } else {
             GraphElementState::Recorded
         };
-        let id = format!("host:{host}");
+        let id = host_node_id(host);
         self.insert_node_if_absent(GraphNode::new(NodeKind::Host, id, host, Some(host), state));
     }
 
@@ -196,12 +235,14 @@ impl<'a> GraphBuilder<'a> {
     }
 
     fn ensure_bridge_node(&mut self, host: &str, name: &str, kind: LinkKind) -> String {
-        let state = match kind {
-            _ if host != self.local_host => GraphElementState::Recorded,
+        let state = if host != self.local_host {
+            GraphElementState::Recorded
+        } else if kind == LinkKind::Ovs {
             // An Open vSwitch bridge may have no kernel link (with the userspace datapath), so
             // assume that it is up.
-            LinkKind::Ovs => GraphElementState::Up,
-            _ => self.link_state(name),
+            GraphElementState::Up
+        } else {
+            self.link_state(name)
         };
         let node = self.ensure_node_on_host(NodeKind::Bridge, host, name, state);
         if kind == LinkKind::Ovs {
@@ -264,8 +305,8 @@ impl<'a> GraphBuilder<'a> {
         node.id.clone()
     }
 
-    /// Adds the node of a VLAN on the bridge or NIC whose node ID is `parent`, and returns the VLAN
-    /// node's ID.
+    /// Adds the node of a VLAN on the bridge or NIC with `parent_id`, and returns the VLAN node's
+    /// ID. The VLAN has the state of its parent.
     fn ensure_vlan_node(
         &mut self,
         parent_id: &str,
@@ -273,13 +314,12 @@ impl<'a> GraphBuilder<'a> {
         vlan: &str,
         network: Option<&str>,
     ) -> String {
-        let name = format!(
-            "{}/{vlan}",
-            parent_id.rsplit('/').next().unwrap_or_default()
-        );
         let parent_node = self.nodes.values().find(|node| node.id == parent_id);
         let state = parent_node.map(|node| node.state).unwrap_or_default();
-        let node = self.ensure_node_on_host(NodeKind::Vlan, host, &name, state);
+
+        // The ID includes the parent's name to be unique, but the displayed name is only the VLAN.
+        let name_for_id = format!("{}/{vlan}", name_in_node_id(parent_id));
+        let node = self.ensure_node_on_host(NodeKind::Vlan, host, &name_for_id, state);
         node.name = vlan.to_owned();
         node.parent = Some(parent_id.to_owned());
         node.state = state;
@@ -316,10 +356,9 @@ impl<'a> GraphBuilder<'a> {
 
     /// Adds an attachment's edge, and the nodes at both of its ends.
     fn add_attachment_edge(&mut self, record: &AttachmentRecord, state: GraphElementState) {
-        let host = record.owner.host.clone();
         let network = record.network.as_ref().map(|name| name.as_str());
         let from = self.ensure_container_node(record);
-        let parent = self.ensure_parent_node(record, state);
+        let to = self.ensure_vlan_or_parent_node(record, state);
 
         let to_strings = |addresses: &[ipnetwork::IpNetwork]| {
             addresses.iter().map(ToString::to_string).collect()
@@ -327,6 +366,8 @@ impl<'a> GraphBuilder<'a> {
         let leased = record.leasing.addresses();
         let addresses: Vec<_> = record.addresses.iter().chain(leased).copied().collect();
         let mut edge = GraphEdge {
+            // Unlike other edges, that of an attachment may lead nowhere.
+            to,
             link: Some(record.kind.as_str()),
             ifname: Some(record.owner.ifname.to_string()),
             addresses: to_strings(&addresses),
@@ -345,14 +386,7 @@ impl<'a> GraphBuilder<'a> {
             ..GraphEdge::new(EdgeKind::Attachment, &from, "", state)
         };
 
-        // The edge leads to the attachment's access VLAN, to its parent node, or to the other
-        // container of a veth pair.
-        edge.to = match (&parent, &record.vlan) {
-            (Some(parent), Some(PortVlanMode::Access(id))) => {
-                Some(self.ensure_vlan_node(parent, &host, &id.to_string(), network))
-            }
-            _ => parent,
-        };
+        // A veth pair leads to the container at its other end.
         if let Some(peer) = record.peer_view() {
             edge.kind = EdgeKind::VethPair;
             edge.to = Some(self.ensure_container_node(&peer));
@@ -362,35 +396,46 @@ impl<'a> GraphBuilder<'a> {
         self.edges.push(edge);
     }
 
-    /// Finishes the graph. A node without a network, such as a bridge without VLANs, gets the
-    /// network of its attachments if they are all in the same network.
-    fn into_graph(mut self) -> NetworkGraph {
-        let mut networks_by_parent: HashMap<String, Vec<&str>> = HashMap::new();
+    /// Returns the ID of the node of an attachment's access VLAN or, without one, of its parent node.
+    fn ensure_vlan_or_parent_node(
+        &mut self,
+        record: &AttachmentRecord,
+        state: GraphElementState,
+    ) -> Option<String> {
+        let parent_id = self.ensure_parent_node(record, state)?;
+        let Some(PortVlanMode::Access(vlan)) = &record.vlan else {
+            return Some(parent_id);
+        };
+        let network = record.network.as_ref().map(|name| name.as_str());
+        Some(self.ensure_vlan_node(&parent_id, &record.owner.host, &vlan.to_string(), network))
+    }
+
+    /// Gives each node without a network, such as a bridge without VLANs, the network of its
+    /// attachments if they are all in the same network.
+    fn infer_node_networks(&mut self) {
+        let mut networks_by_parent: HashMap<&str, HashSet<&str>> = HashMap::new();
         for edge in &self.edges {
-            if let (EdgeKind::Attachment, Some(to), Some(network)) =
-                (edge.kind, &edge.to, &edge.network)
+            if edge.kind == EdgeKind::Attachment
+                && let Some(to) = &edge.to
+                && let Some(network) = &edge.network
             {
-                networks_by_parent
-                    .entry(to.clone())
-                    .or_default()
-                    .push(network);
+                networks_by_parent.entry(to).or_default().insert(network);
             }
         }
 
         for node in self.nodes.values_mut() {
-            let networks = networks_by_parent
-                .get(&node.id)
-                .map(Vec::as_slice)
-                .unwrap_or_default();
-            let all_equal = networks.windows(2).all(|pair| pair[0] == pair[1]);
-            if all_equal
-                && node.network.is_none()
-                && let Some(network) = networks.first()
+            if node.network.is_none()
+                && let Some(networks) = networks_by_parent.get(node.id.as_str())
+                && networks.len() == 1
             {
-                node.network = Some((*network).to_owned());
+                node.network = networks.iter().next().map(|network| (*network).to_owned());
             }
         }
+    }
 
+    /// Fills in what follows from the edges, and returns the graph in a stable order.
+    fn into_graph(mut self) -> NetworkGraph {
+        self.infer_node_networks();
         self.mark_missing_containers();
         tunnels::set_tunnel_node_networks(&mut self.nodes, &self.edges);
         self.edges.sort_by(|a, b| {

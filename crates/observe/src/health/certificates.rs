@@ -1,12 +1,16 @@
 //! Finds certificates that have expired or expire soon. Only the store and the fabric use TLS.
+//! Start reading at `check_file_expiry`.
+//!
+//! A fabric is a set of hosts that are joined by tunnels and share a store. A member is one server
+//! of a shared store.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use crate::finding::{Finding, FindingCode};
 use netpipe_base::unix_now_secs;
-use netpipe_context::records::membership::FabricFileName;
+use netpipe_context::records::membership::{FabricFileName, FabricMembership};
 use netpipe_context::{Context, HostGlobalOptions};
 use netpipe_store::certificate::{CertNamesAndExpiry, earliest_expiry, parse_pem_names_and_expiry};
 use netpipe_store::client_config::MemberCertsAndQuota;
@@ -19,9 +23,18 @@ const RENEW_HINT: &str = "replace the files; for those of `kv certs`, repeat tha
 const RENEW_CA_HINT: &str =
     "create a new CA, add it to the CA file on each host, and then replace the certificates";
 
+/// What a certificate file is used as.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum CertificateRole {
+    /// The certificate authorities that are trusted.
+    Ca,
+    /// The certificate that a client or server presents.
+    Identity,
+}
+
 struct CertificateFile {
     path: PathBuf,
-    is_ca: bool,
+    role: CertificateRole,
     contents: Vec<CertNamesAndExpiry>,
     /// The hint on how to renew this file.
     remedy: String,
@@ -30,14 +43,40 @@ struct CertificateFile {
 impl CertificateFile {
     /// Reads a certificate file. An unreadable file counts as empty here; the code that needs the
     /// file reports the error.
-    fn read(path: &Path, is_ca: bool) -> Self {
+    fn read(path: &Path, role: CertificateRole) -> Self {
+        let remedy = match role {
+            CertificateRole::Ca => RENEW_CA_HINT,
+            CertificateRole::Identity => RENEW_HINT,
+        };
         Self {
             path: path.into(),
-            is_ca,
+            role,
             contents: parse_pem_names_and_expiry(fs::read(path).unwrap_or_default()),
-            remedy: if is_ca { RENEW_CA_HINT } else { RENEW_HINT }.into(),
+            remedy: remedy.into(),
         }
     }
+
+    fn with_remedy(self, remedy: &str) -> Self {
+        Self {
+            remedy: remedy.into(),
+            ..self
+        }
+    }
+
+    /// Returns when the file stops working. `used_certs` are the certificates that this host presents.
+    fn expires_at(&self, used_certs: &[CertNamesAndExpiry]) -> Option<u64> {
+        match self.role {
+            CertificateRole::Ca => earliest_expiry_of_used_cas(&self.contents, used_certs),
+            CertificateRole::Identity => earliest_expiry(&self.contents),
+        }
+    }
+}
+
+/// The files that have the same finding code, and how to renew them.
+#[derive(Default)]
+struct ExpiryReport<'f> {
+    details: BTreeSet<String>,
+    remedies: BTreeSet<&'f str>,
 }
 
 /// Returns at most two findings: one for this host's expired certificate files, and one for files
@@ -46,49 +85,29 @@ pub fn check_file_expiry(ctx: &Context) -> Vec<Finding> {
     let files = read_all_certificate_files(ctx);
     let used_certs: Vec<_> = files
         .iter()
-        .filter(|file| !file.is_ca)
+        .filter(|file| file.role == CertificateRole::Identity)
         .flat_map(|file| file.contents.clone())
         .collect();
 
-    let codes = [
-        FindingCode::CertificateExpired,
-        FindingCode::CertificateExpiring,
-    ];
-    codes
-        .into_iter()
-        .filter_map(|code| combine_files_with_code(code, &files, &used_certs))
-        .collect()
-}
-
-/// Returns one finding for all files whose expiry is classified as `code`, or `None` if there is no
-/// such file.
-fn combine_files_with_code(
-    code: FindingCode,
-    files: &[CertificateFile],
-    used_certs: &[CertNamesAndExpiry],
-) -> Option<Finding> {
-    let mut details = BTreeSet::new();
-    let mut remedies = BTreeSet::new();
-    for file in files {
-        let expiry = if file.is_ca {
-            earliest_expiry_of_used_cas(&file.contents, used_certs)
-        } else {
-            earliest_expiry(&file.contents)
-        };
-        if let Some(expires_at) = expiry
-            && let Some((file_code, expiry_text)) = classify_expiry(expires_at, unix_now_secs())
-            && file_code == code
+    let mut reports_by_code: BTreeMap<FindingCode, ExpiryReport<'_>> = BTreeMap::new();
+    for file in &files {
+        if let Some(expires_at) = file.expires_at(&used_certs)
+            && let Some((code, expiry_text)) = classify_expiry(expires_at, unix_now_secs())
         {
-            details.insert(format!("certificate {} {expiry_text}", file.path.display()));
-            remedies.insert(file.remedy.as_str());
+            let report = reports_by_code.entry(code).or_default();
+            report
+                .details
+                .insert(format!("certificate {} {expiry_text}", file.path.display()));
+            report.remedies.insert(&file.remedy);
         }
     }
-    if details.is_empty() {
-        return None;
-    }
 
-    let finding = code.finding("", Vec::from_iter(details).join("; "));
-    Some(finding.with_fix(Vec::from_iter(remedies).join("; ")))
+    let mut findings = Vec::new();
+    for (code, ExpiryReport { details, remedies }) in reports_by_code {
+        let finding = code.finding("", Vec::from_iter(details).join("; "));
+        findings.push(finding.with_fix(Vec::from_iter(remedies).join("; ")));
+    }
+    findings
 }
 
 /// Returns whether this host is in a fabric that runs its own store rather than an external etcd.
@@ -131,18 +150,7 @@ pub fn check_store_server_expiry(ctx: &Context, members: &[MemberCertsAndQuota])
 /// and of its fabric.
 fn read_all_certificate_files(ctx: &Context) -> Vec<CertificateFile> {
     let mut files = read_local_member_cert_files(ctx);
-    if let Some(remote) = ctx.records.shared_store_config()
-        && !has_built_in_store(ctx)
-    {
-        let tls = &remote.access.tls;
-        if let Some(path) = &tls.ca {
-            files.push(CertificateFile::read(path, true));
-        }
-        if let Some(path) = &tls.cert {
-            files.push(CertificateFile::read(path, false));
-        }
-    }
-
+    files.extend(read_store_client_cert_files(ctx));
     let Some(membership) = &ctx.membership else {
         return files;
     };
@@ -151,34 +159,62 @@ fn read_all_certificate_files(ctx: &Context) -> Vec<CertificateFile> {
     // must say to update the copy.
     let etcd_cert_copy = FabricFileName::EtcdCertificate.path(&ctx.state_dir);
     for file in files.iter_mut().filter(|file| file.path == etcd_cert_copy) {
-        let source = membership
-            .etcd
-            .as_ref()
-            .and_then(|etcd| etcd.sources.certificate.as_ref());
-        let alternative =
-            source.map(|path| format!(", or as root to {}, which netpipe follows", path.display()));
-        file.remedy = format!(
-            "copy the renewed certificate and its key to that file and etcd.key beside it{}",
-            alternative.unwrap_or_default()
-        );
+        file.remedy = format_etcd_cert_copy_remedy(membership);
     }
 
-    // Add the fabric's own certificates.
-    let renewal_hint = "its automatic renewal fails: see `journalctl -u netpipe-agent`, and compare the hosts' \
-         clocks";
-    for (name, remedy) in [
-        (FabricFileName::Ca, "on a manager: netpipe fabric rotate-ca"),
-        (FabricFileName::Certificate, renewal_hint),
-        (FabricFileName::ManagerCertificate, renewal_hint),
+    files.extend(read_fabric_cert_files(&ctx.state_dir));
+    files
+}
+
+/// Reads the files with which this host connects to a shared store that is not the fabric's own.
+fn read_store_client_cert_files(ctx: &Context) -> Vec<CertificateFile> {
+    let mut files = Vec::new();
+    if let Some(remote) = ctx.records.shared_store_config()
+        && !has_built_in_store(ctx)
+    {
+        let tls = &remote.access.tls;
+        if let Some(path) = &tls.ca {
+            files.push(CertificateFile::read(path, CertificateRole::Ca));
+        }
+        if let Some(path) = &tls.cert {
+            files.push(CertificateFile::read(path, CertificateRole::Identity));
+        }
+    }
+    files
+}
+
+/// Returns how to renew the fabric's copy of the etcd client certificate. If the copy was made from
+/// a file on this host, renewing that file is enough, because netpipe copies it again.
+fn format_etcd_cert_copy_remedy(membership: &FabricMembership) -> String {
+    let source = membership
+        .etcd
+        .as_ref()
+        .and_then(|etcd| etcd.sources.certificate.as_ref());
+    let alternative =
+        source.map(|path| format!(", or as root to {}, which netpipe follows", path.display()));
+    format!(
+        "copy the renewed certificate and its key to that file and etcd.key beside it{}",
+        alternative.unwrap_or_default()
+    )
+}
+
+/// Reads the fabric's CA, and the certificates that it has issued to this host.
+fn read_fabric_cert_files(state_dir: &Path) -> Vec<CertificateFile> {
+    let ca = CertificateFile::read(&FabricFileName::Ca.path(state_dir), CertificateRole::Ca);
+    let mut files = vec![ca.with_remedy("on a manager: netpipe fabric rotate-ca")];
+
+    let renewal_hint = "its automatic renewal fails: see `journalctl -u netpipe-agent`, and \
+                            compare the hosts' clocks";
+    for name in [
+        FabricFileName::Certificate,
+        FabricFileName::ManagerCertificate,
     ] {
-        let mut file =
-            CertificateFile::read(&name.path(&ctx.state_dir), name == FabricFileName::Ca);
-        file.remedy = remedy.into();
+        let mut file = CertificateFile::read(&name.path(state_dir), CertificateRole::Identity);
         // Ignore expired host certificates: they are still renewed automatically, and the outage
         // before the renewal has its own finding.
         file.contents
-            .retain(|cert| name == FabricFileName::Ca || cert.expires_at >= unix_now_secs());
-        files.push(file);
+            .retain(|cert| cert.expires_at >= unix_now_secs());
+        files.push(file.with_remedy(renewal_hint));
     }
     files
 }
@@ -198,17 +234,29 @@ fn read_local_member_cert_files(ctx: &Context) -> Vec<CertificateFile> {
     let yaml_options = yaml
         .iter()
         .flat_map(|text| text.lines())
-        .filter_map(|line| {
-            let (key, value) = line.split('#').next()?.split_once(':')?;
-            Some((key, value.trim().trim_matches(['"', '\''])))
-        });
-
+        .filter_map(parse_yaml_option_line);
     let settings_options = member.iter().map(|(key, value)| (*key, value.as_str()));
-    settings_options
-        .chain(yaml_options)
-        .filter(|(key, _)| key.ends_with("cert-file") || key.ends_with("ca-file"))
-        .map(|(key, path)| CertificateFile::read(Path::new(path), key.ends_with("ca-file")))
-        .collect()
+
+    let mut files = Vec::new();
+    for (key, path) in settings_options.chain(yaml_options) {
+        if key.ends_with("ca-file") {
+            files.push(CertificateFile::read(Path::new(path), CertificateRole::Ca));
+        } else if key.ends_with("cert-file") {
+            files.push(CertificateFile::read(
+                Path::new(path),
+                CertificateRole::Identity,
+            ));
+        }
+    }
+    files
+}
+
+/// Splits a line `KEY: VALUE` of etcd's YAML configuration file, without its comment and the value's
+/// quotes. Nesting is ignored, and the key keeps its indentation.
+fn parse_yaml_option_line(line: &str) -> Option<(&str, &str)> {
+    let without_comment = line.split('#').next()?;
+    let (key, value) = without_comment.split_once(':')?;
+    Some((key, value.trim().trim_matches(['"', '\''])))
 }
 
 /// Returns the earliest expiry among the CAs in use. A bundle may contain unrelated CAs, or a CA

@@ -1,7 +1,8 @@
 //! Finds the Compose projects whose hooks have not all taken effect.
 //!
 //! A hook is a netpipe command that Compose runs in the project's netpipe container, the sidecar. A
-//! run is one pass through all hooks of a sidecar.
+//! run is one pass through all hooks of a sidecar. A recorded hook is expired if a later run has
+//! replaced it, or has ended without it.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +10,7 @@ use crate::finding::{Finding, FindingCode};
 use netpipe_base::Result;
 use netpipe_containers::ListedContainer;
 use netpipe_context::Context;
-use netpipe_registry::compose_hooks::{HookTarget, RecordedHook, SidecarRun};
+use netpipe_registry::compose_hooks::{HookTarget, ProjectHooksRecord, RecordedHook, SidecarRun};
 use netpipe_spec::labels::{compose_project_and_service, is_one_off};
 
 /// Finds Compose projects whose last run of hooks failed or did not finish. The hooks of earlier
@@ -18,8 +19,9 @@ pub(super) fn find_failed_or_unfinished_hooks(
     ctx: &Context,
     containers: &[ListedContainer],
 ) -> Result<Vec<Finding>> {
+    // The cause for each sidecar, by its project and its Compose service.
     let mut causes = BTreeMap::new();
-    for record in ctx.registry()?.list_hooks()?.into_iter().flatten() {
+    for record in read_readable_hook_records(ctx)? {
         let is_in_project = |container: &ListedContainer| {
             compose_project_and_service(&container.labels)
                 .is_some_and(|(project, _)| project == record.project)
@@ -56,13 +58,31 @@ pub(super) fn find_failed_or_unfinished_hooks(
     Ok(findings.collect())
 }
 
+/// Returns the hook records of this host's projects. Skips those that cannot be read.
+fn read_readable_hook_records(ctx: &Context) -> Result<Vec<ProjectHooksRecord>> {
+    let results = ctx.registry()?.list_hooks()?;
+    Ok(results.into_iter().flatten().collect())
+}
+
+/// Returns whether the container is a sidecar that records its hooks. The sidecars of netpipe 0.5.0
+/// do not, and can be recognised only by their service's name.
+fn is_recording_sidecar(container: &ListedContainer) -> bool {
+    container.command.contains("NETPIPE_SIDECAR")
+}
+
+/// Returns whether the container has been running for less than a minute. Its status is then such as
+/// "Up 5 seconds".
+pub(super) fn has_just_started(container: &ListedContainer) -> bool {
+    container.state == "running" && container.status.contains("second")
+}
+
 /// Returns whether a container is a sidecar whose hook failed. After a failed hook, the sidecar's
 /// main process exits with 2, or `netpipe-hook` kills that process with SIGUSR1 (status 138).
 fn has_failed_hook(container: &ListedContainer) -> bool {
     ["Exited (2)", "Exited (138)"]
         .iter()
         .any(|status| container.status.starts_with(status))
-        && container.command.contains("NETPIPE_SIDECAR")
+        && is_recording_sidecar(container)
         && !is_one_off(&container.labels)
 }
 
@@ -74,23 +94,33 @@ fn find_unfinished_run<'h>(
     hooks: &'h [RecordedHook],
     containers: &[ListedContainer],
 ) -> Option<&'h SidecarRun> {
-    let runs = || {
-        hooks
+    let runs: Vec<_> = hooks
+        .iter()
+        .filter(|hook| !hook.expired)
+        .map(|hook| &hook.run)
+        .collect();
+    for &run in &runs {
+        let mut numbers_of_same_sidecar = Vec::new();
+        for other in &runs {
+            if other.service == run.service {
+                numbers_of_same_sidecar.push(other.number);
+            }
+        }
+
+        let is_latest = numbers_of_same_sidecar
             .iter()
-            .filter(|hook| !hook.expired)
-            .map(|hook| &hook.run)
-    };
-    runs().find(|run| {
-        let siblings = || runs().filter(|other| other.service == run.service);
-        let is_starting = |container: &ListedContainer| {
-            container.id == run.container
-                && container.state == "running"
-                && container.status.contains("second")
-        };
-        let is_latest = siblings().all(|other| other.number <= run.number);
-        let has_earlier_hooks = siblings().any(|other| other.number < run.number);
-        is_latest && has_earlier_hooks && !containers.iter().any(is_starting)
-    })
+            .all(|number| *number <= run.number);
+        let has_earlier_hooks = numbers_of_same_sidecar
+            .iter()
+            .any(|number| *number < run.number);
+        let may_be_in_progress = containers
+            .iter()
+            .any(|container| container.id == run.container && has_just_started(container));
+        if is_latest && has_earlier_hooks && !may_be_in_progress {
+            return Some(run);
+        }
+    }
+    None
 }
 
 /// Returns the name of the first container of each service that Compose hooks should have attached.
@@ -101,7 +131,7 @@ pub(super) fn list_hook_target_containers(
 ) -> Result<Vec<String>> {
     let mut names = Vec::new();
     let mut rebooted_projects = Vec::new();
-    for record in ctx.registry()?.list_hooks()?.into_iter().flatten() {
+    for record in read_readable_hook_records(ctx)? {
         for hook in record.hooks.iter().filter(|hook| !hook.expired) {
             if let Some(HookTarget::Service(service)) = hook.target() {
                 names.push(format!("{}-{service}-1", record.project));
@@ -118,9 +148,11 @@ pub(super) fn list_hook_target_containers(
     for container in containers {
         let is_rebooted = compose_project_and_service(&container.labels)
             .is_some_and(|(project, _)| rebooted_projects.contains(&project));
-        let is_recorded = container.command.contains("NETPIPE_SIDECAR")
-            && (container.state == "running" || is_rebooted);
-        if !is_recorded {
+        // A failed hook stops its sidecar. So a sidecar that is running, or was stopped by a
+        // reboot, has recorded all its hooks.
+        let has_complete_record =
+            is_recording_sidecar(container) && (container.state == "running" || is_rebooted);
+        if !has_complete_record {
             names.extend(list_sidecar_depends_on_containers(container).unwrap_or_default());
         }
     }

@@ -1,5 +1,8 @@
 //! Finds DNS names that resolve to several Compose projects, or to several copies of a database.
 //! Either can be intended, as in a blue-green deployment, so these findings are warnings.
+//!
+//! A container answers to the name of its Compose service. A load-balanced service is a separate
+//! thing: a name and address of a tenant, whose containers are called backends.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,36 +20,51 @@ pub fn check_service_name_clashes(ctx: &Context) -> Result<Vec<Finding>> {
     Ok(find_service_name_clashes(&records.attachments.records))
 }
 
-/// Sets of names, keyed by a scope (a tenant or a network) and a name within that scope.
-type NamesByScopedName<'r> = BTreeMap<(&'r str, &'r str), BTreeSet<&'r str>>;
-
-fn add_name_to_multimap<'r>(
-    groups: &mut NamesByScopedName<'r>,
-    key: (&'r str, &'r str),
+/// A name within a tenant. The tenant is empty for networks without one.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct NameInTenant<'r> {
+    tenant: &'r str,
     name: &'r str,
-) {
-    groups.entry(key).or_default().insert(name);
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct NameInNetwork<'r> {
+    network: &'r str,
+    name: &'r str,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct ProjectInNetwork<'r> {
+    network: &'r str,
+    project: &'r str,
+}
+
+/// The containers that answer to one DNS name in a network.
+#[derive(Default)]
+struct NameHolders<'r> {
+    projects: BTreeSet<&'r str>,
+    /// The hosts on which such a container has a volume.
+    volume_hosts: BTreeSet<&'r str>,
 }
 
 /// An index of the names that the containers of all Compose projects use.
 #[derive(Default)]
 struct NameUsage<'r> {
-    /// The projects that have backends of a load-balanced service, by tenant and service.
-    backing_projects: NamesByScopedName<'r>,
-    /// The projects whose containers answer to a DNS name, by tenant and name.
-    projects_in_tenant: NamesByScopedName<'r>,
-    /// The projects whose containers answer to a DNS name, by network and name.
-    projects_in_network: NamesByScopedName<'r>,
-    /// The Compose services, by network and project.
-    project_services: NamesByScopedName<'r>,
-    /// The hosts on which a Compose service has a volume, by network and name.
-    volume_hosts: NamesByScopedName<'r>,
+    /// The projects that have backends of each load-balanced service.
+    projects_with_backends: BTreeMap<NameInTenant<'r>, BTreeSet<&'r str>>,
+    /// The projects whose containers answer to each DNS name.
+    projects_with_dns_name: BTreeMap<NameInTenant<'r>, BTreeSet<&'r str>>,
+    holders_in_network: BTreeMap<NameInNetwork<'r>, NameHolders<'r>>,
+    compose_services: BTreeMap<ProjectInNetwork<'r>, BTreeSet<&'r str>>,
 }
 
 fn find_service_name_clashes(records: &[AttachmentRecord]) -> Vec<Finding> {
     let usage = collect_name_usage(records);
     let mut findings = find_shared_services(&usage);
-    findings.extend(find_ambiguous_dns_names(&usage));
+    for (&key, holders) in &usage.holders_in_network {
+        findings.extend(check_name_of_several_projects(&usage, key, holders));
+        findings.extend(check_replicas_with_own_volumes(key.name, holders));
+    }
     findings
 }
 
@@ -61,40 +79,80 @@ fn collect_name_usage(records: &[AttachmentRecord]) -> NameUsage<'_> {
 
     let mut usage = NameUsage::default();
     for record in records {
-        let (Some((project, service)), Some(network)) =
-            (record.compose_project_and_service(), &record.network)
-        else {
+        let Some((project, compose_service)) = record.compose_project_and_service() else {
+            continue;
+        };
+        let Some(network) = &record.network else {
             continue;
         };
         let network = network.as_str();
         let tenant = record.tenant.as_ref().map_or("", |tenant| tenant.as_str());
 
-        for backed_service in record.services() {
-            let key = (tenant, backed_service.name.as_str());
-            add_name_to_multimap(&mut usage.backing_projects, key, project);
+        for balanced_service in record.services() {
+            let key = NameInTenant {
+                tenant,
+                name: balanced_service.name.as_str(),
+            };
+            usage
+                .projects_with_backends
+                .entry(key)
+                .or_default()
+                .insert(project);
         }
-        add_name_to_multimap(&mut usage.project_services, (network, project), service);
+        let key = ProjectInNetwork { network, project };
+        usage
+            .compose_services
+            .entry(key)
+            .or_default()
+            .insert(compose_service);
 
-        let answers_to_service_name = !backends.contains(&(project, service))
-            && record.dns_names().contains(&service.to_ascii_lowercase());
-        if !answers_to_service_name {
-            continue;
+        let answers_to_service_name = !backends.contains(&(project, compose_service))
+            && record
+                .dns_names()
+                .contains(&compose_service.to_ascii_lowercase());
+        if answers_to_service_name {
+            usage.add_dns_name(
+                record,
+                tenant,
+                NameInNetwork {
+                    network,
+                    name: compose_service,
+                },
+                project,
+            );
         }
-        add_name_to_multimap(&mut usage.projects_in_tenant, (tenant, service), project);
-        add_name_to_multimap(&mut usage.projects_in_network, (network, service), project);
+    }
+    usage
+}
+
+impl<'r> NameUsage<'r> {
+    /// Notes that the container of `record`, which belongs to `project`, answers to a DNS name.
+    fn add_dns_name(
+        &mut self,
+        record: &'r AttachmentRecord,
+        tenant: &'r str,
+        key: NameInNetwork<'r>,
+        project: &'r str,
+    ) {
+        let tenant_key = NameInTenant {
+            tenant,
+            name: key.name,
+        };
+        self.projects_with_dns_name
+            .entry(tenant_key)
+            .or_default()
+            .insert(project);
+
+        let holders = self.holders_in_network.entry(key).or_default();
+        holders.projects.insert(project);
         if record
             .compose
             .as_ref()
             .is_some_and(|compose| compose.has_volume)
         {
-            add_name_to_multimap(
-                &mut usage.volume_hosts,
-                (network, service),
-                &record.owner.host,
-            );
+            holders.volume_hosts.insert(&record.owner.host);
         }
     }
-    usage
 }
 
 fn quote_all(names: &BTreeSet<&str>) -> String {
@@ -108,16 +166,16 @@ fn quote_all(names: &BTreeSet<&str>) -> String {
 /// Finds load-balanced services whose name several projects use.
 fn find_shared_services(usage: &NameUsage<'_>) -> Vec<Finding> {
     let mut findings = Vec::new();
-    for (key, backing_projects) in &usage.backing_projects {
+    for (key, backing_projects) in &usage.projects_with_backends {
         // Also count the projects that have a container with the service's name, because the
         // service hides those containers in DNS.
         let mut projects = backing_projects.clone();
-        if let Some(shadowed_projects) = usage.projects_in_tenant.get(key) {
+        if let Some(shadowed_projects) = usage.projects_with_dns_name.get(key) {
             projects.extend(shadowed_projects.iter().copied());
         }
 
         if projects.len() > 1 {
-            let (tenant, name) = *key;
+            let NameInTenant { tenant, name } = *key;
             let detail = format!(
                 "the Compose projects {} share the service `{name}` of tenant `{tenant}`",
                 quote_all(&projects)
@@ -129,43 +187,51 @@ fn find_shared_services(usage: &NameUsage<'_>) -> Vec<Finding> {
     findings
 }
 
-/// Finds DNS names that resolve to containers of several Compose projects, or to replicas on
-/// several hosts that each have their own volume.
-fn find_ambiguous_dns_names(usage: &NameUsage<'_>) -> Vec<Finding> {
-    let mut findings = Vec::new();
-    for (key, projects) in &usage.projects_in_network {
-        let (network, name) = *key;
-        // Report a name clash only if one of the projects has a second service in the network,
-        // which might look the name up. This avoids false alarms on a reverse proxy's network,
-        // where many projects have a service `web` that no container looks up.
-        let has_client = projects
-            .iter()
-            .any(|project| usage.project_services[&(network, *project)].len() > 1);
-        let hosts = usage.volume_hosts.get(key).cloned().unwrap_or_default();
-        let owners = quote_all(projects);
-
-        if projects.len() > 1 && has_client {
-            let detail = format!(
-                "`{name}` in network `{network}` resolves to containers of the Compose projects \
-                 {owners}"
-            );
-            let finding = FindingCode::NameShared.finding(name, detail);
-            findings.push(finding.with_fix(SEPARATE_TENANTS_HINT));
-        } else if projects.len() == 1 && hosts.len() > 1 {
-            let detail = format!(
-                "`{name}` of Compose project {owners} runs on {}, each with its own volume, and \
-                 its name resolves to all",
-                quote_all(&hosts)
-            );
-            let fix = format!(
-                "on the host of the unwanted copy, run `docker compose rm -sf {name}`, and pass \
-                 --no-deps to `up` and `run`; for intended replicas, add the label \
-                 netpipe.service={name}, or mount with :ro"
-            );
-            findings.push(FindingCode::NameShared.finding(name, detail).with_fix(fix));
-        }
+/// Returns a finding if a DNS name resolves to containers of several Compose projects.
+fn check_name_of_several_projects(
+    usage: &NameUsage<'_>,
+    key: NameInNetwork<'_>,
+    holders: &NameHolders<'_>,
+) -> Option<Finding> {
+    let NameInNetwork { network, name } = key;
+    // Report a name clash only if one of the projects has a second service in the network, which
+    // might look the name up. This avoids false alarms on a reverse proxy's network, where many
+    // projects have a service `web` that no container looks up.
+    let has_client = holders
+        .projects
+        .iter()
+        .any(|&project| usage.compose_services[&ProjectInNetwork { network, project }].len() > 1);
+    if holders.projects.len() <= 1 || !has_client {
+        return None;
     }
-    findings
+
+    let owners = quote_all(&holders.projects);
+    let detail = format!(
+        "`{name}` in network `{network}` resolves to containers of the Compose projects {owners}"
+    );
+    let finding = FindingCode::NameShared.finding(name, detail);
+    Some(finding.with_fix(SEPARATE_TENANTS_HINT))
+}
+
+/// Returns a finding if `name` resolves to replicas of one project that run on several hosts, each
+/// with its own volume.
+fn check_replicas_with_own_volumes(name: &str, holders: &NameHolders<'_>) -> Option<Finding> {
+    if holders.projects.len() != 1 || holders.volume_hosts.len() <= 1 {
+        return None;
+    }
+
+    let owners = quote_all(&holders.projects);
+    let detail = format!(
+        "`{name}` of Compose project {owners} runs on {}, each with its own volume, and its name \
+         resolves to all",
+        quote_all(&holders.volume_hosts)
+    );
+    let fix = format!(
+        "on the host of the unwanted copy, run `docker compose rm -sf {name}`, and pass --no-deps \
+         to `up` and `run`; for intended replicas, add the label netpipe.service={name}, or mount \
+         with :ro"
+    );
+    Some(FindingCode::NameShared.finding(name, detail).with_fix(fix))
 }
 
 #[cfg(test)]
@@ -192,27 +258,38 @@ mod tests {
 
     #[test]
     fn only_names_that_mislead_a_client_are_reported() {
+        // Each case has records in the format of `parse_test_attachment`, separated by `|`, and a
+        // part of the expected finding.
         for (records, expected) in [
+            // Two projects have backends of one load-balanced service.
             (
                 "h1 a live api backend|h1 b test api backend",
                 Some("share the service `api`"),
             ),
+            // One project's load-balanced service hides the other project's container.
             (
                 "h1 a live api backend|h1 b test api",
                 Some("share the service `api`"),
             ),
+            // Two projects have a `db` in one network, where `app` may look it up.
             (
                 "h1 a live db|h1 a test db|h1 a test app",
                 Some("`db` in network `a`"),
             ),
+            // One project has a `db` with a volume on each of two hosts.
             (
                 "h1 a live db volume|h2 a live db volume",
                 Some("runs on `h1`, `h2`"),
             ),
+            // The projects are in different networks.
             ("h1 a live db volume|h2 b test db volume", None),
+            // No other container could look the name up.
             ("h1 a live web volume|h2 a test web volume", None),
+            // Replicas without volumes are interchangeable.
             ("h1 a live web|h2 a live web", None),
+            // A job does not answer to the name.
             ("h1 a live db volume|h2 a live db volume job", None),
+            // Backends are intended replicas.
             (
                 "h1 a live web volume backend|h2 a live web volume backend",
                 None,

@@ -1,4 +1,7 @@
 //! Checks the usage of the conntrack table, and the tenants' connection limits.
+//!
+//! A tenant is an isolated group of networks. Its router is a network namespace, which reaches the
+//! host through a link called the uplink.
 
 use crate::conntrack_usage::{
     RouterConntrackCounters, enlarge_table_hint, raise_tenant_limit_hint, table_full_message,
@@ -7,6 +10,7 @@ use crate::finding::{Finding, FindingCode};
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::Context;
 use netpipe_plan::router::names;
+use netpipe_spec::TenantName;
 use netpipe_sys::conntrack::{self, ConntrackUsage};
 use netpipe_tenants::connection_rate_limit;
 use netpipe_tenants::lookup;
@@ -29,52 +33,97 @@ pub fn check_table_and_tenant_limits(ctx: &Context) -> Result<Vec<Finding>> {
     let drops_by_uplink = connection_rate_limit::read_drops_by_uplink()
         .or_fail_with(|| "cannot read the counters".into())?;
     for (tenant, number) in &managed_networks.tenants {
-        // Check the conntrack table of the tenant's router.
-        let router = lookup::open_router_netns(ctx, tenant)?;
-        let counters = router.as_ref().and_then(RouterConntrackCounters::read);
-        let usage = counters.as_ref().and_then(|counters| counters.usage);
-        if let Some(usage) = usage.filter(|usage| usage.is_nearly_full()) {
-            let detail = format!(
-                "in the router of tenant `{tenant}`, {}",
-                table_full_message(usage)
-            );
-            let finding = FindingCode::ConnectionsDropped.finding(tenant, detail);
-            findings.push(finding.with_fix(enlarge_table_hint(usage)));
-        }
-
-        // Check the tenant's limits on the number and the rate of connections.
+        let uplink = names::host_uplink_ifname(*number);
+        let recent_limit_hit =
+            RecentLimitHit::from_drop_count(drops_by_uplink.get(uplink.as_str()).copied());
         let limit = managed_networks.max_connections(tenant);
-        let limit_drops = counters.map_or(0, |counters| counters.refused);
-        let rate_drops = drops_by_uplink
-            .get(names::host_uplink_ifname(*number).as_str())
-            .copied();
-
-        // The drop counters stay above zero after the drops have ended, so check separately whether
-        // connections are being dropped now.
-        let is_full = usage.is_some_and(|usage| usage.entries >= limit);
-        let is_dropping = is_full || rate_drops.is_some_and(|count| count > 0);
-        let code = FindingCode::ConnectionsAtRisk
-            .replaced_if(is_dropping, FindingCode::ConnectionsDropped);
-
-        let limit_text = format!("has reached its limit of {limit} connections");
-        let mut messages = Vec::new();
-        if limit_drops > 0 {
-            messages.push(format!("{limit_text}: {limit_drops} were dropped"));
-        }
-        match rate_drops {
-            None => {}
-            Some(0) => messages.push(format!("{limit_text} in the last day")),
-            Some(refused) => messages.push(format!(
-                "opens connections too fast for the conntrack table: {refused} were dropped \
-                         lately"
-            )),
-        }
-        for message in messages {
-            let finding = code.finding(tenant, format!("tenant `{tenant}` {message}"));
-            findings.push(finding.with_fix(raise_tenant_limit_hint(tenant.as_str())));
-        }
+        findings.extend(check_tenant(ctx, tenant, limit, recent_limit_hit)?);
     }
     Ok(findings)
+}
+
+/// What the host's rate limit says about a tenant. It applies only to tenants that have reached their
+/// connection limit in the last day.
+#[derive(Clone, Copy)]
+enum RecentLimitHit {
+    /// The tenant has not reached its limit lately, so the rate limit has no counter for it.
+    No,
+    /// The tenant has reached its limit, but the rate limit has dropped nothing.
+    WithoutRateDrops,
+    /// The rate limit has dropped this many connections lately.
+    WithRateDrops(u64),
+}
+
+impl RecentLimitHit {
+    fn from_drop_count(count: Option<u64>) -> Self {
+        match count {
+            None => Self::No,
+            Some(0) => Self::WithoutRateDrops,
+            Some(count) => Self::WithRateDrops(count),
+        }
+    }
+}
+
+/// Checks the conntrack table of a tenant's router, and the tenant's `limit` on connections.
+fn check_tenant(
+    ctx: &Context,
+    tenant: &TenantName,
+    limit: u32,
+    recent_limit_hit: RecentLimitHit,
+) -> Result<Vec<Finding>> {
+    let router = lookup::open_router_netns(ctx, tenant)?;
+    let counters = router.as_ref().and_then(RouterConntrackCounters::read);
+    let usage = counters.as_ref().and_then(|counters| counters.usage);
+    let limit_drops = counters.map_or(0, |counters| counters.refused);
+
+    let mut findings = Vec::new();
+    if let Some(usage) = usage
+        && usage.is_nearly_full()
+    {
+        let detail = format!(
+            "in the router of tenant `{tenant}`, {}",
+            table_full_message(usage)
+        );
+        let finding = FindingCode::ConnectionsDropped.finding(tenant, detail);
+        findings.push(finding.with_fix(enlarge_table_hint(usage)));
+    }
+
+    // `limit_drops` stays above zero after the drops have ended, so it does not show whether
+    // connections are being dropped now.
+    let is_at_limit = usage.is_some_and(|usage| usage.entries >= limit);
+    let is_rate_limited = matches!(recent_limit_hit, RecentLimitHit::WithRateDrops(_));
+    let code = if is_at_limit || is_rate_limited {
+        FindingCode::ConnectionsDropped
+    } else {
+        FindingCode::ConnectionsAtRisk
+    };
+    for message in describe_limit_hits(limit, limit_drops, recent_limit_hit) {
+        let finding = code.finding(tenant, format!("tenant `{tenant}` {message}"));
+        findings.push(finding.with_fix(raise_tenant_limit_hint(tenant.as_str())));
+    }
+    Ok(findings)
+}
+
+/// Returns a phrase for each sign that a tenant has reached its `limit`. `limit_drops` is the number of
+/// connections that its router has dropped for that reason.
+fn describe_limit_hits(
+    limit: u32,
+    limit_drops: u64,
+    recent_limit_hit: RecentLimitHit,
+) -> Vec<String> {
+    let limit_text = format!("has reached its limit of {limit} connections");
+    let mut messages = Vec::new();
+    if limit_drops > 0 {
+        messages.push(format!("{limit_text}: {limit_drops} were dropped"));
+    }
+    match recent_limit_hit {
+        RecentLimitHit::No => {}
+        RecentLimitHit::WithoutRateDrops => messages.push(format!("{limit_text} in the last day")),
+        RecentLimitHit::WithRateDrops(refused) => messages.push(format!(
+            "opens connections too fast for the conntrack table: {refused} were dropped lately"
+        )),
+    }
+    messages
 }
 
 /// Checks whether the host's conntrack table is nearly full, or one tenant's limit exceeds half of
@@ -114,17 +163,14 @@ mod tests {
     use crate::finding::FindingStatus;
 
     #[test]
-    fn a_full_table_and_a_limit_that_could_fill_it_are_warnings() {
+    fn a_full_table_and_a_limit_that_could_fill_it_are_reported() {
         let status = |entries, limit: Option<u32>| {
-            let tenant = || "acme".parse().unwrap();
-            let managed_networks = ManagedNetworks {
-                tenants: limit.iter().map(|_| (tenant(), 1)).collect(),
-                limits: limit
-                    .iter()
-                    .map(|max_connections| (tenant(), *max_connections))
-                    .collect(),
-                ..ManagedNetworks::default()
-            };
+            let mut managed_networks = ManagedNetworks::default();
+            if let Some(limit) = limit {
+                let tenant: TenantName = "acme".parse().unwrap();
+                managed_networks.tenants.insert(tenant.clone(), 1);
+                managed_networks.limits.insert(tenant, limit);
+            }
             check_host_table_usage(
                 ConntrackUsage {
                     entries,

@@ -1,7 +1,14 @@
 //! Finds containers on netpipe's networks that have crashed, are unhealthy, have stopped, or have
 //! lost their network.
+//!
+//! An attachment is an interface that netpipe has given to a container. A hook target is a
+//! container that a Compose hook (a netpipe command in a Compose file) should have attached.
 
-use super::compose_hooks::{find_failed_or_unfinished_hooks, list_hook_target_containers};
+use std::collections::BTreeSet;
+
+use super::compose_hooks::{
+    find_failed_or_unfinished_hooks, has_just_started, list_hook_target_containers,
+};
 use super::listening_ports::probe_and_describe_closed_tcp_port;
 use crate::finding::{Finding, FindingCode};
 use netpipe_attach::disconnected::{self, TargetMissingItsNetwork};
@@ -18,89 +25,57 @@ const MAX_LISTED_STOPPED_CONTAINERS: usize = 8;
 const RECREATE_HINT: &str = "with Compose, use `up -d --force-recreate` instead";
 const RERUN_HOOKS_HINT: &str = "in its project, correct any error in `docker compose logs netpipe`, and run the hooks \
      again: docker compose up -d --force-recreate netpipe";
+/// The two places are the program's settings, and the published port or the access list.
+const CLOSED_PORT_HINT: &str = "use the same port in both places, and let its program listen on \
+                                0.0.0.0; if it only starts slowly, give it a health check";
 
 /// Checks the engine's containers that use netpipe, and the hooks of their Compose projects.
 pub fn find_crashed_or_unhealthy_containers(ctx: &Context) -> Result<Vec<Finding>> {
     let mut engine = ctx.connect_engine()?;
     let interrupt = &ctx.interrupt;
     let records = ctx.registry()?.attachments()?.records;
-    let mut networks = engine
-        .list_networks_using_plugin(DRIVER_NAME, interrupt)
-        .unwrap_or_default();
+    let mut networks = BTreeSet::from_iter(
+        engine
+            .list_networks_using_plugin(DRIVER_NAME, interrupt)
+            .unwrap_or_default(),
+    );
     let managed_networks = lookup::read_managed_networks(ctx)?.networks;
     networks.extend(managed_networks.keys().map(ToString::to_string));
     let unhealthy = engine.list_containers(&[("health", &["unhealthy"])], interrupt)?;
-
-    let mut findings = Vec::new();
-    let mut stopped = Vec::new();
     let containers = engine.list_containers(&[], interrupt)?;
     let hook_targets = list_hook_target_containers(ctx, &containers)?;
-    findings.extend(find_failed_or_unfinished_hooks(ctx, &containers)?);
-    for container in containers {
-        // Find out whether the container uses netpipe: through an attachment, a network or a label.
-        let ListedContainer { name, status, .. } = &container;
-        let target = name.parse::<Target>().ok();
-        let is_of_container =
-            |record: &&AttachmentRecord| Some(&record.owner.target) == target.as_ref();
-        let attachments = Vec::from_iter(records.iter().filter(is_of_container));
-        let network = container
-            .endpoints
-            .iter()
-            .map(|endpoint| &endpoint.network)
-            .chain([&container.network_mode])
-            .find(|network| networks.contains(network));
-        let is_labelled = container.labels.keys().any(|label| is_netpipe_label(label));
 
-        // Decide from the status text in the container list where possible. This saves an engine
-        // request for each container that has been running well for a minute or more ("Up 5
-        // minutes" instead of "Up 5 seconds").
-        let is_steady = container.state == "running"
-            && unhealthy.iter().all(|other| other.id != container.id)
-            && !status.contains("second");
-        let is_hook_target = container.network_mode == "none" && hook_targets.contains(name);
-        let closed_port = attachments
+    let mut findings = find_failed_or_unfinished_hooks(ctx, &containers)?;
+    let mut stopped = Vec::new();
+    for container in &containers {
+        let usage = NetpipeUsage::of(container, &records, &networks, &hook_targets);
+        let closed_port = usage
+            .attachments
             .iter()
             .find_map(|record| probe_and_describe_closed_tcp_port(ctx, record));
-        let should_inspect = if attachments.is_empty() {
-            network.is_some() || is_labelled || is_hook_target
-        } else {
-            !is_steady || closed_port.is_some()
-        };
-        if !should_inspect {
+        let seems_fine = runs_steadily(container, &unhealthy) && closed_port.is_none();
+        if !usage.needs_inspection(seems_fine) {
             continue;
         }
 
-        match engine.query_run_state(&container.id, interrupt) {
-            Err(error) if error.kind() == ErrorKind::NotFound => {}
+        let run_state = match engine.query_run_state(&container.id, interrupt) {
+            Err(error) if error.kind() == ErrorKind::NotFound => continue,
+            result => result?,
+        };
+        let is_attached = !usage.attachments.is_empty();
+        match run_state {
             // Collect a stopped container only if it has no attachments. Leftover attachments are
             // reported by the check that compares the records with the kernel.
-            Ok(ContainerRunState::Stopped) if attachments.is_empty() => {
-                stopped.push(container.name);
+            ContainerRunState::Stopped if !is_attached => stopped.push(container.name.clone()),
+            ContainerRunState::Running(_) if !is_attached && container.endpoints.is_empty() => {
+                findings.extend(disconnected_finding(&container.name, &usage));
             }
-            Ok(ContainerRunState::Running(..))
-                if attachments.is_empty() && container.endpoints.is_empty() =>
-            {
-                let fix = match network {
-                    Some(network) => {
-                        format!("docker network connect {network} {name}; {RECREATE_HINT}")
-                    }
-                    None if is_hook_target => RERUN_HOOKS_HINT.into(),
-                    None => continue,
-                };
-                let detail = format!("container `{name}` is not connected to any network");
-                findings.push(
-                    FindingCode::ContainerDisconnected
-                        .finding(name, detail)
-                        .with_fix(fix),
-                );
-            }
-            run_state => {
-                if let Some(finding) =
-                    crashed_or_unhealthy_finding(name, run_state?, closed_port, &attachments)
-                {
-                    findings.push(finding);
-                }
-            }
+            _ => findings.extend(crashed_or_unhealthy_finding(
+                &container.name,
+                run_state,
+                closed_port,
+                &usage.attachments,
+            )),
         }
     }
 
@@ -108,6 +83,79 @@ pub fn find_crashed_or_unhealthy_containers(ctx: &Context) -> Result<Vec<Finding
         findings.push(stopped_containers_finding(stopped));
     }
     Ok(findings)
+}
+
+/// The ways in which a container uses netpipe, or is meant to.
+struct NetpipeUsage<'a> {
+    attachments: Vec<&'a AttachmentRecord>,
+    /// The first of netpipe's networks that the container is connected to, or was started with.
+    network: Option<&'a String>,
+    has_netpipe_label: bool,
+    /// Whether the container has no network of its own, and relies on a hook.
+    is_hook_target: bool,
+}
+
+impl<'a> NetpipeUsage<'a> {
+    fn of(
+        container: &'a ListedContainer,
+        records: &'a [AttachmentRecord],
+        netpipe_networks: &BTreeSet<String>,
+        hook_targets: &[String],
+    ) -> Self {
+        let attachments = match container.name.parse::<Target>() {
+            Ok(target) => records
+                .iter()
+                .filter(|record| record.owner.target == target)
+                .collect(),
+            Err(_) => Vec::new(),
+        };
+        let connected_networks = container.endpoints.iter().map(|endpoint| &endpoint.network);
+        let network = connected_networks
+            .chain([&container.network_mode])
+            .find(|network| netpipe_networks.contains(*network));
+
+        Self {
+            attachments,
+            network,
+            has_netpipe_label: container.labels.keys().any(|label| is_netpipe_label(label)),
+            is_hook_target: container.network_mode == "none"
+                && hook_targets.contains(&container.name),
+        }
+    }
+
+    /// Returns whether the container is worth a request to the engine. That is so if it is attached but
+    /// does not seem fine, or if it is meant to use netpipe but is not attached.
+    fn needs_inspection(&self, seems_fine: bool) -> bool {
+        if self.attachments.is_empty() {
+            self.network.is_some() || self.has_netpipe_label || self.is_hook_target
+        } else {
+            !seems_fine
+        }
+    }
+}
+
+/// Returns whether the engine's listing shows that the container has been running for a minute or
+/// more, and is not among the `unhealthy`.
+fn runs_steadily(container: &ListedContainer, unhealthy: &[ListedContainer]) -> bool {
+    container.state == "running"
+        && !has_just_started(container)
+        && unhealthy.iter().all(|other| other.id != container.id)
+}
+
+/// Returns the finding for a running container without any network, if it is known how the container
+/// should be connected.
+fn disconnected_finding(name: &str, usage: &NetpipeUsage<'_>) -> Option<Finding> {
+    let fix = match usage.network {
+        Some(network) => format!("docker network connect {network} {name}; {RECREATE_HINT}"),
+        None if usage.is_hook_target => RERUN_HOOKS_HINT.into(),
+        None => return None,
+    };
+    let detail = format!("container `{name}` is not connected to any network");
+    Some(
+        FindingCode::ContainerDisconnected
+            .finding(name, detail)
+            .with_fix(fix),
+    )
 }
 
 fn stopped_containers_finding(mut stopped: Vec<String>) -> Finding {
@@ -169,56 +217,67 @@ fn crashed_or_unhealthy_finding(
     closed_port: Option<String>,
     attachments: &[&AttachmentRecord],
 ) -> Option<Finding> {
+    let finding = |code: FindingCode, problem: &str, fix: String| {
+        let detail = format!("container `{name}` {problem}");
+        Some(code.finding(name, detail).with_fix(fix))
+    };
     let logs_hint = format!("correct the error that `docker logs {name}` shows");
     let start_hint = format!("then: docker start {name}; if it is not needed: docker rm {name}");
+    let crashing_finding = |count: i64| {
+        let problem = format!("keeps crashing, and was restarted {count} times");
+        finding(
+            FindingCode::ContainerCrashing,
+            &problem,
+            format!("{logs_hint}, then: docker restart {name}"),
+        )
+    };
     // An unhealthy or paused backend is reported with its service, whose finding says whether other
     // backends take over.
     let is_backend = attachments.iter().any(|record| record.backend.is_some());
 
-    let (code, problem, fix) = match run_state {
-        ContainerRunState::Running(_) if closed_port.is_none() => return None,
-        ContainerRunState::Crashing(count) | ContainerRunState::Running(Some(count)) => {
-            let problem = format!("keeps crashing, and was restarted {count} times");
-            let fix = format!("{logs_hint}, then: docker restart {name}");
-            (FindingCode::ContainerCrashing, problem, fix)
+    match run_state {
+        ContainerRunState::Crashing(restart_count) => crashing_finding(restart_count),
+        // A running container is reported only if it has a closed port. After recent restarts, the
+        // port is closed because the container crashes before it listens.
+        ContainerRunState::Running(recent_restart_count) => {
+            let problem = closed_port?;
+            match recent_restart_count {
+                Some(restart_count) => crashing_finding(restart_count),
+                None => finding(FindingCode::PortClosed, &problem, CLOSED_PORT_HINT.into()),
+            }
         }
         ContainerRunState::CannotStart(reason) => {
+            // The engine's message is cut after 400 characters.
             let problem = format!(
                 "cannot start: {:.400}",
                 reason.replace(char::is_control, " ")
             );
-            (
+            finding(
                 FindingCode::ContainerFailed,
-                problem,
+                &problem,
                 format!("resolve it, {start_hint}"),
             )
         }
         ContainerRunState::Exited(code) => {
             let problem = format!("has exited with code {code}, and is not restarted");
-            (
+            finding(
                 FindingCode::ContainerFailed,
-                problem,
+                &problem,
                 format!("{logs_hint}, {start_hint}"),
             )
         }
-        ContainerRunState::Unhealthy if !is_backend => {
-            let fix = failed_health_check_hint(name);
-            (FindingCode::ContainerUnhealthy, "is unhealthy".into(), fix)
-        }
-        ContainerRunState::Paused if !is_backend => {
-            let fix = format!("docker unpause {name}");
-            (FindingCode::ContainerPaused, "is paused".into(), fix)
-        }
-        ContainerRunState::Running(None) => {
-            let fix = "use the same port in both places, and let its program listen on 0.0.0.0; \
-                       if it only starts slowly, give it a health check";
-            (FindingCode::PortClosed, closed_port?, fix.into())
-        }
-        _ => return None,
-    };
-
-    let detail = format!("container `{name}` {problem}");
-    Some(code.finding(name, detail).with_fix(fix))
+        ContainerRunState::Unhealthy if !is_backend => finding(
+            FindingCode::ContainerUnhealthy,
+            "is unhealthy",
+            failed_health_check_hint(name),
+        ),
+        ContainerRunState::Paused if !is_backend => finding(
+            FindingCode::ContainerPaused,
+            "is paused",
+            format!("docker unpause {name}"),
+        ),
+        _ => None,
+    }
 }
 
 pub fn failed_health_check_hint(name: &str) -> String {

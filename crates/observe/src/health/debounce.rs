@@ -1,7 +1,10 @@
 //! Decides whether problems have lasted long enough to count. No state is stored, so each command
 //! observes the problems itself.
+//!
+//! The caller runs all health checks in rounds. Each kind of problem has a minimum duration, and a
+//! problem is confirmed once it has been seen for that long.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::finding::{Finding, FindingCode, FindingId};
@@ -26,7 +29,7 @@ pub struct ProblemDebouncer {
     rounds: usize,
     /// The cutoff for new problems, as the time since the first round. Only problems first seen by
     /// this time cause further rounds of checks.
-    last_admitted_round: Duration,
+    new_problem_cutoff: Duration,
 }
 
 impl ProblemDebouncer {
@@ -38,35 +41,22 @@ impl ProblemDebouncer {
         findings: &mut [Finding],
         now: Duration,
     ) -> Option<Duration> {
-        // Treat the round as incomplete if a check could not run. An incomplete round cannot show
-        // that a problem has cleared, so it must not end the checks with a success.
-        let incomplete_codes = [
-            FindingCode::CheckFailed,
-            FindingCode::AgentHangs,
-            FindingCode::EngineDown,
-        ]
-        .map(Some);
-        let is_partial = findings
-            .iter()
-            .any(|finding| incomplete_codes.contains(&finding.code));
+        let is_incomplete = findings.iter().any(shows_check_could_not_run);
         self.rounds += 1;
-        if is_partial || now <= NEW_PROBLEM_WINDOW || self.rounds <= NEW_PROBLEM_ROUNDS {
-            self.last_admitted_round = now;
+        let accepts_new_problems = now <= NEW_PROBLEM_WINDOW || self.rounds <= NEW_PROBLEM_ROUNDS;
+        // An incomplete round cannot show that a problem has cleared, so it must not end the checks
+        // with a success.
+        if accepts_new_problems || is_incomplete {
+            self.new_problem_cutoff = now;
+        }
+        if !is_incomplete {
+            self.forget_cleared_problems(findings);
         }
 
-        // Forget the problems that have cleared.
-        if !is_partial {
-            self.first_seen.retain(|id, _| {
-                findings
-                    .iter()
-                    .any(|finding| finding.is_problem() && finding.id() == *id)
-            });
-        }
-
-        // The result is final as soon as one problem has lasted long enough.
         for problem in findings.iter().filter(|finding| finding.is_problem()) {
             let since = *self.first_seen.entry(problem.id()).or_insert(now);
-            if problem.has_lasted || since + problem.code?.definition().min_duration <= now {
+            // The result is final as soon as one problem is confirmed.
+            if problem.has_lasted || since + min_duration(problem) <= now {
                 return None;
             }
         }
@@ -74,18 +64,41 @@ impl ProblemDebouncer {
         let is_worth_waiting = self
             .first_seen
             .values()
-            .any(|since| *since <= self.last_admitted_round);
+            .any(|since| *since <= self.new_problem_cutoff);
         if is_worth_waiting {
             return Some(now.clamp(MIN_PAUSE, MAX_PAUSE));
         }
-
-        // The remaining problems are too new to count, so downgrade them to warnings.
-        for finding in findings.iter_mut() {
-            if finding.is_problem() {
-                finding.is_risk = true;
-            }
-        }
+        downgrade_problems_to_warnings(findings);
         None
+    }
+
+    fn forget_cleared_problems(&mut self, findings: &[Finding]) {
+        let problems = findings.iter().filter(|finding| finding.is_problem());
+        let current_ids: BTreeSet<_> = problems.map(Finding::id).collect();
+        self.first_seen.retain(|id, _| current_ids.contains(id));
+    }
+}
+
+fn shows_check_could_not_run(finding: &Finding) -> bool {
+    matches!(
+        finding.code,
+        Some(FindingCode::CheckFailed | FindingCode::AgentHangs | FindingCode::EngineDown)
+    )
+}
+
+/// Returns how long `problem` must be seen before it counts. Every problem has a code.
+fn min_duration(problem: &Finding) -> Duration {
+    problem
+        .code
+        .map_or(Duration::ZERO, |code| code.definition().min_duration)
+}
+
+fn downgrade_problems_to_warnings(findings: &mut [Finding]) {
+    for finding in findings {
+        // A finding with `is_risk` is a warning.
+        if finding.is_problem() {
+            finding.is_risk = true;
+        }
     }
 }
 
@@ -101,8 +114,12 @@ mod tests {
         for (second, round) in (0..).zip(rounds.split(' ')) {
             let subjects = round.chars().filter(|subject| *subject != '-');
             let mut findings = Vec::from_iter(subjects.map(|subject| {
-                code.replaced_if(subject == '?', FindingCode::CheckFailed)
-                    .finding(subject, format!("at {second}"))
+                let code = if subject == '?' {
+                    FindingCode::CheckFailed
+                } else {
+                    code
+                };
+                code.finding(subject, format!("at {second}"))
             }));
             if debouncer
                 .record_check_round(&mut findings, Duration::from_secs(second))

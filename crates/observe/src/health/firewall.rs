@@ -1,4 +1,8 @@
 //! Checks that the host's firewall lets the traffic of bridges, tunnels, routes and NAT pass.
+//!
+//! A blocker is a firewall rule that drops such traffic, with a suggested fix. Each `check_` call
+//! adds the blockers that it finds to a collector. A record's `firewall` is false if the user
+//! passed `--no-firewall`, and such traffic is not checked.
 
 use std::collections::BTreeMap;
 
@@ -13,59 +17,65 @@ use netpipe_spec::LinkKind;
 use netpipe_tenants::ports::fabric_ports::{self, LocalFabricPorts};
 use netpipe_tenants::{firewall_check, lookup, mesh};
 
+/// The subnets in use on each bridge, by the bridge's name.
+type SubnetsByBridge = BTreeMap<String, Vec<IpNetwork>>;
+
 /// Finds traffic that the host's firewall blocks, and conflicts of published ports. The records are
 /// read only if `has_store` is true.
 pub fn find_blocked_traffic(ctx: &Context, has_store: bool) -> Result<Vec<Finding>> {
     let mut collector = FirewallBlockerCollector::new(ctx)?;
-    let mut bridges = BTreeMap::new();
+    let mut bridges = SubnetsByBridge::new();
     for linux_bridge in bridge::list(ctx)? {
         if linux_bridge.is_owned_by_netpipe() {
             bridges.insert(linux_bridge.link.name, Vec::new());
         }
     }
     if has_store {
-        check_traffic_of_recorded_objects(ctx, &mut collector, &mut bridges)?;
+        check_host_ports_and_collect_bridges(ctx, &mut collector, &mut bridges)?;
+        check_tenant_traffic(ctx, &mut collector)?;
+        check_tunnels_and_routes(ctx, &mut collector)?;
     }
+    for (name, subnets) in &bridges {
+        check_bridge_and_dhcp(&mut collector, name, subnets)?;
+    }
+    let real_blockers = collector.blockers.clone();
 
     // If the host has no bridge, check a placeholder to see what the firewall would block on a
-    // future bridge. Those findings are hidden by default, so save the real blockers first to tell
-    // the two apart.
-    let blockers_without_bridge = bridges.is_empty().then(|| collector.blockers.clone());
+    // future bridge. Those findings are hidden by default.
     if bridges.is_empty() {
-        bridges.insert("BRIDGE".to_owned(), Vec::new());
-    }
-    for (name, subnets) in bridges {
-        collector.check_bridge(&name, &subnets)?;
-        collector.check_dhcp(&name)?;
+        check_bridge_and_dhcp(&mut collector, "BRIDGE", &[])?;
     }
 
     let mut findings = Vec::new();
     for blocker in collector.blockers {
-        let is_used = blockers_without_bridge
-            .as_ref()
-            .is_none_or(|blockers| blockers.contains(&blocker));
+        let is_real = real_blockers.contains(&blocker);
         let finding = FindingCode::FirewallBlocks
             .finding("", blocker.detail)
             .with_fix(blocker.fix);
-        findings.push(finding.hidden_unless_used(is_used));
+        findings.push(finding.hidden_unless_used(is_real));
     }
-
     if has_store {
-        for conflict in fabric_ports::find_ports_taken_on_this_host(ctx)? {
-            let finding = FindingCode::PortTaken.finding(conflict.port, conflict.to_string());
-            let fix = "stop what uses the port, or publish the service on another port";
-            findings.push(finding.with_fix(fix));
-        }
+        findings.extend(find_taken_service_ports(ctx)?);
     }
     Ok(findings)
 }
 
-/// Checks the recorded uplinks, ports, tunnels and routes against the firewall. Also adds each
-/// bridge in use, with its subnets, to `bridges`.
-fn check_traffic_of_recorded_objects(
+fn check_bridge_and_dhcp(
+    collector: &mut FirewallBlockerCollector<'_>,
+    name: &str,
+    subnets: &[IpNetwork],
+) -> Result<()> {
+    collector.check_bridge(name, subnets)?;
+    collector.check_dhcp(name)?;
+    Ok(())
+}
+
+/// Adds the bridges of attachments and networks to `bridges`. On the way, checks the ports that the
+/// host's own attachments accept.
+fn check_host_ports_and_collect_bridges(
     ctx: &Context,
     collector: &mut FirewallBlockerCollector<'_>,
-    bridges: &mut BTreeMap<String, Vec<IpNetwork>>,
+    bridges: &mut SubnetsByBridge,
 ) -> Result<()> {
     let registry = ctx.registry()?;
     for record in registry.attachments()?.records {
@@ -75,6 +85,7 @@ fn check_traffic_of_recorded_objects(
         }
         collector.check_host_inbound_ports(&record)?;
     }
+
     for (_, network) in registry.networks()? {
         if let Some(bridge) = network.bridge {
             bridges
@@ -83,8 +94,13 @@ fn check_traffic_of_recorded_objects(
                 .extend(network.subnets);
         }
     }
+    Ok(())
+}
 
-    if ctx.membership.is_some() {
+/// Checks the tenants' traffic: to the other hosts of a fabric, to the outside, and to published ports.
+fn check_tenant_traffic(ctx: &Context, collector: &mut FirewallBlockerCollector<'_>) -> Result<()> {
+    let is_in_fabric = ctx.membership.is_some();
+    if is_in_fabric {
         collector.check_fabric(mesh::read_fabric_hosts(ctx)?)?;
     }
 
@@ -92,15 +108,23 @@ fn check_traffic_of_recorded_objects(
     for name in managed_networks.networks.keys() {
         firewall_check::check_outbound_access(collector, &managed_networks, name)?;
     }
+
     for record in ctx.registry()?.attachments_publishing_ports()? {
         firewall_check::check_published_ports(collector, &managed_networks, &record)?;
     }
+    let service_ports = LocalFabricPorts::read_for_host(ctx)?;
     firewall_check::check_ports_published_on_all_hosts(
         collector,
         &managed_networks,
-        &LocalFabricPorts::read_for_host(ctx)?.forwards,
+        &service_ports.forwards,
     )?;
+    Ok(())
+}
 
+fn check_tunnels_and_routes(
+    ctx: &Context,
+    collector: &mut FirewallBlockerCollector<'_>,
+) -> Result<()> {
     for tunnel in netpipe_host::tunnel::list_recorded_and_unrecorded_ovs(ctx)? {
         let name = tunnel.name.as_str();
         collector.check_tunnel(name, &tunnel.encap, &tunnel.peers)?;
@@ -108,11 +132,22 @@ fn check_traffic_of_recorded_objects(
             collector.check_routed_subnet(name, *subnet)?;
         }
     }
-    for route in direct_route::list_readable_records(ctx)?
-        .iter()
-        .filter(|route| route.firewall)
-    {
-        collector.check_routed_subnet(route.dev.as_str(), route.subnet)?;
+
+    for route in direct_route::list_readable_records(ctx)? {
+        if route.firewall {
+            collector.check_routed_subnet(route.dev.as_str(), route.subnet)?;
+        }
     }
     Ok(())
+}
+
+/// Finds the ports that every host publishes for a service, but that are already in use on this host.
+fn find_taken_service_ports(ctx: &Context) -> Result<Vec<Finding>> {
+    let mut findings = Vec::new();
+    for conflict in fabric_ports::find_ports_taken_on_this_host(ctx)? {
+        let finding = FindingCode::PortTaken.finding(conflict.port, conflict.to_string());
+        let fix = "stop what uses the port, or publish the service on another port";
+        findings.push(finding.with_fix(fix));
+    }
+    Ok(findings)
 }

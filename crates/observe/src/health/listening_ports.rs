@@ -1,4 +1,7 @@
 //! Compares a container's published and allowed ports with the ports on which it listens.
+//!
+//! The allowed ports are those in the container's inbound access list, which users write as `in`. A
+//! list with `watch` only logs traffic instead of blocking it, and is ignored here.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -25,30 +28,47 @@ pub fn probe_and_describe_closed_tcp_port(
     }
 
     let container_ip = record.static_and_leased_addresses().first()?.ip();
-    let probe = || {
-        let mut listening = listeners::list_listen_addresses(L4Protocol::Tcp);
-        listening.retain(|address| address.ip() != IpAddr::from(EMBEDDED_DNS_IP));
-        let (port, role) = find_port_without_listener(&record.publish, list, &listening)?;
-
-        // Confirm with a real connection, because the container may redirect the port. Connect only
-        // as the last step, because the connection may appear in the container's log.
-        if reachability::probe_tcp_port((container_ip, port).into()) != TcpProbeResult::Refused {
-            return None;
-        }
-
-        let other_ports = if listening.is_empty() {
-            String::new()
-        } else {
-            let listed = listening.iter().take(MAX_LISTED_LISTENERS);
-            format!(", only on {}", join_with_commas(listed))
-        };
-        Some(format!(
-            "does not listen on {container_ip} port {port}, which {role}{other_ports}"
-        ))
-    };
-
     let netns = Netns::open(&ctx.find_netns_path(record.netns_cookie)?).ok()?;
-    netns.run_inside(probe).ok()?
+    netns
+        .run_inside(|| probe_in_current_netns(container_ip, &record.publish, list))
+        .ok()?
+}
+
+/// Does the work of `probe_and_describe_closed_tcp_port` from inside the container's namespace.
+fn probe_in_current_netns(
+    container_ip: IpAddr,
+    published: &[PortMapping],
+    list: Option<&InboundList>,
+) -> Option<String> {
+    let mut listening = listeners::list_listen_addresses(L4Protocol::Tcp);
+    listening.retain(|address| address.ip() != IpAddr::from(EMBEDDED_DNS_IP));
+    let (port, need) = find_port_without_listener(published, list, &listening)?;
+
+    // Confirm with a real connection, because the container may redirect the port. Connect only as
+    // the last step, because the connection may appear in the container's log.
+    if reachability::probe_tcp_port((container_ip, port).into()) != TcpProbeResult::Refused {
+        return None;
+    }
+
+    let role = match need {
+        PortNeed::Published => "it publishes",
+        PortNeed::Allowed => "its list `in` allows",
+    };
+    let other_ports = if listening.is_empty() {
+        String::new()
+    } else {
+        let listed = listening.iter().take(MAX_LISTED_LISTENERS);
+        format!(", only on {}", join_with_commas(listed))
+    };
+    Some(format!(
+        "does not listen on {container_ip} port {port}, which {role}{other_ports}"
+    ))
+}
+
+/// Why a container should listen on a port.
+enum PortNeed {
+    Published,
+    Allowed,
 }
 
 /// Returns a port on which the container should listen but does not, and the reason why it should.
@@ -58,14 +78,14 @@ fn find_port_without_listener(
     published: &[PortMapping],
     list: Option<&InboundList>,
     listening: &[SocketAddr],
-) -> Option<(u16, &'static str)> {
+) -> Option<(u16, PortNeed)> {
     let ports: Vec<_> = listening
         .iter()
         .filter(|address| !address.ip().is_loopback())
         .map(SocketAddr::port)
         .collect();
     if let Some(port) = find_closed_published_port(published, &ports) {
-        return Some((port, "it publishes"));
+        return Some((port, PortNeed::Published));
     }
 
     // Do not check the allowed ports if the container listens on no port at all. It may be a worker
@@ -74,7 +94,7 @@ fn find_port_without_listener(
         return None;
     }
     let port = find_closed_allowed_port(list?, &ports)?;
-    Some((port, "its list `in` allows"))
+    Some((port, PortNeed::Allowed))
 }
 
 /// Returns the container port of a published mapping on which nothing listens. A port is returned
@@ -82,17 +102,15 @@ fn find_port_without_listener(
 /// seem swapped.
 fn find_closed_published_port(published: &[PortMapping], open_ports: &[u16]) -> Option<u16> {
     let is_closed = |mapping: &&PortMapping| {
-        mapping.protocol == PortProtocol::Tcp
-            && open_ports
-                .iter()
-                .all(|port| mapping.host_port_for(*port).is_none())
+        let has_listener = open_ports.iter().any(|port| forwards_to(mapping, *port));
+        mapping.protocol == PortProtocol::Tcp && !has_listener
     };
     // Detect swapped ports, such as `443:8443` for a program that listens on 443.
-    let is_mixed_up = |port| {
-        open_ports.contains(&port)
-            && published
-                .iter()
-                .all(|mapping| mapping.host_port_for(port).is_none())
+    let is_mixed_up = |host_port| {
+        let is_forwarded_to = published
+            .iter()
+            .any(|mapping| forwards_to(mapping, host_port));
+        open_ports.contains(&host_port) && !is_forwarded_to
     };
 
     let closed = Vec::from_iter(published.iter().filter(is_closed));
@@ -103,6 +121,10 @@ fn find_closed_published_port(published: &[PortMapping], open_ports: &[u16]) -> 
     Some(mapping.container_port)
 }
 
+fn forwards_to(mapping: &PortMapping, container_port: u16) -> bool {
+    mapping.host_port_for(container_port).is_some()
+}
+
 /// Returns the list's first port if the list allows only TCP ports, and none of them has a listener.
 fn find_closed_allowed_port(list: &InboundList, open_ports: &[u16]) -> Option<u16> {
     // An entry without ports allows all ports.
@@ -110,8 +132,8 @@ fn find_closed_allowed_port(list: &InboundList, open_ports: &[u16]) -> Option<u1
         return None;
     }
 
-    let mut allowed = list.entries.iter().flat_map(|entry| &entry.ports);
-    for range in allowed.clone() {
+    let allowed_ranges = Vec::from_iter(list.entries.iter().flat_map(|entry| &entry.ports));
+    for range in &allowed_ranges {
         let has_listener = open_ports
             .iter()
             .any(|port| range.contains(range.protocol, *port));
@@ -119,7 +141,7 @@ fn find_closed_allowed_port(list: &InboundList, open_ports: &[u16]) -> Option<u1
             return None;
         }
     }
-    Some(allowed.next()?.first)
+    allowed_ranges.first().map(|range| range.first)
 }
 
 #[cfg(test)]
@@ -127,14 +149,23 @@ mod tests {
     #[test]
     fn only_a_port_that_is_surely_needed_is_reported() {
         for (published, list, listening, expected) in [
+            // Nothing listens on the only published port.
             ("80:80", "any", "", Some(80)),
+            // One of the published ports is open.
             ("80:80 443:443", "any", "0.0.0.0:80", None),
+            // The ports of `443:8443` seem swapped.
             ("80:80 443:8443", "any", "[::]:80 [::]:443", Some(8443)),
+            // The container may use only UDP.
             ("53:53 53:53/udp", "any", "", None),
+            // A listener on the loopback address does not count.
             ("", "80 from proxy", "127.0.0.1:80", Some(80)),
+            // The only allowed port is closed.
             ("", "3306 from app", "0.0.0.0:5432", Some(3306)),
+            // One of the allowed ports is open.
             ("", "3306 from app, 5432 from app", "0.0.0.0:5432", None),
+            // A container without any listener may be a worker.
             ("", "80 from proxy", "", None),
+            // The list allows no port.
             ("", "none", "0.0.0.0:80", None),
         ] {
             let published = Vec::from_iter(

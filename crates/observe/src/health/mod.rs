@@ -2,7 +2,11 @@
 //! `fabric upgrade` and the metrics.
 //!
 //! Each check returns findings. Each host examines itself, and the querying host merges the
-//! findings of all hosts. A root cause is a finding that no other finding explains.
+//! findings of all hosts. A root cause is a finding that no other finding explains. Start reading
+//! at `HealthReport::collect`, which the other `collect_` functions build on.
+//!
+//! A fabric is a set of hosts that are joined by tunnels and share a store. A manager is a host
+//! that runs a member (a server) of that store, and a voter is a manager that votes in Raft.
 
 mod access_lists;
 mod agent;
@@ -39,18 +43,19 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use crate::fabric::{
-    FabricStatus, START_MEMBERS_HINT, VOTER_PROMOTION_TIMEOUT,
-    is_store_restore_or_voter_change_recent, probe_hosts_and_collect_status,
-    probe_store_and_explain_tls_failure,
+    FabricStatus, START_MEMBERS_HINT, VOTER_PROMOTION_TIMEOUT, may_faults_clear_by_themselves,
+    probe_all_hosts_once, probe_store_and_explain_tls_failure,
 };
 use crate::finding::{Finding, FindingCode};
 use crate::service::AllServicesStatus;
-use netpipe_base::Result;
+use netpipe_base::{Error, Result};
+use netpipe_context::records::membership::FabricMembership;
 use netpipe_context::{Context, HostGlobalOptions, ResolvedHostOptions, StoreAccessMode};
 use netpipe_host::setup::SetupPaths;
 use netpipe_sys::signal::Interrupt;
 use remote_hosts::{HealthResponses, join_thread};
 
+/// The results of one round of all health checks.
 pub struct HealthReport {
     /// The fabric's status as this host sees it, or `None` if the host is in no fabric.
     pub fabric: Option<Result<FabricStatus>>,
@@ -60,63 +65,73 @@ pub struct HealthReport {
     pub services: AllServicesStatus,
 }
 
+/// What this host finds out by itself.
+#[derive(Default)]
+struct LocalResults {
+    findings: Vec<Finding>,
+    /// Empty if the store does not work.
+    services: AllServicesStatus,
+}
+
 impl HealthReport {
-    /// Checks this host, probes the fabric's other hosts and, unless the scope is `OwnView`,
-    /// queries their agents. These steps run concurrently, so that a dead host costs only one
-    /// timeout.
+    /// Checks this host, probes the fabric's other hosts and, unless the scope is `OwnView`, queries
+    /// their agents. These steps run concurrently, so that a dead host costs only one timeout.
     pub fn collect(ctx: &Context, paths: &SetupPaths, check_scope: HealthCheckScope) -> Self {
         let settings = &*ctx.settings;
         let interrupt = &ctx.interrupt;
+        // Each thread needs a context of its own.
+        let open_context = || settings.build_context(StoreAccessMode::Report, interrupt.clone());
         // The thread that probes the fabric stores the unreachable hosts here. The thread that
         // queries the agents then waits less long for those hosts.
         let unreachable_hosts = &OnceLock::new();
-        let open_context = || settings.build_context(StoreAccessMode::Report, interrupt.clone());
-        let probe_fabric = |membership| {
-            let status =
-                probe_hosts_and_collect_status(&open_context()?, membership, None, Duration::ZERO)?;
-            let silent_hosts = status
-                .hosts
-                .iter()
-                .filter(|host| host.probe.is_some_and(|probe| !probe.small));
-            unreachable_hosts.get_or_init(|| silent_hosts.map(|host| host.name.clone()).collect());
-            Ok(status)
-        };
 
-        let (local_results, fabric_status, responses) = thread::scope(|scope| {
-            let membership = settings.membership.as_deref();
-            let probe_thread =
-                membership.map(|membership| scope.spawn(move || probe_fabric(membership)));
+        let (local, fabric_status, responses) = thread::scope(|scope| {
+            let probe_thread = settings.membership.as_deref().map(|membership| {
+                scope.spawn(move || probe_fabric(&open_context()?, membership, unreachable_hosts))
+            });
             let query_thread = scope.spawn(|| match check_scope {
                 HealthCheckScope::OwnView => Ok(HealthResponses::default()),
                 _ => remote_hosts::request_health_from_agents(&open_context()?, unreachable_hosts),
             });
 
-            let local_results = check_host_and_store_members(ctx, paths, check_scope);
+            let local = check_host_and_store_members(ctx, paths, check_scope);
             let fabric_status = probe_thread.map(join_thread);
-            (local_results, fabric_status, join_thread(query_thread))
+            (local, fabric_status, join_thread(query_thread))
         });
-        let (local_findings, services) = local_results;
+        Self::merge(ctx, fabric_status, local, responses)
+    }
 
-        // Merge the findings: first the fabric's, then this host's, then those of the other hosts.
+    /// Merges the findings: first the fabric's, then this host's, then those of the other hosts.
+    fn merge(
+        ctx: &Context,
+        fabric_status: Option<Result<FabricStatus>>,
+        local: LocalResults,
+        responses: Result<HealthResponses>,
+    ) -> Self {
+        // The hosts that have checked themselves, in the form of `Finding::host`.
+        let mut examined_hosts = Vec::new();
+        if let Ok(responses) = &responses {
+            examined_hosts.extend(responses.responding_hosts().map(|host| Some(host.clone())));
+        }
+        examined_hosts.push(Some(ctx.host.clone()));
+
         let fabric_findings = fabric_status
             .iter()
             .flat_map(fabric::status_to_findings)
             .collect();
-        let examined_hosts = responses.iter().flat_map(HealthResponses::responding_hosts);
-        let examined_hosts = Vec::from_iter(examined_hosts.chain([&ctx.host]).cloned().map(Some));
-        let probed_status = fabric_status
-            .as_ref()
-            .and_then(|result| result.as_ref().ok());
-
-        let mut finding_groups = vec![fabric_findings, local_findings];
+        let probed_status = match &fabric_status {
+            Some(Ok(status)) => Some(status),
+            _ => None,
+        };
+        let mut finding_groups = vec![fabric_findings, local.findings];
         finding_groups.extend(group_remote_findings(ctx, responses, probed_status));
+
         let mut findings = merge_finding_groups(finding_groups);
         tunnels::downgrade_unproven_silent_tunnels(&mut findings, examined_hosts);
-
         Self {
             fabric: fabric_status,
             findings,
-            services,
+            services: local.services,
         }
     }
 
@@ -137,7 +152,7 @@ impl HealthReport {
             let is_settling = match &health.fabric {
                 Some(Ok(status)) => {
                     health.findings.iter().any(Finding::is_problem)
-                        && is_store_restore_or_voter_change_recent(ctx, status)
+                        && may_faults_clear_by_themselves(ctx, status)
                 }
                 _ => false,
             };
@@ -211,25 +226,38 @@ impl HealthReport {
 
         // Report an unknown client name only once, although the access lists of all replicas on all
         // hosts contain the name.
-        let list_codes = [FindingCode::ListMistake, FindingCode::ListDoubtful];
         let mut reported = BTreeSet::new();
-        causes.retain(|finding| {
-            if !list_codes.map(Some).contains(&finding.code) {
-                return true;
+        causes.retain(|finding| match finding.code {
+            Some(FindingCode::ListMistake | FindingCode::ListDoubtful) => {
+                reported.insert((finding.code, finding.subject.clone()))
             }
-            reported.insert((finding.code, finding.subject.clone()))
+            _ => true,
         });
         causes
     }
 }
 
-/// Runs `check_host_and_shared_state`, and meanwhile checks the quotas and certificates of the
-/// store's members.
+/// Probes the fabric's other hosts, and puts those that do not answer into `unreachable_hosts`.
+fn probe_fabric(
+    ctx: &Context,
+    membership: &FabricMembership,
+    unreachable_hosts: &OnceLock<BTreeSet<String>>,
+) -> Result<FabricStatus> {
+    let status = probe_all_hosts_once(ctx, membership)?;
+    let silent_hosts = status
+        .hosts
+        .iter()
+        .filter(|host| host.is_known_unreachable());
+    unreachable_hosts.get_or_init(|| silent_hosts.map(|host| host.name.clone()).collect());
+    Ok(status)
+}
+
+/// Runs `run_local_checks`, and meanwhile checks the quotas and certificates of the store's members.
 fn check_host_and_store_members(
     ctx: &Context,
     paths: &SetupPaths,
     check_scope: HealthCheckScope,
-) -> (Vec<Finding>, AllServicesStatus) {
+) -> LocalResults {
     // Do not query the store's members in the scope `WithoutRecords`. Commands that use this scope
     // only print the findings as warnings, and a member that is down would delay them.
     let store_config = match check_scope {
@@ -240,14 +268,18 @@ fn check_host_and_store_members(
     thread::scope(|scope| {
         let members_thread =
             store_config.map(|config| scope.spawn(|| config.access.fetch_certs_and_quotas()));
-        let (mut findings, services) = check_host_and_shared_state(ctx, paths, check_scope);
+        let mut results = run_local_checks(ctx, paths, check_scope);
 
         let members = members_thread
             .and_then(|thread| thread.join().ok())
             .unwrap_or_default();
-        findings.extend(store_capacity::check_quota_usage(ctx, &members));
-        findings.extend(certificates::check_store_server_expiry(ctx, &members));
-        (findings, services)
+        results
+            .findings
+            .extend(store_capacity::check_quota_usage(ctx, &members));
+        results
+            .findings
+            .extend(certificates::check_store_server_expiry(ctx, &members));
+        results
     })
 }
 
@@ -260,7 +292,10 @@ fn group_remote_findings(
 ) -> Vec<Vec<Finding>> {
     // If this thread's store connection has had an outage, treat the query of the other hosts as
     // failed. Each thread has its own connection, so a slow store may respond to only some threads.
-    let responses = ctx.records.outage_error().map_or(responses, Err);
+    let responses = match ctx.records.outage_error() {
+        Some(error) => Err(error),
+        None => responses,
+    };
 
     match responses {
         Ok(responses) => {
@@ -290,49 +325,66 @@ fn merge_finding_groups(groups: Vec<Vec<Finding>>) -> Vec<Finding> {
     findings
 }
 
-/// Checks this host, and the state that all hosts share. Also returns the services' status.
-fn check_host_and_shared_state(
+/// Checks this host and, if the store works, the state that all hosts share.
+fn run_local_checks(
     ctx: &Context,
     paths: &SetupPaths,
     check_scope: HealthCheckScope,
-) -> (Vec<Finding>, AllServicesStatus) {
-    let store_error = ctx.records.kv().err();
-    let mut services_status = AllServicesStatus::default();
-    let mut findings = this_host::run_all_checks(ctx, paths, store_error.is_none(), check_scope);
+) -> LocalResults {
+    let open_error = ctx.records.kv().err();
+    let is_store_open = open_error.is_none();
+    let mut results = LocalResults {
+        findings: this_host::run_all_checks(ctx, paths, is_store_open, check_scope),
+        ..LocalResults::default()
+    };
 
-    // Report a store that cannot be opened or reached. Check the shared state only if the store
-    // works.
-    match (store_error, ctx.records.outage_error()) {
+    if let Some(error) = open_error {
+        results
+            .findings
+            .push(FindingCode::StoreFailed.finding_from_error("", &error));
+    } else if let Some(error) = ctx.records.outage_error() {
         // In a fabric, the fabric's findings already report the outage with a fix.
-        (None, Some(_)) if ctx.membership.is_some() => {}
-        (None, Some(error)) => {
-            let tls_failure = ctx
-                .records
-                .shared_store_config()
-                .and_then(|config| probe_store_and_explain_tls_failure(config, &ctx.host));
-            let (detail, fix) =
-                tls_failure.unwrap_or_else(|| (error.to_string(), START_MEMBERS_HINT.into()));
-            findings.push(FindingCode::StoreFailed.finding("", detail).with_fix(fix));
+        if ctx.membership.is_none() {
+            results.findings.push(store_outage_finding(ctx, &error));
         }
-        (Some(error), _) => findings.push(FindingCode::StoreFailed.finding_from_error("", &error)),
-        (None, None) => {
-            let service_findings = match AllServicesStatus::read(ctx) {
-                Ok(status) => {
-                    services_status = status;
-                    Ok(services::check_backends_and_drained_hosts(&services_status))
-                }
-                Err(error) => Err(error),
-            };
-            findings.extend(Finding::from_check_result("services", service_findings));
-            findings.extend(Finding::from_check_result(
-                "projects",
-                compose_projects::check_service_name_clashes(ctx),
-            ));
-            findings.extend(Finding::from_check_result(
-                "fabric",
-                fabric::find_old_hosts_and_ip_reuse_blocks(ctx),
-            ));
-        }
+    } else {
+        check_shared_state(ctx, &mut results);
     }
-    (findings, services_status)
+    results
+}
+
+/// Returns the finding for a shared store that does not respond, outside a fabric.
+fn store_outage_finding(ctx: &Context, error: &Error) -> Finding {
+    if let Some(config) = ctx.records.shared_store_config()
+        && let Some((detail, fix)) = probe_store_and_explain_tls_failure(config, &ctx.host)
+    {
+        return FindingCode::StoreFailed.finding("", detail).with_fix(fix);
+    }
+    FindingCode::StoreFailed
+        .finding("", error.to_string())
+        .with_fix(START_MEMBERS_HINT)
+}
+
+/// Adds the services' status to `results`, and the findings about services, projects and the fabric.
+fn check_shared_state(ctx: &Context, results: &mut LocalResults) {
+    let service_findings = match AllServicesStatus::read(ctx) {
+        Ok(status) => {
+            results.services = status;
+            Ok(services::check_backends_and_drained_hosts(
+                &results.services,
+            ))
+        }
+        Err(error) => Err(error),
+    };
+
+    let findings = &mut results.findings;
+    findings.extend(Finding::from_check_result("services", service_findings));
+    findings.extend(Finding::from_check_result(
+        "projects",
+        compose_projects::check_service_name_clashes(ctx),
+    ));
+    findings.extend(Finding::from_check_result(
+        "fabric",
+        fabric::find_old_hosts_and_ip_reuse_blocks(ctx),
+    ));
 }

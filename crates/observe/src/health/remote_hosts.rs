@@ -1,4 +1,7 @@
 //! Queries the other hosts' agents for their findings, and responds to their queries.
+//!
+//! The querying host calls `request_health_from_agents`. The query travels through the shared
+//! store, and each agent answers it with `run_checks_and_publish_findings`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;
@@ -27,9 +30,10 @@ const UNREACHABLE_HOST_TIMEOUT: Duration = Duration::from_millis(1400);
 /// The maximum number of findings in a response's `checks`.
 const MAX_FINDINGS_PER_RESPONSE: usize = 64;
 
+/// What a host sends in response to a query.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
-struct HealthResponse {
+struct PublishedFindings {
     version: u32,
     /// The problems and warnings of the responding host itself.
     checks: Vec<Finding>,
@@ -38,6 +42,7 @@ struct HealthResponse {
     tunnels: Vec<Finding>,
 }
 
+/// Waits for a thread of the health checks, and turns its panic into an error.
 pub(super) fn join_thread<T>(thread: thread::ScopedJoinHandle<'_, Result<T>>) -> Result<T> {
     let crashed = |_| Err(Error::failed("the health check has crashed"));
     thread.join().unwrap_or_else(crashed)
@@ -56,19 +61,26 @@ pub fn run_checks_and_publish_findings(ctx: &Context) -> Result<()> {
 
     let mut response = thread::scope(|scope| {
         let probe_thread = scope.spawn(probe);
+        // The store works, because a query has just arrived through it.
+        let has_store = true;
         let mut checks = this_host::run_all_checks(
             ctx,
             &SetupPaths::for_this_host(),
-            // The `true` is `has_store`: a query has just arrived through the store.
-            true,
+            has_store,
             HealthCheckScope::Full,
         );
-        let tunnel_findings =
-            Finding::from_check_result("fabric", join_thread(probe_thread)).into_iter();
-        let (tunnels, probe_failures): (_, Vec<_>) =
-            tunnel_findings.partition(|finding| finding.host.is_some());
-        checks.extend(probe_failures);
-        HealthResponse {
+
+        // The fault of a tunnel names the host at its other end. A finding without a host says that
+        // the probe itself failed, which is a fault of this host.
+        let mut tunnels = Vec::new();
+        for finding in Finding::from_check_result("fabric", join_thread(probe_thread)) {
+            if finding.host.is_some() {
+                tunnels.push(finding);
+            } else {
+                checks.push(finding);
+            }
+        }
+        PublishedFindings {
             version: RECORD_VERSION,
             checks,
             tunnels,
@@ -83,10 +95,34 @@ pub fn run_checks_and_publish_findings(ctx: &Context) -> Result<()> {
         .publish_query_response(HostQueryKind::Health, encode(&response)?)
 }
 
-/// The result of querying the other hosts, by host name. Each entry has the agent's record if the
-/// agent is running, and the host's response if it sent one.
+/// The result of querying the other hosts.
 #[derive(Default)]
-pub struct HealthResponses(BTreeMap<String, (Option<AgentRecord>, Option<HealthResponse>)>);
+pub struct HealthResponses {
+    by_host: BTreeMap<String, HostReply>,
+}
+
+/// What one host has answered, or why it has not.
+enum HostReply {
+    Findings(PublishedFindings),
+    /// The host's agent runs a release that does not answer this query.
+    AgentTooOld,
+    /// The host's agent is running, but sent no readable response in time.
+    AgentSilent,
+    NoAgent,
+}
+
+impl HostReply {
+    fn new(agent: Option<&AgentRecord>, response: Option<PublishedFindings>) -> Self {
+        if let Some(response) = response {
+            return Self::Findings(response);
+        }
+        match agent {
+            Some(agent) if is_too_old_to_respond(agent) => Self::AgentTooOld,
+            Some(_) => Self::AgentSilent,
+            None => Self::NoAgent,
+        }
+    }
+}
 
 fn is_too_old_to_respond(agent: &AgentRecord) -> bool {
     let release = &agent.release;
@@ -101,11 +137,12 @@ pub fn request_health_from_agents(
     unreachable_hosts: &OnceLock<BTreeSet<String>>,
 ) -> Result<HealthResponses> {
     let started = Instant::now();
-    if !ctx.records.is_shared() || ctx.records.up_to_date_registry()?.is_none() {
-        return ctx
-            .records
-            .outage_error()
-            .map_or(Ok(HealthResponses::default()), Err);
+    let can_query = ctx.records.is_shared() && ctx.records.up_to_date_registry()?.is_some();
+    if !can_query {
+        return match ctx.records.outage_error() {
+            Some(error) => Err(error),
+            None => Ok(HealthResponses::default()),
+        };
     }
 
     let mut agents = host_list::list_with_agents(ctx)?;
@@ -133,21 +170,21 @@ pub fn request_health_from_agents(
         &is_lost,
     )?;
 
-    let with_response = |(name, agent): (String, Option<AgentRecord>)| {
+    let mut by_host = BTreeMap::new();
+    for (name, agent) in agents {
         let key = HostQueryKind::Health.response_key(&name);
         let response = values.get(&name).and_then(|value| decode(&key, value).ok());
-        (name, (agent, response))
-    };
-    Ok(HealthResponses(
-        agents.into_iter().map(with_response).collect(),
-    ))
+        by_host.insert(name, HostReply::new(agent.as_ref(), response));
+    }
+    Ok(HealthResponses { by_host })
 }
 
 impl HealthResponses {
     pub fn responding_hosts(&self) -> impl Iterator<Item = &String> {
-        self.0
+        self.by_host
             .iter()
-            .filter_map(|(host, (_, response))| response.is_some().then_some(host))
+            .filter(|(_, reply)| matches!(reply, HostReply::Findings(_)))
+            .map(|(host, _)| host)
     }
 
     /// Returns a list of findings for each other host. `faults` are the fabric faults that this
@@ -164,25 +201,16 @@ impl HealthResponses {
         };
 
         let mut per_host = Vec::new();
-        for (host, (agent, response)) in self.0 {
-            let findings = match response {
-                Some(response) => response.into_findings(|peer| {
-                    peer == local_host || has_known_fault(peer) || has_known_fault(&host)
+        for (host, reply) in self.by_host {
+            let is_host_faulty = has_known_fault(&host);
+            let findings = match reply {
+                HostReply::Findings(response) => response.into_findings(|peer| {
+                    peer == local_host || has_known_fault(peer) || is_host_faulty
                 }),
-                None if agent.as_ref().is_some_and(is_too_old_to_respond) => {
-                    let detail =
-                        "it runs an earlier release of netpipe, which does not report its problems";
-                    let fix = "upgrade netpipe, or run `netpipe doctor`";
-                    vec![FindingCode::AgentOutdated.finding("", detail).with_fix(fix)]
-                }
-                None if has_known_fault(&host) => Vec::new(),
-                None => {
-                    let detail = "its agent does not respond: the host or the agent is down or hangs, or \
-                                          cannot reach the store";
-                    let code = FindingCode::AgentDown
-                        .replaced_if(agent.is_some(), FindingCode::AgentHangs);
-                    vec![code.finding("", detail).with_fix("netpipe status")]
-                }
+                HostReply::AgentTooOld => vec![outdated_agent_finding()],
+                HostReply::AgentSilent | HostReply::NoAgent if is_host_faulty => Vec::new(),
+                HostReply::AgentSilent => vec![no_response_finding(FindingCode::AgentHangs)],
+                HostReply::NoAgent => vec![no_response_finding(FindingCode::AgentDown)],
             };
 
             per_host.push(
@@ -196,7 +224,19 @@ impl HealthResponses {
     }
 }
 
-impl HealthResponse {
+fn outdated_agent_finding() -> Finding {
+    let detail = "it runs an earlier release of netpipe, which does not report its problems";
+    let fix = "upgrade netpipe, or run `netpipe doctor`";
+    FindingCode::AgentOutdated.finding("", detail).with_fix(fix)
+}
+
+fn no_response_finding(code: FindingCode) -> Finding {
+    let detail = "its agent does not respond: the host or the agent is down or hangs, or cannot \
+                  reach the store";
+    code.finding("", detail).with_fix("netpipe status")
+}
+
+impl PublishedFindings {
     /// Returns the response's findings. Omits the faults of the tunnel to a peer if `is_redundant`
     /// returns true for the peer's name.
     fn into_findings(self, is_redundant: impl Fn(&str) -> bool) -> Vec<Finding> {
@@ -232,6 +272,7 @@ impl HealthResponse {
 /// host.
 fn attribute_to_remote_host(finding: Finding, host: &str) -> Finding {
     let remedy = finding.fix_hint();
+    // The fix for a tunnel may have to be run at either end, and then already says where.
     let names_its_host =
         finding.check == "tunnels" && (remedy.starts_with("on ") || remedy.contains("; on `"));
     let fix = if names_its_host {
@@ -262,7 +303,8 @@ mod tests {
         let tunnel = json!({"host": "h3", "what": "lost", "hint": "ping"});
         let response = from_value(json!({"checks": [old, later], "tunnels": [tunnel]})).unwrap();
 
-        let findings = HealthResponses([("h2".into(), (None, Some(response)))].into())
+        let by_host = [("h2".into(), HostReply::Findings(response))].into();
+        let findings = HealthResponses { by_host }
             .into_findings_per_host("h1", &[])
             .concat();
         assert!(
@@ -294,7 +336,7 @@ mod tests {
                     .with_default_host("h3"),
             ]
         };
-        let sent = json!(HealthResponse {
+        let sent = json!(PublishedFindings {
             version: RECORD_VERSION,
             checks: findings(),
             tunnels: findings()

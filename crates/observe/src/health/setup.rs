@@ -1,5 +1,8 @@
 //! Checks the files that `netpipe setup` installs. Containers attached by hand need none of these
 //! files, so a broken file is a fault, but a missing file is not.
+//!
+//! The CDI (Container Device Interface) file and Podman's OCI hook make an engine call netpipe when
+//! a container starts. The member unit runs a server of the shared store.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -26,12 +29,8 @@ pub fn check_installed_hooks_and_units(
     engine_responds: bool,
 ) -> Vec<Finding> {
     let mut findings = vec![
-        check_cdi_file_is_current(
-            ctx,
-            &paths.cdi_spec_file(),
-            check_file_and_its_program_exist("devices", &paths.cdi_spec_file()),
-        ),
-        check_file_and_its_program_exist("Podman hook", &paths.oci_hook_file()),
+        check_cdi_file(ctx, &paths.cdi_spec_file()),
+        check_installed_file("Podman hook", &paths.oci_hook_file()),
     ];
     let has_member =
         SettingsFile::load_from_root(&paths.root).is_ok_and(|settings| settings.member.is_some());
@@ -64,31 +63,33 @@ pub fn check_installed_hooks_and_units(
 
 /// Checks a hook, CDI or unit file: the program that it names must exist, only its owner may write
 /// it, and it must have no legacy options. A missing file gives only an informational finding.
-fn check_file_and_its_program_exist(name: &str, path: &Path) -> Finding {
+fn check_installed_file(name: &str, path: &Path) -> Finding {
     let path_text = path.display();
-    match setup::read_program_path_from_hook_or_unit(path) {
-        Ok(None) => Finding::info(name, format!("{path_text} does not exist")).with_fix(SETUP_HINT),
-        Ok(Some(_)) if !files::is_writable_only_by_owner(path) => FindingCode::HostSetup
-            .finding(name, format!("other users can write {path_text}"))
-            .with_fix(SETUP_HINT),
-        Ok(Some(_)) if file_has_legacy_cli_flags(path) => {
-            let detail = format!("{path_text} has options of its own, which override the settings");
-            FindingCode::HostSetup
-                .finding(name, detail)
-                .with_fix(SETUP_HINT)
+    let program = match setup::read_program_path_from_hook_or_unit(path) {
+        Ok(Some(program)) => program,
+        Ok(None) => {
+            return Finding::info(name, format!("{path_text} does not exist")).with_fix(SETUP_HINT);
         }
-        Ok(Some(program)) if program.exists() => Finding::ok(name, format!("{path_text}")),
-        Ok(Some(program)) => {
-            let program = program.display();
-            let detail = format!("{path_text} refers to {program}, which does not exist");
-            FindingCode::HostSetup
-                .finding(name, detail)
-                .with_fix(SETUP_HINT)
+        Err(error) => {
+            return FindingCode::HostSetup
+                .finding_from_error(name, &error)
+                .with_fix(SETUP_HINT);
         }
-        Err(error) => FindingCode::HostSetup
-            .finding_from_error(name, &error)
-            .with_fix(SETUP_HINT),
-    }
+    };
+
+    let detail = if !files::is_writable_only_by_owner(path) {
+        format!("other users can write {path_text}")
+    } else if file_has_legacy_cli_flags(path) {
+        format!("{path_text} has options of its own, which override the settings")
+    } else if !program.exists() {
+        let program = program.display();
+        format!("{path_text} refers to {program}, which does not exist")
+    } else {
+        return Finding::ok(name, format!("{path_text}"));
+    };
+    FindingCode::HostSetup
+        .finding(name, detail)
+        .with_fix(SETUP_HINT)
 }
 
 /// Returns whether the file was written by a release without a settings file, which put options on
@@ -113,71 +114,88 @@ fn check_systemd_units(paths: &SetupPaths, has_member: bool) -> Vec<Finding> {
 
     let mut findings = Vec::new();
     for name in units {
-        let unit = if query_systemd {
-            match UnitStatus::query(name) {
-                Ok(unit) => Some(unit),
-                Err(error) => {
-                    findings.push(FindingCode::HostSetup.finding_from_error(name, &error));
-                    continue;
-                }
-            }
+        let query_result = if query_systemd {
+            UnitStatus::query(name).map(Some)
         } else {
-            None
+            Ok(None)
+        };
+        let unit = match query_result {
+            Ok(unit) => unit,
+            Err(error) => {
+                findings.push(FindingCode::HostSetup.finding_from_error(name, &error));
+                continue;
+            }
         };
 
-        let is_used = unit
-            .as_ref()
-            .is_some_and(|unit| unit.is_enabled() || unit.active_state != "inactive");
-        let is_unneeded = name == MEMBER_UNIT && !has_member && !is_used;
-        if !is_unneeded
-            && let Some(finding) = check_unit(name, &paths.effective_unit_file(name), unit.as_ref())
-        {
-            findings.push(finding);
+        // The member unit is optional. Check it only if it is configured or in use.
+        let is_needed =
+            name != MEMBER_UNIT || has_member || unit.as_ref().is_some_and(is_enabled_or_started);
+        if is_needed {
+            findings.extend(check_unit(
+                name,
+                &paths.effective_unit_file(name),
+                unit.as_ref(),
+            ));
         }
     }
     findings
 }
 
+fn is_enabled_or_started(unit: &UnitStatus) -> bool {
+    unit.is_enabled() || unit.active_state != "inactive"
+}
+
 /// Returns at most one finding for a unit. A masked unit is reported first, then a fault in the
 /// unit's file, and then the unit's state. `unit` is `None` if systemd was not queried.
 fn check_unit(name: &str, path: &Path, unit: Option<&UnitStatus>) -> Option<Finding> {
-    let file_finding =
-        (name != AGENT_SOCKET_UNIT).then(|| check_file_and_its_program_exist(name, path));
+    // The socket unit names no program, so its file is not checked.
+    let file_finding = (name != AGENT_SOCKET_UNIT).then(|| check_installed_file(name, path));
     let Some(unit) = unit.filter(|unit| unit.load_state != "not-found") else {
         return file_finding;
     };
 
-    match file_finding {
-        Some(finding) if finding.status == FindingStatus::Warn && !unit.is_masked() => {
-            Some(finding)
-        }
-        _ => Some(unit_state_to_finding(unit)),
+    if unit.is_masked() {
+        return Some(unit_state_to_finding(unit));
     }
+    if let Some(finding) = file_finding
+        && finding.status == FindingStatus::Warn
+    {
+        return Some(finding);
+    }
+    Some(unit_state_to_finding(unit))
 }
 
 fn unit_state_to_finding(unit: &UnitStatus) -> Finding {
     let name = unit.name;
     let state = format!("{}, {}", unit.unit_file_state, unit.active_state);
-    let (suffix, fix) = match unit {
-        _ if unit.is_masked() => ("", format!("systemctl unmask {name} && {SETUP_HINT}")),
-        _ if !unit.is_active() && unit.active_state != "inactive" => (
-            "",
-            format!("fix the error that `journalctl -e -u {name}` shows, and run `{SETUP_HINT}`"),
-        ),
-        _ if !unit.is_active() || !unit.is_enabled() => ("", SETUP_HINT.into()),
-        _ if unit.is_outdated && name == AGENT_SOCKET_UNIT => {
-            (", but its file was deleted", SETUP_HINT.into())
-        }
-        _ if unit.is_outdated => (", with a program that was replaced", SETUP_HINT.into()),
-        _ if unit.needs_reload => (", and its file has changed", SETUP_HINT.into()),
-        _ => return Finding::ok(name, state),
+    let fault = |suffix: &str, fix: &str| {
+        FindingCode::HostSetup
+            .finding(name, format!("{name} is {state}{suffix}"))
+            .with_fix(fix)
     };
-    FindingCode::HostSetup
-        .finding(name, format!("{name} is {state}{suffix}"))
-        .with_fix(fix)
+
+    let has_failed = !unit.is_active() && unit.active_state != "inactive";
+    if unit.is_masked() {
+        fault("", &format!("systemctl unmask {name} && {SETUP_HINT}"))
+    } else if has_failed {
+        fault(
+            "",
+            &format!("fix the error that `journalctl -e -u {name}` shows, and run `{SETUP_HINT}`"),
+        )
+    } else if !unit.is_active() || !unit.is_enabled() {
+        fault("", SETUP_HINT)
+    } else if unit.is_outdated && name == AGENT_SOCKET_UNIT {
+        fault(", but its file was deleted", SETUP_HINT)
+    } else if unit.is_outdated {
+        fault(", with a program that was replaced", SETUP_HINT)
+    } else if unit.needs_reload {
+        fault(", and its file has changed", SETUP_HINT)
+    } else {
+        Finding::ok(name, state)
+    }
 }
 
-/// Checks that the engine reads netpipe's CDI (Container Device Interface) file.
+/// Checks that the engine reads netpipe's CDI file.
 fn check_engine_reads_cdi(engine: &EngineInfo, paths: &SetupPaths) -> Finding {
     let (support, advice) = setup::describe_engine_cdi_support(engine);
     if let Some(advice) = advice {
@@ -242,9 +260,10 @@ fn check_netpipe_runtime_in_docker(engine: &EngineInfo) -> Option<Finding> {
     })
 }
 
-/// Returns a warning if the CDI file at `path` is out of date and `check`, the result of the
-/// earlier check of that file, is OK. Otherwise returns `check`.
-fn check_cdi_file_is_current(ctx: &Context, path: &Path, check: Finding) -> Finding {
+/// Checks the CDI file like any installed file, and then that it has the current networks.
+fn check_cdi_file(ctx: &Context, path: &Path) -> Finding {
+    let check = check_installed_file("devices", path);
+
     // Ignore errors: without the store there is nothing to compare the file with, and another check
     // reports the store's failure.
     let is_outdated =

@@ -1,4 +1,5 @@
-//! The health checks that must run on the host that they examine.
+//! The health checks that must run on the host that they examine. Start reading at
+//! `run_all_checks`.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -12,7 +13,7 @@ use netpipe_base::Result;
 use netpipe_containers::{EngineClient, engine_status};
 use netpipe_context::Context;
 use netpipe_host::setup::{SetupPaths, systemd};
-use netpipe_reconcile::{DriftRemedy, ReconcileScope};
+use netpipe_reconcile::{DriftRemedy, ObjectReconcileOutcome, ReconcileScope};
 use netpipe_spec::Target;
 use netpipe_sys::ovsdb;
 use netpipe_sys::signal::Interrupt;
@@ -31,6 +32,19 @@ pub enum HealthCheckScope {
 
 type CheckFn = fn(&Context) -> Result<Vec<Finding>>;
 
+/// What works on this host, and so decides which checks can run.
+#[derive(Clone, Copy)]
+struct Prerequisites {
+    /// The records can be read, at least from the local copy.
+    has_store: bool,
+    /// The store itself responds.
+    is_online: bool,
+    /// The records can be read, and the caller wants them compared with the kernel.
+    compares_records: bool,
+    /// The records can be read, and the container engine responds.
+    has_containers: bool,
+}
+
 /// Runs all checks of this host. `has_store` says whether the records can be read, at least from
 /// the local copy. A check is skipped if `check_scope` excludes it, or if a prerequisite is
 /// missing; the missing prerequisite has its own finding.
@@ -41,12 +55,14 @@ pub fn run_all_checks(
     check_scope: HealthCheckScope,
 ) -> Vec<Finding> {
     let is_online = has_store && !ctx.records.is_offline();
-    let compares_records = has_store && check_scope != HealthCheckScope::WithoutRecords;
 
     // Check the prerequisites: the disk, the certificates, the engine, the setup and the agent.
     let mut findings = store::check_state_dir_access_and_space(&ctx.state_dir);
     findings.extend(certificates::check_file_expiry(ctx));
-    let (engine_finding, reconcile_scope) = check_engine_responds(ctx);
+    let EngineCheck {
+        finding: engine_finding,
+        reconcile_scope,
+    } = check_engine_responds(ctx);
     let engine_responds = engine_finding.status == FindingStatus::Ok;
     findings.push(engine_finding.always_shown());
     findings.extend(setup::check_installed_hooks_and_units(
@@ -56,95 +72,24 @@ pub fn run_all_checks(
     ));
     findings.extend(agent::check_agent_and_dns(ctx, paths, has_store));
 
+    let prerequisites = Prerequisites {
+        has_store,
+        is_online,
+        compares_records: has_store && check_scope != HealthCheckScope::WithoutRecords,
+        has_containers: has_store && engine_responds,
+    };
+
     // Check the containers before the records, because a crashed container explains its missing
     // link.
-    let has_containers = engine_responds && has_store;
-    if has_containers {
-        findings.extend(Finding::from_check_result(
-            "containers",
-            containers::find_crashed_or_unhealthy_containers(ctx),
-        ));
+    if prerequisites.has_containers {
+        let result = containers::find_crashed_or_unhealthy_containers(ctx);
+        findings.extend(Finding::from_check_result("containers", result));
     }
-    if compares_records {
-        findings.extend(Finding::from_check_result(
-            "records",
-            check_records_against_kernel(ctx, reconcile_scope, &findings),
-        ));
+    if prerequisites.compares_records {
+        let result = check_records_against_kernel(ctx, reconcile_scope, &findings);
+        findings.extend(Finding::from_check_result("records", result));
     }
-
-    // Run the remaining checks whose prerequisites are met.
-    let has_dns = findings
-        .iter()
-        .all(|finding| finding.code != Some(FindingCode::DnsDown));
-    let checks: [(&str, bool, CheckFn); 13] = [
-        // The check's name, whether it runs, and its function.
-        (
-            "bridges",
-            true,
-            bridges::check_vlan_snooping_and_fragment_loss,
-        ),
-        (
-            "tunnels",
-            compares_records,
-            tunnels::find_tunnel_faults_and_unrecorded_vlans,
-        ),
-        ("exit", compares_records, exits::check_tenant_exits_usable),
-        (
-            "ports",
-            compares_records,
-            ports::check_port_conflicts_and_default_route,
-        ),
-        (
-            "access lists",
-            compares_records && is_online,
-            access_lists::find_unknown_clients,
-        ),
-        (
-            "access labels",
-            has_containers,
-            access_lists::find_ineffective_labels,
-        ),
-        (
-            "access labels",
-            has_store,
-            access_lists::find_unread_podman_labels,
-        ),
-        (
-            "containers",
-            has_store,
-            containers::find_disconnected_by_netpipe,
-        ),
-        (
-            "denied traffic",
-            is_online && has_dns,
-            access_lists::find_recent_intra_tenant_denials,
-        ),
-        (
-            "network manager",
-            has_store,
-            network_managers::check_for_interference,
-        ),
-        (
-            "uplinks",
-            has_store,
-            uplinks::check_snat_range_route_conflicts,
-        ),
-        (
-            "connections",
-            has_store,
-            conntrack::check_table_and_tenant_limits,
-        ),
-        (
-            "discovery",
-            is_online,
-            services::find_containers_not_in_discovery,
-        ),
-    ];
-    for (name, is_enabled, check) in checks {
-        if is_enabled {
-            findings.extend(Finding::from_check_result(name, check(ctx)));
-        }
-    }
+    run_feature_checks(ctx, prerequisites, &mut findings);
 
     let firewall = firewall::find_blocked_traffic(ctx, has_store);
     findings.extend(Finding::from_check_result("firewall", firewall));
@@ -158,6 +103,54 @@ pub fn run_all_checks(
         .collect()
 }
 
+/// Runs the checks of netpipe's individual features whose prerequisites are met, and appends their
+/// results to `findings`.
+fn run_feature_checks(ctx: &Context, prerequisites: Prerequisites, findings: &mut Vec<Finding>) {
+    let Prerequisites {
+        has_store,
+        is_online,
+        compares_records,
+        has_containers,
+    } = prerequisites;
+    let has_dns = findings
+        .iter()
+        .all(|finding| finding.code != Some(FindingCode::DnsDown));
+    let mut run = |name: &str, check: CheckFn| {
+        findings.extend(Finding::from_check_result(name, check(ctx)));
+    };
+
+    run("bridges", bridges::check_vlan_snooping_and_fragment_loss);
+    if compares_records {
+        run("tunnels", tunnels::find_tunnel_faults_and_unrecorded_vlans);
+        run("exit", exits::check_tenant_exits_usable);
+        run("ports", ports::check_published_ports);
+    }
+    if compares_records && is_online {
+        run("access lists", access_lists::find_unknown_clients);
+    }
+    if has_containers {
+        run("access labels", access_lists::find_ineffective_labels);
+    }
+    if has_store {
+        run("access labels", access_lists::find_unread_podman_labels);
+        run("containers", containers::find_disconnected_by_netpipe);
+    }
+    if is_online && has_dns {
+        run(
+            "denied traffic",
+            access_lists::find_recent_intra_tenant_denials,
+        );
+    }
+    if has_store {
+        run("network manager", network_managers::check_for_interference);
+        run("uplinks", uplinks::check_snat_range_route_conflicts);
+        run("connections", conntrack::check_table_and_tenant_limits);
+    }
+    if is_online {
+        run("discovery", services::find_containers_not_in_discovery);
+    }
+}
+
 /// Compares the records with the kernel, as `netpipe check` does, and returns one finding for each
 /// kind of object that differs. Unused objects, such as the links of stopped containers, get a
 /// separate finding. Ignores objects that already have a problem in `earlier_findings`.
@@ -166,98 +159,135 @@ fn check_records_against_kernel(
     scope: ReconcileScope<'_>,
     earlier_findings: &[Finding],
 ) -> Result<Vec<Finding>> {
-    let mut drift_by_kind = BTreeMap::<_, Vec<_>>::new();
-    // Only compare: `false` disables the repair, and the closure ignores the progress.
-    for outcome in netpipe_reconcile::check_or_repair_scope(ctx, scope, false, |_, _| {})? {
-        let is_transient = outcome.is_docker_starting_or_stopping();
-        let label = outcome.object.label();
-        let diff = outcome.diff;
-        let target = outcome
-            .object
-            .attachment_record()
-            .map(|record| &record.owner.target);
-        // Treat the link of a stopped or missing container as merely unused. A crashed container
-        // already has a finding in `earlier_findings`, so any other container was stopped or
-        // removed by a user.
-        let is_unused = match diff.remedy {
-            Some(DriftRemedy::Start(_)) => true,
-            Some(DriftRemedy::Prune) => matches!(target, Some(Target::Container(_))),
-            _ => is_transient || diff.may_be_intentional,
-        };
+    let repair = false;
+    let ignore_progress = |_, _| {};
+    let outcomes = netpipe_reconcile::check_or_repair_scope(ctx, scope, repair, ignore_progress)?;
 
-        let unused_target = match target {
-            Some(target) if is_unused => Some(target.to_string()),
-            _ => None,
-        };
-        let is_explained = earlier_findings.iter().any(|finding| {
-            let has_same_subject =
-                finding.subject == label || Some(&finding.subject) == unused_target.as_ref();
-            finding.is_problem() && has_same_subject
-        });
-        if diff.lines.is_empty() || is_explained {
+    let mut drift_by_kind = BTreeMap::<_, Vec<_>>::new();
+    for outcome in &outcomes {
+        if outcome.diff.lines.is_empty() || is_explained_by(earlier_findings, outcome) {
             continue;
         }
-
-        // Suggest repairing only this target: a repair of the whole host would also undo the routes
-        // of unrelated VPN containers.
-        let fix = match (&diff.remedy, target) {
-            (Some(DriftRemedy::Repair), Some(target)) => {
-                Some(format!("`netpipe check {target} --repair` restores it"))
-            }
-            (remedy, _) => remedy.as_ref().and_then(DriftRemedy::hint),
+        let code = if is_merely_unused(outcome) {
+            FindingCode::LinkUnused
+        } else {
+            FindingCode::LinkDiffers
         };
-        let code = FindingCode::LinkDiffers.replaced_if(is_unused, FindingCode::LinkUnused);
         drift_by_kind
             .entry((outcome.kind, code))
             .or_default()
-            .push((label, diff, fix));
+            .push(outcome);
     }
 
-    // Describe the first object of each kind, and only count the others.
-    let findings = drift_by_kind.into_iter().map(|((_, code), drifted)| {
-        let (label, diff, fix) = &drifted[0];
-        let others = drifted.len() - 1;
-        let more_text = (others > 0).then(|| format!(" (and {others} more: see `netpipe check`)"));
-        let detail = format!(
-            "{label}: {}{}",
-            diff.lines[0],
-            more_text.unwrap_or_default()
-        );
-        let fix = fix.as_deref().unwrap_or("netpipe check");
-        code.finding(label, detail).with_fix(fix)
-    });
-    Ok(findings.collect())
+    let mut findings = Vec::new();
+    for ((_, code), drifted) in drift_by_kind {
+        findings.push(summarise_drift(code, &drifted));
+    }
+    Ok(findings)
 }
 
-/// Checks that the container engine responds. Also returns which records can be compared with the
-/// kernel without starting the engine or waiting for it.
-fn check_engine_responds(ctx: &Context) -> (Finding, ReconcileScope<'static>) {
+/// Returns the container or namespace of the outcome's object, if that is an attachment.
+fn attached_target(outcome: &ObjectReconcileOutcome) -> Option<&Target> {
+    Some(&outcome.object.attachment_record()?.owner.target)
+}
+
+/// Returns whether an object's drift is harmless, as that of a stopped or missing container is. A
+/// crashed container already has a finding, so any other container was stopped or removed by a user.
+fn is_merely_unused(outcome: &ObjectReconcileOutcome) -> bool {
+    match outcome.diff.remedy {
+        Some(DriftRemedy::Start(_)) => true,
+        Some(DriftRemedy::Prune) => matches!(attached_target(outcome), Some(Target::Container(_))),
+        _ => outcome.is_docker_starting_or_stopping() || outcome.diff.may_be_intentional,
+    }
+}
+
+/// Returns whether `findings` has a problem about the object or, for an unused link, about its
+/// container.
+fn is_explained_by(findings: &[Finding], outcome: &ObjectReconcileOutcome) -> bool {
+    let mut subjects = vec![outcome.object.label()];
+    if is_merely_unused(outcome)
+        && let Some(target) = attached_target(outcome)
+    {
+        subjects.push(target.to_string());
+    }
+    findings
+        .iter()
+        .any(|finding| finding.is_problem() && subjects.contains(&finding.subject))
+}
+
+/// Returns a finding that describes the first of the `drifted` objects, and only counts the others.
+fn summarise_drift(code: FindingCode, drifted: &[&ObjectReconcileOutcome]) -> Finding {
+    let first = drifted[0];
+    let label = first.object.label();
+    let others = drifted.len() - 1;
+    let more_text = (others > 0).then(|| format!(" (and {others} more: see `netpipe check`)"));
+    let detail = format!(
+        "{label}: {}{}",
+        first.diff.lines[0],
+        more_text.unwrap_or_default()
+    );
+
+    let fix = suggest_drift_fix(first).unwrap_or_else(|| "netpipe check".to_owned());
+    code.finding(label, detail).with_fix(fix)
+}
+
+fn suggest_drift_fix(outcome: &ObjectReconcileOutcome) -> Option<String> {
+    let remedy = outcome.diff.remedy.as_ref()?;
+    // Suggest repairing only this target: a repair of the whole host would also undo the routes of
+    // unrelated VPN containers.
+    if *remedy == DriftRemedy::Repair
+        && let Some(target) = attached_target(outcome)
+    {
+        return Some(format!("`netpipe check {target} --repair` restores it"));
+    }
+    remedy.hint()
+}
+
+struct EngineCheck {
+    finding: Finding,
+    /// Which records can be compared with the kernel without starting the engine or waiting for it.
+    reconcile_scope: ReconcileScope<'static>,
+}
+
+fn check_engine_responds(ctx: &Context) -> EngineCheck {
+    let with_all_records = |finding| EngineCheck {
+        finding,
+        reconcile_scope: ReconcileScope::All,
+    };
+    let with_host_records_only = |finding| EngineCheck {
+        finding,
+        reconcile_scope: ReconcileScope::Host,
+    };
+
     // A missing engine socket counts as an outage only if Docker's systemd unit is enabled. Podman
     // needs no socket, and targets such as netns:NAME need no engine.
-    let is_optional = !systemd::is_init_system() || !Path::new(DOCKER_ENABLED_SYMLINK).exists();
-    let absent_code = FindingCode::EngineDown.replaced_if(is_optional, FindingCode::EngineAbsent);
+    let is_expected = systemd::is_init_system() && Path::new(DOCKER_ENABLED_SYMLINK).exists();
+    let absent_code = if is_expected {
+        FindingCode::EngineDown
+    } else {
+        FindingCode::EngineAbsent
+    };
     let engine = match ctx.connect_engine() {
         Ok(engine) => engine,
-        Err(error) => {
-            let finding = absent_code.finding_from_error("", &error);
-            return (finding, ReconcileScope::All);
-        }
+        Err(error) => return with_all_records(absent_code.finding_from_error("", &error)),
     };
+
+    // If systemd holds the socket of a stopped Docker, any request would start Docker.
     if engine_status::is_only_systemd_listening(engine.canonical_socket_path().as_ref()) {
-        let finding = absent_code
-            .finding("", "Docker is stopped")
-            .with_fix("systemctl start docker");
-        return (finding, ReconcileScope::Host);
+        let finding = absent_code.finding("", "Docker is stopped");
+        return with_host_records_only(finding.with_fix("systemctl start docker"));
     }
 
-    let fault = match query_engine_version(engine.canonical_socket_path()) {
-        Some(Ok(version)) => return (Finding::ok("engine", version), ReconcileScope::All),
-        Some(Err(error)) => FindingCode::EngineDown.finding_from_error("", &error),
-        None => FindingCode::EngineDown
-            .finding("", "the container engine hangs")
-            .with_fix("restart it, as in: systemctl restart docker"),
-    };
-    (fault, ReconcileScope::Host)
+    match query_engine_version(engine.canonical_socket_path()) {
+        Some(Ok(version)) => with_all_records(Finding::ok("engine", version)),
+        Some(Err(error)) => {
+            with_host_records_only(FindingCode::EngineDown.finding_from_error("", &error))
+        }
+        None => {
+            let finding = FindingCode::EngineDown.finding("", "the container engine hangs");
+            with_host_records_only(finding.with_fix("restart it, as in: systemctl restart docker"))
+        }
+    }
 }
 
 /// Returns the engine's version, or `None` if the engine does not answer in time.
@@ -275,9 +305,10 @@ fn check_ovsdb_and_datapaths(ctx: &Context) -> Finding {
         let detail = format!("none at `{}`", ctx.ovsdb_address());
         return Finding::info(OVS_CHECK_NAME, detail);
     }
+    let no_bridge = "";
     let facts = ctx
         .connect_ovsdb()
-        .and_then(|mut db| ovsdb::query_bridge_and_datapaths(&mut db, ""));
+        .and_then(|mut db| ovsdb::query_bridge_and_datapaths(&mut db, no_bridge));
     match facts.map(|facts| facts.datapath_types) {
         Ok(types) if types.is_empty() => {
             let detail = "its database answers, but ovs-vswitchd has never run with it";

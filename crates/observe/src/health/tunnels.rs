@@ -1,16 +1,22 @@
 //! Checks this host's tunnels, and the VLANs of its bridge ports.
+//!
+//! A remote is one of the addresses that a tunnel sends to, and each has a prober. A tunnel is
+//! silent if neither a reply nor an ICMP error comes back from a remote. A risk is a fault that is
+//! reported only as a warning.
 
 use std::collections::BTreeSet;
 use std::thread;
 
 use crate::finding::{Finding, FindingCode};
 use crate::tunnels::compare::TunnelFault;
+use crate::tunnels::probe::TunnelProber;
 use crate::tunnels::topology::{DEFAULT_VLAN, HostBridgeVlan};
 use crate::tunnels::{TunnelAndBridgeSnapshot, find_vlan_cut_off_by_stp, probe_for_loop};
 use netpipe_base::Result;
 use netpipe_context::Context;
 use netpipe_host::bridge::loop_detection;
 use netpipe_host::{tunnel, vlan};
+use netpipe_registry::Registry;
 use netpipe_registry::bridge::BridgeRecord;
 use netpipe_registry::keys;
 use netpipe_spec::join_with_commas;
@@ -33,12 +39,20 @@ pub fn find_tunnel_faults_and_unrecorded_vlans(ctx: &Context) -> Result<Vec<Find
 }
 
 fn fault_to_finding(fault: TunnelFault) -> Finding {
-    let finding = if let Some(host) = fault.lost_host {
-        let code =
-            FindingCode::HostUnreachable.replaced_if(fault.is_risk, FindingCode::TunnelSilent);
-        code.finding("", fault.detail).with_default_host(&host)
+    let finding = if let Some(silent_host) = fault.lost_host {
+        let code = if fault.is_risk {
+            FindingCode::TunnelSilent
+        } else {
+            FindingCode::HostUnreachable
+        };
+        code.finding("", fault.detail)
+            .with_default_host(&silent_host)
     } else {
-        let code = FindingCode::TunnelBroken.replaced_if(fault.is_risk, FindingCode::TunnelAtRisk);
+        let code = if fault.is_risk {
+            FindingCode::TunnelAtRisk
+        } else {
+            FindingCode::TunnelBroken
+        };
         code.finding(fault.subject, fault.detail)
     };
     finding.with_check_name("tunnels").with_fix(fault.hint)
@@ -71,23 +85,21 @@ pub fn downgrade_unproven_silent_tunnels(
     findings: &mut [Finding],
     mut examined_hosts: Vec<Option<String>>,
 ) {
-    let doubtful_codes = [
-        FindingCode::LinkUnused,
-        FindingCode::LinkDiffers,
-        FindingCode::Other,
-    ]
-    .map(Some);
-    for finding in findings
-        .iter()
-        .filter(|finding| doubtful_codes.contains(&finding.code))
-    {
-        examined_hosts.retain(|host| *host != finding.host);
+    // Keep the hosts whose containers are known to run. An unknown code may mean anything.
+    for finding in &*findings {
+        let may_have_stopped_containers = matches!(
+            finding.code,
+            Some(FindingCode::LinkUnused | FindingCode::LinkDiffers | FindingCode::Other)
+        );
+        if may_have_stopped_containers {
+            examined_hosts.retain(|host| *host != finding.host);
+        }
     }
+    let hosts_with_running_containers = examined_hosts;
 
     for finding in findings {
-        if finding.code == Some(FindingCode::TunnelSilent)
-            && !examined_hosts.contains(&finding.host)
-        {
+        let is_proven = hosts_with_running_containers.contains(&finding.host);
+        if finding.code == Some(FindingCode::TunnelSilent) && !is_proven {
             finding.code = Some(FindingCode::TunnelAtRisk);
             finding.is_risk = true;
         }
@@ -99,13 +111,9 @@ fn probe_for_loops_and_broken_tunnels(
     ctx: &Context,
     snapshot: &TunnelAndBridgeSnapshot,
 ) -> Vec<TunnelFault> {
-    let mut tunnel_remotes = snapshot.local_tunnels_per_remote(ctx);
-    // Skip tunnels whose links are missing or down. The check that compares the records with the
-    // kernel reports those.
-    tunnel_remotes.retain(|remote| match remote.port {
-        Some((_, port)) => port.link.iter().all(|link| link.up),
-        None => remote.local_end.record.bridge.is_none(),
-    });
+    let mut probers = snapshot.local_tunnels_per_remote(ctx);
+    // The check that compares the records with the kernel reports the other tunnels.
+    probers.retain(is_tunnel_present_and_up);
 
     let bridges = Vec::from_iter(snapshot.bridges.values());
     let interrupt = &ctx.interrupt;
@@ -113,10 +121,7 @@ fn probe_for_loops_and_broken_tunnels(
         let loops = scope.spawn(|| {
             run_fault_probes_in_threads(&bridges, |bridge| probe_for_loop(bridge, interrupt))
         });
-        let faults = run_fault_probes_in_threads(&tunnel_remotes, |remote| {
-            let fault = remote.find_fault()?;
-            Some(fault.with_subject(remote.local_end.record.name.as_str()))
-        });
+        let faults = run_fault_probes_in_threads(&probers, probe_remote);
         (faults, loops.join().unwrap_or_default())
     });
 
@@ -125,26 +130,49 @@ fn probe_for_loops_and_broken_tunnels(
         return loops;
     }
 
-    // For each tunnel in a bridge, check its VLANs for problems that no probe shows.
-    tunnel_remotes.dedup_by_key(|remote| &remote.local_end.record.name);
-    for (tunnel, (bridge, _)) in tunnel_remotes
-        .iter()
-        .filter_map(|remote| Some((remote.local_end, remote.port?)))
-    {
-        let mut vlans = snapshot.topology.used_vlans(tunnel);
-        vlans.insert(tunnel.vlan_ids().last().unwrap_or(DEFAULT_VLAN));
-        let fault = vlans.into_iter().find_map(|vlan| {
-            if bridge.link.stp {
-                find_vlan_cut_off_by_stp(bridge, vlan)
-            } else {
-                predict_loop_from_records(ctx, snapshot, tunnel.host_bridge_vlan(vlan))
-            }
-        });
-        if let Some(fault) = fault {
-            faults.push(fault.with_subject(&bridge.link.name));
-        }
+    // The probers of one tunnel are adjacent. Keep one for each tunnel.
+    probers.dedup_by_key(|prober| &prober.local_end.record.name);
+    for prober in &probers {
+        faults.extend(find_vlan_fault(ctx, snapshot, prober));
     }
     faults
+}
+
+fn is_tunnel_present_and_up(prober: &TunnelProber<'_>) -> bool {
+    match prober.port {
+        Some((_bridge, port)) => port.link.as_ref().is_none_or(|link| link.up),
+        // Only a tunnel that belongs to no bridge may lack a bridge port.
+        None => prober.local_end.record.bridge.is_none(),
+    }
+}
+
+fn probe_remote(prober: &TunnelProber<'_>) -> Option<TunnelFault> {
+    let fault = prober.find_fault()?;
+    Some(fault.with_subject(prober.local_end.record.name.as_str()))
+}
+
+/// Checks the VLANs of a tunnel in a bridge for problems that no probe shows, and returns the first.
+fn find_vlan_fault(
+    ctx: &Context,
+    snapshot: &TunnelAndBridgeSnapshot,
+    prober: &TunnelProber<'_>,
+) -> Option<TunnelFault> {
+    let (bridge, _port) = prober.port?;
+    let tunnel = prober.local_end;
+
+    // Check the VLANs that have containers. Add one that the tunnel carries, so that a bridge
+    // without containers is checked too.
+    let mut vlans = snapshot.topology.used_vlans(tunnel);
+    vlans.insert(tunnel.vlan_ids().last().unwrap_or(DEFAULT_VLAN));
+
+    let fault = vlans.into_iter().find_map(|vlan| {
+        if bridge.link.stp {
+            find_vlan_cut_off_by_stp(bridge, vlan)
+        } else {
+            predict_loop_from_records(ctx, snapshot, tunnel.host_bridge_vlan(vlan))
+        }
+    })?;
+    Some(fault.with_subject(&bridge.link.name))
 }
 
 fn run_fault_probes_in_threads<T: Sync>(
@@ -178,24 +206,38 @@ fn predict_loop_from_records(
     }
 
     let registry = ctx.registry().ok()?;
-    let created_config = |segment: &HostBridgeVlan<'_>| {
-        let key = keys::bridge_key(segment.0, segment.1?);
-        registry.get_record::<BridgeRecord>(&key).ok()??.config
-    };
-
-    let hosts = join_with_commas(BTreeSet::from_iter(reached.iter().map(|segment| segment.0)));
-    let detail = format!(
-        "the tunnels of `{}` form a loop once all of them work, among the hosts {hosts}",
-        start.1?
-    );
-    let has_stp = reached
+    let (_host, start_bridge, _vlan) = start;
+    let bridge = start_bridge?;
+    if reached
         .iter()
-        .filter_map(created_config)
-        .any(|config| config.stp);
-    if has_stp {
+        .any(|segment| is_recorded_with_stp(&registry, *segment))
+    {
         return None;
     }
-    Some(TunnelFault::new(detail, loop_detection::LOOP_FIX_HINT).warning_only_if(true))
+
+    let hosts = join_with_commas(BTreeSet::from_iter(reached.iter().map(|(host, ..)| *host)));
+    let detail = format!(
+        "the tunnels of `{bridge}` form a loop once all of them work, among the hosts {hosts}"
+    );
+    Some(TunnelFault {
+        is_risk: true,
+        ..TunnelFault::new(detail, loop_detection::LOOP_FIX_HINT)
+    })
+}
+
+/// Returns whether the record of a segment's bridge enables STP. An unreadable record does not.
+fn is_recorded_with_stp(
+    registry: &Registry<'_>,
+    (host, bridge, _vlan): HostBridgeVlan<'_>,
+) -> bool {
+    let Some(bridge) = bridge else {
+        return false;
+    };
+    let Ok(Some(record)) = registry.get_record::<BridgeRecord>(&keys::bridge_key(host, bridge))
+    else {
+        return false;
+    };
+    record.config.is_some_and(|config| config.stp)
 }
 
 #[cfg(test)]
@@ -203,7 +245,9 @@ mod tests {
     use super::FindingCode;
 
     #[test]
-    fn silence_is_a_problem_only_if_the_other_hosts_containers_run() {
+    fn silent_tunnel_is_a_problem_only_if_the_remote_containers_are_known_to_run() {
+        // The tunnel to `h2` is silent. Each case has another finding of `h2`, the host that was
+        // examined, and whether the silence is a problem.
         for (other, examined, expected) in [
             (FindingCode::HostSetup, "h2", true),
             (FindingCode::LinkUnused, "h2", false),

@@ -1,7 +1,9 @@
 //! Checks the host's routes and routing rules against the tenants' source NAT (SNAT) addresses.
 //!
 //! A tenant's router translates outbound traffic to one address from the SNAT range, and sends the
-//! traffic to the host through a veth pair, the uplink.
+//! traffic to the host through a veth pair, the uplink. The host's ends of the uplinks are named
+//! `npr…`. The range is normally a private one. On hosts that were set up earlier it is link-local,
+//! and the user's own rules for private ranges then do not match the tenants.
 
 use std::net::IpAddr;
 
@@ -11,7 +13,7 @@ use crate::finding::{Finding, FindingCode};
 use netpipe_base::{Result, ResultExt as _};
 use netpipe_context::{Context, links, tenant_snat_range};
 use netpipe_plan::router::names;
-use netpipe_spec::subnets_overlap;
+use netpipe_spec::{NetworkName, NetworkSpec, subnets_overlap};
 use netpipe_sys::firewall::IpFamily;
 use netpipe_sys::route::policy_routing;
 use netpipe_sys::route::routing_rule::RoutingRule;
@@ -34,7 +36,6 @@ pub fn check_snat_range_route_conflicts(ctx: &Context) -> Result<Vec<Finding>> {
         return Ok(Vec::new());
     }
 
-    let range = managed_networks.snat_range;
     let mut netlink = ctx.open_host_netlink()?;
     let rules = policy_routing::list_rules_except_tenant_exits(&mut netlink)
         .or_fail_with(|| "cannot read the routing rules".into())?;
@@ -44,30 +45,35 @@ pub fn check_snat_range_route_conflicts(ctx: &Context) -> Result<Vec<Finding>> {
             .map(|address| address.ip.ip()),
     );
     let mut findings = find_ip_rules_on_pre_nat_subnets(managed_networks, &rules, &host_addresses);
+    findings.push(check_snat_range(ctx, managed_networks)?);
+    Ok(findings)
+}
 
+/// Checks that the SNAT range is private, and that no tenant's address in it lies inside one of the
+/// host's routes. Such a tenant would get the packets for the machine with that address.
+fn check_snat_range(ctx: &Context, managed_networks: &ManagedNetworks) -> Result<Finding> {
+    let range = managed_networks.snat_range;
     let reset_command = format!(
         "rm {} && netpipe check --repair",
         tenant_snat_range::state_file_path(ctx).display()
     );
-    // Find the first tenant whose SNAT address lies inside one of the host's routes.
     let mut destinations = uplink_addressing::list_host_route_destinations(ctx)?;
-    destinations.retain(|destination| {
-        range.is_private() && destination.prefix() >= MIN_CONFLICT_PREFIX_LEN
-    });
-    let route_conflict = managed_networks
-        .tenants
-        .iter()
-        .find_map(|(tenant, number)| {
-            let address = range.tenant_address(*number, IpFamily::V4);
-            let destination = destinations
-                .iter()
-                .find(|destination| destination.contains(address))?;
-            Some((tenant, address, destination))
-        });
-
+    destinations.retain(|destination| destination.prefix() >= MIN_CONFLICT_PREFIX_LEN);
     let summary = format!("the host sees tenants in {}", range.subnet(IpFamily::V4));
-    findings.push(match route_conflict {
-        Some((tenant, address, destination)) => {
+
+    if !range.is_private() {
+        let detail = format!("{summary}, which rules for private ranges miss");
+        let fix =
+            format!("match only the links `npr*` in your rules for tenants, then: {reset_command}");
+        return Ok(Finding::info(CHECK_NAME, detail).with_fix(fix));
+    }
+
+    for (tenant, number) in &managed_networks.tenants {
+        let address = range.tenant_address(*number, IpFamily::V4);
+        if let Some(destination) = destinations
+            .iter()
+            .find(|destination| destination.contains(address))
+        {
             let detail = format!(
                 "{summary}, so tenant `{tenant}` hides {address} of the route to {destination}"
             );
@@ -75,20 +81,12 @@ pub fn check_snat_range_route_conflicts(ctx: &Context) -> Result<Vec<Finding>> {
                 "choose another range, which closes the tenants' connections to external networks: \
                  {reset_command}"
             );
-            FindingCode::RouteWrong
+            return Ok(FindingCode::RouteWrong
                 .finding(tenant, detail)
-                .with_fix(fix)
+                .with_fix(fix));
         }
-        None if range.is_private() => Finding::ok(CHECK_NAME, summary),
-        None => {
-            let detail = format!("{summary}, which rules for private ranges miss");
-            let fix = format!(
-                "match only the links `npr*` in your rules for tenants, then: {reset_command}"
-            );
-            Finding::info(CHECK_NAME, detail).with_fix(fix)
-        }
-    });
-    Ok(findings)
+    }
+    Ok(Finding::ok(CHECK_NAME, summary))
 }
 
 /// Finds routing rules that match a tenant's subnet as the source. Such a rule has no effect,
@@ -100,56 +98,95 @@ fn find_ip_rules_on_pre_nat_subnets(
     host_addresses: &[IpAddr],
 ) -> Vec<Finding> {
     let mut findings = Vec::new();
-    for (name, spec) in managed_networks
-        .networks
-        .iter()
-        .filter(|(_, spec)| spec.has_outbound_nat())
-    {
-        let Some(&number) = spec
-            .tenant
-            .as_ref()
-            .and_then(|tenant| managed_networks.tenants.get(tenant))
-        else {
+    for (name, spec) in &managed_networks.networks {
+        let Some(tenant) = &spec.tenant else {
             continue;
         };
+        let Some(&number) = managed_networks.tenants.get(tenant) else {
+            continue;
+        };
+        if !spec.has_outbound_nat() {
+            continue;
+        }
 
         for rule in rules {
-            let targets_network = |from: &IpNetwork| {
-                spec.subnets
+            if let Some(from) = rule.from
+                && is_source_meant_for_network(from, spec, host_addresses)
+            {
+                let traffic =
+                    TranslatedTraffic::of_tenant(managed_networks, number, from.is_ipv6());
+                // The rule is harmless if another rule sends the translated packets to the same
+                // table.
+                let is_covered = rules
                     .iter()
-                    .any(|subnet| subnets_overlap(*subnet, *from))
-                    && !host_addresses.iter().any(|ip| from.contains(*ip))
-            };
-            let Some(from) = rule.from.filter(targets_network) else {
-                continue;
-            };
-
-            // The rule is harmless if another rule sends the tenant's translated packets to the
-            // same table.
-            let uplink = names::host_uplink_ifname(number);
-            let ipv6 = from.is_ipv6();
-            let translated_ip = managed_networks
-                .snat_range
-                .tenant_address(number, IpFamily::from_is_ipv6(ipv6));
-            let covers_tenant = |other: &RoutingRule| {
-                let has_same_table = other.ipv6 == ipv6 && other.table == rule.table;
-                let matches_uplink = other.input.as_deref() == Some(uplink.as_str());
-                let matches_source = other.from.is_some_and(|from| from.contains(translated_ip));
-                has_same_table && (matches_uplink || matches_source)
-            };
-            if !rules.iter().any(covers_tenant) {
-                let detail = format!(
-                    "the routing rule `from {from}` misses network `{name}`, whose packets the \
-                     host sees from {translated_ip}"
-                );
-                let ip = if ipv6 { "ip -6" } else { "ip" };
-                let action = rule
-                    .table
-                    .map_or("prohibit".into(), |table| format!("table {table}"));
-                let fix = format!("{ip} rule add iif {uplink} {action}");
-                findings.push(FindingCode::RouteWrong.finding(name, detail).with_fix(fix));
+                    .any(|other| other.table == rule.table && traffic.matches(other));
+                if !is_covered {
+                    findings.push(ineffective_rule_finding(rule, from, name, &traffic));
+                }
             }
         }
     }
     findings
+}
+
+/// Returns whether a rule's source overlaps the network, and has none of the host's own addresses.
+fn is_source_meant_for_network(
+    source: IpNetwork,
+    spec: &NetworkSpec,
+    host_addresses: &[IpAddr],
+) -> bool {
+    let overlaps_network = spec
+        .subnets
+        .iter()
+        .any(|subnet| subnets_overlap(*subnet, source));
+    overlaps_network && !host_addresses.iter().any(|ip| source.contains(*ip))
+}
+
+/// How the host sees a tenant's packets of one IP family.
+struct TranslatedTraffic {
+    uplink: String,
+    source: IpAddr,
+    ipv6: bool,
+}
+
+impl TranslatedTraffic {
+    fn of_tenant(managed_networks: &ManagedNetworks, number: u16, ipv6: bool) -> Self {
+        Self {
+            uplink: names::host_uplink_ifname(number).as_str().to_owned(),
+            source: managed_networks
+                .snat_range
+                .tenant_address(number, IpFamily::from_is_ipv6(ipv6)),
+            ipv6,
+        }
+    }
+
+    fn matches(&self, rule: &RoutingRule) -> bool {
+        let matches_uplink = rule.input.as_ref() == Some(&self.uplink);
+        let matches_source = rule.from.is_some_and(|from| from.contains(self.source));
+        rule.ipv6 == self.ipv6 && (matches_uplink || matches_source)
+    }
+}
+
+/// Returns the finding for `rule`, whose source `from` never matches the network `name`.
+fn ineffective_rule_finding(
+    rule: &RoutingRule,
+    from: IpNetwork,
+    name: &NetworkName,
+    traffic: &TranslatedTraffic,
+) -> Finding {
+    let translated_ip = traffic.source;
+    let detail = format!(
+        "the routing rule `from {from}` misses network `{name}`, whose packets the host sees from \
+             {translated_ip}"
+    );
+
+    // Suggest the same rule for the uplink. A rule without a table is taken to reject packets.
+    let ip = if traffic.ipv6 { "ip -6" } else { "ip" };
+    let uplink = &traffic.uplink;
+    let action = match rule.table {
+        Some(table) => format!("table {table}"),
+        None => "prohibit".into(),
+    };
+    let fix = format!("{ip} rule add iif {uplink} {action}");
+    FindingCode::RouteWrong.finding(name, detail).with_fix(fix)
 }

@@ -1,6 +1,7 @@
 //! Prometheus metrics: netpipe's own, and cAdvisor's for existing dashboards.
 
 mod access;
+mod address_pools;
 mod cadvisor;
 mod fabric;
 mod findings;

@@ -1,9 +1,11 @@
-//! The `netpipe_…` metrics: attachments, addresses, leases, tunnels, the agent and the store.
+//! The `netpipe_…` metrics: attachments, addresses, leases, tunnels, the agent and the store. An
+//! attachment is an interface that netpipe has given to a container.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::net::IpAddr;
 
+use super::address_pools::count_free_addresses;
 use super::tenants;
 use crate::list;
 use crate::stats::{InterfaceStats, OneWayTrafficStats, StatsReport};
@@ -12,9 +14,10 @@ use netpipe_context::{Context, agent, links};
 use netpipe_host::address::ip_and_mac_in_use;
 use netpipe_registry::lease::INFINITE_LEASE_SECS;
 use netpipe_registry::record::AttachmentRecord;
-use netpipe_spec::{AddressRange, NetworkSpec, TenantName};
+use netpipe_spec::{NetworkName, NetworkSpec, TenantName};
 use netpipe_store::local::STORE_FILE_NAME;
 use netpipe_store::prometheus::{MetricKind, MetricLabels, MetricsTextBuilder};
+use netpipe_sys::firewall::IpFamily;
 use netpipe_tenants::ipam::network;
 
 pub(super) fn append_all_netpipe_metrics(
@@ -107,188 +110,85 @@ fn append_dhcp_lease_metrics(
     }
 }
 
+/// The number of addresses of one family that a network has for containers.
+struct AddressPool {
+    size: f64,
+    free: f64,
+}
+
 /// Appends the total and the free number of addresses of each network, by address family.
 fn append_address_pool_metrics(ctx: &Context, text: &mut MetricsTextBuilder) -> Result<()> {
-    let mut pools = Vec::new();
     let networks = network::list(ctx)?;
-    // Skip these metrics while the store is unreachable and no cache has its records: the local
-    // copy of the records has only this host's addresses.
-    let cache = ctx.records.config().cache.as_ref();
-    if ctx.records.is_offline() && !cache.is_some_and(|cache| cache.has_initial_list()) {
+    if !knows_addresses_of_all_hosts(ctx) {
         return Ok(());
     }
-
-    let used_ips: Vec<Vec<IpAddr>> = ctx.records.with_allocated_addresses(|allocations| {
-        networks
-            .iter()
-            .map(|(name, _)| allocations.used_addresses(name).collect())
-            .collect()
+    let mut used_ips_by_network = ctx.records.with_allocated_addresses(|allocations| {
+        let mut by_network = BTreeMap::<NetworkName, Vec<IpAddr>>::new();
+        for (name, _) in &networks {
+            by_network.insert(name.clone(), allocations.used_addresses(name).collect());
+        }
+        by_network
     })?;
 
-    for ((name, spec), mut used_ips) in networks.into_iter().zip(used_ips) {
+    let mut pools = Vec::new();
+    for (name, spec) in &networks {
+        let mut used_ips = used_ips_by_network.remove(name).unwrap_or_default();
         used_ips.extend(ip_and_mac_in_use::list_host_and_gateway_ips(
             ctx,
             &mut ctx.open_host_netlink()?,
         )?);
-        for (family, is_v4) in [("ipv4", true), ("ipv6", false)] {
-            if spec.subnets.iter().any(|subnet| subnet.is_ipv4() == is_v4) {
-                let tenant = spec.tenant.as_ref().map_or("", TenantName::as_str);
-                let labels = MetricLabels::from_pairs(&[
-                    ("network", name.as_str()),
-                    ("family", family),
-                    ("tenant", tenant),
-                ]);
-                let counts = (
-                    count_free_addresses(&spec, &[], is_v4),
-                    count_free_addresses(&spec, &used_ips, is_v4),
-                );
-                pools.push((labels, counts));
-            }
-        }
+        pools.extend(measure_address_pools(name, spec, &used_ips));
     }
 
     let name = "netpipe_network_addresses";
     let help = "Number of addresses that a network has for containers.";
-    text.write_metric_family(MetricKind::Gauge, name, help, &pools, |(size, _)| {
-        Some(*size)
+    text.write_metric_family(MetricKind::Gauge, name, help, &pools, |pool| {
+        Some(pool.size)
     });
     let name = "netpipe_network_addresses_free";
     let help = "Number of a network's addresses that are still free.";
-    text.write_metric_family(MetricKind::Gauge, name, help, &pools, |(_, free)| {
-        Some(*free)
+    text.write_metric_family(MetricKind::Gauge, name, help, &pools, |pool| {
+        Some(pool.free)
     });
     Ok(())
 }
 
-/// Counts the addresses of one family that a network can still allocate: those in its allocatable
-/// ranges that are not excluded, not a gateway and not in `used_ips`. The result is a float,
-/// because the count for IPv6 can overflow an integer.
-fn count_free_addresses(spec: &NetworkSpec, used_ips: &[IpAddr], is_v4: bool) -> f64 {
-    let allocatable = allocatable_ranges(spec, is_v4);
-    let excluded = merge_overlapping_ranges(
-        spec.exclude
+/// Returns whether the store is reachable, or a cache has its records. Otherwise only the local copy
+/// is available, which has just this host's addresses.
+fn knows_addresses_of_all_hosts(ctx: &Context) -> bool {
+    let cache = ctx.records.config().cache.as_ref();
+    !ctx.records.is_offline() || cache.is_some_and(|cache| cache.has_initial_list())
+}
+
+/// Returns the pool of each address family in which the network has a subnet, with its labels.
+fn measure_address_pools(
+    name: &NetworkName,
+    spec: &NetworkSpec,
+    used_ips: &[IpAddr],
+) -> Vec<(MetricLabels, AddressPool)> {
+    let tenant = spec.tenant.as_ref().map_or("", TenantName::as_str);
+    let nothing_used = [];
+
+    let mut pools = Vec::new();
+    for (family_label, family) in [("ipv4", IpFamily::V4), ("ipv6", IpFamily::V6)] {
+        if spec
+            .subnets
             .iter()
-            .filter(|range| range.first.is_ipv4() == is_v4)
-            .map(address_range_to_numeric),
-    );
-
-    // Start at 0.0: the sum of no floats is -0.0, which would be printed as "-0".
-    let total = allocatable
-        .iter()
-        .fold(0.0, |sum, range| sum + range.size());
-    let mut excluded_count = 0.0;
-    for range in &allocatable {
-        for exclusion in &excluded {
-            excluded_count += range.intersect(exclusion).size();
+            .any(|subnet| IpFamily::from_ip(subnet.ip()) == family)
+        {
+            let labels = MetricLabels::from_pairs(&[
+                ("network", name.as_str()),
+                ("family", family_label),
+                ("tenant", tenant),
+            ]);
+            let pool = AddressPool {
+                size: count_free_addresses(spec, &nothing_used, family),
+                free: count_free_addresses(spec, used_ips, family),
+            };
+            pools.push((labels, pool));
         }
     }
-
-    // Count each used address once, and only if it could be allocated.
-    let contains = |ranges: &[NumericIpRange], ip: u128| {
-        ranges
-            .iter()
-            .any(|range| (range.first..=range.last).contains(&ip))
-    };
-    let mut used: Vec<u128> = used_ips
-        .iter()
-        .chain(&spec.gateways)
-        .filter(|ip| ip.is_ipv4() == is_v4)
-        .map(|ip| ip_to_u128(*ip))
-        .collect();
-    used.sort_unstable();
-    used.dedup();
-    used.retain(|ip| contains(&allocatable, *ip) && !contains(&excluded, *ip));
-
-    (total - excluded_count - used.len() as f64).max(0.0)
-}
-
-/// The first and last address of a range, as numbers. The range is empty if `first > last`.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct NumericIpRange {
-    first: u128,
-    last: u128,
-}
-
-impl NumericIpRange {
-    fn size(&self) -> f64 {
-        if self.first <= self.last {
-            (self.last - self.first) as f64 + 1.0
-        } else {
-            0.0
-        }
-    }
-
-    fn intersect(&self, other: &Self) -> Self {
-        Self {
-            first: self.first.max(other.first),
-            last: self.last.min(other.last),
-        }
-    }
-}
-
-/// Returns the disjoint ranges from which a network allocates addresses: each subnet's configured
-/// ranges, or the whole subnet if it has none.
-fn allocatable_ranges(spec: &NetworkSpec, is_v4: bool) -> Vec<NumericIpRange> {
-    let subnets = spec
-        .subnets
-        .iter()
-        .filter(|subnet| subnet.is_ipv4() == is_v4);
-    merge_overlapping_ranges(subnets.flat_map(|subnet| {
-        let first = ip_to_u128(subnet.network());
-        let last = ip_to_u128(subnet.broadcast());
-        // Exclude IPv4's network and broadcast addresses, which a /31 or /32 does not have.
-        let usable = if is_v4 && subnet.prefix() < 31 {
-            NumericIpRange {
-                first: first + 1,
-                last: last - 1,
-            }
-        } else {
-            NumericIpRange { first, last }
-        };
-
-        let ranges: Vec<NumericIpRange> = spec
-            .ranges
-            .iter()
-            .filter(|range| subnet.contains(range.first))
-            .map(address_range_to_numeric)
-            .map(|range| range.intersect(&usable))
-            .collect();
-        if ranges.is_empty() {
-            vec![usable]
-        } else {
-            ranges
-        }
-    }))
-}
-
-fn merge_overlapping_ranges(spans: impl Iterator<Item = NumericIpRange>) -> Vec<NumericIpRange> {
-    let mut ranges: Vec<NumericIpRange> = spans.collect();
-    ranges.sort_unstable();
-
-    let mut merged: Vec<NumericIpRange> = Vec::new();
-    for range in ranges {
-        match merged.last_mut() {
-            Some(previous) if range.first <= previous.last => {
-                previous.last = previous.last.max(range.last);
-            }
-            _ => merged.push(range),
-        }
-    }
-    merged
-}
-
-fn ip_to_u128(ip: IpAddr) -> u128 {
-    match ip {
-        IpAddr::V4(ip) => u32::from(ip).into(),
-        IpAddr::V6(ip) => ip.into(),
-    }
-}
-
-fn address_range_to_numeric(range: &AddressRange) -> NumericIpRange {
-    NumericIpRange {
-        first: ip_to_u128(range.first),
-        last: ip_to_u128(range.last),
-    }
+    pools
 }
 
 fn append_tunnel_up_metric(ctx: &Context, text: &mut MetricsTextBuilder) -> Result<()> {
@@ -303,25 +203,26 @@ fn append_tunnel_up_metric(ctx: &Context, text: &mut MetricsTextBuilder) -> Resu
         .filter(|record| !record.ovs)
     {
         // A tunnel can consist of several links, and is up only if all of them are.
-        let mut up = true;
+        let mut down_count = 0;
         for link_record in record.per_link_records() {
             let link = links::find(&mut ctx.open_host_netlink()?, &link_record.name)?;
             let is_link_up =
                 link.is_some_and(|link| link.up && link.alias == Some(link_record.owner_mark()));
             if !is_link_up {
-                up = false;
+                down_count += 1;
             }
         }
         text.write_sample(
             name,
             &MetricLabels::from_pairs(&[("tunnel", record.name.as_str())]),
-            u8::from(up),
+            u8::from(down_count == 0),
         );
     }
     Ok(())
 }
 
-/// A metric's unit, the start of its help text, and a function that extracts its value.
+/// A metric's unit, the start of its help text, and a function that extracts its value. The help
+/// text continues with "that a container's interface received" or "sent".
 type TrafficMetricDef = (&'static str, &'static str, fn(&OneWayTrafficStats) -> u64);
 
 const TRAFFIC_METRICS: [TrafficMetricDef; 4] = [
@@ -423,44 +324,5 @@ fn append_store_metrics(ctx: &Context, text: &mut MetricsTextBuilder) {
     if let Ok(file) = fs::metadata(ctx.state_dir.join(STORE_FILE_NAME)) {
         let name = "netpipe_store_bytes";
         text.write_gauge(name, "Size of this host's own store.", file.len());
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::count_free_addresses;
-    use netpipe_spec::NetworkSpec;
-
-    #[test]
-    fn what_is_left_is_counted() {
-        let range = |text: &str| text.parse().unwrap();
-        let mut spec = NetworkSpec {
-            subnets: vec!["10.0.0.0/24".parse().unwrap()],
-            gateways: vec!["10.0.0.1".parse().unwrap()],
-            ..NetworkSpec::default()
-        };
-        let taken = ["10.0.0.5".parse().unwrap(), "10.0.0.1".parse().unwrap()];
-
-        assert_eq!(count_free_addresses(&spec, &[], true).to_string(), "253");
-        assert_eq!(
-            count_free_addresses(&spec, &taken[..1], true).to_string(),
-            "252"
-        );
-
-        spec.ranges = vec![range("10.0.0.10-10.0.0.19")];
-        spec.exclude = vec![range("10.0.0.12")];
-        assert_eq!(count_free_addresses(&spec, &taken, true).to_string(), "9");
-
-        // Overlapping ranges count an address once; a subnet without a range counts in full.
-        spec.ranges.push(range("10.0.0.15-10.0.0.24"));
-        spec.subnets.push("10.0.1.0/24".parse().unwrap());
-        assert_eq!(count_free_addresses(&spec, &taken, true).to_string(), "268");
-
-        spec = NetworkSpec {
-            subnets: vec!["fd00::/64".parse().unwrap()],
-            ..NetworkSpec::default()
-        };
-        assert!(count_free_addresses(&spec, &[], false) > 1e19);
-        assert_eq!(count_free_addresses(&spec, &[], true).to_string(), "0");
     }
 }

@@ -1,6 +1,9 @@
 //! The services of all tenants, as this host sees them. A service is a load-balanced name and
 //! address for containers, which are called its backends. The field names of the views are the keys
 //! of `--json`.
+//!
+//! The mesh is what this host knows about the other hosts' containers and services. The agent saves
+//! it in a file, for use during an outage of the store.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -82,27 +85,7 @@ impl AllServicesStatus {
     pub fn read(ctx: &Context) -> Result<Self> {
         let catalog = ServiceCatalog::read(ctx.records.kv()?)?;
         let unreachable = unreachable_hosts::read_from_state_file(&ctx.state_dir);
-        let backends = catalog
-            .services
-            .values()
-            .flat_map(|service| &service.backends);
-        let mut states = BTreeMap::new();
-        let mut local_backends = Vec::new();
-        for record in backends {
-            let state = catalog.backend_state(record, &unreachable);
-            let is_new = states.insert(record.owner.clone(), state).is_none();
-            if is_new && record.owner.host == ctx.host && !record.is_unfinished() {
-                local_backends.push(record.clone());
-            }
-        }
-
-        // Mark a local backend as stopped if its link is missing. Without an agent, or after a
-        // reboot, the records still list containers that no longer exist.
-        for attachment in list::read_attachment_link_states(ctx, local_backends)? {
-            if attachment.kernel == KernelLinkState::Missing {
-                states.insert(attachment.record.owner, BackendState::Stopped);
-            }
-        }
+        let states = read_backend_states(ctx, &catalog, &unreachable)?;
 
         let views = catalog
             .services
@@ -147,6 +130,7 @@ impl AllServicesStatus {
             };
 
             for service in &mut self.all {
+                // `backend.services` has the addresses of the backend's services.
                 let is_backed = service.tenant == backend.tenant
                     && service
                         .address
@@ -178,32 +162,30 @@ impl AllServicesStatus {
         let bare_name: ServiceName = name.split('.').next().unwrap_or(name).parse()?;
         let services = &mut self.all;
         services.retain(|service| tenant.is_none_or(|tenant| service.tenant == *tenant));
+        // Choose the hint now, while the services with other names are still there.
         let names = services.iter().map(|service| service.name.as_str());
         let hint = match find_similar_name(bare_name.as_str(), names) {
-            Some(name) => format!("did you mean `{name}`?"),
+            Some(similar) => format!("did you mean `{similar}`?"),
             None => "see all services: netpipe service list".to_owned(),
         };
-
         services.retain(|service| service.matches_name(name));
-        match (&services[..], tenant) {
-            ([_], _) => Ok(()),
-            ([], None) => {
-                Err(Error::not_found(format!("no tenant has a service `{name}`")).with_hint(hint))
-            }
-            ([], Some(tenant)) => Err(Error::not_found(format!(
-                "tenant `{tenant}` has no service `{name}`"
-            ))
-            .with_hint(hint)),
-            ([first, ..], _) => {
-                let tenants =
-                    netpipe_spec::join_with_commas(services.iter().map(|service| &service.tenant));
-                let message = format!("several tenants have a service `{name}`: {tenants}");
-                let tenant = &first.tenant;
-                let hint =
-                    format!("choose one: netpipe service show {bare_name} --tenant {tenant}");
-                Err(Error::usage(message).with_hint(hint))
-            }
+
+        let Some(first) = services.first() else {
+            let message = match tenant {
+                Some(tenant) => format!("tenant `{tenant}` has no service `{name}`"),
+                None => format!("no tenant has a service `{name}`"),
+            };
+            return Err(Error::not_found(message).with_hint(hint));
+        };
+        if services.len() > 1 {
+            let tenants =
+                netpipe_spec::join_with_commas(services.iter().map(|service| &service.tenant));
+            let message = format!("several tenants have a service `{name}`: {tenants}");
+            let tenant = &first.tenant;
+            let hint = format!("choose one: netpipe service show {bare_name} --tenant {tenant}");
+            return Err(Error::usage(message).with_hint(hint));
         }
+        Ok(())
     }
 
     /// Counts the connections of this host's backends.
@@ -219,11 +201,13 @@ impl AllServicesStatus {
         let backends = self.all.iter().flat_map(|service| &service.backends);
         let mut hosts = BTreeSet::from_iter(backends.map(|backend| backend.host.clone()));
         let mut ports = self.all.iter().flat_map(|service| &service.ports);
-        if ports.any(|port| port.fabric) {
+        let is_any_port_on_all_hosts = ports.any(|port| port.fabric);
+        if is_any_port_on_all_hosts {
             hosts.extend(host::list_running_agents(ctx.records.kv()?)?.into_keys());
             hosts.insert(ctx.host.clone());
         }
 
+        // The query `Services` only counts connections, and closes none.
         let mut reports = ask_hosts_to_count_or_close_flows(ctx, HostQueryKind::Services, &hosts)?;
         for host in hosts {
             match reports.remove(&host) {
@@ -246,6 +230,8 @@ impl AllServicesStatus {
             .connections
             .retain(|counts| counts.owner.host == host);
         self.set_connection_counts(&report.connections);
+        // A conflict is open if the service had the port first and keeps it, which does not affect
+        // the service.
         for conflict in report
             .conflicts
             .into_iter()
@@ -279,46 +265,67 @@ impl AllServicesStatus {
     }
 }
 
+/// Returns the state of each attachment that is a backend of some service in `catalog`.
+fn read_backend_states(
+    ctx: &Context,
+    catalog: &ServiceCatalog,
+    unreachable_hosts: &BTreeSet<String>,
+) -> Result<BTreeMap<AttachmentId, BackendState>> {
+    let mut states = BTreeMap::new();
+    let mut local_backends = Vec::new();
+    for record in catalog
+        .services
+        .values()
+        .flat_map(|service| &service.backends)
+    {
+        let state = catalog.backend_state(record, unreachable_hosts);
+        // An attachment can be a backend of several services.
+        let is_first_occurrence = states.insert(record.owner.clone(), state).is_none();
+        // A link that a command is still adding or removing may be missing for that reason.
+        let should_have_local_link = record.owner.host == ctx.host && !record.is_unfinished();
+        if is_first_occurrence && should_have_local_link {
+            local_backends.push(record.clone());
+        }
+    }
+
+    // Mark a local backend as stopped if its link is missing. Without an agent, or after a reboot,
+    // the records still list containers that no longer exist.
+    for attachment in list::read_attachment_link_states(ctx, local_backends)? {
+        if attachment.kernel == KernelLinkState::Missing {
+            states.insert(attachment.record.owner, BackendState::Stopped);
+        }
+    }
+    Ok(states)
+}
+
+/// Returns the addresses of the service `name`, IPv4 first. Without a record of the service, takes
+/// them from a backend's record.
+fn sorted_service_addresses(name: &ServiceName, entry: &ServiceWithBackends) -> Vec<IpAddr> {
+    let mut addresses = if let Some(record) = &entry.record {
+        record.addresses.clone()
+    } else if let Some(backend) = entry.backends.first()
+        && let Some(service) = backend.services().find(|service| service.name == *name)
+    {
+        service.addresses.clone()
+    } else {
+        Vec::new()
+    };
+    addresses.sort_unstable();
+    addresses
+}
+
 impl ServiceView {
     fn new(
         (tenant, name): ServiceId,
         entry: ServiceWithBackends,
         states: &BTreeMap<AttachmentId, BackendState>,
     ) -> Self {
-        // Without a record of the service, take its addresses from a backend's record.
-        let addresses_in_backend = entry
+        let addresses = sorted_service_addresses(&name, &entry);
+        let backends: Vec<_> = entry
             .backends
-            .first()
-            .and_then(|record| record.services().find(|service| service.name == name))
-            .map(|service| &service.addresses);
-        let recorded = entry.record.as_ref().map(|record| &record.addresses);
-        let mut addresses = recorded
-            .or(addresses_in_backend)
-            .cloned()
-            .unwrap_or_default();
-        addresses.sort_unstable();
-
-        let to_backend_view = |record: AttachmentRecord| BackendView {
-            target: record.owner.target.to_string(),
-            host: record.owner.host.clone(),
-            addresses: record
-                .static_and_leased_addresses()
-                .iter()
-                .map(|address| address.ip())
-                .collect(),
-            state: states
-                .get(&record.owner)
-                .copied()
-                .unwrap_or(BackendState::Stopped),
-            connections: None,
-            ports: if record.published_ports_service() == Some(&name) {
-                record.publish.clone()
-            } else {
-                Vec::new()
-            },
-            owner: record.owner,
-        };
-        let backends = Vec::from_iter(entry.backends.into_iter().map(to_backend_view));
+            .into_iter()
+            .map(|record| BackendView::new(record, &name, states))
+            .collect();
 
         let mut ports = Vec::new();
         for port in backends.iter().flat_map(|backend| &backend.ports) {
@@ -368,6 +375,35 @@ impl ServiceView {
 }
 
 impl BackendView {
+    fn new(
+        record: AttachmentRecord,
+        service: &ServiceName,
+        states: &BTreeMap<AttachmentId, BackendState>,
+    ) -> Self {
+        let addresses = record
+            .static_and_leased_addresses()
+            .iter()
+            .map(|address| address.ip())
+            .collect();
+        let lists_ports_here = record.published_ports_service() == Some(service);
+        Self {
+            target: record.owner.target.to_string(),
+            host: record.owner.host.clone(),
+            addresses,
+            state: states
+                .get(&record.owner)
+                .copied()
+                .unwrap_or(BackendState::Stopped),
+            connections: None,
+            ports: if lists_ports_here {
+                record.publish.clone()
+            } else {
+                Vec::new()
+            },
+            owner: record.owner,
+        }
+    }
+
     pub fn is_healthy(&self) -> bool {
         self.state == BackendState::Healthy
     }

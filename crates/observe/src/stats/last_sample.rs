@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use nix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 
-use super::counter_sources::{ContainerCounterSample, CounterSnapshot};
 use super::host::HostCounterSample;
+use super::snapshot::{ContainerCounterSample, CounterSnapshot};
 use crate::cache_file;
 use netpipe_context::Context;
 use netpipe_sys::cgroup_stats::{CgroupUsage, DiskIoBytes};

@@ -1,4 +1,11 @@
 //! Finds the access lists on a path, and their verdicts on the traced connection and on its probes.
+//! Start reading at `find_access_lists_on_path`.
+//!
+//! An access list is a container's inbound (`in`) or outbound (`out`) firewall rules. A list with
+//! `watch` logs the traffic that it does not allow, instead of blocking it. A container without a
+//! list of its own has its network's default, and a list from its image can only narrow that
+//! default. The outer address of a published port is the host's, and the inner address is the
+//! container's.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -18,11 +25,14 @@ use netpipe_context::Context;
 use netpipe_dns::lookup_report;
 use netpipe_host::dns::server::is_dns_enabled_on_host;
 use netpipe_plan::router::names;
+use netpipe_registry::fabric::{FabricHosts, VtepRecord};
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::access::{
     IMAGE_LABEL_NARROWS_HINT, OutboundPeer, PortRange, TrafficProtocolPort,
 };
-use netpipe_spec::{AccessLists, DnsAlias, PortProtocol, escape_and_truncate, join_with_commas};
+use netpipe_spec::{
+    AccessLists, DnsAlias, PortProtocol, TenantName, escape_and_truncate, join_with_commas,
+};
 use netpipe_sys::firewall::IpFamily;
 use netpipe_sys::reachability;
 use netpipe_tenants::access::desired::{
@@ -44,264 +54,6 @@ pub struct MissingAccessEntry {
     pub state: AccessVerdict,
     /// The entry that would allow the connection.
     pub entry: String,
-}
-
-/// A container whose access list applies to the connection, with the addresses and traffic as that
-/// list sees them.
-struct AccessListCheck<'a> {
-    attachment: &'a AttachmentWithAccessLists,
-    peer: FlowClientOrDestination,
-    source_and_destination: (IpAddr, IpAddr),
-    traffic: TrafficProtocolPort,
-}
-
-impl AccessListCheck<'_> {
-    fn verdict(&self) -> AccessVerdict {
-        self.attachment.verdict_for(&self.peer, self.traffic)
-    }
-
-    /// Names the list for messages, and says if it is the network's default or was narrowed by the
-    /// image's labels.
-    fn describe_list(&self) -> String {
-        let attachment = self.attachment;
-        let direction = self.peer.direction();
-        let record = &attachment.record;
-        let inbound = attachment.inbound.clone();
-        let outbound = attachment.outbound.clone();
-        let own_lists = record.own_access_lists().text_by_direction();
-        let effective_lists = AccessLists { inbound, outbound }.text_by_direction();
-        let (has_own_list, is_own_list_effective) = match direction {
-            AccessDirection::In => (record.inbound.is_some(), own_lists[0] == effective_lists[0]),
-            AccessDirection::Out => (
-                record.outbound.is_some(),
-                own_lists[1] == effective_lists[1],
-            ),
-        };
-
-        let origin = match &record.network {
-            Some(_) if !is_own_list_effective && has_own_list => {
-                Some(format!(" ({IMAGE_LABEL_NARROWS_HINT})"))
-            }
-            Some(name) if !is_own_list_effective => {
-                Some(format!(" (the default of network `{name}`)"))
-            }
-            _ => None,
-        };
-        format!(
-            "the list `{}` of `{}` on host `{}`{}",
-            direction.as_str(),
-            attachment.label,
-            escape_and_truncate(attachment.host()),
-            origin.unwrap_or_default()
-        )
-    }
-
-    fn describe_peer(&self) -> String {
-        match &self.peer {
-            FlowClientOrDestination::Client(client) => {
-                format!("from `{}`", client.preferred_source())
-            }
-            FlowClientOrDestination::Destination(to) => {
-                format!("to `{}`", join_with_commas(to.preferred_destinations()))
-            }
-        }
-    }
-
-    fn missing_entry_message(&self) -> String {
-        let traffic = match self.traffic {
-            TrafficProtocolPort::Ping => "pings".to_owned(),
-            port => format!("port {port}"),
-        };
-        let list = self.describe_list();
-        let peer = self.describe_peer();
-        format!("{list} has no entry for {traffic} {peer}")
-    }
-
-    /// Returns the ports that the list's entries allow for the peer, or `None` if an entry allows
-    /// all ports.
-    fn ports_allowed_for_peer(&self) -> Option<Vec<PortRange>> {
-        match &self.peer {
-            FlowClientOrDestination::Client(client) => {
-                let entries = self.attachment.inbound.as_ref()?.entries_for_client(client);
-                let ports_per_entry =
-                    entries.map(|entry| (!entry.ports.is_empty()).then(|| entry.ports.clone()));
-                Some(ports_per_entry.collect::<Option<Vec<_>>>()?.concat())
-            }
-            FlowClientOrDestination::Destination(to) => {
-                let entries = self
-                    .attachment
-                    .outbound
-                    .as_ref()?
-                    .entries_for_destination(to);
-                entries.map(|entry| entry.ports).collect()
-            }
-        }
-    }
-
-    /// Returns whether this is an outbound list with DNS names. For such a list, the kernel also
-    /// allows the addresses that the names have resolved to, which the records do not show.
-    fn has_dns_names(&self) -> bool {
-        let mut domains = self
-            .attachment
-            .outbound
-            .iter()
-            .flat_map(|list| list.domains());
-        self.peer.direction() == AccessDirection::Out && domains.next().is_some()
-    }
-
-    /// Returns a note about an effect of the access list that the result of the probes does not
-    /// show. `has_passed` says whether the probes reached the destination.
-    fn explanatory_note(&self, has_passed: bool) -> Option<String> {
-        let list = self.describe_list();
-        let peer = self.describe_peer();
-        let is_named =
-            matches!(&self.peer, FlowClientOrDestination::Destination(to) if !to.names.is_empty());
-        let ports = self
-            .ports_allowed_for_peer()
-            .filter(|ports| !ports.is_empty());
-
-        match self.verdict() {
-            AccessVerdict::Watched => Some(format!(
-                "{}, and only `watch` lets that pass; the entry would be `{}`",
-                self.missing_entry_message(),
-                self.peer.format_allow_entry(self.traffic)
-            )),
-            AccessVerdict::Denied if has_passed && !self.has_dns_names() => Some(format!(
-                "{}, but the packets have passed; on that host, run: netpipe check --repair",
-                self.missing_entry_message()
-            )),
-            _ if self.traffic == TrafficProtocolPort::Ping => ports.map(|ports| {
-                let ports = join_with_commas(ports);
-                format!("only pings were sent; {list} has only these ports {peer}: {ports}")
-            }),
-            AccessVerdict::Allowed if is_named => {
-                let is_refused = self
-                    .attachment
-                    .verdict_for(&self.peer, TrafficProtocolPort::Lookup)
-                    == AccessVerdict::Denied;
-                is_refused.then(|| format!("{list} allows the address, but not the name"))
-            }
-            _ => None,
-        }
-    }
-
-    /// Returns an entry for each probe that this access list will log, so that `netpipe denied` can
-    /// recognise the probes. Pings are included in addition to the traced traffic, unless an access
-    /// list denies the path (`is_denied`).
-    fn probe_log_entries(&self, is_denied: bool) -> Vec<SentTraceProbe> {
-        let pings = (!is_denied && self.traffic != TrafficProtocolPort::Ping)
-            .then_some(TrafficProtocolPort::Ping);
-        let to_log_entry = |traffic: TrafficProtocolPort| {
-            let packets = match (self.attachment.verdict_for(&self.peer, traffic), traffic) {
-                (AccessVerdict::Allowed, _) => return None,
-                (AccessVerdict::Watched, TrafficProtocolPort::Ping) => {
-                    2 * reachability::ECHO_ATTEMPTS
-                }
-                (AccessVerdict::Watched, _) => MAX_TCP_PROBE_PACKETS,
-                (AccessVerdict::Denied, TrafficProtocolPort::Ping) => reachability::ECHO_ATTEMPTS,
-                // Only one packet is logged, because the router rejects an outbound connection at
-                // once and the client does not retry.
-                (AccessVerdict::Denied, _) if self.peer.direction() == AccessDirection::Out => 1,
-                (AccessVerdict::Denied, _) => reachability::TCP_PROBE_SYN_COUNT,
-            };
-            Some(SentTraceProbe {
-                tenant: self.attachment.tenant.clone(),
-                from: self.source_and_destination.0,
-                to: self.source_and_destination.1,
-                traffic,
-                packets,
-                at: unix_now_secs(),
-            })
-        };
-
-        [self.traffic]
-            .into_iter()
-            .chain(pings)
-            .filter_map(to_log_entry)
-            .collect()
-    }
-}
-
-/// The access lists on a path, in order. A path has two lists if it leaves a tenant and enters a
-/// published port.
-#[derive(Default)]
-pub(super) struct AccessListsOnPath<'a>(Vec<AccessListCheck<'a>>);
-
-impl<'a> AccessListsOnPath<'a> {
-    fn first_with_verdict(&self, state: AccessVerdict) -> Option<&AccessListCheck<'a>> {
-        self.0.iter().find(|check| check.verdict() == state)
-    }
-
-    pub fn first_denial(&self) -> Option<Blockage> {
-        let check = self.first_with_verdict(AccessVerdict::Denied)?;
-        let entry = check.peer.format_allow_entry(check.traffic);
-        let hint = format!("to allow that, add this entry to the list: {entry}");
-        let at = format!("router of {}", check.attachment.tenant);
-        Some(Blockage::new(at, check.missing_entry_message(), hint).without_drift_repair_hint())
-    }
-
-    /// Returns whether all access lists on the path let pings pass. For example, an outbound entry
-    /// that names a port does not allow pings.
-    pub fn allow_pings(&self) -> bool {
-        let denies = |check: &AccessListCheck<'_>| {
-            check
-                .attachment
-                .verdict_for(&check.peer, TrafficProtocolPort::Ping)
-                == AccessVerdict::Denied
-        };
-        !self.0.iter().any(denies)
-    }
-
-    /// Returns the access list entry that would have to be added to allow the connection. The first
-    /// list that denied the connection is used, or else the first list that only logged it because
-    /// of `watch`. If the probes got through (`has_passed`), only lists with `watch` are
-    /// considered.
-    pub fn find_missing_entry(&self, has_passed: bool) -> Option<MissingAccessEntry> {
-        let denying = if has_passed {
-            None
-        } else {
-            self.first_with_verdict(AccessVerdict::Denied)
-        };
-        let check = denying.or_else(|| self.first_with_verdict(AccessVerdict::Watched))?;
-        Some(MissingAccessEntry {
-            list: check.peer.direction(),
-            of: check.attachment.label.clone(),
-            host: check.attachment.host().to_owned(),
-            state: check.verdict(),
-            entry: check.peer.format_allow_entry(check.traffic),
-        })
-    }
-
-    pub fn explanatory_notes(&self, ctx: &Context, has_passed: bool) -> Vec<String> {
-        let mut notes = Vec::from_iter(
-            self.0
-                .iter()
-                .filter_map(|check| check.explanatory_note(has_passed)),
-        );
-        if !has_passed
-            && self.0.iter().any(AccessListCheck::has_dns_names)
-            && !is_dns_enabled_on_host(ctx)
-        {
-            notes.push(
-                "netpipe's DNS is off, so the DNS names in a list `out` allow no address".into(),
-            );
-        }
-        notes
-    }
-
-    /// Logs the probes, so that `netpipe denied` can distinguish them from the containers' own
-    /// traffic.
-    pub fn append_to_probe_log(&self, topology: &HostTopology<'_>) {
-        let mut probes = Vec::new();
-        let is_denied = self.first_with_verdict(AccessVerdict::Denied).is_some();
-        for check in &self.0 {
-            probes.extend(check.probe_log_entries(is_denied));
-            if check.verdict() == AccessVerdict::Denied {
-                break;
-            }
-        }
-        probe_log::append_sent_trace_probes(topology.ctx, probes);
-    }
 }
 
 impl<'a> PathWalker<'a> {
@@ -333,59 +85,73 @@ impl<'a> PathWalker<'a> {
         let new_check = |attachment: &'a AttachmentWithAccessLists, peer| AccessListCheck {
             attachment,
             peer,
-            source_and_destination: (source, ip),
+            source,
+            destination: ip,
             traffic,
         };
 
         let mut checks = Vec::new();
         let lan = access::read_host_lan_addresses_by_netlink().unwrap_or_default();
-        if let Some(tenant) = self
-            .source_attachment_via_router(&egress)
-            .map(|source_attachment| source_attachment.tenant)
-        {
+        if let Some(source_attachment) = self.source_attachment_via_router(&egress) {
+            let tenant = source_attachment.tenant;
+
             // Within a tenant, only the destination's inbound list applies.
             if topology
                 .managed_networks
                 .find_by_address(tenant, ip)
                 .is_some()
             {
-                let destination = attachments
-                    .find_by_address(tenant, ip)
-                    .filter(|_| source != ip);
-                checks.extend(destination.map(|attachment| {
-                    new_check(attachment, attachments.client_by_address(tenant, source))
-                }));
-                return AccessListsOnPath(checks);
+                if source != ip
+                    && let Some(destination) = attachments.find_by_address(tenant, ip)
+                {
+                    checks.push(new_check(
+                        destination,
+                        attachments.client_by_address(tenant, source),
+                    ));
+                }
+                return AccessListsOnPath { checks };
             }
 
             // Traffic that leaves the tenant passes the source's outbound list.
-            let resolved_names = || {
-                let names = lookup_report::query_resolved_and_refused_names(&self.ctx.state_dir)
-                    .into_iter()
-                    .find(|lookups| lookups.tenant == *tenant && lookups.clients.contains(&source))
-                    .and_then(|mut lookups| lookups.resolved.remove(&ip));
-                Vec::from_iter(names.unwrap_or_default())
-            };
-            let to = FlowClientOrDestination::Destination(OutboundPeer {
+            let peer = OutboundPeer {
                 address: Some(ip),
-                names: dns_name
-                    .and_then(normalize_dns_name)
-                    .map_or_else(resolved_names, |dns_name| vec![dns_name]),
+                names: self.list_destination_names(dns_name, tenant, source),
                 is_lan: lan.contains(ip),
-            });
-            checks.extend(
-                attachments
-                    .find_by_address(tenant, source)
-                    .map(|attachment| new_check(attachment, to)),
-            );
+            };
+            if let Some(attachment) = attachments.find_by_address(tenant, source) {
+                checks.push(new_check(
+                    attachment,
+                    FlowClientOrDestination::Destination(peer),
+                ));
+            }
         }
 
         // A published port adds the inbound list of the container behind the port.
-        checks.extend(match published {
-            Some((record, inner)) => self.find_list_behind_local_port(record, source, inner, &lan),
-            None => port.and_then(|port| self.find_list_behind_remote_port(port)),
-        });
-        AccessListsOnPath(checks)
+        if let Some((record, inner)) = published {
+            checks.extend(self.find_list_behind_local_port(record, source, inner, &lan));
+        } else if let Some(port) = port {
+            checks.extend(self.find_list_behind_remote_port(port));
+        }
+        AccessListsOnPath { checks }
+    }
+
+    /// Returns the names by which an outbound list can match the destination: the traced `dns_name`, or
+    /// else the names that the container with the address `source` has resolved to the destination.
+    fn list_destination_names(
+        &self,
+        dns_name: Option<&str>,
+        tenant: &TenantName,
+        source: IpAddr,
+    ) -> Vec<DnsAlias> {
+        if let Some(name) = dns_name.and_then(normalize_dns_name) {
+            return vec![name];
+        }
+        for mut lookups in lookup_report::query_resolved_and_refused_names(&self.ctx.state_dir) {
+            if lookups.tenant == *tenant && lookups.clients.contains(&source) {
+                return Vec::from_iter(lookups.resolved.remove(&self.address).unwrap_or_default());
+            }
+        }
+        Vec::new()
     }
 
     /// Finds the inbound list behind a published port of this host. `inner` is the container's
@@ -423,35 +189,340 @@ impl<'a> PathWalker<'a> {
     fn find_list_behind_remote_port(&self, port: u16) -> Option<AccessListCheck<'a>> {
         let topology = self.topology;
         let ip = self.address;
-        self.ctx.fabric_overlay()?;
-        let mut hosts = mesh::read_fabric_hosts(self.ctx).ok()?.0.into_iter();
-        let (host, (_, vtep)) = hosts.find(|(name, (_, vtep))| {
-            *name != self.ctx.host && (vtep.address == ip || vtep.addresses.contains(&ip))
-        })?;
-
+        let (host, tunnel_endpoint) = self.find_other_fabric_host_at_destination()?;
         let client = topology
             .host
             .look_up_route(ip, None, topology)
             .ok()?
             .source?;
-        let mut attachments = topology
-            .tenant_attachments
-            .all
-            .iter()
-            .filter(|attachment| attachment.host() == host);
+
         let outer = SocketAddr::new(ip, port);
-        let (attachment, inner) = attachments.find_map(|attachment| {
-            Some((
-                attachment,
-                attachment_dnat_address(&attachment.record, outer)?,
+        for attachment in &topology.tenant_attachments.all {
+            if attachment.host() == host
+                && let Some(inner) = attachment_dnat_address(&attachment.record, outer)
+            {
+                let lan = HostLanAddresses::new(tunnel_endpoint.subnets);
+                return Some(build_published_port_check(attachment, client, inner, &lan));
+            }
+        }
+        None
+    }
+
+    /// Returns the name and the record of the other host of the fabric that has the destination address.
+    fn find_other_fabric_host_at_destination(&self) -> Option<(String, VtepRecord)> {
+        let is_in_fabric = self.ctx.fabric_overlay().is_some();
+        if !is_in_fabric {
+            return None;
+        }
+
+        let FabricHosts(hosts) = mesh::read_fabric_hosts(self.ctx).ok()?;
+        for (name, (_, tunnel_endpoint)) in hosts {
+            let has_address = tunnel_endpoint.address == self.address
+                || tunnel_endpoint.addresses.contains(&self.address);
+            if name != self.ctx.host && has_address {
+                return Some((name, tunnel_endpoint));
+            }
+        }
+        None
+    }
+}
+
+/// A container whose access list applies to the connection, with the addresses and traffic as that
+/// list sees them.
+struct AccessListCheck<'a> {
+    attachment: &'a AttachmentWithAccessLists,
+    peer: FlowClientOrDestination,
+    source: IpAddr,
+    destination: IpAddr,
+    traffic: TrafficProtocolPort,
+}
+
+impl AccessListCheck<'_> {
+    fn verdict(&self) -> AccessVerdict {
+        self.attachment.verdict_for(&self.peer, self.traffic)
+    }
+
+    /// Names the list for messages, and says if it is the network's default or was narrowed by the
+    /// image's labels.
+    fn describe_list(&self) -> String {
+        let attachment = self.attachment;
+        let origin = self.describe_list_origin();
+        format!(
+            "the list `{}` of `{}` on host `{}`{}",
+            self.peer.direction().as_str(),
+            attachment.label,
+            escape_and_truncate(attachment.host()),
+            origin.unwrap_or_default()
+        )
+    }
+
+    /// Returns a remark if the effective list differs from the container's own list.
+    fn describe_list_origin(&self) -> Option<String> {
+        let attachment = self.attachment;
+        let name = attachment.record.network.as_ref()?;
+        let direction = self.peer.direction();
+        let effective_lists = AccessLists {
+            inbound: attachment.inbound.clone(),
+            outbound: attachment.outbound.clone(),
+        };
+        if list_text(&attachment.record.own_access_lists(), direction)
+            == list_text(&effective_lists, direction)
+        {
+            return None;
+        }
+
+        let has_own_list = match direction {
+            AccessDirection::In => attachment.record.inbound.is_some(),
+            AccessDirection::Out => attachment.record.outbound.is_some(),
+        };
+        Some(if has_own_list {
+            format!(" ({IMAGE_LABEL_NARROWS_HINT})")
+        } else {
+            format!(" (the default of network `{name}`)")
+        })
+    }
+
+    fn describe_peer(&self) -> String {
+        match &self.peer {
+            FlowClientOrDestination::Client(client) => {
+                format!("from `{}`", client.preferred_source())
+            }
+            FlowClientOrDestination::Destination(to) => {
+                format!("to `{}`", join_with_commas(to.preferred_destinations()))
+            }
+        }
+    }
+
+    fn missing_entry_message(&self) -> String {
+        let traffic = match self.traffic {
+            TrafficProtocolPort::Ping => "pings".to_owned(),
+            port => format!("port {port}"),
+        };
+        let list = self.describe_list();
+        let peer = self.describe_peer();
+        format!("{list} has no entry for {traffic} {peer}")
+    }
+
+    /// Returns the ports that the list's entries allow for the peer. Returns `None` if the ports are not
+    /// restricted, because there is no list or an entry allows all ports.
+    fn ports_allowed_for_peer(&self) -> Option<Vec<PortRange>> {
+        let mut ports = Vec::new();
+        match &self.peer {
+            FlowClientOrDestination::Client(client) => {
+                for entry in self.attachment.inbound.as_ref()?.entries_for_client(client) {
+                    if entry.ports.is_empty() {
+                        return None;
+                    }
+                    ports.extend_from_slice(&entry.ports);
+                }
+            }
+            FlowClientOrDestination::Destination(to) => {
+                for entry in self
+                    .attachment
+                    .outbound
+                    .as_ref()?
+                    .entries_for_destination(to)
+                {
+                    ports.push(entry.ports?);
+                }
+            }
+        }
+        Some(ports)
+    }
+
+    /// Returns whether this is an outbound list with DNS names. For such a list, the kernel also
+    /// allows the addresses that the names have resolved to, which the records do not show.
+    fn has_dns_names(&self) -> bool {
+        let mut domains = self
+            .attachment
+            .outbound
+            .iter()
+            .flat_map(|list| list.domains());
+        self.peer.direction() == AccessDirection::Out && domains.next().is_some()
+    }
+
+    /// Returns a note about an effect of the access list that the result of the probes does not
+    /// show. `has_passed` says whether the probes reached the destination.
+    fn explanatory_note(&self, has_passed: bool) -> Option<String> {
+        let verdict = self.verdict();
+        if verdict == AccessVerdict::Watched {
+            Some(format!(
+                "{}, and only `watch` lets that pass; the entry would be `{}`",
+                self.missing_entry_message(),
+                self.peer.format_allow_entry(self.traffic)
             ))
-        })?;
-        Some(build_published_port_check(
-            attachment,
-            client,
-            inner,
-            &HostLanAddresses::new(vtep.subnets),
+        } else if verdict == AccessVerdict::Denied && has_passed && !self.has_dns_names() {
+            Some(format!(
+                "{}, but the packets have passed; on that host, run: netpipe check --repair",
+                self.missing_entry_message()
+            ))
+        } else if self.traffic == TrafficProtocolPort::Ping {
+            self.note_on_restricted_ports()
+        } else if verdict == AccessVerdict::Allowed {
+            self.note_on_refused_name()
+        } else {
+            None
+        }
+    }
+
+    /// Returns a note that the peer may use only some ports, which pings do not show.
+    fn note_on_restricted_ports(&self) -> Option<String> {
+        let ports = self
+            .ports_allowed_for_peer()
+            .filter(|ports| !ports.is_empty())?;
+        let ports = join_with_commas(ports);
+        let list = self.describe_list();
+        let peer = self.describe_peer();
+        Some(format!(
+            "only pings were sent; {list} has only these ports {peer}: {ports}"
         ))
+    }
+
+    /// Returns a note if the list would refuse a DNS lookup of the destination's name.
+    fn note_on_refused_name(&self) -> Option<String> {
+        let is_named =
+            matches!(&self.peer, FlowClientOrDestination::Destination(to) if !to.names.is_empty());
+        let lookup_verdict = self
+            .attachment
+            .verdict_for(&self.peer, TrafficProtocolPort::Lookup);
+        if !is_named || lookup_verdict != AccessVerdict::Denied {
+            return None;
+        }
+        let list = self.describe_list();
+        Some(format!("{list} allows the address, but not the name"))
+    }
+
+    /// Returns an entry for each probe that this access list will log, so that `netpipe denied` can
+    /// recognise the probes. Pings are included in addition to the traced traffic, unless an access
+    /// list denies the path (`is_denied`).
+    fn probe_log_entries(&self, is_denied: bool) -> Vec<SentTraceProbe> {
+        let mut probes = vec![self.traffic];
+        if !is_denied && self.traffic != TrafficProtocolPort::Ping {
+            probes.push(TrafficProtocolPort::Ping);
+        }
+
+        let mut entries = Vec::new();
+        for traffic in probes {
+            if let Some(packets) = self.max_logged_packets(traffic) {
+                entries.push(SentTraceProbe {
+                    tenant: self.attachment.tenant.clone(),
+                    from: self.source,
+                    to: self.destination,
+                    traffic,
+                    packets,
+                    at: unix_now_secs(),
+                });
+            }
+        }
+        entries
+    }
+
+    /// Returns how many packets of a probe the list may log, or `None` if it allows the probe.
+    fn max_logged_packets(&self, traffic: TrafficProtocolPort) -> Option<u64> {
+        let is_ping = traffic == TrafficProtocolPort::Ping;
+        Some(match self.attachment.verdict_for(&self.peer, traffic) {
+            AccessVerdict::Allowed => return None,
+            AccessVerdict::Watched if is_ping => 2 * reachability::ECHO_ATTEMPTS,
+            AccessVerdict::Watched => MAX_TCP_PROBE_PACKETS,
+            AccessVerdict::Denied if is_ping => reachability::ECHO_ATTEMPTS,
+            // Only one packet is logged, because the router rejects an outbound connection at once
+            // and the client does not retry.
+            AccessVerdict::Denied if self.peer.direction() == AccessDirection::Out => 1,
+            AccessVerdict::Denied => reachability::TCP_PROBE_SYN_COUNT,
+        })
+    }
+}
+
+/// Returns the text of the list for `direction`, if that list is set.
+fn list_text(lists: &AccessLists, direction: AccessDirection) -> Option<String> {
+    let [(_, inbound), (_, outbound)] = lists.text_by_direction();
+    match direction {
+        AccessDirection::In => inbound,
+        AccessDirection::Out => outbound,
+    }
+}
+
+/// The access lists on a path, in order. A path has two lists if it leaves a tenant and enters a
+/// published port.
+#[derive(Default)]
+pub(super) struct AccessListsOnPath<'a> {
+    checks: Vec<AccessListCheck<'a>>,
+}
+
+impl<'a> AccessListsOnPath<'a> {
+    fn first_with_verdict(&self, state: AccessVerdict) -> Option<&AccessListCheck<'a>> {
+        self.checks.iter().find(|check| check.verdict() == state)
+    }
+
+    pub fn first_denial(&self) -> Option<Blockage> {
+        let check = self.first_with_verdict(AccessVerdict::Denied)?;
+        let entry = check.peer.format_allow_entry(check.traffic);
+        let hint = format!("to allow that, add this entry to the list: {entry}");
+        let at = format!("router of {}", check.attachment.tenant);
+        Some(Blockage::new(at, check.missing_entry_message(), hint).with_final_hint())
+    }
+
+    /// Returns whether all access lists on the path let pings pass. For example, an outbound entry
+    /// that names a port does not allow pings.
+    pub fn allow_pings(&self) -> bool {
+        let denies = |check: &AccessListCheck<'_>| {
+            check
+                .attachment
+                .verdict_for(&check.peer, TrafficProtocolPort::Ping)
+                == AccessVerdict::Denied
+        };
+        !self.checks.iter().any(denies)
+    }
+
+    /// Returns the access list entry that would have to be added to allow the connection. The first
+    /// list that denied the connection is used, or else the first list that only logged it because
+    /// of `watch`. If the probes got through (`has_passed`), only lists with `watch` are
+    /// considered.
+    pub fn find_missing_entry(&self, has_passed: bool) -> Option<MissingAccessEntry> {
+        let denying = if has_passed {
+            None
+        } else {
+            self.first_with_verdict(AccessVerdict::Denied)
+        };
+        let check = denying.or_else(|| self.first_with_verdict(AccessVerdict::Watched))?;
+        Some(MissingAccessEntry {
+            list: check.peer.direction(),
+            of: check.attachment.label.clone(),
+            host: check.attachment.host().to_owned(),
+            state: check.verdict(),
+            entry: check.peer.format_allow_entry(check.traffic),
+        })
+    }
+
+    pub fn explanatory_notes(&self, ctx: &Context, has_passed: bool) -> Vec<String> {
+        let mut notes = Vec::from_iter(
+            self.checks
+                .iter()
+                .filter_map(|check| check.explanatory_note(has_passed)),
+        );
+        if !has_passed
+            && self.checks.iter().any(AccessListCheck::has_dns_names)
+            && !is_dns_enabled_on_host(ctx)
+        {
+            notes.push(
+                "netpipe's DNS is off, so the DNS names in a list `out` allow no address".into(),
+            );
+        }
+        notes
+    }
+
+    /// Logs the probes, so that `netpipe denied` can distinguish them from the containers' own
+    /// traffic.
+    pub fn append_to_probe_log(&self, topology: &HostTopology<'_>) {
+        let mut probes = Vec::new();
+        let is_denied = self.first_with_verdict(AccessVerdict::Denied).is_some();
+        for check in &self.checks {
+            probes.extend(check.probe_log_entries(is_denied));
+            if check.verdict() == AccessVerdict::Denied {
+                break;
+            }
+        }
+        probe_log::append_sent_trace_probes(topology.ctx, probes);
     }
 }
 
@@ -467,7 +538,8 @@ fn build_published_port_check<'a>(
             client,
             &ExternalClientZone::all_containing(lan, client),
         ),
-        source_and_destination: (client, inner.ip()),
+        source: client,
+        destination: inner.ip(),
         traffic: TrafficProtocolPort::Port(PortProtocol::Tcp, inner.port()),
     }
 }

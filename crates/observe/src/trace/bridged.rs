@@ -1,5 +1,9 @@
 //! Traces the path within one layer 2 segment: the containers' host ends (the host's side of their
-//! veth pairs), their bridge, its VLANs and its packet filters.
+//! veth pairs), their bridge, its VLANs and its packet filters. Start reading at
+//! `walk_across_bridge`.
+//!
+//! A link called `inner` is the interface inside a container. A blockage says where and why packets
+//! stop, and each `check_` function returns one, or `None` if the packets pass.
 
 use std::net::IpAddr;
 
@@ -10,31 +14,6 @@ use netpipe_base::Result;
 use netpipe_spec::BridgeOrPortFlag;
 use netpipe_sys::firewall::{self, FlowProtocol, SimulatedFlow};
 use netpipe_sys::link::{BR_STATE_DISABLED, BR_STATE_FORWARDING, Link};
-
-pub(super) fn build_ping_flow_to_host(
-    link: &Link,
-    source: IpAddr,
-    destination: IpAddr,
-) -> SimulatedFlow {
-    let description = format!("traffic from `{}` to this host", link.name);
-    SimulatedFlow::new_to_host(
-        description,
-        &link.name,
-        source,
-        destination,
-        FlowProtocol::Ping,
-    )
-}
-
-fn stp_state_name(state: u8) -> &'static str {
-    match state {
-        BR_STATE_DISABLED => "disabled",
-        1 => "listening",
-        2 => "learning",
-        BR_STATE_FORWARDING => "forwarding",
-        _ => "blocking",
-    }
-}
 
 impl PathWalker<'_> {
     /// Follows the path from the container's interface over its bridge. If `next_hop` is a gateway
@@ -53,7 +32,6 @@ impl PathWalker<'_> {
             }
         };
 
-        let bridge = &source_port.bridge;
         if next_hop != self.address {
             return Ok(None);
         }
@@ -65,25 +43,37 @@ impl PathWalker<'_> {
         if blockage.is_some() {
             return Ok(blockage);
         }
+        self.check_bridge_packet_filters(&source_port, egress.source.unwrap_or(next_hop))
+    }
 
-        let source = egress.source.unwrap_or(next_hop);
+    /// Checks the host's firewall for packets from `source` that enter the bridge at `source_port`.
+    fn check_bridge_packet_filters(
+        &mut self,
+        source_port: &TracedBridgePort,
+        source: IpAddr,
+    ) -> Result<Option<Blockage>> {
+        let bridge = &source_port.bridge;
+        let destination = self.address;
         if self.to.is_some_and(|to| to.is_host) {
-            return self.check_host_firewall(build_ping_flow_to_host(bridge, source, next_hop));
+            return self.check_host_firewall(build_ping_flow_to_host(bridge, source, destination));
         }
         // Traffic that stays inside an Open vSwitch bridge never passes netfilter.
         if source_port.is_ovs {
             return Ok(None);
         }
 
-        match check_bridge_forward_rule(self, bridge)? {
-            None => {
-                self.check_host_firewall(SimulatedFlow::new_bridged(&bridge.name, source, next_hop))
-            }
-            blockage => Ok(blockage),
+        if let Some(blockage) = check_bridge_forward_rule(self, bridge)? {
+            return Ok(Some(blockage));
         }
+        self.check_host_firewall(SimulatedFlow::new_bridged(
+            &bridge.name,
+            source,
+            destination,
+        ))
     }
 
-    /// Follows the path from the container's interface into its bridge, if it has one.
+    /// Follows the path from the container's interface into its bridge. Returns the bridge port,
+    /// `None` if the interface leads to no bridge, or the blockage on the way as an error.
     pub(super) fn walk_into_bridge(
         &mut self,
         egress: &EgressRoute,
@@ -145,11 +135,14 @@ impl PathWalker<'_> {
     /// state.
     pub(super) fn check_port_forwards(&self, port: &TracedBridgePort) -> Option<Blockage> {
         let host = &self.ctx.host;
-        let end = &port.host_end;
+        let host_end = &port.host_end;
         let bridge = &port.bridge;
         // Open vSwitch forwards even if the bridge's own interface is down.
-        let mut required_links = [end].into_iter().chain((!port.is_ovs).then_some(bridge));
-        if let Some(link) = required_links.find(|link| !link.up) {
+        let mut required_links = vec![host_end];
+        if !port.is_ovs {
+            required_links.push(bridge);
+        }
+        if let Some(link) = required_links.iter().find(|link| !link.up) {
             let hint = format!("ip link set {} up", link.name);
             return Some(Blockage::new(
                 host,
@@ -158,12 +151,12 @@ impl PathWalker<'_> {
             ));
         }
 
-        let state = end
+        let state = host_end
             .port_state
             .filter(|state| *state != BR_STATE_FORWARDING)?;
         let reason = format!(
             "port `{}` of `{}` is {}, not forwarding",
-            end.name,
+            host_end.name,
             bridge.name,
             stp_state_name(state)
         );
@@ -173,7 +166,7 @@ impl PathWalker<'_> {
         } else {
             format!(
                 "bridge link set dev {} state {BR_STATE_FORWARDING}",
-                end.name
+                host_end.name
             )
         };
         Some(Blockage::new(host, reason, hint))
@@ -191,14 +184,16 @@ impl PathWalker<'_> {
             Ok(inner) => inner,
             Err(blockage) => return Some(blockage),
         };
-        let destination_port = match self
-            .topology
-            .find_bridge_port(inner)
-            .filter(|_| !to.is_host)?
-        {
+        let port_lookup = self.topology.find_bridge_port(inner)?;
+        // The host is reached through the bridge itself, not through a port.
+        if to.is_host {
+            return None;
+        }
+        let destination_port = match port_lookup {
             Ok(destination_port) => destination_port,
             Err(blockage) => return Some(blockage),
         };
+
         self.check_same_segment(&source_port.segment, to, inner, &destination_port.segment)
             .or_else(|| self.check_port_forwards(&destination_port))
             .or_else(|| self.check_duplicate_mac(to, inner, source_link))
@@ -289,8 +284,37 @@ impl PathWalker<'_> {
                 source_port.name, destination_port.name
             );
             let hint = format!("bridge link set dev {} isolated off", destination_port.name);
-            Blockage::new(&self.ctx.host, reason, hint).without_drift_repair_hint()
+            Blockage::new(&self.ctx.host, reason, hint).with_final_hint()
         })
+    }
+}
+
+pub(super) fn build_ping_flow_to_host(
+    link: &Link,
+    source: IpAddr,
+    destination: IpAddr,
+) -> SimulatedFlow {
+    let description = format!("traffic from `{}` to this host", link.name);
+    SimulatedFlow::new_to_host(
+        description,
+        &link.name,
+        source,
+        destination,
+        FlowProtocol::Ping,
+    )
+}
+
+// The port states in linux/if_bridge.h that `netpipe_sys` does not name.
+const BR_STATE_LISTENING: u8 = 1;
+const BR_STATE_LEARNING: u8 = 2;
+
+fn stp_state_name(state: u8) -> &'static str {
+    match state {
+        BR_STATE_DISABLED => "disabled",
+        BR_STATE_LISTENING => "listening",
+        BR_STATE_LEARNING => "learning",
+        BR_STATE_FORWARDING => "forwarding",
+        _ => "blocking",
     }
 }
 
@@ -317,6 +341,7 @@ fn check_bridge_forward_rule(walker: &PathWalker<'_>, bridge: &Link) -> Result<O
               --no-firewall is given"
     );
     Ok(Some(Blockage {
+        // Prefer this explanation to one that is derived from a rule's drop counter.
         is_certain: true,
         ..Blockage::new(&walker.ctx.host, reason, hint)
     }))

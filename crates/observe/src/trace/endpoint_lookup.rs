@@ -1,5 +1,9 @@
 //! Resolves the endpoints of a trace. Tenants may use the same addresses, so the source's networks
 //! decide which owner of an address is meant.
+//!
+//! The entry points are `resolve_and_open_source_netns` and `resolve_destinations`. An endpoint is
+//! an open network namespace on this host: that of a container, of another target, or of the host.
+//! An attachment is an interface that netpipe has given to a target.
 
 use std::net::IpAddr;
 
@@ -67,15 +71,18 @@ fn open_named_source(ctx: &Context, target: &Target) -> Result<TraceEndpointNetn
 
     // The replicas of a service have the same access lists, so any local replica will do.
     let replica = ctx.resolve_any_local_replica(target)?;
-    if replica.to_stored_text() == ctx.host && may_be_on_other_host(ctx, &error) {
+    // If no local container has the name, it may be this host's own name.
+    let is_this_hosts_name = replica.to_stored_text() == ctx.host;
+    if is_this_hosts_name && may_not_be_local_target(ctx, &error) {
         TraceEndpointNetns::open_host(ctx)
     } else {
         TraceEndpointNetns::open_target(ctx, &replica)
     }
 }
 
-/// Returns whether the target may be on another host, given the `error` of the local lookup.
-fn may_be_on_other_host(ctx: &Context, error: &Error) -> bool {
+/// Returns whether the `error` of a local lookup leaves open that the name means something else: no
+/// local target has the name, or there is no engine to ask.
+fn may_not_be_local_target(ctx: &Context, error: &Error) -> bool {
     error.kind() == ErrorKind::NotFound || ctx.connect_engine().is_err()
 }
 
@@ -116,11 +123,16 @@ pub(super) fn destination_for_address(
     });
     let is_remote = |record: &AttachmentRecord| record.owner.host != ctx.host;
 
-    let local_endpoint = match owner.as_ref().filter(|record| !is_remote(record)) {
-        Some(record) => TraceEndpointNetns::open_target(ctx, &record.current_target()).ok(),
-        None if is_tenant_address => None,
-        None => Some(TraceEndpointNetns::open_host(ctx)?)
-            .filter(|host| host.link_by_address(ip).is_some()),
+    let local_endpoint = if let Some(record) = &owner
+        && !is_remote(record)
+    {
+        TraceEndpointNetns::open_target(ctx, &record.current_target()).ok()
+    } else if is_tenant_address {
+        // Within the source's tenant, the address cannot be this host's.
+        None
+    } else {
+        let host = TraceEndpointNetns::open_host(ctx)?;
+        host.link_by_address(ip).is_some().then_some(host)
     };
 
     Ok(TraceDestination {
@@ -143,53 +155,21 @@ fn resolve_name_to_destinations(
     from: &TraceEndpointNetns,
 ) -> Result<Vec<TraceDestination>> {
     let ctx = topology.ctx;
-    let name = target.to_string();
-    if matches!(target, Target::Container(_)) {
-        let answers = name_lookup::resolve_in_tenants_of_source(topology, &name, from)?;
-        if !answers.is_empty() {
-            return addresses_to_destinations(ctx, answers);
-        }
-        let is_in_tenant = topology
-            .attachments_of(from)
-            .any(|record| record.tenant.is_some());
-        if is_in_tenant
-            && let Some(stopped_error) =
-                name_lookup::stopped_container_error(topology, target, from)
-        {
-            return Err(stopped_error);
-        }
+    if let Some(destinations) = resolve_in_tenant_dns(topology, target, from)? {
+        return Ok(destinations);
     }
 
-    let error = match TraceEndpointNetns::open_target(ctx, target) {
-        Ok(end) => return Ok(vec![pick_nearest_endpoint_address(topology, end, from)?]),
-        Err(error) if may_be_on_other_host(ctx, &error) => error,
+    let not_found = match TraceEndpointNetns::open_target(ctx, target) {
+        Ok(endpoint) => {
+            return Ok(vec![pick_nearest_endpoint_address(
+                topology, endpoint, from,
+            )?]);
+        }
+        Err(error) if may_not_be_local_target(ctx, &error) => error,
         Err(error) => return Err(error),
     };
-    if let Some(destination) = find_remote_destination(topology, target, from)? {
-        return Ok(vec![destination]);
-    }
-
-    let answers = name_lookup::resolve_in_tenantless_networks(topology, &name, from)?;
-    if !answers.is_empty() {
-        return addresses_to_destinations(ctx, answers);
-    }
-
-    let answers: Vec<_> = ctx
-        .find_attachments_by_alias(target)?
-        .into_iter()
-        .filter_map(|record| Some((record.static_and_leased_addresses().first()?.ip(), record)))
-        .filter(|(ip, record)| topology.is_in_same_address_space(from, record, *ip))
-        .collect();
-    if !answers.is_empty() {
-        return addresses_to_destinations(ctx, answers);
-    }
-
-    let addresses = name_lookup::resolve_external_name(topology, &name, from);
-    if !addresses.is_empty() {
-        return addresses
-            .iter()
-            .map(|ip| destination_for_address(topology, *ip, from))
-            .collect();
+    if let Some(destinations) = resolve_beyond_local_targets(topology, target, from)? {
+        return Ok(destinations);
     }
 
     // No running container has this name. Report a stopped container of that name, or else try the
@@ -197,15 +177,88 @@ fn resolve_name_to_destinations(
     if let Some(stopped_error) = name_lookup::stopped_container_error(topology, target, from) {
         return Err(stopped_error);
     }
-    if name == ctx.host {
+    if target.to_string() == ctx.host {
         return resolve_destinations(topology, &TraceEndpointArg::Host, from);
     }
     if ctx.records.is_shared() {
-        return Err(
-            error.with_hint("no other host has it running either: see `netpipe ls --all-hosts`")
-        );
+        return Err(not_found
+            .with_hint("no other host has it running either: see `netpipe ls --all-hosts`"));
     }
-    Err(error)
+    Err(not_found)
+}
+
+/// Resolves a container's name in the DNS of the source's tenants. Returns `None` if they do not know
+/// the name, and fails if it is that of a stopped container.
+fn resolve_in_tenant_dns(
+    topology: &HostTopology<'_>,
+    target: &Target,
+    from: &TraceEndpointNetns,
+) -> Result<Option<Vec<TraceDestination>>> {
+    if !matches!(target, Target::Container(_)) {
+        return Ok(None);
+    }
+    let answers = name_lookup::resolve_in_tenants_of_source(topology, &target.to_string(), from)?;
+    if !answers.is_empty() {
+        return addresses_to_destinations(topology.ctx, answers).map(Some);
+    }
+
+    let is_in_tenant = topology
+        .attachments_of(from)
+        .any(|record| record.tenant.is_some());
+    if is_in_tenant
+        && let Some(stopped_error) = name_lookup::stopped_container_error(topology, target, from)
+    {
+        return Err(stopped_error);
+    }
+    Ok(None)
+}
+
+/// Resolves a name that no local target has: as a target of another host, a DNS name in a network
+/// without a tenant, an alias, or an external DNS name. Returns `None` if it is none of these.
+fn resolve_beyond_local_targets(
+    topology: &HostTopology<'_>,
+    target: &Target,
+    from: &TraceEndpointNetns,
+) -> Result<Option<Vec<TraceDestination>>> {
+    if let Some(destination) = find_remote_destination(topology, target, from)? {
+        return Ok(Some(vec![destination]));
+    }
+
+    let name = target.to_string();
+    let mut answers = name_lookup::resolve_in_tenantless_networks(topology, &name, from)?;
+    if answers.is_empty() {
+        answers = resolve_alias(topology, target, from)?;
+    }
+    if !answers.is_empty() {
+        return addresses_to_destinations(topology.ctx, answers).map(Some);
+    }
+
+    let mut destinations = Vec::new();
+    for ip in name_lookup::resolve_external_name(topology, &name, from) {
+        destinations.push(destination_for_address(topology, ip, from)?);
+    }
+    Ok((!destinations.is_empty()).then_some(destinations))
+}
+
+/// Returns the first address of each attachment that has the alias, and that the source can address.
+fn resolve_alias(
+    topology: &HostTopology<'_>,
+    alias: &Target,
+    from: &TraceEndpointNetns,
+) -> Result<Vec<AddressWithAttachment>> {
+    let mut answers = Vec::new();
+    for record in topology.ctx.find_attachments_by_alias(alias)? {
+        let first_ip = record
+            .static_and_leased_addresses()
+            .first()
+            .map(|address| address.ip());
+        if let Some(ip) = first_ip
+            && topology.is_in_same_address_space(from, &record, ip)
+        {
+            answers.push((ip, record));
+        }
+    }
+    Ok(answers)
 }
 
 /// Converts resolved addresses to destinations. A stopped local replica that still has its DNS name
@@ -248,12 +301,14 @@ fn find_attachments_with_address(ctx: &Context, ip: IpAddr) -> Result<Vec<Attach
         .read_all_hosts_records()?
         .attachments
         .records;
-    Ok(records
-        .into_iter()
-        .flat_map(|record| [record.peer_view(), Some(record)])
-        .flatten()
-        .filter(|record| attachment_has_address(record, ip))
-        .collect())
+    let mut attachments = Vec::new();
+    for record in records {
+        // The other end of a veth pair has no record of its own.
+        attachments.extend(record.peer_view());
+        attachments.push(record);
+    }
+    attachments.retain(|record| attachment_has_address(record, ip));
+    Ok(attachments)
 }
 
 /// Picks the attachment nearest to the source: preferably in one of the source's networks, then one
@@ -263,62 +318,81 @@ fn pick_attachment_nearest_source(
     from: &TraceEndpointNetns,
     candidates: Vec<AttachmentRecord>,
 ) -> Option<AttachmentRecord> {
-    candidates.into_iter().min_by_key(|record| {
-        let mut source_records = topology.attachments_of(from);
-        let is_shared = source_records.any(|source_record| {
-            source_record.network.is_some() && source_record.network == record.network
-        });
-        let is_routed_via_link = |ip: IpAddr| {
-            let egress = from.look_up_route(ip, None, topology);
-            egress.is_ok_and(|egress| egress.link.name == record.link.as_str())
-        };
-        let is_routed = from.is_host
-            && record
-                .static_and_leased_addresses()
-                .iter()
-                .any(|address| is_routed_via_link(address.ip()));
-        let is_likely_shared = topology
-            .attachments_of(from)
-            .any(|source_record| attachments_likely_share_network(source_record, record));
-        let is_remote = record.owner.host != topology.ctx.host;
-
-        // The smallest key wins, and `false` sorts first. So a shared or routed network matters
-        // most, then a probably shared link, and then being on this host.
-        (!is_shared && !is_routed, !is_likely_shared, is_remote)
-    })
+    candidates
+        .into_iter()
+        .min_by_key(|record| measure_attachment_distance(topology, from, record))
 }
 
-/// Picks the address of `end` that `from` reaches most directly. Among equally direct addresses,
+/// Ranks attachments as destinations of a trace. The smallest value is the best: each `true` counts
+/// against the attachment, and earlier fields count more.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct AttachmentDistance {
+    /// The source is not in the attachment's network, nor is it the host with a route to its link.
+    is_in_other_network: bool,
+    /// The attachment probably shares no link with the source.
+    is_on_other_link: bool,
+    is_on_other_host: bool,
+}
+
+fn measure_attachment_distance(
+    topology: &HostTopology<'_>,
+    from: &TraceEndpointNetns,
+    record: &AttachmentRecord,
+) -> AttachmentDistance {
+    let shares_network = topology.attachments_of(from).any(|source_record| {
+        source_record.network.is_some() && source_record.network == record.network
+    });
+    let is_routed_via_link = |ip: IpAddr| {
+        let egress = from.look_up_route(ip, None, topology);
+        egress.is_ok_and(|egress| egress.link.name == record.link.as_str())
+    };
+    let is_routed = from.is_host
+        && record
+            .static_and_leased_addresses()
+            .iter()
+            .any(|address| is_routed_via_link(address.ip()));
+    let likely_shares_link = topology
+        .attachments_of(from)
+        .any(|source_record| attachments_likely_share_network(source_record, record));
+
+    AttachmentDistance {
+        is_in_other_network: !shares_network && !is_routed,
+        is_on_other_link: !likely_shares_link,
+        is_on_other_host: record.owner.host != topology.ctx.host,
+    }
+}
+
+/// Picks the address of `endpoint` that `from` reaches most directly. Among equally direct addresses,
 /// those that netpipe assigned are preferred, because an address in an engine's own network is
 /// rarely the one with the fault.
 fn pick_nearest_endpoint_address(
     topology: &HostTopology<'_>,
-    end: TraceEndpointNetns,
+    endpoint: TraceEndpointNetns,
     from: &TraceEndpointNetns,
 ) -> Result<TraceDestination> {
     let mut candidates: Vec<IpAddr> = Vec::new();
-    if !end.is_host {
+    if !endpoint.is_host {
         // Take the addresses from the records too, because the kernel may have lost an address.
         let records = topology
             .ctx
             .registry()?
-            .attachments_of_target(&end.name.parse()?)?;
+            .attachments_of_target(&endpoint.name.parse()?)?;
         let recorded = records
             .iter()
             .flat_map(AttachmentRecord::static_and_leased_addresses);
         candidates.extend(recorded.map(|address| address.ip()));
     }
-    candidates.extend(end.global_addresses().map(|address| address.ip.ip()));
+    candidates.extend(endpoint.global_addresses().map(|address| address.ip.ip()));
 
-    let distance = |ip: &IpAddr| measure_address_distance(topology, from, &end, *ip);
+    let distance = |ip: &IpAddr| measure_address_distance(topology, from, &endpoint, *ip);
     let address = candidates.into_iter().min_by_key(distance).ok_or_else(|| {
-        let hint = topology.attach_command_hint(&end.name, Some(from));
-        Error::failed(format!("`{}` has no address", end.name)).with_hint(hint)
+        let hint = topology.attach_command_hint(&endpoint.name, Some(from));
+        Error::failed(format!("`{}` has no address", endpoint.name)).with_hint(hint)
     })?;
     Ok(TraceDestination {
-        name: end.name.clone(),
+        name: endpoint.name.clone(),
         address,
-        netns: Some(end),
+        netns: Some(endpoint),
         remote_attachment: None,
     })
 }
@@ -339,11 +413,11 @@ struct AddressDistance {
     is_other_segment: bool,
 }
 
-/// Rates how indirectly `from` reaches the address `ip` of `end`.
+/// Rates how indirectly `from` reaches the address `ip` of `endpoint`.
 fn measure_address_distance(
     topology: &HostTopology<'_>,
     from: &TraceEndpointNetns,
-    end: &TraceEndpointNetns,
+    endpoint: &TraceEndpointNetns,
     ip: IpAddr,
 ) -> AddressDistance {
     let on_link_address = from
@@ -351,7 +425,7 @@ fn measure_address_distance(
         .find(|address| address.ip.contains(ip));
     let source_link = on_link_address.and_then(|address| from.link_by_address(address.ip.ip()));
     let source_segment = source_link.and_then(|link| topology.find_segment(link));
-    let destination_segment = end
+    let destination_segment = endpoint
         .link_by_address(ip)
         .and_then(|link| topology.find_segment(link));
     let is_other_segment = match (source_segment, destination_segment) {
@@ -360,13 +434,13 @@ fn measure_address_distance(
     };
 
     let attachment = topology
-        .attachments_of(end)
+        .attachments_of(endpoint)
         .find(|record| attachment_has_address(record, ip));
     AddressDistance {
         is_isolated: attachment
             .is_some_and(|record| !topology.is_in_same_address_space(from, record, ip)),
-        is_uplink: end.is_host && names::uplink_supernet(IpFamily::from_ip(ip)).contains(ip),
-        is_outside: end.is_host && attachment.is_none(),
+        is_uplink: endpoint.is_host && names::uplink_supernet(IpFamily::from_ip(ip)).contains(ip),
+        is_outside: endpoint.is_host && attachment.is_none(),
         is_off_link: on_link_address.is_none(),
         is_other_segment,
     }

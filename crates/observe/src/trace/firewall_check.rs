@@ -96,6 +96,6 @@ fn strip_shell_comment(command: &str) -> &str {
 pub(super) fn firewall_blocker_to_blockage(at: &str, blocker: FirewallBlockerAdvice) -> Blockage {
     Blockage {
         is_certain: matches!(blocker.cause, DropCause::Policy | DropCause::LastRule),
-        ..Blockage::new(at, blocker.detail, blocker.fix).without_drift_repair_hint()
+        ..Blockage::new(at, blocker.detail, blocker.fix).with_final_hint()
     }
 }

@@ -1,4 +1,8 @@
 //! Traces the part of the path that this host routes between its interfaces.
+//!
+//! `egress` is the source's own route to the destination, and `host_route` is the route on which
+//! this host forwards the packets. A link called `inner` is the interface inside a container. A
+//! blockage says where and why packets stop; `None` means that none was found.
 
 use std::net::IpAddr;
 
@@ -13,6 +17,9 @@ use netpipe_sys::link::Link;
 use netpipe_sys::route::route_get;
 use netpipe_sys::{arp_probe, conntrack, forwarding, reachability, sysctl};
 
+/// A ping payload size, in bytes, that fits every MTU.
+const SMALL_PING_BYTES: usize = 8;
+
 impl PathWalker<'_> {
     /// Follows the path from the container to its gateway, and onward if the gateway is this host.
     pub(super) fn walk_via_gateway(
@@ -25,12 +32,9 @@ impl PathWalker<'_> {
         }
 
         // Stop here unless this host has the gateway's address.
-        let host = &self.topology.host;
-        let record = self.topology.attachment_of_link(self.from, &egress.link);
-        let network = record.and_then(|record| self.topology.managed_network_of(record));
-        let has_nat = network
-            .is_some_and(|network| network.spec.nat && network.spec.gateways.contains(&gateway));
-        let Some(ingress_link) = host.link_by_address(gateway).cloned() else {
+        let has_nat = self.is_nat_gateway(egress, gateway);
+        let topology = self.topology;
+        let Some(ingress_link) = topology.host.link_by_address(gateway) else {
             if has_nat {
                 let reason = format!("the gateway {gateway} is missing on its bridge");
                 return Ok(Some(Blockage::with_repair_hint(&self.ctx.host, reason)));
@@ -39,66 +43,96 @@ impl PathWalker<'_> {
             return Ok(None);
         };
 
-        // Check that the host forwards the packets and has a route to the destination.
-        let host_name = self.ctx.host.clone();
-        let is_host_address = host.link_by_address(self.address).is_some();
-        if !is_host_address
-            && let Some(key) =
-                forwarding::find_disabled_sysctl(IpFamily::from_ip(gateway), &ingress_link.name)
-        {
-            let reason = "this host does not forward packets";
-            return Ok(Some(Blockage::new(
-                host_name,
-                reason,
-                format!("sysctl -w {key}=1"),
-            )));
+        if let Some(blockage) = self.check_host_forwards(ingress_link, IpFamily::from_ip(gateway)) {
+            return Ok(Some(blockage));
         }
-
-        let onward_route = match host.look_up_route(self.address, self.to, self.topology) {
-            Ok(onward_route) => onward_route,
-            Err(blockage) => return Ok(Some(self.check_subnet_mismatch().unwrap_or(blockage))),
+        let host_route = match topology.host.look_up_route(self.address, self.to, topology) {
+            Ok(host_route) => host_route,
+            Err(no_route) => return Ok(Some(self.check_subnet_mismatch().unwrap_or(no_route))),
         };
+        self.add_routed_hop(ingress_link, &host_route, has_nat);
 
-        // The kernel routes the host's own addresses over `lo`; show the link that has the address.
-        let egress_name = &host
-            .link_by_address(self.address)
-            .unwrap_or(&onward_route.link)
-            .name
-            .clone();
-        let detail = if *egress_name == ingress_link.name {
+        match egress.source {
+            Some(source) => self.walk_through_host(source, ingress_link, host_route),
+            None => Ok(self.walk_host_to_container(&host_route)),
+        }
+    }
+
+    /// Returns whether `gateway` is one that netpipe provides for the source's network with `--nat`.
+    fn is_nat_gateway(&self, egress: &EgressRoute, gateway: IpAddr) -> bool {
+        let record = self.topology.attachment_of_link(self.from, &egress.link);
+        let network = record.and_then(|record| self.topology.managed_network_of(record));
+        network.is_some_and(|network| network.spec.nat && network.spec.gateways.contains(&gateway))
+    }
+
+    fn is_destination_this_host(&self) -> bool {
+        self.topology.host.link_by_address(self.address).is_some()
+    }
+
+    /// Checks that the host forwards packets from `ingress_link`, unless they are for the host itself.
+    fn check_host_forwards(&self, ingress_link: &Link, family: IpFamily) -> Option<Blockage> {
+        if self.is_destination_this_host() {
+            return None;
+        }
+        let key = forwarding::find_disabled_sysctl(family, &ingress_link.name)?;
+        let reason = "this host does not forward packets";
+        Some(Blockage::new(
+            &self.ctx.host,
+            reason,
+            format!("sysctl -w {key}=1"),
+        ))
+    }
+
+    /// Returns the name of the host's link that the packets are routed to. The kernel routes the host's
+    /// own addresses over `lo`, so for those it is the link that has the address.
+    fn outgoing_link_name(&self, host_route: &EgressRoute) -> String {
+        let link_with_address = self.topology.host.link_by_address(self.address);
+        link_with_address.unwrap_or(&host_route.link).name.clone()
+    }
+
+    fn add_routed_hop(&mut self, ingress_link: &Link, host_route: &EgressRoute, has_nat: bool) {
+        let egress_name = self.outgoing_link_name(host_route);
+        let detail = if egress_name == ingress_link.name {
             self.address.to_string()
         } else if has_nat && self.to.is_none() {
             format!(
                 "routed from {} to {egress_name}{}",
                 ingress_link.name,
-                onward_route.format_nat_suffix()
+                host_route.format_nat_suffix()
             )
         } else {
             format!("routed from {} to {egress_name}", ingress_link.name)
         };
-        self.add_hop(&host_name, egress_name, detail);
+        self.add_hop(&self.ctx.host, &egress_name, detail);
+    }
 
-        let Some(source) = egress.source else {
-            return Ok(self.walk_host_to_container(&onward_route));
-        };
+    /// Follows packets from `source` that arrive on `ingress_link` through the host's reverse path
+    /// filter, along `host_route`, and through the host's firewall.
+    fn walk_through_host(
+        &mut self,
+        source: IpAddr,
+        ingress_link: &Link,
+        host_route: EgressRoute,
+    ) -> Result<Option<Blockage>> {
         // Walk on even if `rp_filter` drops the packets, but report that blockage first.
-        let rp_filter_blockage = self.check_rp_filter(source, &ingress_link)?;
-        let onward_blockage = self.walk_host_to_container(&onward_route);
+        let rp_filter_blockage = self.check_rp_filter(source, ingress_link)?;
+        let onward_blockage = self.walk_host_to_container(&host_route);
         if let Some(blockage) = rp_filter_blockage.or(onward_blockage) {
             return Ok(Some(blockage));
         }
 
-        // Finally simulate the host's firewall.
-        self.host_egress = self.to.is_none().then_some(onward_route);
-        if is_host_address {
-            self.check_host_firewall(build_ping_flow_to_host(&ingress_link, source, self.address))
+        let flow = if self.is_destination_this_host() {
+            build_ping_flow_to_host(ingress_link, source, self.address)
         } else {
-            self.check_host_firewall(self.build_forwarded_flow(
+            self.build_forwarded_flow(
                 &ingress_link.name,
                 source,
-                egress_name,
-            ))
-        }
+                &self.outgoing_link_name(&host_route),
+            )
+        };
+        // If the packets leave for another machine, later probes continue along this route.
+        self.host_egress = self.to.is_none().then_some(host_route);
+        self.check_host_firewall(flow)
     }
 
     /// Describes the packets that the host forwards, for the simulation of its firewall. If the
@@ -166,7 +200,9 @@ impl PathWalker<'_> {
 
         let return_route =
             route_get::lookup_route_to_ip(&mut self.ctx.open_host_netlink()?, source, None);
-        if !return_route.is_ok_and(|route| route.link != ingress_link.index) {
+        let returns_by_other_link =
+            return_route.is_ok_and(|route| route.link != ingress_link.index);
+        if !returns_by_other_link {
             return Ok(None);
         }
 
@@ -187,6 +223,7 @@ impl PathWalker<'_> {
             return Ok(None);
         };
 
+        // Describe the outgoing traffic as the reverse of a ping from the destination to this host.
         let description = format!("traffic from this host to `{}`", egress.link.name);
         let mut flow = build_reverse_flow(
             build_ping_flow_to_host(&egress.link, self.address, source),
@@ -197,7 +234,8 @@ impl PathWalker<'_> {
         self.check_host_firewall(flow)
     }
 
-    /// Follows the path from the host's interface into the container.
+    /// Follows the path from the host's interface into the destination. Finds no blockage if the
+    /// destination is not a local container, or is not behind a veth pair.
     pub(super) fn walk_host_to_container(&mut self, egress: &EgressRoute) -> Option<Blockage> {
         let to = self.to.filter(|to| !to.is_host)?;
         let topology = self.topology;
@@ -217,6 +255,7 @@ impl PathWalker<'_> {
             self.if_unanswered = Some(self.missing_host_shim_blockage(to, inner, host_link));
         }
 
+        // The route may lead straight into the container's veth pair.
         if topology.find_host_veth_end(inner)?.index == host_link.index {
             return None;
         }
@@ -225,7 +264,9 @@ impl PathWalker<'_> {
             Err(blockage) => return Some(blockage),
         };
         // The host's address may be on a VLAN interface of the bridge.
-        if [Some(host_link.index), host_link.peer].contains(&Some(port.bridge.index)) {
+        let is_bridge_or_its_vlan =
+            host_link.index == port.bridge.index || host_link.peer == Some(port.bridge.index);
+        if is_bridge_or_its_vlan {
             return self.check_port_forwards(&port);
         }
 
@@ -242,7 +283,6 @@ impl PathWalker<'_> {
     }
 
     /// Probes the destination from the host, to find out whether packets are lost beyond the host.
-    /// `egress` is the container's route, and `host_route` is the host's route.
     pub(super) fn probe_beyond_host(
         &self,
         egress: &EgressRoute,
@@ -251,7 +291,7 @@ impl PathWalker<'_> {
         let host = &self.ctx.host;
         let to = self.address;
         let link = &host_route.link;
-        if reachability::answers_ping(to, 8) {
+        if reachability::answers_ping(to, SMALL_PING_BYTES) {
             return Ok(self.check_missing_masquerade(egress, host_route));
         }
 
@@ -272,8 +312,7 @@ impl PathWalker<'_> {
             )
         };
         Ok(Some(
-            Blockage::new(host, reason, format!("netpipe trace host {to}"))
-                .without_drift_repair_hint(),
+            Blockage::new(host, reason, format!("netpipe trace host {to}")).with_final_hint(),
         ))
     }
 
@@ -322,6 +361,6 @@ impl PathWalker<'_> {
                 host_route.gateway.unwrap_or(to)
             ),
         };
-        Some(Blockage::new(&self.ctx.host, reason, hint).without_drift_repair_hint())
+        Some(Blockage::new(&self.ctx.host, reason, hint).with_final_hint())
     }
 }

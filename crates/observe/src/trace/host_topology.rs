@@ -1,7 +1,8 @@
 //! This host's side of a trace: which bridge, VLAN or NIC a container's interface is plugged into.
 //!
 //! In this module, `inner` is an interface inside a container, and its host end is the other side
-//! of its veth pair.
+//! of its veth pair. An endpoint is the open network namespace of a container or of the host. An
+//! attachment is an interface that netpipe has given to one of those.
 
 use std::cell::OnceCell;
 use std::fmt;
@@ -28,6 +29,7 @@ use netpipe_sys::ovsdb::{self, OvsdbClient};
 /// container's name only when the agent receives Docker's event, which may be after `docker run -d`
 /// has returned.
 const CONTAINER_START_TIMEOUT: Duration = Duration::from_secs(5);
+const CONTAINER_START_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) struct HostTopology<'a> {
     pub ctx: &'a Context,
@@ -93,12 +95,13 @@ impl<'a> HostTopology<'a> {
     pub fn read(ctx: &'a Context) -> Result<Self> {
         let retry_timer = ctx
             .interrupt
-            .retry_timer(CONTAINER_START_TIMEOUT, CONTAINER_START_TIMEOUT / 50);
+            .retry_timer(CONTAINER_START_TIMEOUT, CONTAINER_START_POLL_INTERVAL);
         let records = loop {
             let listing = ctx.registry().and_then(|registry| registry.attachments());
             // Continue without records if the store is unreachable: the kernel alone still allows a
             // trace.
             let records = listing.map(|listing| listing.records).unwrap_or_default();
+            // The engine moves a link into its container when the container starts.
             let is_any_starting = records.iter().any(AttachmentRecord::awaits_engine_move);
             if !is_any_starting || !retry_timer.sleep_before_retry()? {
                 break records;
@@ -128,28 +131,32 @@ impl<'a> HostTopology<'a> {
 
     pub fn attachments_of<'s>(
         &'s self,
-        end: &'s TraceEndpointNetns,
+        endpoint: &'s TraceEndpointNetns,
     ) -> impl Iterator<Item = &'s AttachmentRecord> {
         // Also match by namespace, because an endpoint may be named by its ID or share another
         // container's namespace.
         let is_in_endpoint_netns = |record: &AttachmentRecord| {
             let boot = self.ctx.boot_id();
-            let cookie = end.netns_state.cookie;
+            let cookie = endpoint.netns_state.cookie;
             boot.is_ok_and(|boot| record.is_in_netns(boot, cookie))
         };
         self.records.iter().filter(move |record| {
-            if end.is_host || record.is_host_target() {
-                end.is_host && record.is_host_target()
+            // The host has exactly the attachments that are recorded for the host, even if a
+            // container shares its namespace.
+            if endpoint.is_host {
+                record.is_host_target()
+            } else if record.is_host_target() {
+                false
             } else {
-                record.owner.target.to_string() == end.name || is_in_endpoint_netns(record)
+                record.owner.target.to_string() == endpoint.name || is_in_endpoint_netns(record)
             }
         })
     }
 
     pub fn find_host_veth_end(&self, inner: &Link) -> Option<&Link> {
         let is_veth = |link: &Link| link.kind.as_deref() == Some("veth");
-        // Exclude links to routers: their peer index refers to the router's namespace, and could
-        // match by accident.
+        // Exclude links to routers, including the host's own links into tenants' networks. Their
+        // peer index refers to the router's namespace, and could match by accident.
         let is_router_link = |link: &Link| {
             link.alias
                 .as_deref()
@@ -183,99 +190,112 @@ impl<'a> HostTopology<'a> {
     /// end is in no bridge or its port cannot be read. Returns `None` if the interface has no end
     /// on the host.
     pub fn find_bridge_port(&self, inner: &Link) -> Option<Result<TracedBridgePort, Blockage>> {
-        let end = self.find_host_veth_end(inner)?;
-        let is_master_bridge = |link: &&Link| Some(link.index) == end.master && link.is_bridge();
+        let host_end = self.find_host_veth_end(inner)?;
+        let is_master_bridge =
+            |link: &&Link| Some(link.index) == host_end.master && link.is_bridge();
         Some(match self.host_links().find(is_master_bridge) {
-            Some(bridge) => self.read_linux_bridge_port(end, bridge),
-            None => self.read_ovs_port(end, inner),
+            Some(bridge) => self.read_linux_bridge_port(host_end, bridge),
+            None => self.read_ovs_port(host_end, inner),
         })
     }
 
     fn read_linux_bridge_port(
         &self,
-        end: &Link,
+        host_end: &Link,
         bridge: &Link,
     ) -> Result<TracedBridgePort, Blockage> {
-        let read_vlans =
-            || bridge_vlan::get_port_vlans(&mut self.ctx.open_host_netlink().ok()?, end.index).ok();
+        let read_vlans = || {
+            bridge_vlan::get_port_vlans(&mut self.ctx.open_host_netlink().ok()?, host_end.index)
+                .ok()
+        };
         let mut vlans = None;
         if bridge.vlan_filtering {
             vlans = read_vlans();
             if vlans.is_none() {
-                let reason = format!("the VLANs of `{}` cannot be read", end.name);
-                let hint = format!("bridge vlan show dev {}", end.name);
+                let reason = format!("the VLANs of `{}` cannot be read", host_end.name);
+                let hint = format!("bridge vlan show dev {}", host_end.name);
                 return Err(Blockage::new(&self.ctx.host, reason, hint));
             }
         }
 
         let link = bridge.name.clone();
         Ok(TracedBridgePort {
-            host_end: end.clone(),
+            host_end: host_end.clone(),
             bridge: bridge.clone(),
             segment: TracedL2Segment { link, vlans },
             is_ovs: false,
         })
     }
 
-    fn read_ovs_port(&self, end: &Link, inner: &Link) -> Result<TracedBridgePort, Blockage> {
-        let ctx = self.ctx;
-        let name = &end.name;
-        let record = self.records.iter().find(|record| {
+    /// Reads the Open vSwitch port of a host end that is in no Linux bridge.
+    fn read_ovs_port(&self, host_end: &Link, inner: &Link) -> Result<TracedBridgePort, Blockage> {
+        let name = &host_end.name;
+        let record = self.find_record_by_host_ifname(name);
+        let may_be_ovs_port = match record {
+            Some(record) => record.kind == LinkKind::Ovs,
+            None => self.ctx.has_ovs(),
+        };
+
+        if may_be_ovs_port {
+            for bridge in self.read_ovs_bridges(name, record)? {
+                if let Some(port) = bridge.ports_except_local().find(|port| port.name == *name) {
+                    return self.build_ovs_bridge_port(host_end, bridge, port);
+                }
+            }
+        }
+
+        let reason = format!(
+            "`{name}`, the host's end of `{}`, is not a port of a bridge",
+            inner.name
+        );
+        let hint = match record {
+            Some(record) => format!("netpipe check {} --repair", record.owner.target),
+            None => "netpipe did not create it; connect the container again".to_owned(),
+        };
+        Err(Blockage::new(&self.ctx.host, reason, hint))
+    }
+
+    fn find_record_by_host_ifname(&self, name: &str) -> Option<&AttachmentRecord> {
+        self.records.iter().find(|record| {
             record
                 .host_ifname
                 .iter()
                 .any(|ifname| ifname.as_str() == name)
-        });
-        let not_in_bridge = || {
-            let reason = format!(
-                "`{name}`, the host's end of `{}`, is not a port of a bridge",
-                inner.name
-            );
-            let hint = record.map_or_else(
-                || "netpipe did not create it; connect the container again".to_owned(),
-                |record| format!("netpipe check {} --repair", record.owner.target),
-            );
-            Blockage::new(&ctx.host, reason, hint)
-        };
+        })
+    }
 
-        let may_be_ovs_port =
-            record.map_or_else(|| ctx.has_ovs(), |record| record.kind == LinkKind::Ovs);
-        if !may_be_ovs_port {
-            return Err(not_in_bridge());
-        }
-
-        let bridges = self.read_ovs_bridges(name, record)?;
-        let bridge_and_port = bridges.iter().find_map(|bridge| {
-            let port = bridge
-                .ports_except_local()
-                .find(|port| port.name == *name)?;
-            Some((bridge, port))
-        });
-        let (bridge, port) = bridge_and_port.ok_or_else(not_in_bridge)?;
-        if let Some(error) = port
-            .first_interface()
-            .and_then(|interface| interface.error.as_ref())
+    /// Describes an Open vSwitch port like that of a Linux bridge, unless the port has an error.
+    fn build_ovs_bridge_port(
+        &self,
+        host_end: &Link,
+        bridge: &ovsdb::OvsBridgeRow,
+        port: &ovsdb::OvsPortRow,
+    ) -> Result<TracedBridgePort, Blockage> {
+        if let Some(interface) = port.first_interface()
+            && let Some(error) = &interface.error
         {
+            let name = &host_end.name;
             let reason = format!(
                 "Open vSwitch cannot use `{name}`: {}",
                 escape_and_truncate(error)
             );
-            return Err(Blockage::new(&ctx.host, reason, "ovs-vsctl show"));
+            return Err(Blockage::new(&self.ctx.host, reason, "ovs-vsctl show"));
         }
 
-        let link = bridge.name.clone();
-        let bridge_link = self
-            .host_links()
-            .find(|host_link| host_link.name == link)
-            .cloned();
-        Ok(TracedBridgePort {
-            host_end: end.clone(),
-            bridge: Link {
-                name: link.clone(),
-                ..bridge_link.unwrap_or_default()
+        // The kernel may have no link for the bridge. A link with only the name then stands in for
+        // it.
+        let bridge_link = match self.host_links().find(|link| link.name == bridge.name) {
+            Some(link) => link.clone(),
+            None => Link {
+                name: bridge.name.clone(),
+                ..Link::default()
             },
+        };
+        Ok(TracedBridgePort {
+            host_end: host_end.clone(),
+            bridge: bridge_link,
             segment: TracedL2Segment {
-                link,
+                link: bridge.name.clone(),
                 vlans: port.to_linux_bridge_vlans(),
             },
             is_ovs: true,
@@ -313,7 +333,10 @@ impl<'a> HostTopology<'a> {
                 link: parent.name.clone(),
                 vlans: None,
             }),
-            None => Some(self.find_bridge_port(inner)?.ok()?.segment),
+            None => {
+                let port = self.find_bridge_port(inner)?;
+                port.ok().map(|port| port.segment)
+            }
         }
     }
 
@@ -321,19 +344,22 @@ impl<'a> HostTopology<'a> {
     /// uses on that bridge, or else the host's own address there.
     pub fn guess_gateway(
         &self,
-        end: &TraceEndpointNetns,
+        endpoint: &TraceEndpointNetns,
         address: &InterfaceAddress,
     ) -> Option<IpAddr> {
-        let inner = end.link_by_address(address.ip.ip())?;
+        let inner = endpoint.link_by_address(address.ip.ip())?;
         let name = self.find_segment(inner)?.link;
-        let link = self.host_links().find(|link| link.name == name)?.index;
+        let link_index = self.host_links().find(|link| link.name == name)?.index;
 
         let host_state = &self.host.netns_state;
-        let routes = host_state.routes.iter().filter(|route| route.link == link);
+        let routes = host_state
+            .routes
+            .iter()
+            .filter(|route| route.link == link_index);
         // The host's own addresses are no candidates for a macvlan, which cannot reach its parent
         // NIC.
         let host_addresses = host_state
-            .addresses_on_link(link)
+            .addresses_on_link(link_index)
             .filter(|_| self.find_parent_nic(inner).is_none());
         let mut candidates = routes
             .filter_map(|route| route.gateway)
@@ -344,29 +370,33 @@ impl<'a> HostTopology<'a> {
     /// Returns a command that attaches `target` to the same network or link as `beside`, or a
     /// command with placeholders if that link is unknown.
     pub fn attach_command_hint(&self, target: &str, beside: Option<&TraceEndpointNetns>) -> String {
-        let record = beside.and_then(|end| self.attachments_of(end).next());
+        let record = beside.and_then(|endpoint| self.attachments_of(endpoint).next());
         let Some(record) = record.filter(|record| record.peer.is_none()) else {
             return format!("netpipe attach {target} LINK ADDRESS");
         };
 
         let networks = self.ctx.registry().and_then(|registry| registry.networks());
-        let mut networks = networks.unwrap_or_default().into_iter();
-        match networks.find(|(name, _)| record.network.as_ref() == Some(name)) {
-            Some((name, _)) => format!("netpipe attach {target} net:{name} auto"),
-            None => {
-                let vlan = record.vlan.as_ref().map(|vlan| format!(" --vlan {vlan}"));
-                let link = &record.link;
-                let vlan = vlan.unwrap_or_default();
-                let address_placeholder = record
-                    .static_and_leased_addresses()
-                    .first()
-                    .map(free_address_placeholder);
-                format!(
-                    "netpipe attach {target} {link}{vlan} {}",
-                    address_placeholder.as_deref().unwrap_or("none")
-                )
+        for (name, _) in networks.unwrap_or_default() {
+            if record.network.as_ref() == Some(&name) {
+                return format!("netpipe attach {target} net:{name} auto");
             }
         }
+
+        // The attachment is in no registered network, so name its link and subnet instead.
+        let link = &record.link;
+        let vlan = record
+            .vlan
+            .as_ref()
+            .map(|vlan| format!(" --vlan {vlan}"))
+            .unwrap_or_default();
+        let address_placeholder = record
+            .static_and_leased_addresses()
+            .first()
+            .map(free_address_placeholder);
+        format!(
+            "netpipe attach {target} {link}{vlan} {}",
+            address_placeholder.as_deref().unwrap_or("none")
+        )
     }
 }
 

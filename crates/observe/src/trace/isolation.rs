@@ -3,6 +3,10 @@
 //!
 //! Probes cannot detect tenant isolation, because the same address may belong to another container
 //! in the source's tenant.
+//!
+//! A tenant is an isolated group of networks with its own router. An attachment is an interface
+//! that netpipe has given to a container. Drift is a difference from the records. A fabric is a set
+//! of hosts that share their tenants.
 
 use std::net::IpAddr;
 
@@ -10,6 +14,7 @@ use super::endpoint::TraceEndpointNetns;
 use super::host_topology::HostTopology;
 use super::{Blockage, PathWalker};
 use crate::managed_network::TenantOrNatNetwork;
+use netpipe_registry::fabric::FabricHosts;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{LinkKind, PortProtocol, TenantName};
 use netpipe_sys::link::Link;
@@ -46,23 +51,34 @@ impl HostTopology<'_> {
         end: &'s TraceEndpointNetns,
         ip: IpAddr,
     ) -> Option<&'s TenantName> {
-        let tenants = self
+        let tenants: Vec<_> = self
             .attachments_of(end)
-            .filter_map(|record| record.tenant.as_ref());
-        let likely_tenant = tenants
-            .min_by_key(|tenant| self.managed_networks.find_by_address(tenant, ip).is_none())?;
+            .filter_map(|record| record.tenant.as_ref())
+            .collect();
+        let first_tenant = *tenants.first()?;
 
-        let routed_link = || Some(end.look_up_route(ip, None, self).ok()?.link);
-        match end.link_by_address(ip).cloned().or_else(routed_link) {
-            Some(link) => self.attachment_of_link(end, &link)?.tenant.as_ref(),
-            None => Some(likely_tenant).filter(|tenant| {
-                !end.is_host || self.managed_networks.find_by_address(tenant, ip).is_some()
-            }),
+        if let Some(link) = end.link_by_address(ip) {
+            return self.attachment_of_link(end, link)?.tenant.as_ref();
+        }
+        if let Ok(egress) = end.look_up_route(ip, None, self) {
+            return self.attachment_of_link(end, &egress.link)?.tenant.as_ref();
+        }
+
+        // There is no route, so guess. The host reaches only a tenant's own networks through the
+        // tenant.
+        let tenant_with_ip = tenants
+            .into_iter()
+            .find(|tenant| self.managed_networks.find_by_address(tenant, ip).is_some());
+        if end.is_host {
+            tenant_with_ip
+        } else {
+            tenant_with_ip.or(Some(first_tenant))
         }
     }
 
     /// Returns whether an endpoint outside all tenants may be in the same VLAN as a tenant's
-    /// attachment.
+    /// attachment. That requires an attachment to a bridge rather than to a router, and that the
+    /// endpoint sends packets for `ip` to a neighbour directly.
     pub fn may_share_vlan(
         &self,
         end: &TraceEndpointNetns,
@@ -86,10 +102,12 @@ impl HostTopology<'_> {
     ) -> bool {
         match (self.tenant_on_route_to(end, ip), &record.tenant) {
             (Some(source_tenant), Some(destination_tenant)) => source_tenant == destination_tenant,
+            // A tenant's own networks hide the same addresses outside the tenant.
             (Some(source_tenant), None) => self
                 .managed_networks
                 .find_by_address(source_tenant, ip)
                 .is_none(),
+            // From outside, a tenant's container is reachable only within its VLAN.
             (None, Some(_)) => self.may_share_vlan(end, record, ip),
             (None, None) => true,
         }
@@ -142,57 +160,66 @@ impl PathWalker<'_> {
         let topology = self.topology;
         let from = self.from;
         let ip = self.address;
-        // Find the destination's attachment, and the tenants of both ends.
         let destination = match self.to {
             Some(to) if to.netns.is_same(&from.netns) => return None,
             Some(to) => topology
                 .attachments_of(to)
                 .find(|record| attachment_has_address(record, ip)),
-            None => Some(self.remote_attachment?),
+            // A plain address belongs to no tenant, and hides nothing.
+            None if self.remote_attachment.is_none() => return None,
+            None => self.remote_attachment,
         };
-
         let source_tenant = topology.tenant_on_route_to(from, ip);
-        let Some((destination, destination_tenant)) =
-            destination.and_then(|record| Some((record, record.tenant.as_ref()?)))
-        else {
-            return self.check_address_hidden_by_tenant(name, source_tenant?);
-        };
 
-        if topology.is_in_same_address_space(from, destination, ip) {
-            return None;
-        }
-        // If the source also has an attachment in the destination's tenant, its packets leave by
-        // the wrong link. Report that, unless the tenant's router is missing.
-        let mut source_attachments = topology.attachments_of(from);
-        if let Some(source) = source_attachments.find(|source| source.tenant == destination.tenant)
+        if let Some(destination) = destination
+            && let Some(destination_tenant) = &destination.tenant
         {
-            return topology
-                .check_router_exists(destination_tenant)
-                .or_else(|| Some(self.wrong_egress_link_blockage(source, destination_tenant)));
+            if topology.is_in_same_address_space(from, destination, ip) {
+                return None;
+            }
+            if let Some(blockage) = self.check_source_link_into_tenant(destination_tenant) {
+                return Some(blockage);
+            }
+            let reason = self.describe_separation(name, source_tenant, destination_tenant);
+            let hint = self.cross_tenant_access_hint(destination, port);
+            return Some(Blockage::new(&from.name, reason, hint).with_final_hint());
         }
 
-        let reason = match source_tenant {
-            Some(source_tenant) => format!(
-                "`{}` is in tenant `{source_tenant}` and `{name}` in `{destination_tenant}`, \
-                 and tenants are kept apart{}",
-                from.name,
-                self.describe_address_owner(|tenant| tenant == source_tenant)
-                    .unwrap_or_default()
-            ),
-            None => {
-                format!(
-                    "`{name}` is in tenant `{destination_tenant}`, which is reachable only at \
-                     published ports"
-                )
-            }
+        // The destination is in no tenant, so only the source's tenant can be in the way.
+        let source_tenant = source_tenant?;
+        self.check_address_hidden_by_tenant(name, source_tenant)
+    }
+
+    /// Returns a blockage if the source has a link into the destination's `tenant`, although its packets
+    /// leave by another link. A missing router of the tenant is reported in preference to that.
+    fn check_source_link_into_tenant(&self, tenant: &TenantName) -> Option<Blockage> {
+        let source = self
+            .topology
+            .attachments_of(self.from)
+            .find(|source| source.tenant.as_ref() == Some(tenant))?;
+        self.topology
+            .check_router_exists(tenant)
+            .or_else(|| Some(self.wrong_egress_link_blockage(source, tenant)))
+    }
+
+    /// Explains why the source cannot reach `name`, which is in `destination_tenant`.
+    fn describe_separation(
+        &self,
+        name: &str,
+        source_tenant: Option<&TenantName>,
+        destination_tenant: &TenantName,
+    ) -> String {
+        let Some(source_tenant) = source_tenant else {
+            return format!(
+                "`{name}` is in tenant `{destination_tenant}`, which is reachable only at published ports"
+            );
         };
-        Some(
-            Blockage::new(
-                &from.name,
-                reason,
-                self.cross_tenant_access_hint(destination, port),
-            )
-            .without_drift_repair_hint(),
+        let owner_clause = self.describe_address_owner(|tenant| tenant == source_tenant);
+        format!(
+            "`{}` is in tenant `{source_tenant}` and `{name}` in `{destination_tenant}`, and \
+                     tenants are kept apart{}",
+            self.from.name,
+            owner_clause.unwrap_or_default()
         )
     }
 
@@ -211,7 +238,7 @@ impl PathWalker<'_> {
              network `{network}`"
         );
         let hint = format!("if they should communicate: netpipe attach {name} net:{network}");
-        Some(Blockage::new(&self.from.name, reason, hint).without_drift_repair_hint())
+        Some(Blockage::new(&self.from.name, reason, hint).with_final_hint())
     }
 
     /// Explains why another host of the fabric does not respond to a tenant's container. The other
@@ -226,15 +253,17 @@ impl PathWalker<'_> {
         }
 
         let locations = mesh::read_hosts_and_container_locations(ctx, &[]).ok()?;
-        let mut hosts = locations.mesh.hosts.0.into_iter();
-        let (name, _) = hosts.find(|(name, (_, vtep))| {
-            *name != ctx.host && (vtep.address == ip || vtep.addresses.contains(&ip))
+        let FabricHosts(hosts) = locations.mesh.hosts;
+        let (name, _) = hosts.into_iter().find(|(name, (_, tunnel_endpoint))| {
+            let has_address =
+                tunnel_endpoint.address == ip || tunnel_endpoint.addresses.contains(&ip);
+            *name != ctx.host && has_address
         })?;
 
         let reason =
             format!("{ip} is a host of the fabric, where tenants reach only published ports");
         let hint = "see the ports that are published there: netpipe ls --all-hosts";
-        Some(Blockage::new(name, reason, hint).without_drift_repair_hint())
+        Some(Blockage::new(name, reason, hint).with_final_hint())
     }
 
     /// Returns the blockage for a source that has a link into the destination's tenant, but sends
@@ -268,8 +297,9 @@ impl PathWalker<'_> {
             })
     }
 
-    /// Returns a clause for a message that names the local owner of the destination address. Only
-    /// tenants for which `is_searched_tenant` returns true are searched.
+    /// Returns a clause that names the local owner of the destination address. It starts with a
+    /// semicolon, so that it can be appended to a message. Only tenants for which
+    /// `is_searched_tenant` returns true are searched.
     pub(super) fn describe_address_owner(
         &self,
         is_searched_tenant: impl Fn(&TenantName) -> bool,
@@ -293,34 +323,27 @@ impl PathWalker<'_> {
         port: Option<u16>,
     ) -> String {
         // Find the published mapping of `port`, or the first mapping if no port was given.
-        let published = destination
-            .publish
-            .iter()
-            .filter(|mapping| mapping.protocol == PortProtocol::Tcp)
-            .find_map(|mapping| {
-                let offset =
-                    port.map_or(Some(0), |port| port.checked_sub(mapping.container_port))?;
-                (offset < mapping.count)
-                    .then(|| (mapping.container_port + offset, mapping.host_port + offset))
-            });
-
-        match published {
-            None if self.from.is_host
-                && destination.kind == LinkKind::Routed
-                && let Some(network) = &destination.network =>
+        for mapping in &destination.publish {
+            let container_port = port.unwrap_or(mapping.container_port);
+            if mapping.protocol == PortProtocol::Tcp
+                && let Some(host_port) = mapping.host_port_for(container_port)
             {
-                format!(
-                    "this is by design; publish a port with -p, or make the host a member: \
-                     netpipe attach host net:{network}"
-                )
-            }
-            Some((container_port, host_port)) => format!(
-                "its port {container_port} is published: netpipe trace {} host {host_port}",
-                self.from.name
-            ),
-            None => {
-                "this is by design; to let others in, publish a port, with --publish or -p".into()
+                return format!(
+                    "its port {container_port} is published: netpipe trace {} host {host_port}",
+                    self.from.name
+                );
             }
         }
+
+        if self.from.is_host
+            && destination.kind == LinkKind::Routed
+            && let Some(network) = &destination.network
+        {
+            return format!(
+                "this is by design; publish a port with -p, or make the host a member: netpipe \
+                         attach host net:{network}"
+            );
+        }
+        "this is by design; to let others in, publish a port, with --publish or -p".into()
     }
 }

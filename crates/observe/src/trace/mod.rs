@@ -4,11 +4,15 @@
 //! Then it sends probes, and the rules' counters show which rule dropped the probes. A blockage
 //! says where and why the packets stop.
 //!
+//! A tenant is an isolated group of networks with its own router. An access list is a container's
+//! firewall rules. Drift is a difference between a container's interface and its record.
+//!
 //! Start reading at `trace_and_probe_path`, then `Tracer::trace_destination`.
 
 mod access_lists;
 mod bridged;
 mod dns_client;
+mod drop_counters;
 mod endpoint;
 mod endpoint_lookup;
 mod firewall_check;
@@ -16,6 +20,7 @@ mod host_routing;
 mod host_topology;
 mod isolation;
 mod name_lookup;
+mod own_address;
 mod port_security;
 mod probing;
 mod published_port;
@@ -30,7 +35,6 @@ use std::str::FromStr;
 
 use serde::Serialize;
 
-use crate::tunnels::compare::attachments_likely_share_network;
 use crate::tunnels::probe::TunnelProber;
 use access_lists::AccessListsOnPath;
 use endpoint::{EgressRoute, TraceEndpointNetns};
@@ -42,7 +46,6 @@ use netpipe_context::Context;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{Target, TargetArg};
 use netpipe_sys::firewall::{FlowProtocol, SimulatedFlow};
-use netpipe_sys::link::Link;
 
 pub use access_lists::MissingAccessEntry;
 
@@ -141,15 +144,15 @@ impl Blockage {
         }
     }
 
-    /// Creates a blockage for a router or NAT setup that differs from the records, with a hint to
-    /// repair it.
+    /// Creates a blockage for a router or NAT setup that differs from the records. Its hint, a
+    /// repair of the whole host, is final.
     fn with_repair_hint(at: impl Into<String>, reason: impl Into<String>) -> Self {
-        Self::new(at, reason, "netpipe check --repair").without_drift_repair_hint()
+        Self::new(at, reason, "netpipe check --repair").with_final_hint()
     }
 
     /// Marks this blockage's hint as final. Otherwise the hint is replaced by a repair command if
     /// an endpoint's attachment differs from its record.
-    fn without_drift_repair_hint(self) -> Self {
+    fn with_final_hint(self) -> Self {
         Self {
             keeps_own_hint: true,
             ..self
@@ -166,6 +169,7 @@ impl Blockage {
 
 /// Follows one path hop by hop, and collects the hops and facts found so far.
 struct PathWalker<'a> {
+    // The first group of fields describes the trace, and does not change.
     ctx: &'a Context,
     topology: &'a HostTopology<'a>,
     from: &'a TraceEndpointNetns,
@@ -177,6 +181,8 @@ struct PathWalker<'a> {
     is_address_only: bool,
     /// The destination address.
     address: IpAddr,
+
+    // The walk fills in the remaining fields.
     hops: Vec<TraceHop>,
     /// The traffic as the host's firewall sees it. `None` if the path does not pass that firewall.
     flow: Option<SimulatedFlow>,
@@ -288,8 +294,8 @@ pub fn trace_and_probe_path(
         port,
     };
 
-    // Trace to a service's backends and address. Any other destination is traced address by
-    // address.
+    // Trace to a service's backends and address. There are no such traces if the destination is not
+    // a service, and it is then traced address by address.
     let mut traces = tracer.trace_service(to)?;
     if traces.is_empty() {
         traces = tracer.trace_each_address(to)?;
@@ -337,47 +343,51 @@ impl Tracer<'_> {
             from,
             port,
         } = *self;
-        let mut results = Vec::new();
         let destinations = endpoint_lookup::resolve_destinations(topology, to, from)
             .map_err(|error| service::add_other_tenant_hint(topology, from, to, error))?;
+
+        let mut results = Vec::new();
         for mut destination in destinations {
             topology.ctx.interrupt.fail_if_interrupted()?;
-            if let (TraceEndpointArg::Host, Some(port)) = (to, port) {
+            let Some(port) = port else {
+                results.push(self.trace_destination(to, destination)?);
+                continue;
+            };
+            if *to == TraceEndpointArg::Host {
                 destination.address =
                     topology.host_address_for_port(from, destination.address, port);
             }
-
-            // If the destination is a port on the gateway address that the router forwards to this
-            // host, trace to the host's address instead.
-            let socket_address = port.map(|port| SocketAddr::new(destination.address, port));
-            if let Some(socket_address) = socket_address
-                && let Some(host_address) =
-                    topology.find_host_behind_gateway(from, socket_address)?
-            {
-                let mut trace = self.trace_destination(
-                    to,
-                    endpoint_lookup::destination_for_address(topology, host_address, from)?,
-                )?;
-                let note = format!(
-                    "the router forwards {socket_address} to this host's address {host_address}"
-                );
-                trace.notes.push(note);
-                results.push(trace);
-                continue;
-            }
-
-            // A published port may lead to a service, whose backends are then traced instead.
-            let service_traces = match socket_address {
-                Some(address) => service::trace_published_service_port(topology, from, address)?,
-                None => Vec::new(),
-            };
-            if service_traces.is_empty() {
-                results.push(self.trace_destination(to, destination)?);
-            } else {
-                results.extend(service_traces);
-            }
+            results.extend(self.trace_to_port(to, destination, port)?);
         }
         Ok(results)
+    }
+
+    /// Traces to `port` of one address of the destination, or to wherever that port is forwarded.
+    fn trace_to_port(
+        &self,
+        to: &TraceEndpointArg,
+        destination: endpoint_lookup::TraceDestination,
+        port: u16,
+    ) -> Result<Vec<TraceResult>> {
+        let Self { topology, from, .. } = *self;
+        let socket_address = SocketAddr::new(destination.address, port);
+
+        // A router may forward a port of its gateway address to this host.
+        if let Some(host_address) = topology.find_host_behind_gateway(from, socket_address)? {
+            let host = endpoint_lookup::destination_for_address(topology, host_address, from)?;
+            let mut trace = self.trace_destination(to, host)?;
+            trace.notes.push(format!(
+                "the router forwards {socket_address} to this host's address {host_address}"
+            ));
+            return Ok(vec![trace]);
+        }
+
+        // A published port may lead to a service, whose backends are then traced instead.
+        let service_traces = service::trace_published_service_port(topology, from, socket_address)?;
+        if !service_traces.is_empty() {
+            return Ok(service_traces);
+        }
+        Ok(vec![self.trace_destination(to, destination)?])
     }
 
     /// Traces the path to one address of the destination `to`.
@@ -391,6 +401,7 @@ impl Tracer<'_> {
             from,
             port,
         } = *self;
+
         // A port of this host may be published by a container, which is then the real destination.
         let is_host = destination.netns.as_ref().is_some_and(|end| end.is_host);
         let published = match port {
@@ -402,75 +413,133 @@ impl Tracer<'_> {
         if let Some(published) = &published {
             destination.name = published.record.owner.target.to_string();
         }
+        let is_address_only = matches!(to, TraceEndpointArg::Address(_));
+        let mut walker = PathWalker::new(topology, from, &destination, is_address_only);
 
-        let mut walker = PathWalker::new(
-            topology,
-            from,
-            &destination,
-            matches!(to, TraceEndpointArg::Address(_)),
-        );
         // Find what blocks the path by design: separate tenants or networks, or else access lists.
+        // A published port is reachable from other networks too.
         let isolation = walker.check_tenant_isolation(&destination.name, port);
         let isolation = isolation
             .or_else(|| walker.check_separate_networks(&destination.name))
             .filter(|_| published.is_none());
-
-        let dns_name = match to {
-            TraceEndpointArg::Target(Target::Container(dns_name)) if walker.to.is_none() => {
-                Some(dns_name.as_str())
-            }
-            _ => None,
-        };
-        let access_lists = match isolation {
-            Some(_) => AccessListsOnPath::default(),
-            None => walker.find_access_lists_on_path(
-                published.as_ref().map(|port| (port.record, port.inner)),
-                dns_name,
-                port,
-            ),
+        let access_lists = if isolation.is_some() {
+            AccessListsOnPath::default()
+        } else {
+            let container_port = published.as_ref().map(|port| (port.record, port.inner));
+            let dns_name = walker.destination_dns_name(to);
+            walker.find_access_lists_on_path(container_port, dns_name, port)
         };
 
-        // Walk and probe the path.
-        let (source, blockage) = match from.look_up_route(destination.address, walker.to, topology)
-        {
-            _ if let Some(published) = &published => {
-                walker.trace_published_port(published, access_lists.first_denial())?
-            }
-            _ if isolation.is_some() => (None, isolation),
-            _ if let Some(link) = from.link_by_address(destination.address) => (
-                Some(destination.address),
-                walker.trace_to_own_address(link, port)?,
-            ),
-            Err(blockage) => (None, Some(walker.blame_missing_router(blockage))),
-            Ok(egress) => (
-                egress.source,
-                walker.walk_and_probe(&egress, &access_lists, port)?,
-            ),
+        let route = from.look_up_route(destination.address, walker.to, topology);
+        let (source, blockage) = if let Some(published) = &published {
+            walker.trace_published_port(published, access_lists.first_denial())?
+        } else if isolation.is_some() {
+            (None, isolation)
+        } else {
+            walker.trace_route(route, &access_lists, port)?
         };
 
-        // Log the probes for `netpipe denied`, improve the blockage's explanation and hint, and
-        // drop the hops that the packets do not reach.
+        // Log the probes, so that `netpipe denied` can tell them from real traffic.
         access_lists.append_to_probe_log(topology);
-        let blockage = blockage.map(|blockage| {
-            walker.with_other_tenant_explanation(walker.suggest_repair_if_drifted(blockage))
-        });
-        if let Some(blockage) = &blockage {
-            walker.truncate_hops_at_blockage(
-                blockage,
-                &destination.name,
-                access_lists.first_denial().is_some(),
-            );
-        }
-
+        let blockage = blockage
+            .map(|blockage| walker.finish_blockage(blockage, &destination.name, &access_lists));
+        let is_reached = blockage.is_none();
         Ok(TraceResult {
-            access: access_lists.find_missing_entry(blockage.is_none()),
-            notes: access_lists.explanatory_notes(topology.ctx, blockage.is_none()),
+            access: access_lists.find_missing_entry(is_reached),
+            notes: access_lists.explanatory_notes(topology.ctx, is_reached),
             ..walker.into_trace(&destination, source, blockage)
         })
     }
 }
 
+/// The probes with which a path is tested.
+enum ProbePlan {
+    /// The path is known to be blocked, so only confirm that nothing passes.
+    ConfirmIntended(Blockage),
+    /// The access lists allow no pings, so probe only this TCP port.
+    TcpOnly(u16),
+    /// Send all probes, and explain any loss. Holds the blockage that the walk has predicted.
+    Full(Option<Blockage>),
+}
+
 impl PathWalker<'_> {
+    /// Returns the name in `to` if it is not that of a container on this host, and so was resolved by DNS.
+    fn destination_dns_name<'t>(&self, to: &'t TraceEndpointArg) -> Option<&'t str> {
+        match to {
+            TraceEndpointArg::Target(Target::Container(name)) if self.to.is_none() => {
+                Some(name.as_str())
+            }
+            _ => None,
+        }
+    }
+
+    /// Traces along the source's `route` to the destination. Returns the packets' source address, if
+    /// they are sent at all, and the blockage.
+    fn trace_route(
+        &mut self,
+        route: std::result::Result<EgressRoute, Blockage>,
+        access_lists: &AccessListsOnPath<'_>,
+        port: Option<u16>,
+    ) -> Result<(Option<IpAddr>, Option<Blockage>)> {
+        let from = self.from;
+        if let Some(link) = from.link_by_address(self.address) {
+            return Ok((Some(self.address), self.trace_to_own_address(link, port)?));
+        }
+        match route {
+            Ok(egress) => Ok((
+                egress.source,
+                self.walk_and_probe(&egress, access_lists, port)?,
+            )),
+            Err(no_route) => Ok((None, Some(self.blame_missing_router(no_route)))),
+        }
+    }
+
+    /// Improves the blockage's explanation and hint, and drops the hops that the packets do not reach.
+    fn finish_blockage(
+        &mut self,
+        blockage: Blockage,
+        destination_name: &str,
+        access_lists: &AccessListsOnPath<'_>,
+    ) -> Blockage {
+        let blockage = self.with_other_tenant_explanation(self.suggest_repair_if_drifted(blockage));
+        let is_denied = access_lists.first_denial().is_some();
+        self.truncate_hops_at_blockage(&blockage, destination_name, is_denied);
+        blockage
+    }
+
+    /// Chooses the probes from the blockage that the walk has predicted, and from the `denial` of an
+    /// access list.
+    fn choose_probes(
+        &self,
+        predicted: Option<Blockage>,
+        denial: Option<Blockage>,
+        port: Option<u16>,
+    ) -> ProbePlan {
+        let Some(blockage) = predicted else {
+            if let Some(denial) = denial {
+                return ProbePlan::ConfirmIntended(denial);
+            }
+            return match port {
+                Some(port) if !self.may_ping => ProbePlan::TcpOnly(port),
+                _ => ProbePlan::Full(None),
+            };
+        };
+
+        if self.is_blocked_by_design {
+            return ProbePlan::ConfirmIntended(blockage);
+        }
+        // An access list matters only if the packets get out of the source.
+        let leaves_source = blockage.at != self.from.name;
+        if leaves_source && let Some(denial) = denial {
+            return ProbePlan::ConfirmIntended(denial);
+        }
+        if self.may_ping {
+            ProbePlan::Full(Some(blockage))
+        } else {
+            ProbePlan::ConfirmIntended(blockage)
+        }
+    }
+
     /// Follows the path, and then tests it with the probes that its access lists permit.
     fn walk_and_probe(
         &mut self,
@@ -484,26 +553,18 @@ impl PathWalker<'_> {
         }
 
         self.may_ping = access_lists.allow_pings();
-        let leaves_source = predicted_blockage
-            .as_ref()
-            .is_none_or(|blockage| blockage.at != self.from.name);
-        // Choose the probes. If the path is blocked on purpose, only confirm that nothing passes.
-        // If the access lists allow no pings, probe only the TCP port.
-        let blockage = match (predicted_blockage, access_lists.first_denial(), port) {
-            (Some(blockage), ..) if self.is_blocked_by_design => {
-                self.probe_intended_blockage(blockage, port)?
-            }
-            (_, Some(denial), _) if leaves_source => self.probe_intended_blockage(denial, port)?,
-            (Some(blockage), ..) if !self.may_ping => {
-                self.probe_intended_blockage(blockage, port)?
-            }
-            (None, _, Some(port)) if !self.may_ping => {
-                probing::probe_tcp_port_for_blockage(self, Some(egress), port)?
-            }
-            (predicted_blockage, ..) => {
-                probing::probe_path_and_explain_loss(self, egress, predicted_blockage, port)?
-            }
-        };
+        let blockage =
+            match self.choose_probes(predicted_blockage, access_lists.first_denial(), port) {
+                ProbePlan::ConfirmIntended(blockage) => {
+                    self.probe_intended_blockage(blockage, port)?
+                }
+                ProbePlan::TcpOnly(port) => {
+                    probing::probe_tcp_port_for_blockage(self, Some(egress), port)?
+                }
+                ProbePlan::Full(predicted) => {
+                    probing::probe_path_and_explain_loss(self, egress, predicted, port)?
+                }
+            };
 
         if blockage.is_none() && !self.has_destination_hop() {
             self.add_destination_hop();
@@ -537,74 +598,6 @@ impl PathWalker<'_> {
         }
     }
 
-    /// Handles a destination address that the source itself has, so that packets never leave the
-    /// source's namespace. Reports a blockage if the intended destination is another container with
-    /// the same address.
-    fn trace_to_own_address(&mut self, link: &Link, port: Option<u16>) -> Result<Option<Blockage>> {
-        let name = &self.from.name;
-        let address = self.address;
-        self.add_hop(name, &link.name, address.to_string());
-
-        // If the destination is in another namespace, find out whether its network is separate from
-        // the source's. Containers may also share a namespace, with each other or with the host.
-        let is_other_netns =
-            |to: &&TraceEndpointNetns| !self.is_address_only && !to.netns.is_same(&self.from.netns);
-        let source_segment = self.topology.find_segment(link);
-        let (destination_name, destination_segment) =
-            match (self.to.filter(is_other_netns), self.remote_attachment) {
-                (Some(to), _) => {
-                    let is_unreachable = |segment: &_| {
-                        source_segment
-                            .as_ref()
-                            .is_some_and(|source_segment| !source_segment.can_reach(segment))
-                    };
-                    let destination_segment = to
-                        .link_by_address(address)
-                        .and_then(|link| self.topology.find_segment(link))
-                        .filter(is_unreachable)
-                        .map(|segment| segment.to_string());
-                    (to.name.clone(), destination_segment)
-                }
-                (None, Some(remote)) if !self.is_address_only => {
-                    let mut source_attachments = self.topology.attachments_of(self.from);
-                    let is_separate = source_attachments.all(|record| {
-                        record.network != remote.network
-                            || !attachments_likely_share_network(record, remote)
-                    });
-                    let destination_segment =
-                        format!("`{}` of host `{}`", remote.link, remote.owner.host);
-                    (
-                        remote.owner.target.to_string(),
-                        is_separate.then_some(destination_segment),
-                    )
-                }
-                _ => {
-                    return match port {
-                        Some(port) => probing::probe_tcp_port_for_blockage(self, None, port),
-                        None => Ok(None),
-                    };
-                }
-            };
-
-        let (reason, hint) = match source_segment.zip(destination_segment) {
-            Some((source_segment, destination_segment)) => (
-                format!(
-                    "`{name}` and `{destination_name}` are in separate networks, and each has \
-                     {address} in its own: on {source_segment}, and on {destination_segment}"
-                ),
-                "this is by design; if they should communicate, attach both to one more network"
-                    .into(),
-            ),
-            None => (
-                format!("it has the address {address} of `{destination_name}` itself"),
-                format!("give one of them another address; see {name} in: netpipe ip list"),
-            ),
-        };
-        Ok(Some(
-            Blockage::new(name, reason, hint).without_drift_repair_hint(),
-        ))
-    }
-
     /// Replaces a "no route" blockage with the missing tenant router, if that is the cause:
     /// deleting a router also deletes the source's link.
     fn blame_missing_router(&self, blockage: Blockage) -> Blockage {
@@ -628,31 +621,38 @@ impl PathWalker<'_> {
     /// Replaces the hint with a repair command if an endpoint differs from its record in a way that
     /// may explain the blockage. A blockage with `keeps_own_hint` is returned unchanged.
     fn suggest_repair_if_drifted(&self, blockage: Blockage) -> Blockage {
-        let ends = [Some(self.from), self.to];
-        let has_drift = |end: &&TraceEndpointNetns| {
-            let target = end.name.parse().ok().filter(|_| !end.is_host);
-            let attachments = target.and_then(|target| {
-                check::list_attachments_with_drift(self.ctx, &target, None).ok()
-            });
-            let mut drift = attachments
-                .iter()
-                .flatten()
-                .flat_map(|attachment| &attachment.drift);
-            // Ignore a missing firewall accept rule for the bridge, unless the blockage may be a
-            // drop by the firewall. The missing rule cannot explain any other blockage.
-            drift.any(|drift| blockage.is_certain || !matches!(drift, Drift::NoRule(_)))
-        };
-
         if blockage.keeps_own_hint {
             return blockage;
         }
-        match ends.into_iter().flatten().find(has_drift) {
-            Some(end) => Blockage {
-                hint: format!("netpipe check {} --repair", end.name),
-                ..blockage
-            },
-            None => blockage,
+        for end in [Some(self.from), self.to].into_iter().flatten() {
+            if self.has_drift_that_may_explain(end, &blockage) {
+                return Blockage {
+                    hint: format!("netpipe check {} --repair", end.name),
+                    ..blockage
+                };
+            }
         }
+        blockage
+    }
+
+    fn has_drift_that_may_explain(&self, end: &TraceEndpointNetns, blockage: &Blockage) -> bool {
+        if end.is_host {
+            return false;
+        }
+        let Ok(target) = end.name.parse::<Target>() else {
+            return false;
+        };
+        let any_ifname = None;
+        let Ok(attachments) = check::list_attachments_with_drift(self.ctx, &target, any_ifname)
+        else {
+            return false;
+        };
+
+        // A missing firewall accept rule for the bridge can explain only a drop by the firewall.
+        // The blockages that blame the firewall are among those with `is_certain`.
+        let may_be_firewall_drop = blockage.is_certain;
+        let mut drift = attachments.iter().flat_map(|attachment| &attachment.drift);
+        drift.any(|drift| may_be_firewall_drop || !matches!(drift, Drift::NoRule(_)))
     }
 
     /// Follows the configured path without sending packets, and returns the first blockage that
@@ -671,10 +671,12 @@ impl PathWalker<'_> {
             return self.walk_through_router(egress, attachment);
         }
 
-        let blockage = match egress.gateway {
-            _ if from.is_host => self.walk_from_host(egress)?,
-            None => self.walk_across_bridge(egress, self.address)?,
-            Some(gateway) => self.walk_via_gateway(egress, gateway)?,
+        let blockage = if from.is_host {
+            self.walk_from_host(egress)?
+        } else if let Some(gateway) = egress.gateway {
+            self.walk_via_gateway(egress, gateway)?
+        } else {
+            self.walk_across_bridge(egress, self.address)?
         };
         if blockage.is_none() {
             self.add_destination_hop();
@@ -686,6 +688,8 @@ impl PathWalker<'_> {
             .or_else(|| self.check_destination_firewall(egress, FlowProtocol::Ping)))
     }
 
+    /// Returns whether the last hop, after the source's, is the destination. The destination's hop
+    /// is the one whose detail is the destination address.
     fn has_destination_hop(&self) -> bool {
         match &self.hops[..] {
             [_, .., last] => last.detail == self.address.to_string(),

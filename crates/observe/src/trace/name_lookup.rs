@@ -1,4 +1,8 @@
 //! Resolves a name as the source's DNS server would, to every address that a client may get.
+//!
+//! A tenant is an isolated group of networks with its own DNS names. An attachment is an interface
+//! that netpipe has given to a container. A `dns_record` is one name with one address, and a plain
+//! `record` is that of an attachment.
 
 use std::net::{IpAddr, ToSocketAddrs as _};
 
@@ -42,6 +46,7 @@ pub(super) fn resolve_tenant_addresses(
     ))
 }
 
+/// Returns the DNS records for `name` in each tenant that the source is attached to.
 fn find_tenant_dns_entries(
     topology: &HostTopology<'_>,
     name: &str,
@@ -97,51 +102,56 @@ fn match_dns_records_to_attachments(
         return Ok(Vec::new());
     }
 
-    let addresses = filter_by_source_family(
-        dns_records
-            .iter()
-            .map(|dns_record| dns_record.address)
-            .collect(),
-        from,
-    );
+    keep_distinct_records_of_source_family(&mut dns_records, from);
+    let attachments = read_attachments_with_veth_peers(topology)?;
+
+    let mut answers = Vec::new();
+    for dns_record in dns_records {
+        let owner = attachments.iter().find(|record| {
+            record.owner.host == dns_record.host
+                && record.tenant == dns_record.tenant
+                && attachment_has_address(record, dns_record.address)
+        });
+        if let Some(owner) = owner {
+            answers.push((dns_record.address, owner.clone()));
+        }
+    }
+    Ok(answers)
+}
+
+/// Sorts the DNS records, and drops duplicates and those that `filter_by_source_family` rejects.
+fn keep_distinct_records_of_source_family(
+    dns_records: &mut Vec<&NameRecord>,
+    from: &TraceEndpointNetns,
+) {
+    let addresses = dns_records
+        .iter()
+        .map(|dns_record| dns_record.address)
+        .collect();
+    let addresses = filter_by_source_family(addresses, from);
     dns_records.retain(|dns_record| addresses.contains(&dns_record.address));
-    dns_records
-        .sort_by_key(|dns_record| (dns_record.address, &dns_record.tenant, &dns_record.host));
-    dns_records.dedup_by_key(|dns_record| {
+
+    let identity = |dns_record: &NameRecord| {
         (
             dns_record.address,
             dns_record.tenant.clone(),
             dns_record.host.clone(),
         )
-    });
-
-    let records = topology
-        .ctx
-        .registry()?
-        .read_all_hosts_records()?
-        .attachments
-        .records;
-    let attachments: Vec<_> = records
-        .into_iter()
-        .flat_map(|record| [record.peer_view(), Some(record)])
-        .flatten()
-        .collect();
-
-    let with_attachment = |dns_record: &NameRecord| {
-        let has_address = |record: &&AttachmentRecord| {
-            record.owner.host == dns_record.host
-                && record.tenant == dns_record.tenant
-                && attachment_has_address(record, dns_record.address)
-        };
-        Some((
-            dns_record.address,
-            attachments.iter().find(has_address)?.clone(),
-        ))
     };
-    Ok(dns_records
-        .into_iter()
-        .filter_map(with_attachment)
-        .collect())
+    dns_records.sort_by_key(|dns_record| identity(dns_record));
+    dns_records.dedup_by_key(|dns_record| identity(dns_record));
+}
+
+/// Returns the attachments of all hosts, including the other ends of veth pairs, which have no record
+/// of their own.
+fn read_attachments_with_veth_peers(topology: &HostTopology<'_>) -> Result<Vec<AttachmentRecord>> {
+    let all_records = topology.ctx.registry()?.read_all_hosts_records()?;
+    let mut attachments = Vec::new();
+    for record in all_records.attachments.records {
+        attachments.extend(record.peer_view());
+        attachments.push(record);
+    }
+    Ok(attachments)
 }
 
 /// Resolves a name that contains a dot. Uses the tenant's DNS server if the source's outbound list
@@ -173,90 +183,124 @@ pub(super) fn check_source_can_resolve(
     target: &Target,
     from: &TraceEndpointNetns,
 ) -> Result<Option<Blockage>> {
-    let (Target::Container(name), Some(conf)) = (
-        target,
-        dns_client::read_container_etc_file(from, "resolv.conf"),
-    ) else {
+    let conf = dns_client::read_container_etc_file(from, "resolv.conf");
+    let Target::Container(name) = target else {
+        return Ok(None);
+    };
+    let Some(conf) = conf else {
         return Ok(None);
     };
 
     // Find the addresses that the records give for the name.
     let mut expected = resolve_tenant_addresses(topology, name, from)?;
-    let servers = dns_client::first_three_resolv_conf_servers(&conf);
     if expected.is_empty() && conf.netpipe_server.is_some() {
-        expected.extend(
-            resolve_in_tenantless_networks(topology, name, from)?
-                .into_iter()
-                .map(|(ip, _)| ip),
-        );
+        let answers = resolve_in_tenantless_networks(topology, name, from)?;
+        expected.extend(answers.into_iter().map(|(ip, _)| ip));
     }
 
-    let is_wrong = |addresses: &[IpAddr]| {
-        !expected.is_empty() && !addresses.iter().any(|ip| expected.contains(ip))
-    };
-    let to_blockage = |reason: String, hint: String| {
-        let blockage = Blockage::new(
-            &from.name,
-            format!(
-                "it cannot resolve `{}`: {reason}",
-                escape_and_truncate(name)
-            ),
-            hint,
-        );
-        blockage.with_proof("packets to the address itself pass")
-    };
-
     // An entry in /etc/hosts takes precedence over DNS.
-    let hosts = dns_client::read_container_etc_file(from, "hosts").map(|file| file.engine_lines);
-    let hosts_file_addresses = dns_client::find_in_hosts_file(&hosts.unwrap_or_default(), name);
+    let hosts_file_addresses = look_up_in_hosts_file(from, name);
     if !hosts_file_addresses.is_empty() {
+        if !contradicts(&hosts_file_addresses, &expected) {
+            return Ok(None);
+        }
         let reason = format!(
             "its /etc/hosts has the address {}",
             join_with_commas(&hosts_file_addresses)
         );
         let hint = "remove the name from its `extra_hosts` or `--add-host`";
-        return Ok(is_wrong(&hosts_file_addresses).then(|| to_blockage(reason, hint.into())));
+        return Ok(Some(lookup_blockage(from, name, &reason, hint)));
     }
 
-    // Query the source's DNS servers only if the name should resolve: either the records have an
-    // address for it, or it looks like an external name.
-    let is_external_name = || {
-        name.contains('.')
-            && !name.contains('@')
-            && topology.ctx.resolve_target(target, None).is_err()
-            && resolve_in_tenantless_networks(topology, name, from)
-                .is_ok_and(|answers| answers.is_empty())
-    };
-    if servers.is_empty() || expected.is_empty() && !is_external_name() {
+    // Query the source's DNS servers only if it has some, and the name should resolve.
+    let servers = dns_client::first_three_resolv_conf_servers(&conf);
+    if servers.is_empty() {
         return Ok(None);
     }
-
-    let server_list = join_with_commas(&servers);
-    let reason = match resolve_with_search_domains(from, &servers, &conf.engine_lines, name) {
-        None => format!("its DNS server {server_list} fails, or does not respond"),
-        Some(addresses) if addresses.is_empty() => {
-            format!("its DNS server {server_list} has no address for that name")
-        }
-        Some(addresses) if is_wrong(&addresses) => {
-            format!(
-                "its DNS server {server_list} answers with {}",
-                join_with_commas(&addresses)
-            )
-        }
-        Some(_) => return Ok(None),
+    if expected.is_empty() && !is_external_name(topology, target, name, from) {
+        return Ok(None);
+    }
+    let answer = resolve_with_search_domains(from, &servers, &conf.engine_lines, name);
+    let Some(reason) = describe_bad_dns_answer(&servers, answer.as_deref(), &expected) else {
+        return Ok(None);
     };
+    Ok(Some(lookup_blockage(
+        from,
+        name,
+        &reason,
+        &dns_failure_hint(topology, from),
+    )))
+}
 
-    let hint = match netpipe_context::agent::running_pid(&topology.ctx.state_dir) {
-        None => {
-            "start the agent, which starts the DNS server: systemctl start netpipe-agent".into()
-        }
-        Some(_) => format!(
-            "see the firewall rules and /etc/resolv.conf in {}, this host's /etc/resolv.conf, \
-             and `netpipe status`",
-            from.name
-        ),
+/// Returns the addresses for `name` in the source's /etc/hosts, apart from netpipe's own lines.
+fn look_up_in_hosts_file(from: &TraceEndpointNetns, name: &str) -> Vec<IpAddr> {
+    let text = dns_client::read_container_etc_file(from, "hosts").map(|file| file.engine_lines);
+    dns_client::find_in_hosts_file(&text.unwrap_or_default(), name)
+}
+
+/// Returns whether some addresses are `expected`, but none of them is among `addresses`.
+fn contradicts(addresses: &[IpAddr], expected: &[IpAddr]) -> bool {
+    !expected.is_empty() && !addresses.iter().any(|ip| expected.contains(ip))
+}
+
+/// Returns whether `name`, the text of `target`, looks like a DNS name that netpipe does not know.
+fn is_external_name(
+    topology: &HostTopology<'_>,
+    target: &Target,
+    name: &str,
+    from: &TraceEndpointNetns,
+) -> bool {
+    name.contains('.')
+        && !name.contains('@')
+        && topology.ctx.resolve_target(target, None).is_err()
+        && resolve_in_tenantless_networks(topology, name, from)
+            .is_ok_and(|answers| answers.is_empty())
+}
+
+/// Returns what is wrong with the `answer` of the DNS `servers`, which is `None` if they failed.
+fn describe_bad_dns_answer(
+    servers: &[IpAddr],
+    answer: Option<&[IpAddr]>,
+    expected: &[IpAddr],
+) -> Option<String> {
+    let server_list = join_with_commas(servers);
+    let Some(addresses) = answer else {
+        return Some(format!(
+            "its DNS server {server_list} fails, or does not respond"
+        ));
     };
-    Ok(Some(to_blockage(reason, hint)))
+    if addresses.is_empty() {
+        return Some(format!(
+            "its DNS server {server_list} has no address for that name"
+        ));
+    }
+    contradicts(addresses, expected).then(|| {
+        format!(
+            "its DNS server {server_list} answers with {}",
+            join_with_commas(addresses)
+        )
+    })
+}
+
+fn dns_failure_hint(topology: &HostTopology<'_>, from: &TraceEndpointNetns) -> String {
+    if netpipe_context::agent::running_pid(&topology.ctx.state_dir).is_none() {
+        return "start the agent, which starts the DNS server: systemctl start netpipe-agent"
+            .into();
+    }
+    format!(
+        "see the firewall rules and /etc/resolv.conf in {}, this host's /etc/resolv.conf, and \
+             `netpipe status`",
+        from.name
+    )
+}
+
+/// Returns the blockage for a source that reaches the destination's address, but cannot resolve `name`.
+fn lookup_blockage(from: &TraceEndpointNetns, name: &str, reason: &str, hint: &str) -> Blockage {
+    let why = format!(
+        "it cannot resolve `{}`: {reason}",
+        escape_and_truncate(name)
+    );
+    Blockage::new(&from.name, why, hint).with_proof("packets to the address itself pass")
 }
 
 /// Resolves a name from inside the source, and tries the search domains of its resolv.conf while
@@ -321,29 +365,43 @@ pub(super) fn stopped_container_error(
             .unwrap_or(&requested);
         for (_, _, address_record) in registry.used_addresses(Some(network)).unwrap_or_default() {
             if let Some(note) = address_record.note.as_deref()
-                && let ReservationNote::Docker(host, container) = ReservationNote::from(note)
-                && !container.in_use
-                && container_has_name_or_service(&container.name, bare_name)
+                && let Some(error) = error_if_reserved_for_stopped(note, bare_name)
             {
-                let name = escape_and_truncate(&container.name);
-                let host = escape_and_truncate(host);
-                return Some(
-                    Error::not_found(format!("container `{name}` is stopped, on host `{host}`"))
-                        .with_hint(format!("start it on {host}: docker start {name}")),
-                );
+                return Some(error);
             }
         }
     }
     None
 }
 
+/// Returns an error if a reservation's `note` names a stopped Docker container that matches `requested`.
+fn error_if_reserved_for_stopped(note: &str, requested: &str) -> Option<Error> {
+    let ReservationNote::Docker(host, container) = ReservationNote::from(note) else {
+        return None;
+    };
+    if container.in_use || !container_has_name_or_service(&container.name, requested) {
+        return None;
+    }
+
+    let name = escape_and_truncate(&container.name);
+    let host = escape_and_truncate(host);
+    let error = Error::not_found(format!("container `{name}` is stopped, on host `{host}`"));
+    Some(error.with_hint(format!("start it on {host}: docker start {name}")))
+}
+
 /// Returns whether a container has this name, or is named `PROJECT-NAME-NUMBER` like a Compose
 /// service's containers.
 fn container_has_name_or_service(container: &str, name: &str) -> bool {
-    let numbered = container.rsplit_once('-');
-    let numbered = numbered.filter(|(_, number)| number.parse::<u32>().is_ok());
-    let project = numbered.and_then(|(start, _)| start.strip_suffix(name));
-    container.eq_ignore_ascii_case(name) || project.is_some_and(|prefix| prefix.ends_with('-'))
+    if container.eq_ignore_ascii_case(name) {
+        return true;
+    }
+    let Some((project_and_service, number)) = container.rsplit_once('-') else {
+        return false;
+    };
+    let Some(project_with_dash) = project_and_service.strip_suffix(name) else {
+        return false;
+    };
+    number.parse::<u32>().is_ok() && project_with_dash.ends_with('-')
 }
 
 #[cfg(test)]

@@ -1,23 +1,24 @@
-//! Verifies a path with probe packets, and reads counters to find where they were dropped.
+//! Verifies a path with probe packets: pings, ARP or neighbour discovery, and TCP connections.
+//! Start reading at `probe_path_and_explain_loss`.
+//!
+//! The walker has already followed the path through the kernel's configuration, and may have
+//! predicted a blockage: a place where packets stop, and the reason. A certain blockage is
+//! preferred to one that is derived from drop counters. If `walker.is_proxied`, a router answers
+//! ARP for all neighbours, so ARP replies prove nothing.
 
 use std::net::{IpAddr, SocketAddr};
-use std::path::Path;
 
+use super::drop_counters::DropCounters;
 use super::endpoint::{EgressRoute, TraceEndpointNetns};
 use super::{Blockage, PathWalker};
 use crate::conntrack_usage;
 use crate::tunnels::compare::format_network_bridge_and_vlan;
 use netpipe_base::Result;
-use netpipe_spec::LinkKind;
-use netpipe_sys::firewall::{self, DropRule};
+use netpipe_registry::record::AttachmentRecord;
+use netpipe_spec::{LinkKind, Mac};
 use netpipe_sys::netlink::{KernelResult, NetlinkSocket};
-use netpipe_sys::netns::Netns;
 use netpipe_sys::reachability::{self, TcpProbeResult};
-use netpipe_sys::{arp_probe, conntrack, counters, neigh, sysctl};
-use netpipe_tenants::mesh::blocked_addresses;
-use netpipe_tenants::nft::{NAT_TABLE, ROUTER_TABLE, UNDERLAY_FIREWALL_TABLE};
-use netpipe_tenants::router::proxy_arp_mac_rewrite::NEIGHBOURS_NFT_TABLE;
-use netpipe_tenants::{access, exit};
+use netpipe_sys::{arp_probe, conntrack, neigh, sysctl};
 
 /// Sends probes along the path. Returns a blockage that explains why they do not arrive, or `None`
 /// if the path works. `predicted` is the blockage that the configuration predicts.
@@ -36,19 +37,13 @@ pub(super) fn probe_path_and_explain_loss(
     }
 
     // The pings failed, but try the TCP port too: a firewall rule may drop pings and still allow
-    // the connection.
-    let to = walker.address;
-    let connect = |port| {
-        walker
-            .from
-            .netns
-            .run_inside(|| reachability::probe_tcp_port(SocketAddr::new(to, port)))
-    };
-    let may_pass = predicted
+    // the connection. Skip this if the predicted blockage cannot be a firewall's: it has no final
+    // hint, and the path does not pass the host's firewall.
+    let tcp_may_pass = predicted
         .as_ref()
         .is_none_or(|blockage| blockage.keeps_own_hint || walker.flow.is_some());
     let connection = match port {
-        Some(port) if may_pass => Some(connect(port)?),
+        Some(port) if tcp_may_pass => Some(connect_to_destination(walker, port)?),
         _ => None,
     };
     if connection == Some(TcpProbeResult::Accepted) {
@@ -59,11 +54,10 @@ pub(super) fn probe_path_and_explain_loss(
     let is_certain = predicted
         .as_ref()
         .is_some_and(|blockage| blockage.is_certain);
+    let ping_again = || ping_destination(walker, SMALL_PING_BYTES).map(drop);
     if !is_certain
         && let Some(blockage) =
-            before.confirm_drop_cause(walker, reachability::ECHO_ATTEMPTS, &|| {
-                ping_destination(walker, SMALL_PING_BYTES).map(drop)
-            })?
+            before.confirm_drop_cause(walker, reachability::ECHO_ATTEMPTS, &ping_again)?
     {
         return Ok(Some(blockage));
     }
@@ -141,7 +135,7 @@ fn diagnose_unexplained_loss(walker: &PathWalker<'_>, egress: &EgressRoute) -> R
         let hint = format!(
             "check whether {to} replies to pings, and the routes of {gateway} in both directions"
         );
-        return Ok(Blockage::new("gateway", reason, hint).without_drift_repair_hint());
+        return Ok(Blockage::new("gateway", reason, hint).with_final_hint());
     }
 
     let reason = format!("packets to {to} are lost, and netpipe found no cause");
@@ -153,27 +147,25 @@ fn diagnose_unexplained_loss(walker: &PathWalker<'_>, egress: &EgressRoute) -> R
 
 /// Detects a full conntrack table, in a router or on the host.
 fn check_conntrack_full(walker: &PathWalker<'_>) -> Option<Blockage> {
-    let router = walker.router.as_ref();
-    let router = router.and_then(|end| {
-        Some((
-            &end.name,
-            end.netns.run_inside(conntrack::read_table_usage).ok()??,
-        ))
-    });
-    let host = conntrack::read_table_usage().map(|usage| (&walker.ctx.host, usage));
+    let router_usage = match &walker.router {
+        Some(router) => router
+            .netns
+            .run_inside(conntrack::read_table_usage)
+            .unwrap_or_default(),
+        None => None,
+    };
+    let host_usage = conntrack::read_table_usage();
 
-    let (location, usage) = host
-        .into_iter()
-        .chain(router)
-        .find(|(_, usage)| usage.is_nearly_full())?;
-    Some(
-        Blockage::new(
-            location,
-            conntrack_usage::table_full_message(usage),
-            conntrack_usage::enlarge_table_hint(usage),
+    let full_table_blockage = |location: &str, usage: Option<conntrack::ConntrackUsage>| {
+        let usage = usage.filter(|usage| usage.is_nearly_full())?;
+        let reason = conntrack_usage::table_full_message(usage);
+        Some(
+            Blockage::new(location, reason, conntrack_usage::enlarge_table_hint(usage))
+                .with_final_hint(),
         )
-        .without_drift_repair_hint(),
-    )
+    };
+    full_table_blockage(&walker.ctx.host, host_usage)
+        .or_else(|| full_table_blockage(&walker.router.as_ref()?.name, router_usage))
 }
 
 fn check_echo_ignore_sysctl(walker: &PathWalker<'_>) -> Option<Blockage> {
@@ -182,14 +174,18 @@ fn check_echo_ignore_sysctl(walker: &PathWalker<'_>) -> Option<Blockage> {
         IpAddr::V6(_) => "net/ipv6/icmp/echo_ignore_all",
     };
     let to = walker.to?;
-    (to.netns.run_inside(|| sysctl::get(key)).ok()?? != "0").then(|| {
-        let hint = format!(
-            "specify a TCP port: netpipe trace {} {} PORT",
-            walker.from.name, walker.address
-        );
-        Blockage::new(&to.name, format!("it ignores pings: {key} is on"), hint)
-            .without_drift_repair_hint()
-    })
+    let Ok(Some(value)) = to.netns.run_inside(|| sysctl::get(key)) else {
+        return None;
+    };
+    if value == "0" {
+        return None;
+    }
+
+    let hint = format!(
+        "specify a TCP port: netpipe trace {} {} PORT",
+        walker.from.name, walker.address
+    );
+    Some(Blockage::new(&to.name, format!("it ignores pings: {key} is on"), hint).with_final_hint())
 }
 
 /// A ping payload size, in bytes, that fits every MTU.
@@ -201,6 +197,14 @@ fn ping_destination(walker: &PathWalker<'_>, size: usize) -> Result<bool> {
         .from
         .netns
         .run_inside(|| reachability::answers_ping(to, size))
+}
+
+fn connect_to_destination(walker: &PathWalker<'_>, port: u16) -> Result<TcpProbeResult> {
+    let to = SocketAddr::new(walker.address, port);
+    walker
+        .from
+        .netns
+        .run_inside(|| reachability::probe_tcp_port(to))
 }
 
 /// Runs the tests that remain once small pings pass: a full-size ping, and then the TCP port.
@@ -234,228 +238,6 @@ fn last_hop_name(walker: &PathWalker<'_>) -> String {
     last.map_or_else(|| walker.from.name.clone(), |hop| hop.at.clone())
 }
 
-/// A sample of the drop counters of the host, of both endpoints, and of the tenant's router on the
-/// path.
-pub(super) struct DropCounters(Vec<NetnsDropCounters>);
-
-/// The drop counters of one namespace.
-struct NetnsDropCounters {
-    name: String,
-    rules: Vec<DropRule>,
-    rp_filter_drops: u64,
-}
-
-impl DropCounters {
-    pub fn read_along_path(walker: &PathWalker<'_>) -> Result<Self> {
-        let host = (walker.ctx.host.clone(), Netns::current()?);
-        let mut samples = vec![Self::read_netns(host.0, &host.1)?];
-        for end in walker.namespaces_on_path() {
-            if !end.is_host {
-                samples.push(Self::read_netns(end.name.clone(), &end.netns)?);
-            }
-        }
-        Ok(Self(samples))
-    }
-
-    fn read_netns(name: String, netns: &Netns) -> Result<NetnsDropCounters> {
-        let read = || -> Result<_> {
-            let rp_filter_drops = counters::read_tcp_ext_counter(
-                Path::new("/proc/thread-self"),
-                "IPReversePathFilter",
-            );
-            Ok((firewall::list_counted_drop_rules()?, rp_filter_drops))
-        };
-        let (rules, rp_filter_drops) = netns.run_inside(read)??;
-        Ok(NetnsDropCounters {
-            name,
-            rules,
-            rp_filter_drops,
-        })
-    }
-
-    /// Returns the rules and reverse path filters that have dropped at least `min_drops` packets
-    /// between this sample and `now`, each with the name of its namespace.
-    fn find_increased(&self, now: Self, min_drops: u64) -> Vec<(String, DropCause)> {
-        let mut causes = Vec::new();
-        for (before, after) in self.0.iter().zip(now.0) {
-            for rule in firewall::rules_with_new_drops(&before.rules, after.rules, min_drops) {
-                causes.push((before.name.clone(), DropCause::Rule(rule)));
-            }
-            if after.rp_filter_drops >= before.rp_filter_drops + min_drops {
-                causes.push((before.name.clone(), DropCause::ReversePath));
-            }
-        }
-        causes
-    }
-
-    /// Finds the rule or filter that has dropped at least `min_drops` packets since this sample.
-    /// Calls `send_probes` to confirm the cause, because other traffic may have raised the counter.
-    pub fn confirm_drop_cause(
-        self,
-        walker: &PathWalker<'_>,
-        min_drops: u64,
-        send_probes: &dyn Fn() -> Result<()>,
-    ) -> Result<Option<Blockage>> {
-        let mut suspects = self.find_increased(Self::read_along_path(walker)?, min_drops);
-        if suspects.is_empty() {
-            return Ok(None);
-        }
-
-        let before = Self::read_along_path(walker)?;
-        send_probes()?;
-        let confirmed = before.find_increased(Self::read_along_path(walker)?, min_drops);
-        suspects.retain(|(name, cause)| {
-            confirmed.iter().any(|(other_name, other_cause)| {
-                name == other_name && cause.is_same_as(other_cause)
-            })
-        });
-        Ok(suspects
-            .first()
-            .map(|(name, cause)| cause.to_blockage(name, walker)))
-    }
-}
-
-/// A firewall rule or filter that counts its drops.
-enum DropCause {
-    Rule(DropRule),
-    ReversePath,
-}
-
-impl DropCause {
-    fn is_same_as(&self, other: &Self) -> bool {
-        match (self, other) {
-            (Self::Rule(rule), Self::Rule(other)) => rule.is_same_rule(other),
-            (Self::ReversePath, Self::ReversePath) => true,
-            _ => false,
-        }
-    }
-
-    fn to_blockage(&self, at: &str, walker: &PathWalker<'_>) -> Blockage {
-        match self {
-            Self::Rule(rule) => drop_rule_to_blockage(at, rule, walker),
-            Self::ReversePath => {
-                let reason =
-                    "rp_filter drops them: the return route to their source uses another interface";
-                let hint =
-                    "sysctl -w net.ipv4.conf.all.rp_filter=2, and the same for the interface";
-                let proof = "they were counted as IPReversePathFilter in /proc/net/netstat";
-                Blockage::new(at, reason, hint).with_proof(proof)
-            }
-        }
-    }
-}
-
-/// Explains the drops of a firewall rule in the namespace called `at`. The rule's table and chain
-/// show whether it belongs to netpipe, to Docker or to the user.
-fn drop_rule_to_blockage(at: &str, rule: &DropRule, walker: &PathWalker<'_>) -> Blockage {
-    let chain = format!("chain `{}` of table `{}`", rule.chain, rule.table);
-    // Recognise Docker's isolation rules. Since Docker 28, these include drops in the `raw` table's
-    // PREROUTING chain.
-    let is_docker_bridge =
-        |hop: &super::TraceHop| hop.link.starts_with("br-") || hop.link.starts_with("docker");
-    let is_docker_raw_drop = rule.table == "raw"
-        && rule.chain == "PREROUTING"
-        && walker.hops.iter().any(is_docker_bridge);
-    let is_docker_isolation = is_docker_raw_drop
-        || rule.table == firewall::DOCKER_NFT_TABLE
-        || rule.chain.starts_with("DOCKER") && rule.chain != "DOCKER-USER";
-    let is_netpipe_rule = matches!(
-        rule.table.as_str(),
-        NAT_TABLE | ROUTER_TABLE | UNDERLAY_FIREWALL_TABLE
-    );
-
-    let tenant = walker
-        .topology
-        .tenant_on_route_to(walker.from, walker.address);
-    let tenant = tenant.map_or("TENANT", |name| name.as_str());
-
-    let (reason, hint) = match is_docker_isolation {
-        _ if netpipe_tenants::router::connection_limit::is_limit_drop_rule(rule) => (
-            format!("tenant `{tenant}` has reached its limit on outbound connections"),
-            conntrack_usage::raise_tenant_limit_hint(tenant),
-        ),
-        _ if rule.table == ROUTER_TABLE
-            && blocked_addresses::CHAIN_NAMES.contains(&rule.chain.as_str()) =>
-        {
-            (
-                "the address has a new owner, and the other host has not learnt that yet"
-                    .to_owned(),
-                "netpipe fabric status".to_owned(),
-            )
-        }
-        _ if rule.table == access::desired::TABLE_NAME => (
-            "an access list in the router denies them, although the recorded lists do not"
-                .to_owned(),
-            "netpipe check --repair".to_owned(),
-        ),
-        _ if rule.table == exit::desired::TABLE_NAME => (
-            format!(
-                "tenant `{tenant}` may send only through its exit, and the packets would take \
-                 another route"
-            ),
-            "netpipe check --repair".to_owned(),
-        ),
-        _ if rule.table == NEIGHBOURS_NFT_TABLE => (
-            "their route leads through another container, which a routed network does not allow"
-                .to_owned(),
-            "for a container as the gateway, add the network with --layer2".to_owned(),
-        ),
-        _ if is_netpipe_rule => (
-            format!("netpipe does not allow such packets: a rule of {chain} drops them"),
-            "tenants and networks with NAT accept inbound connections only on published ports"
-                .to_owned(),
-        ),
-        true => (
-            format!("Docker keeps its networks apart: a rule of {chain} drops them"),
-            format!(
-                "connect both to one network: docker network connect {} {}",
-                first_engine_network_of_destination(walker)
-                    .as_deref()
-                    .unwrap_or("NETWORK"),
-                walker.from.name
-            ),
-        ),
-        false => {
-            let end = walker.namespaces_on_path().find(|end| end.name == at);
-            let in_netns = |command: &str| {
-                end.map_or_else(
-                    || command.to_owned(),
-                    |end| end.format_command_in_netns(command),
-                )
-            };
-            let [list_command, delete_command] = rule
-                .list_and_delete_commands()
-                .map(|command| in_netns(&command));
-            let reason = format!("a rule of {chain} drops packets to {}", walker.address);
-            (
-                reason,
-                format!("see it: {list_command}; to remove it: {delete_command}"),
-            )
-        }
-    };
-
-    let handle = rule.handle;
-    let proof = format!("the rule with handle {handle} has counted the packets that were sent");
-    Blockage::new(at, reason, hint)
-        .with_proof(proof)
-        .without_drift_repair_hint()
-}
-
-/// Returns the first of the engine's networks that the destination is connected to.
-fn first_engine_network_of_destination(walker: &PathWalker<'_>) -> Option<String> {
-    let name = &walker.to?.name;
-    let containers = walker
-        .ctx
-        .connect_engine()
-        .ok()?
-        .list_containers(&[], &walker.ctx.interrupt)
-        .ok()?;
-    let container = containers
-        .into_iter()
-        .find(|container| container.name == *name)?;
-    Some(container.endpoints.into_iter().next()?.network)
-}
-
 /// After a ping has passed, detects another machine that answers for the destination's address, in
 /// addition to the destination or instead of it. Another VLAN, for example, may use the same
 /// addresses.
@@ -469,56 +251,79 @@ fn probe_for_duplicate_address(
     }
 
     let macs = probe_next_hop_macs(walker, egress, walker.address)?;
+    if let Some(blockage) = check_two_machines_answer(walker, &macs) {
+        return Ok(Some(blockage));
+    }
+    if !has_wrong_machine_answered(walker, &macs) {
+        return Ok(None);
+    }
+
+    // The ping passed, but not to the intended destination. So report the predicted blockage after
+    // all.
+    let blockage = predicted.or_else(|| remote_segment_blockage(walker));
+    let proof = format!("another machine replies for {}", walker.address);
+    Ok(blockage.map(|blockage| blockage.with_proof(proof)))
+}
+
+/// Returns a blockage if the `macs` that answered for the address belong to several machines.
+fn check_two_machines_answer(walker: &PathWalker<'_>, macs: &[Mac]) -> Option<Blockage> {
     // Count the destination's MACs as one machine: Linux answers ARP for each of its addresses on
     // all its interfaces in the segment.
     let links = walker.to.map_or(&[][..], |to| &to.netns_state.links);
-    let is_destination_mac =
-        |mac: &netpipe_spec::Mac| links.iter().any(|link| link.mac == Some(*mac));
+    let is_destination_mac = |mac: &Mac| links.iter().any(|link| link.mac == Some(*mac));
     let destination = macs.iter().find(|mac| is_destination_mac(mac));
     let other_macs = macs.iter().filter(|mac| !is_destination_mac(mac));
-    let machines: Vec<_> = destination.into_iter().chain(other_macs).collect();
-    if let [first_mac, second_mac, ..] = machines[..] {
-        let reason = format!(
-            "two machines have the address {}: {first_mac} and {second_mac}",
-            walker.address
-        );
-        let hint = "give one of them another address; see netpipe ip list";
-        return Ok(Some(
-            Blockage::new(&walker.from.name, reason, hint).with_proof("both answered"),
-        ));
+    let mut machines = destination.into_iter().chain(other_macs);
+    let first_mac = machines.next()?;
+    let second_mac = machines.next()?;
+
+    let reason = format!(
+        "two machines have the address {}: {first_mac} and {second_mac}",
+        walker.address
+    );
+    let hint = "give one of them another address; see netpipe ip list";
+    Some(Blockage::new(&walker.from.name, reason, hint).with_proof("both answered"))
+}
+
+/// Returns whether the reply came from the source itself, or from a MAC that is known not to be the
+/// destination's. Any machine may answer for a plain address.
+fn has_wrong_machine_answered(walker: &PathWalker<'_>, macs: &[Mac]) -> bool {
+    if walker.is_address_only {
+        return false;
+    }
+    if walker.from.link_by_address(walker.address).is_some() {
+        return true;
     }
 
-    // At most one machine answered for the address. Check that it was the intended destination; if
-    // not, report the blockage that the configuration predicts, although the ping passed.
-    let destination_mac = walker
+    let local_mac = walker
         .to
         .and_then(|to| to.link_by_address(walker.address)?.mac);
-    let remote = walker.remote_attachment.filter(|record| {
+    let remote_mac = remote_attachment_with_own_mac(walker).map(|record| record.mac);
+    let Some(destination_mac) = local_mac.or(remote_mac) else {
+        return false;
+    };
+    !macs.is_empty() && !macs.contains(&destination_mac)
+}
+
+/// Returns the destination's attachment on another host, if it answers ARP with its own MAC.
+fn remote_attachment_with_own_mac<'a>(walker: &PathWalker<'a>) -> Option<&'a AttachmentRecord> {
+    walker.remote_attachment.filter(|record| {
         matches!(
             record.kind,
             LinkKind::Bridge | LinkKind::Ovs | LinkKind::Macvlan
         )
-    });
-    let destination_mac = destination_mac.or(remote.map(|record| record.mac));
-    let predicted = predicted.or_else(|| {
-        let name = &remote?.owner.target;
-        let network = format_network_bridge_and_vlan(remote?);
-        let reason =
-            format!("`{name}` does not answer in this segment: it is on {network} of its host");
-        let hint =
-            "if they should communicate, attach both to one network, and see `netpipe status`";
-        Some(Blockage::new(&walker.from.name, reason, hint).without_drift_repair_hint())
-    });
+    })
+}
 
-    let destination_answered = macs.is_empty()
-        || destination_mac.is_none_or(|destination_mac| macs.contains(&destination_mac));
-    let source_has_address = walker.from.link_by_address(walker.address).is_some();
-    let proof = format!("another machine replies for {}", walker.address);
-    let is_wrong_machine = !walker.is_address_only && (!destination_answered || source_has_address);
-    if !is_wrong_machine {
-        return Ok(None);
-    }
-    Ok(predicted.map(|blockage| blockage.with_proof(proof)))
+/// Returns the blockage for a destination on another host that is not in the source's segment.
+fn remote_segment_blockage(walker: &PathWalker<'_>) -> Option<Blockage> {
+    let remote = remote_attachment_with_own_mac(walker)?;
+    let name = &remote.owner.target;
+    let network = format_network_bridge_and_vlan(remote);
+    let reason =
+        format!("`{name}` does not answer in this segment: it is on {network} of its host");
+    let hint = "if they should communicate, attach both to one network, and see `netpipe status`";
+    Some(Blockage::new(&walker.from.name, reason, hint).with_final_hint())
 }
 
 /// Returns the MACs that answer ARP or neighbour discovery for `next_hop`. Returns none if the
@@ -527,7 +332,7 @@ fn probe_next_hop_macs(
     walker: &PathWalker<'_>,
     egress: &EgressRoute,
     next_hop: IpAddr,
-) -> Result<Vec<netpipe_spec::Mac>> {
+) -> Result<Vec<Mac>> {
     let is_on_link = egress.gateway.is_none_or(|gateway| gateway == next_hop);
     if !is_on_link {
         return Ok(Vec::new());
@@ -561,6 +366,7 @@ fn probe_for_silent_next_hop(
         return Ok(None);
     }
 
+    // The walk may have prepared a more specific explanation for this case.
     if walker.if_unanswered.is_some() {
         return Ok(walker
             .find_dead_tunnel()
@@ -595,7 +401,10 @@ fn check_stale_neighbour_entry(
 
     let cached: KernelResult<_> = walker.from.netns.run_inside(read)?;
     let answering = probe_next_hop_macs(walker, egress, next_hop)?;
-    let Some((cached, current)) = cached.ok().flatten().zip(answering.first().copied()) else {
+    let Ok(Some(cached)) = cached else {
+        return Ok(None);
+    };
+    let Some(current) = answering.first() else {
         return Ok(None);
     };
 
@@ -608,7 +417,7 @@ fn check_stale_neighbour_entry(
             reason,
             walker.from.format_command_in_netns(&command),
         )
-        .without_drift_repair_hint()
+        .with_final_hint()
     }))
 }
 
@@ -693,76 +502,82 @@ pub(super) fn probe_tcp_port_for_blockage(
     egress: Option<&EgressRoute>,
     port: u16,
 ) -> Result<Option<Blockage>> {
-    let to = SocketAddr::new(walker.address, port);
-    let connect = || {
-        walker
-            .from
-            .netns
-            .run_inside(|| reachability::probe_tcp_port(to))
-    };
-
     let before = DropCounters::read_along_path(walker)?;
-    let outcome = connect()?;
-    // Look for a specific cause: a firewall's policy, a rule's counter, a full conntrack table, or
-    // isolation.
-    if outcome != TcpProbeResult::Accepted
-        && let Some(blockage) = walker
-            .check_firewalls_for_port(egress, port)?
-            .filter(|blockage| blockage.is_certain)
+    let outcome = connect_to_destination(walker, port)?;
+    if outcome == TcpProbeResult::Accepted {
+        return Ok(None);
+    }
+
+    if let Some(blockage) = walker.check_firewalls_for_port(egress, port)?
+        && blockage.is_certain
     {
         return Ok(Some(blockage.with_proof("the connection was not accepted")));
     }
-    if outcome == TcpProbeResult::NoReply
-        && let Some(blockage) =
-            before.confirm_drop_cause(walker, reachability::TCP_PROBE_SYN_COUNT, &|| {
-                connect().map(drop)
-            })?
-    {
-        return Ok(Some(blockage));
+    if outcome == TcpProbeResult::Refused {
+        let reason = format!("nothing listens on port {port} of {}", walker.address);
+        return Ok(Some(closed_port_blockage(
+            walker,
+            reason,
+            "the connection was refused",
+        )));
     }
-    if outcome == TcpProbeResult::NoReply
-        && let Some(blockage) =
-            check_conntrack_full(walker).or_else(|| walker.check_fabric_host_isolation())
+    diagnose_unanswered_connection(walker, before, port).map(Some)
+}
+
+/// Explains a connection to `port` that got no reply. `before` was read before that connection.
+fn diagnose_unanswered_connection(
+    walker: &PathWalker<'_>,
+    before: DropCounters,
+    port: u16,
+) -> Result<Blockage> {
+    let connect_again = || connect_to_destination(walker, port).map(drop);
+    if let Some(blockage) =
+        before.confirm_drop_cause(walker, reachability::TCP_PROBE_SYN_COUNT, &connect_again)?
     {
-        return Ok(Some(blockage));
+        return Ok(blockage);
+    }
+    if let Some(blockage) =
+        check_conntrack_full(walker).or_else(|| walker.check_fabric_host_isolation())
+    {
+        return Ok(blockage);
     }
 
-    // Otherwise describe the result of the connection itself.
+    Ok(if walker.may_ping {
+        let reason = format!("a firewall there drops connections to port {port}");
+        closed_port_blockage(
+            walker,
+            reason,
+            "other packets were answered, the connection was not",
+        )
+    } else {
+        let reason = format!("port {port} of {} does not respond", walker.address);
+        closed_port_blockage(
+            walker,
+            reason,
+            "the connection was not answered, and the list `out` allows no pings",
+        )
+    })
+}
+
+/// Returns a blockage at the destination, with a hint to list its listening ports.
+fn closed_port_blockage(walker: &PathWalker<'_>, reason: String, proof: &str) -> Blockage {
     let name = walker
         .to
         .map_or_else(|| walker.address.to_string(), |to| to.name.clone());
-    let (reason, proof) = match outcome {
-        TcpProbeResult::Accepted => return Ok(None),
-        TcpProbeResult::Refused => (
-            format!("nothing listens on port {port} of {}", walker.address),
-            "the connection was refused",
-        ),
-        TcpProbeResult::NoReply if !walker.may_ping => (
-            format!("port {port} of {} does not respond", walker.address),
-            "the connection was not answered, and the list `out` allows no pings",
-        ),
-        TcpProbeResult::NoReply => (
-            format!("a firewall there drops connections to port {port}"),
-            "other packets were answered, the connection was not",
-        ),
+    let command = "ss -ltn";
+    let command = if let Some(to) = walker.to {
+        to.format_command_in_netns(command)
+    } else if let Some(remote) = walker.remote_attachment {
+        format!(
+            "on {}: netpipe exec {} -- {command}",
+            remote.owner.host, remote.owner.target
+        )
+    } else {
+        command.to_owned()
     };
 
-    let command = "ss -ltn";
-    let command = match (
-        walker.to,
-        walker.remote_attachment.map(|remote| &remote.owner),
-    ) {
-        (Some(to), _) => to.format_command_in_netns(command),
-        (None, Some(remote)) => format!(
-            "on {}: netpipe exec {} -- {command}",
-            remote.host, remote.target
-        ),
-        (None, None) => command.to_owned(),
-    };
     let hint = format!("see what listens there: {command}");
-    Ok(Some(
-        Blockage::new(name, reason, hint)
-            .with_proof(proof)
-            .without_drift_repair_hint(),
-    ))
+    Blockage::new(name, reason, hint)
+        .with_proof(proof)
+        .with_final_hint()
 }

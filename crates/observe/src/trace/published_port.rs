@@ -1,10 +1,14 @@
-//! Traces a connection to a published port of this host.
+//! Traces a connection to a published port of this host. Start reading at `trace_published_port`.
+//!
+//! `outer` is the host's address and port, to which the client connects. `inner` is the container's
+//! address and port, to which NAT forwards the connection. A tenant is an isolated group of
+//! networks behind its own router. A blockage says where and why packets stop.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
-use super::endpoint::TraceEndpointNetns;
+use super::drop_counters::DropCounters;
+use super::endpoint::{EgressRoute, TraceEndpointNetns};
 use super::host_topology::HostTopology;
-use super::probing::DropCounters;
 use super::tenant_router::OkOrBlockage;
 use super::{Blockage, PathWalker};
 use netpipe_base::Result;
@@ -12,6 +16,9 @@ use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{PortMapping, PortProtocol};
 use netpipe_sys::reachability::{self, TcpProbeResult};
 use netpipe_tenants::host_member::host_gateway;
+
+/// The proof that is given with a blockage of a published port.
+const NOT_ACCEPTED_PROOF: &str = "the connection was not accepted";
 
 /// A published port of the host, and the container's address and port behind it.
 pub(super) struct TracedPortMapping<'a> {
@@ -72,11 +79,15 @@ impl HostTopology<'_> {
     /// Returns whether an endpoint's connections to `ip` reach this host's published ports.
     pub fn address_reaches_this_host(&self, from: &TraceEndpointNetns, ip: IpAddr) -> bool {
         let tenant = self.tenant_on_route_to(from, ip);
+        // A container's own addresses, and the networks of its tenant, hide the host's addresses.
         let is_local_to_source = !from.is_host && from.link_by_address(ip).is_some();
-        let is_shadowed = is_local_to_source
-            || tenant
-                .is_some_and(|tenant| self.managed_networks.find_by_address(tenant, ip).is_some());
-        !is_shadowed && ip != Ipv6Addr::LOCALHOST && self.host.link_by_address(ip).is_some()
+        let is_in_tenant = tenant
+            .is_some_and(|tenant| self.managed_networks.find_by_address(tenant, ip).is_some());
+        if is_local_to_source || is_in_tenant {
+            return false;
+        }
+        // Unlike 127.0.0.1, the IPv6 loopback address leads to no published port.
+        ip != Ipv6Addr::LOCALHOST && self.host.link_by_address(ip).is_some()
     }
 
     /// Returns the published port that an endpoint's connections to `outer` reach, if any.
@@ -105,10 +116,14 @@ impl HostTopology<'_> {
         from: &TraceEndpointNetns,
         outer: SocketAddr,
     ) -> Result<Option<IpAddr>> {
-        let is_routed = !from.is_host && from.look_up_route(outer.ip(), None, self).is_ok();
-        let tenant = self
-            .tenant_on_route_to(from, outer.ip())
-            .filter(|_| is_routed);
+        let is_routed_container =
+            !from.is_host && from.look_up_route(outer.ip(), None, self).is_ok();
+        let tenant_on_route = self.tenant_on_route_to(from, outer.ip());
+        let tenant = if is_routed_container {
+            tenant_on_route
+        } else {
+            None
+        };
 
         let host_attachment = self
             .records
@@ -150,7 +165,7 @@ impl<'a> PathWalker<'a> {
     /// any. `denial` is the blockage by an access list.
     pub(super) fn trace_published_port(
         &mut self,
-        port: &TracedPortMapping<'a>,
+        published: &TracedPortMapping<'a>,
         denial: Option<Blockage>,
     ) -> Result<(Option<IpAddr>, Option<Blockage>)> {
         let from = self.from;
@@ -159,43 +174,49 @@ impl<'a> PathWalker<'a> {
             Err(blockage) => return Ok((None, Some(self.blame_missing_router(blockage)))),
         };
 
-        // Walk from the source to the host.
-        let mut predicted = None;
-        if !from.is_host {
-            self.add_first_hop(&egress);
-            predicted = match (
-                from.check_link_usable(&egress.link),
-                self.source_attachment_via_router(&egress),
-            ) {
-                (Some(blockage), _) => Some(blockage),
-                (None, Some(attachment)) => self
-                    .walk_into_router(&egress, attachment)?
-                    .or_else(|| self.walk_out_of_router(attachment).err()),
-                (None, None) => self.walk_into_bridge(&egress).err(),
-            };
-        }
+        let mut predicted = if from.is_host {
+            None
+        } else {
+            self.walk_container_to_host(&egress)?
+        };
 
         // Walk from the host's port to the container, and then probe the port.
-        let to = TraceEndpointNetns::open_target(self.ctx, &port.record.owner.target).ok();
+        let to = TraceEndpointNetns::open_target(self.ctx, &published.record.owner.target).ok();
         if predicted.is_none() {
-            self.router = TraceEndpointNetns::open_tenant_router(self.ctx, port.record)?;
-            predicted = self.walk_port_to_container(port, to.as_ref()).err();
+            self.router = TraceEndpointNetns::open_tenant_router(self.ctx, published.record)?;
+            predicted = self.walk_port_to_container(published, to.as_ref()).err();
         }
-        let blockage = self.probe_published_port(port, to.as_ref(), predicted.or(denial))?;
+        let blockage = self.probe_published_port(published, to.as_ref(), predicted.or(denial))?;
         Ok((egress.source, blockage))
+    }
+
+    /// Follows the path from a source container to this host, through its router or its bridge.
+    fn walk_container_to_host(&mut self, egress: &EgressRoute) -> Result<Option<Blockage>> {
+        self.add_first_hop(egress);
+        if let Some(blockage) = self.from.check_link_usable(&egress.link) {
+            return Ok(Some(blockage));
+        }
+
+        let Some(attachment) = self.source_attachment_via_router(egress) else {
+            return Ok(self.walk_into_bridge(egress).err());
+        };
+        if let Some(blockage) = self.walk_into_router(egress, attachment)? {
+            return Ok(Some(blockage));
+        }
+        Ok(self.walk_out_of_router(attachment).err())
     }
 
     /// Follows the path from the host's port to the container.
     fn walk_port_to_container(
         &mut self,
-        port: &TracedPortMapping<'a>,
+        published: &TracedPortMapping<'a>,
         to: Option<&TraceEndpointNetns>,
     ) -> OkOrBlockage {
-        let record = port.record;
-        let inner = port.inner;
+        let record = published.record;
+        let inner = published.inner;
         let host = self.ctx.host.as_str();
         let name = record.owner.target.to_string();
-        let host_port = port.outer.port();
+        let host_port = published.outer.port();
         let nat_detail = format!("port {host_port} is published: NAT to {inner}");
 
         match self.to_tenant_attachment(record) {
@@ -224,7 +245,7 @@ impl<'a> PathWalker<'a> {
         let to = to.ok_or_else(|| {
             let reason = format!("port {host_port} is forwarded to `{name}`, which is not running");
             let hint = format!("start it, or free the port: netpipe detach {name}");
-            Blockage::new(host, reason, hint).without_drift_repair_hint()
+            Blockage::new(host, reason, hint).with_final_hint()
         })?;
         let link = to.require_usable_link(inner.ip())?;
         self.add_hop(&name, &link.name, inner.to_string());
@@ -236,73 +257,83 @@ impl<'a> PathWalker<'a> {
     /// fault lies before or behind the gateway.
     fn probe_published_port(
         &self,
-        port: &TracedPortMapping<'_>,
+        published: &TracedPortMapping<'_>,
         to: Option<&TraceEndpointNetns>,
         predicted: Option<Blockage>,
     ) -> Result<Option<Blockage>> {
-        let from = self.from;
-        let outer = port.outer;
-        let inner = port.inner;
-        let connect = || {
-            from.netns
-                .run_inside(|| reachability::probe_tcp_port(outer))
-        };
         let before = DropCounters::read_along_path(self)?;
-        if connect()? == TcpProbeResult::Accepted {
+        if connect_from(self.from, published.outer)? == TcpProbeResult::Accepted {
             return Ok(None);
         }
-
-        let proof = "the connection was not accepted";
-        let (None, Some(to)) = (&predicted, to) else {
-            return Ok(predicted.map(|blockage| blockage.with_proof(proof)));
+        if let Some(blockage) = predicted {
+            return Ok(Some(blockage.with_proof(NOT_ACCEPTED_PROOF)));
+        }
+        let Some(to) = to else {
+            return Ok(None);
         };
 
         let gateway = self.router.as_ref().unwrap_or(&self.topology.host);
-        let name = &to.name;
+        let inner = published.inner;
         let inner_port = inner.port();
-        let reason = match gateway
-            .netns
-            .run_inside(|| reachability::probe_tcp_port(inner))?
-        {
+        let reason = match connect_from(gateway, inner)? {
+            TcpProbeResult::Accepted => {
+                return self
+                    .explain_loss_before_gateway(published, &to.name, before)
+                    .map(Some);
+            }
             TcpProbeResult::Refused => {
                 format!("nothing listens on port {inner_port} of {}", inner.ip())
             }
-            TcpProbeResult::NoReply => {
-                format!(
-                    "connections to port {inner_port} get no response, not even from its gateway"
-                )
-            }
-            TcpProbeResult::Accepted => {
-                let counted =
-                    before.confirm_drop_cause(self, reachability::TCP_PROBE_SYN_COUNT, &|| {
-                        connect().map(drop)
-                    })?;
-                let reason = format!(
-                    "`{name}` listens on port {inner_port}, but connections to {outer} do not \
-                     get there"
-                );
-                let attachments = self.topology.attachments_of(from).chain([port.record]);
-                let explain_loss = || {
-                    let hint = "look for a rule that drops them: nft list ruleset; netpipe doctor";
-                    let unknown_cause =
-                        || Blockage::new(&self.ctx.host, reason, hint).without_drift_repair_hint();
-                    self.topology
-                        .check_router_and_nat_drift(attachments)
-                        .unwrap_or_else(unknown_cause)
-                        .with_proof(proof)
-                };
-                return Ok(Some(counted.unwrap_or_else(explain_loss)));
-            }
+            TcpProbeResult::NoReply => format!(
+                "connections to port {inner_port} get no response, not even from its gateway"
+            ),
         };
 
         let hint = format!(
             "see what listens there: {}",
             to.format_command_in_netns("ss -ltn")
         );
+        let blockage = Blockage::new(&to.name, reason, hint);
         Ok(Some(
-            Blockage::new(name, reason, hint)
-                .with_proof(proof)
-                .without_drift_repair_hint(),
+            blockage.with_proof(NOT_ACCEPTED_PROOF).with_final_hint(),
         ))
     }
+
+    /// Explains why the container `name` accepts connections from its gateway, but not at its published
+    /// port. `before` was read before the failed connection.
+    fn explain_loss_before_gateway(
+        &self,
+        published: &TracedPortMapping<'_>,
+        name: &str,
+        before: DropCounters,
+    ) -> Result<Blockage> {
+        let outer = published.outer;
+        let connect_again = || connect_from(self.from, outer).map(drop);
+        if let Some(blockage) =
+            before.confirm_drop_cause(self, reachability::TCP_PROBE_SYN_COUNT, &connect_again)?
+        {
+            return Ok(blockage);
+        }
+
+        let attachments = self
+            .topology
+            .attachments_of(self.from)
+            .chain([published.record]);
+        if let Some(blockage) = self.topology.check_router_and_nat_drift(attachments) {
+            return Ok(blockage.with_proof(NOT_ACCEPTED_PROOF));
+        }
+
+        let inner_port = published.inner.port();
+        let reason = format!(
+            "`{name}` listens on port {inner_port}, but connections to {outer} do not get there"
+        );
+        let hint = "look for a rule that drops them: nft list ruleset; netpipe doctor";
+        let blockage = Blockage::new(&self.ctx.host, reason, hint);
+        Ok(blockage.with_final_hint().with_proof(NOT_ACCEPTED_PROOF))
+    }
+}
+
+/// Probes the TCP port `to` from inside the namespace of `from`.
+fn connect_from(from: &TraceEndpointNetns, to: SocketAddr) -> Result<TcpProbeResult> {
+    from.netns.run_inside(|| reachability::probe_tcp_port(to))
 }

@@ -113,7 +113,7 @@ impl TraceEndpointNetns {
                 .link_name(on_link.link)
                 .unwrap_or("INTERFACE");
             let hint = self.format_command_in_netns(&format!("ip route add {subnet} dev {dev}"));
-            return Blockage::new(name, reason, hint).without_drift_repair_hint();
+            return Blockage::new(name, reason, hint).with_final_hint();
         }
         if let Some(destination) = destination_address {
             return self.subnet_mismatch_blockage(address, destination, topology);

@@ -4,6 +4,9 @@
 //! The router picks a backend at random, so one probe proves little. For a service's address, each
 //! healthy backend is therefore traced separately, and the address itself is probed only if all
 //! backends are reachable. A frontend is an address at which a client reaches the service.
+//!
+//! For a published port, `outer` is the host's address and port, and `inner` is the backend's. A
+//! blockage says where and why packets stop, and its proof is the probe result that confirms it.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -15,12 +18,37 @@ use super::published_port::find_dnat_address;
 use super::{Blockage, PathWalker, TraceEndpointArg, TraceResult, Tracer, name_lookup};
 use crate::service::{BackendView, ServiceView, no_healthy_backend_message};
 use netpipe_base::{Error, Result};
+use netpipe_registry::fabric::FabricHosts;
 use netpipe_registry::record::AttachmentRecord;
 use netpipe_spec::{PortProtocol, Target, join_with_commas};
 use netpipe_sys::reachability::{self, TcpProbeResult};
 use netpipe_tenants::ports::fabric_ports;
 use netpipe_tenants::services::desired::Frontend;
 use netpipe_tenants::{mesh, services};
+
+/// A ping payload size, in bytes, that fits every MTU.
+const SMALL_PING_BYTES: usize = 8;
+
+/// An address at which a source reaches a service.
+struct TracedFrontend<'a> {
+    topology: &'a HostTopology<'a>,
+    from: &'a TraceEndpointNetns,
+    service: &'a ServiceView,
+    address: IpAddr,
+}
+
+/// A port that a host publishes for a service.
+#[derive(Clone, Copy)]
+struct HostPort<'h> {
+    host: &'h str,
+    port: u16,
+}
+
+/// The result of probing a frontend.
+enum ProbeOutcome {
+    Answered,
+    Failed { proof: &'static str },
+}
 
 impl Tracer<'_> {
     /// Traces to a service's name or address. Returns an empty list if the destination is not a
@@ -62,19 +90,12 @@ impl Tracer<'_> {
             from,
             port,
         } = *self;
-        let address_of = |backend: &BackendView| {
-            backend
-                .addresses
-                .iter()
-                .copied()
-                .find(|address| address.is_ipv4() == ip.is_ipv4())
-        };
 
         let mut traces = Vec::new();
-        for (backend, address) in service
-            .healthy_backends()
-            .filter_map(|backend| Some((backend, address_of(backend)?)))
-        {
+        for backend in service.healthy_backends() {
+            let Some(address) = backend_address_in_family_of(backend, ip) else {
+                continue;
+            };
             topology.ctx.interrupt.fail_if_interrupted()?;
             let mut destination =
                 endpoint_lookup::destination_for_address(topology, address, from)?;
@@ -82,33 +103,29 @@ impl Tracer<'_> {
             traces.push(self.trace_destination(&TraceEndpointArg::Address(address), destination)?);
         }
 
-        if traces.iter().all(|trace| trace.reached) {
+        let has_failed_backend = traces.iter().any(|trace| !trace.reached);
+        if !has_failed_backend {
             let frontend = TracedFrontend {
                 topology,
                 from,
                 service,
                 address: ip,
             };
-            let blockage = if traces.is_empty() {
-                let backends = service
-                    .backends
-                    .iter()
-                    .filter(|backend| address_of(backend).is_some());
-                Some(
-                    frontend
-                        .diagnose_no_healthy_backend(&no_healthy_backend_message(backends), port)?,
-                )
-            } else if let Some(blockage) = frontend
-                .check_stale_router_backends(&traces.iter().map(|trace| trace.address).collect())
-            {
-                Some(blockage)
-            } else {
-                frontend.check_reachability(port)?
-            };
-            traces.insert(0, frontend.build_trace_result(None, blockage));
+            let healthy = traces.iter().map(|trace| trace.address).collect();
+            let blockage = frontend.check_service_address(&healthy, port)?;
+            let no_host_port = None;
+            traces.insert(0, frontend.build_trace_result(no_host_port, blockage));
         }
         Ok(tag_first_trace_with_service(traces, service))
     }
+}
+
+fn backend_address_in_family_of(backend: &BackendView, ip: IpAddr) -> Option<IpAddr> {
+    backend
+        .addresses
+        .iter()
+        .copied()
+        .find(|address| address.is_ipv4() == ip.is_ipv4())
 }
 
 /// Traces to a port that a service's backends publish. Returns an empty list if no service
@@ -118,75 +135,48 @@ pub(super) fn trace_published_service_port(
     from: &TraceEndpointNetns,
     outer: SocketAddr,
 ) -> Result<Vec<TraceResult>> {
-    let local_host = topology.ctx.host.as_str();
-    let ip = outer.ip();
-    let port = outer.port();
     if topology.services.all.is_empty() {
         return Ok(Vec::new());
     }
-    let Some(host) = find_host_by_address(topology, from, ip) else {
+    let Some(host) = find_host_by_address(topology, from, outer.ip()) else {
         return Ok(Vec::new());
     };
 
-    // A port that is not published on every host leads only to the backends on that host.
-    let publishes = |backend: &&BackendView| {
-        let is_published = backend.ports.iter().any(|mapping| {
-            mapping.protocol == PortProtocol::Tcp
-                && mapping.host_ports().contains(&port)
-                && (mapping.fabric || backend.host == host)
-        });
-        is_published && backend_dnat_address(backend, outer).is_some()
-    };
-    let mut services = topology.services.all.iter();
-    let Some(service) =
-        services.find(|service| service.backends.iter().any(|backend| publishes(&backend)))
-    else {
-        return Ok(Vec::new());
-    };
-
-    // Look for a port conflict, a lack of healthy backends, or a denying access list. Otherwise
-    // probe the port.
-    let frontend = TracedFrontend {
-        topology,
-        from,
-        service,
-        address: ip,
-    };
-    let backends = Vec::from_iter(service.backends.iter().filter(publishes));
-    let healthy = Vec::from_iter(
-        backends
+    for service in &topology.services.all {
+        let backends: Vec<_> = service
+            .backends
             .iter()
-            .copied()
-            .filter(|backend| backend.is_healthy()),
-    );
-    let denied = Vec::from_iter(
-        healthy
-            .iter()
-            .filter_map(|backend| frontend.trace_access_list_denial(backend, &host, port)),
-    );
+            .filter(|backend| is_behind_port(backend, &host, outer))
+            .collect();
+        if !backends.is_empty() {
+            let frontend = TracedFrontend {
+                topology,
+                from,
+                service,
+                address: outer.ip(),
+            };
+            let host_port = HostPort {
+                host: &host,
+                port: outer.port(),
+            };
+            let traces = frontend.trace_host_port(host_port, &backends)?;
+            return Ok(tag_first_trace_with_service(traces, service));
+        }
+    }
+    Ok(Vec::new())
+}
 
-    let blockage = if host == local_host
-        && let Some(blockage) = frontend.check_host_port_conflict(port)
-    {
-        Some(blockage)
-    } else if healthy.is_empty() {
-        Some(
-            frontend
-                .diagnose_no_healthy_backend(&no_healthy_backend_message(backends), Some(port))?,
-        )
-    } else if !denied.is_empty() {
-        return Ok(tag_first_trace_with_service(denied, service));
-    } else {
-        let failure = frontend.probe_reachability(Some(port))?.err();
-        failure.map(|proof| {
-            frontend
-                .diagnose_silent_port(&healthy, outer)
-                .with_proof(proof)
-        })
-    };
-
-    let trace = frontend.build_trace_result(Some((&host, port)), blockage);
-    Ok(tag_first_trace_with_service(vec![trace], service))
+/// Returns whether connections to `outer` on `host` may be forwarded to `backend`.
+fn is_behind_port(backend: &BackendView, host: &str, outer: SocketAddr) -> bool {
+    let is_published = backend.ports.iter().any(|mapping| {
+        // A port that is not published on every host (`fabric`) leads only to the backends on its
+        // host.
+        let is_open_on_host = mapping.fabric || backend.host == host;
+        mapping.protocol == PortProtocol::Tcp
+            && mapping.host_ports().contains(&outer.port())
+            && is_open_on_host
+    });
+    is_published && backend_dnat_address(backend, outer).is_some()
 }
 
 /// Returns the name of the host that the source reaches at `ip`. For a container as the source,
@@ -204,11 +194,13 @@ fn find_host_by_address(
         return None;
     }
 
-    let fabric_hosts = mesh::read_fabric_hosts(topology.ctx).ok()?.0;
-    fabric_hosts
-        .into_iter()
-        .find(|(_, (_, vtep))| vtep.address == ip || vtep.addresses.contains(&ip))
-        .map(|(name, _)| name)
+    let FabricHosts(fabric_hosts) = mesh::read_fabric_hosts(topology.ctx).ok()?;
+    for (name, (_, tunnel_endpoint)) in fabric_hosts {
+        if tunnel_endpoint.address == ip || tunnel_endpoint.addresses.contains(&ip) {
+            return Some(name);
+        }
+    }
+    None
 }
 
 fn backend_dnat_address(backend: &BackendView, outer: SocketAddr) -> Option<SocketAddr> {
@@ -255,15 +247,72 @@ pub(super) fn add_other_tenant_hint(
     }
 }
 
-/// An address at which a source reaches a service.
-struct TracedFrontend<'a> {
-    topology: &'a HostTopology<'a>,
-    from: &'a TraceEndpointNetns,
-    service: &'a ServiceView,
-    address: IpAddr,
-}
-
 impl TracedFrontend<'_> {
+    /// Checks the service's own address, given the addresses of the `healthy` backends, all of which have
+    /// been reached.
+    fn check_service_address(
+        &self,
+        healthy: &BTreeSet<IpAddr>,
+        port: Option<u16>,
+    ) -> Result<Option<Blockage>> {
+        if healthy.is_empty() {
+            let backends =
+                self.service.backends.iter().filter(|backend| {
+                    backend_address_in_family_of(backend, self.address).is_some()
+                });
+            let problem = no_healthy_backend_message(backends);
+            return self.diagnose_no_healthy_backend(&problem, port).map(Some);
+        }
+        if let Some(blockage) = self.check_stale_router_backends(healthy) {
+            return Ok(Some(blockage));
+        }
+        self.check_service_address_answers(port)
+    }
+
+    /// Traces to a host's port that leads to `backends`. Looks for a port conflict, a lack of healthy
+    /// backends, or denying access lists, and otherwise probes the port.
+    fn trace_host_port(
+        &self,
+        host_port: HostPort<'_>,
+        backends: &[&BackendView],
+    ) -> Result<Vec<TraceResult>> {
+        let HostPort { host, port } = host_port;
+        let single_trace = |blockage| Ok(vec![self.build_trace_result(Some(host_port), blockage)]);
+        let healthy: Vec<_> = backends
+            .iter()
+            .copied()
+            .filter(|backend| backend.is_healthy())
+            .collect();
+        let denials: Vec<_> = healthy
+            .iter()
+            .filter_map(|backend| self.trace_access_list_denial(backend, host_port))
+            .collect();
+
+        if host == self.topology.ctx.host
+            && let Some(blockage) = self.check_host_port_conflict(port)
+        {
+            return single_trace(Some(blockage));
+        }
+        if healthy.is_empty() {
+            let problem = no_healthy_backend_message(backends.iter().copied());
+            return single_trace(Some(
+                self.diagnose_no_healthy_backend(&problem, Some(port))?,
+            ));
+        }
+        if !denials.is_empty() {
+            return Ok(denials);
+        }
+
+        let blockage = match self.probe(Some(port))? {
+            ProbeOutcome::Answered => None,
+            ProbeOutcome::Failed { proof } => {
+                let outer = SocketAddr::new(self.address, port);
+                Some(self.diagnose_silent_port(&healthy, outer).with_proof(proof))
+            }
+        };
+        single_trace(blockage)
+    }
+
     fn router_label(&self) -> String {
         format!("router of {}", self.service.tenant)
     }
@@ -301,8 +350,8 @@ impl TracedFrontend<'_> {
     }
 
     /// Returns a blockage if the service's address does not answer, although all its backends do.
-    fn check_reachability(&self, port: Option<u16>) -> Result<Option<Blockage>> {
-        let Err(proof) = self.probe_reachability(port)? else {
+    fn check_service_address_answers(&self, port: Option<u16>) -> Result<Option<Blockage>> {
+        let ProbeOutcome::Failed { proof } = self.probe(port)? else {
             return Ok(None);
         };
 
@@ -314,30 +363,25 @@ impl TracedFrontend<'_> {
         Ok(Some(blockage.with_proof(proof)))
     }
 
-    /// Probes the service's address with a TCP connection, or with pings if there is no port. The
-    /// inner error describes the evidence of a failure.
-    fn probe_reachability(&self, port: Option<u16>) -> Result<Result<(), &'static str>> {
+    /// Probes the frontend with a TCP connection, or with pings if there is no port.
+    fn probe(&self, port: Option<u16>) -> Result<ProbeOutcome> {
         let address = self.address;
-        let Some(port) = port else {
-            let is_answered = self
-                .from
-                .netns
-                .run_inside(|| reachability::answers_ping(address, 8))?;
-            return Ok(is_answered
-                .then_some(())
-                .ok_or("the pings were not answered"));
+        let netns = &self.from.netns;
+        let proof = if let Some(port) = port {
+            match netns
+                .run_inside(|| reachability::probe_tcp_port(SocketAddr::new(address, port)))?
+            {
+                TcpProbeResult::Accepted => return Ok(ProbeOutcome::Answered),
+                TcpProbeResult::Refused => "the connection was refused",
+                TcpProbeResult::NoReply => "the connection got no response",
+            }
+        } else {
+            if netns.run_inside(|| reachability::answers_ping(address, SMALL_PING_BYTES))? {
+                return Ok(ProbeOutcome::Answered);
+            }
+            "the pings were not answered"
         };
-
-        let to = SocketAddr::new(address, port);
-        let outcome = self
-            .from
-            .netns
-            .run_inside(|| reachability::probe_tcp_port(to))?;
-        Ok(match outcome {
-            TcpProbeResult::Accepted => Ok(()),
-            TcpProbeResult::Refused => Err("the connection was refused"),
-            TcpProbeResult::NoReply => Err("the connection got no response"),
-        })
+        Ok(ProbeOutcome::Failed { proof })
     }
 
     fn diagnose_no_healthy_backend(&self, problem: &str, port: Option<u16>) -> Result<Blockage> {
@@ -348,10 +392,10 @@ impl TracedFrontend<'_> {
             self.service.show_command_hint()
         };
 
-        let blockage = Blockage::new(self.router_label(), reason, hint).without_drift_repair_hint();
-        Ok(match self.probe_reachability(port)? {
-            Err(proof) => blockage.with_proof(proof),
-            Ok(()) => Blockage::with_repair_hint(
+        let blockage = Blockage::new(self.router_label(), reason, hint).with_final_hint();
+        Ok(match self.probe(port)? {
+            ProbeOutcome::Failed { proof } => blockage.with_proof(proof),
+            ProbeOutcome::Answered => Blockage::with_repair_hint(
                 blockage.at,
                 format!("{}, but its address still answers", blockage.why),
             ),
@@ -365,6 +409,7 @@ impl TracedFrontend<'_> {
         let mut conflicts = fabric_ports::find_ports_taken_on_this_host(ctx)
             .ok()?
             .into_iter();
+        // A conflict is open if the service had the port first and keeps it.
         let conflict = conflicts.find(|conflict| {
             conflict.protocol == PortProtocol::Tcp && conflict.port == port && !conflict.is_open
         })?;
@@ -377,7 +422,7 @@ impl TracedFrontend<'_> {
         );
         Some(
             Blockage::new(&ctx.host, reason, "free the port, or use another host")
-                .without_drift_repair_hint(),
+                .with_final_hint(),
         )
     }
 
@@ -386,22 +431,29 @@ impl TracedFrontend<'_> {
     fn trace_access_list_denial(
         &self,
         backend: &BackendView,
-        host: &str,
-        port: u16,
+        host_port: HostPort<'_>,
     ) -> Option<TraceResult> {
+        let port = host_port.port;
         let inner = backend_dnat_address(backend, SocketAddr::new(self.address, port))?;
         let destination = self.to_destination();
-        let walker = PathWalker::new(self.topology, self.from, &destination, true);
-        let access_lists = walker.find_access_lists_on_path(
-            Some((self.backend_attachment(backend)?, inner)),
-            None,
-            Some(port),
-        );
+        let walker = self.new_walker(&destination);
+        let published = Some((self.backend_attachment(backend)?, inner));
+        let dns_name = None;
+        let access_lists = walker.find_access_lists_on_path(published, dns_name, Some(port));
+
+        let denial = access_lists.first_denial()?;
+        let has_passed = false;
         Some(TraceResult {
             to: backend.target.clone(),
-            access: access_lists.find_missing_entry(false),
-            ..self.build_trace_result(Some((host, port)), Some(access_lists.first_denial()?))
+            access: access_lists.find_missing_entry(has_passed),
+            ..self.build_trace_result(Some(host_port), Some(denial))
         })
+    }
+
+    fn new_walker<'w>(&'w self, destination: &'w TraceDestination) -> PathWalker<'w> {
+        // A frontend is an address that no single container has.
+        let is_address_only = true;
+        PathWalker::new(self.topology, self.from, destination, is_address_only)
     }
 
     /// Explains a published port that does not respond, by probing each local backend from this
@@ -424,7 +476,7 @@ impl TracedFrontend<'_> {
                     "see what listens there: netpipe exec {} -- ss -ltn",
                     backend.target
                 );
-                return Blockage::new(&backend.target, reason, hint).without_drift_repair_hint();
+                return Blockage::new(&backend.target, reason, hint).with_final_hint();
             }
         }
 
@@ -443,9 +495,7 @@ impl TracedFrontend<'_> {
                 .iter()
                 .filter_map(|backend| self.backend_attachment(backend)),
         );
-        drift.unwrap_or_else(|| {
-            Blockage::new(self.router_label(), reason, hint).without_drift_repair_hint()
-        })
+        drift.unwrap_or_else(|| Blockage::new(self.router_label(), reason, hint).with_final_hint())
     }
 
     fn to_destination(&self) -> TraceDestination {
@@ -461,19 +511,19 @@ impl TracedFrontend<'_> {
     /// service's own address.
     fn build_trace_result(
         &self,
-        published: Option<(&str, u16)>,
+        published: Option<HostPort<'_>>,
         blockage: Option<Blockage>,
     ) -> TraceResult {
         let from = self.from;
         let destination = self.to_destination();
-        let mut walker = PathWalker::new(self.topology, from, &destination, true);
+        let mut walker = self.new_walker(&destination);
         let egress = from.look_up_route(self.address, None, self.topology).ok();
         let source = egress.as_ref().and_then(|egress| egress.source);
 
         if let Some(egress) = &egress {
             walker.add_first_hop(egress);
         }
-        if let Some((host, port)) = published {
+        if let Some(HostPort { host, port }) = published {
             walker.add_hop(
                 host,
                 "",
@@ -483,7 +533,7 @@ impl TracedFrontend<'_> {
 
         let is_blocked_at_host = published
             .zip(blockage.as_ref())
-            .is_some_and(|((host, _), blockage)| blockage.at == host);
+            .is_some_and(|(published, blockage)| blockage.at == published.host);
         if !is_blocked_at_host {
             let detail = format!(
                 "{}, {}",

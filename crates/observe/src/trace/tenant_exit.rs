@@ -35,9 +35,8 @@ impl PathWalker<'_> {
         let host = self.ctx.host.as_str();
         // Check the exit, the tenant's configured route to the outside. If it has no usable path at
         // all, its fault is certainly why the packets are lost.
-        let fault = ExitFault::detect(tenant_exit).map(|fault| {
-            Blockage::new(host, fault.message, fault.hint).without_drift_repair_hint()
-        });
+        let fault = ExitFault::detect(tenant_exit)
+            .map(|fault| Blockage::new(host, fault.message, fault.hint).with_final_hint());
         let Ok(exit_path) = &tenant_exit.egress_path else {
             return Ok(fault.map(|blockage| Blockage {
                 is_certain: true,
@@ -51,7 +50,7 @@ impl PathWalker<'_> {
             Some(required) => required.link.to_string(),
             None => match topology.host.look_up_route(destination, self.to, topology) {
                 Ok(host_route) => host_route.link.name,
-                Err(blockage) => return Ok(Some(blockage.without_drift_repair_hint())),
+                Err(blockage) => return Ok(Some(blockage.with_final_hint())),
             },
         };
 

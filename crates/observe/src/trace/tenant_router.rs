@@ -1,13 +1,21 @@
 //! Traces the path through a tenant's router: into its networks, or outward through the router's
 //! NAT and the host's NAT. The router is a network namespace, and its uplink is the veth pair that
-//! connects it to the host.
+//! connects it to the host. Start reading at `walk_through_router`.
+//!
+//! In a routed network, each container has a veth pair to the router, which answers ARP for all
+//! neighbours (proxy ARP). Any other network is a VLAN of a bridge. A fabric is a set of hosts
+//! whose routers are joined by tunnels.
+//!
+//! A blockage says where and why packets stop. Steps that cannot fail otherwise return it as the
+//! error of `OkOrBlockage`, so that `?` works. Steps that can fail return
+//! `Result<Option<Blockage>>`.
 
 use std::net::{IpAddr, SocketAddr};
 
 use super::endpoint::{EgressRoute, TraceEndpointNetns};
 use super::isolation::attachment_has_address;
 use super::{Blockage, PathWalker};
-use crate::fabric as hosts;
+use crate::fabric;
 use crate::managed_network::TenantOrNatNetwork;
 use netpipe_base::Result;
 use netpipe_context::tenant_snat_range;
@@ -18,6 +26,9 @@ use netpipe_sys::firewall::IpFamily;
 use netpipe_sys::firewall::{FlowProtocol, SimulatedFlow};
 use netpipe_sys::forwarding;
 use netpipe_sys::reachability::{self, TcpProbeResult};
+
+/// A ping payload size, in bytes, that fits every MTU.
+const SMALL_PING_BYTES: usize = 8;
 
 /// A container's attachment to a tenant.
 #[derive(Clone, Copy)]
@@ -165,33 +176,37 @@ impl<'a> PathWalker<'a> {
             return Ok(None);
         };
 
-        let is_destination_host = |host: &hosts::FabricHostStatus| host.name == remote.owner.host;
-        let statuses = hosts::list_and_probe_hosts(self.ctx, true, is_destination_host)?;
+        let is_destination_host = |host: &fabric::FabricHostStatus| host.name == remote.owner.host;
+        let measure_loss_and_mtu = true;
+        let statuses =
+            fabric::list_and_probe_hosts(self.ctx, measure_loss_and_mtu, is_destination_host)?;
         let fault = statuses
             .into_iter()
             .find(is_destination_host)
-            .and_then(|host| hosts::explain_fault_in_host_status(&overlay, &host));
+            .and_then(|host| fabric::explain_fault_in_host_status(&overlay, &host));
         let location = format!("fabric to {}", remote.owner.host);
         Ok(fault.map(|finding| {
-            Blockage::new(location, &finding.detail, finding.fix_hint()).without_drift_repair_hint()
+            Blockage::new(location, &finding.detail, finding.fix_hint()).with_final_hint()
         }))
     }
 
     /// Explains why a container on another host does not respond, although the tunnel to that host
     /// works.
     pub(super) fn silent_remote_target_blockage(&self) -> Option<Blockage> {
-        self.ctx.fabric_overlay()?;
-        let remote = &self
-            .remote_attachment
-            .filter(|remote| remote.tenant.is_some())?
-            .owner;
+        let is_in_fabric = self.ctx.fabric_overlay().is_some();
+        let attachment = self.remote_attachment?;
+        if !is_in_fabric || attachment.tenant.is_none() {
+            return None;
+        }
+
+        let remote = &attachment.owner;
         let host = &remote.host;
         let target = &remote.target;
         let reason =
             format!("the tunnel works, but `{target}` does not respond: it may have stopped");
         Some(
             Blockage::new(host, reason, format!("on {host}: netpipe check {target}"))
-                .without_drift_repair_hint(),
+                .with_final_hint(),
         )
     }
 
@@ -210,13 +225,7 @@ impl<'a> PathWalker<'a> {
             format!("routed from {} to {name}", attachment.network.name)
         };
 
-        let destination = self.to.and_then(|to| {
-            topology
-                .attachments_of(to)
-                .find(|record| attachment_has_address(record, ip))
-        });
-        let destination = destination.and_then(|record| self.to_tenant_attachment(record));
-        let (Some(to), Some(destination)) = (self.to, destination) else {
+        let (Some(to), Some(destination)) = (self.to, self.local_destination_attachment()) else {
             return self.walk_to_address_without_local_attachment(attachment, network, detail);
         };
 
@@ -229,13 +238,25 @@ impl<'a> PathWalker<'a> {
         )?;
         self.add_hop(&attachment.router_label(), router_link.as_str(), detail);
 
-        if let Some(port) = topology.find_bridge_port(inner)
+        // Only a network in a VLAN has a bridge between the router and the destination.
+        if let Some(port_lookup) = topology.find_bridge_port(inner)
             && !network.spec.is_routed()
-            && let Some(blockage) = self.check_port_forwards(&port?)
         {
-            return Err(blockage);
+            let port = port_lookup?;
+            if let Some(blockage) = self.check_port_forwards(&port) {
+                return Err(blockage);
+            }
         }
         Ok(())
+    }
+
+    /// Returns the tenant attachment on this host that has the destination address.
+    fn local_destination_attachment(&self) -> Option<TenantAttachment<'a>> {
+        let topology = self.topology;
+        let record = topology
+            .attachments_of(self.to?)
+            .find(|record| attachment_has_address(record, self.address))?;
+        self.to_tenant_attachment(record)
     }
 
     /// Follows the path from the router to an address of `network` that is not attached on this
@@ -277,7 +298,7 @@ impl<'a> PathWalker<'a> {
             None => format!("no running container of network `{name}` has {ip}"),
         };
         let hint = format!("netpipe list --tenant {}", attachment.tenant);
-        Err(Blockage::new(attachment.router_label(), reason, hint).without_drift_repair_hint())
+        Err(Blockage::new(attachment.router_label(), reason, hint).with_final_hint())
     }
 
     /// Follows the path out of the router. Returns the uplink's host end, and the source address
@@ -338,61 +359,75 @@ impl<'a> PathWalker<'a> {
         &mut self,
         attachment: TenantAttachment<'a>,
     ) -> Result<Option<Blockage>> {
+        match self.walk_from_router_to_host(attachment) {
+            Ok((uplink, source)) => {
+                self.walk_from_uplink_through_host(attachment.tenant, &uplink, source)
+            }
+            Err(blockage) => Ok(Some(blockage)),
+        }
+    }
+
+    /// Like `walk_out_of_router`, but also blocks the destinations that tenants may not reach: link-local
+    /// addresses, and the host's own addresses.
+    fn walk_from_router_to_host(
+        &mut self,
+        attachment: TenantAttachment<'a>,
+    ) -> OkOrBlockage<(IfName, IpAddr)> {
         let ip = self.address;
-        let topology = self.topology;
-        let host = self.ctx.host.as_str();
         let is_link_local = match ip {
             IpAddr::V4(v4) => v4.is_link_local(),
             IpAddr::V6(v6) => v6.is_unicast_link_local(),
         };
-        let is_host_address = topology.host.link_by_address(ip).is_some();
-
-        // Tenants may not reach link-local addresses.
+        let is_host_address = self.topology.host.link_by_address(ip).is_some();
         if is_link_local && !is_host_address {
             let reason = format!("{ip} is link-local, and tenants are blocked from such addresses");
             let hint =
                 "this is by design: for example, only the host may use a cloud's metadata service";
-            return Ok(Some(self.mark_intended_blockage(
+            return Err(self.mark_intended_blockage(
                 attachment.router_label(),
                 reason,
                 hint.into(),
-            )));
+            ));
         }
 
-        // Leave the router. Tenants may not reach the host's own addresses either.
-        let (uplink, source) = match self.walk_out_of_router(attachment) {
-            Ok(uplink_and_source) => uplink_and_source,
-            Err(blockage) => return Ok(Some(blockage)),
-        };
+        let uplink_and_source = self.walk_out_of_router(attachment)?;
         if is_host_address {
             let reason =
                 format!("{ip} is this host, and tenants are blocked from its own services");
             let hint = format!(
                 "this is by design; for host.docker.internal: netpipe attach host net:{} --in \
-                 'PORT from NAME'",
+                         'PORT from NAME'",
                 attachment.network.name
             );
-            return Ok(Some(self.mark_intended_blockage(
-                host.to_owned(),
-                reason,
-                hint,
-            )));
+            return Err(self.mark_intended_blockage(self.ctx.host.clone(), reason, hint));
         }
+        Ok(uplink_and_source)
+    }
 
-        // The host forwards the packets, by the tenant's exit or by its own routes.
+    /// Follows packets that arrive on `uplink` from `source` through the host, which forwards them by the
+    /// tenant's exit or by its own routes.
+    fn walk_from_uplink_through_host(
+        &mut self,
+        tenant: &'a TenantName,
+        uplink: &IfName,
+        source: IpAddr,
+    ) -> Result<Option<Blockage>> {
+        let ip = self.address;
+        let topology = self.topology;
+        let host = self.ctx.host.as_str();
         if forwarding::find_disabled_sysctl(IpFamily::from_ip(ip), uplink.as_str()).is_some() {
             return Ok(Some(Blockage::with_repair_hint(
                 host,
                 "this host does not forward packets",
             )));
         }
-        if let Some(tenant_exit) = self.find_tenant_exit(attachment.tenant)? {
+        if let Some(tenant_exit) = self.find_tenant_exit(tenant)? {
             return self.walk_through_exit(&tenant_exit);
         }
 
         let onward_route = match topology.host.look_up_route(ip, self.to, topology) {
             Ok(onward_route) => onward_route,
-            Err(blockage) => return Ok(Some(blockage.without_drift_repair_hint())),
+            Err(blockage) => return Ok(Some(blockage.with_final_hint())),
         };
         let egress_name = onward_route.link.name.clone();
         self.add_hop(
@@ -424,7 +459,7 @@ impl<'a> PathWalker<'a> {
         hint: String,
     ) -> Blockage {
         self.is_blocked_by_design = true;
-        Blockage::new(location, reason, hint).without_drift_repair_hint()
+        Blockage::new(location, reason, hint).with_final_hint()
     }
 
     /// Probes a path that is blocked by design, and returns the blockage only if the probe fails
@@ -439,7 +474,7 @@ impl<'a> PathWalker<'a> {
             Some(port) => {
                 reachability::probe_tcp_port(SocketAddr::new(ip, port)) == TcpProbeResult::Accepted
             }
-            None => reachability::answers_ping(ip, 8),
+            None => reachability::answers_ping(ip, SMALL_PING_BYTES),
         })?;
 
         let proof = match port {

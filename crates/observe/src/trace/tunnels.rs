@@ -1,7 +1,8 @@
 //! Follows a path from a bridge through its tunnels to another host.
 //!
-//! A bridge's uplink is a port that leads off the host: a tunnel or a NIC. A prober tests one
-//! tunnel towards one of its remote addresses.
+//! A bridge's uplink is a port that leads off the host: a tunnel or a NIC. A tunnel end is the
+//! tunnel as one host has recorded it. A prober tests one tunnel towards one of its remote
+//! addresses. A blockage says where and why packets stop. Start reading at `walk_through_tunnels`.
 
 use super::endpoint::EgressRoute;
 use super::firewall_check::firewall_blocker_to_blockage;
@@ -13,128 +14,172 @@ use crate::tunnels::compare::{
     format_network_bridge_and_vlan, missing_peer_fault, missing_remote_end_fault,
 };
 use crate::tunnels::probe::{TunnelProber, describe_outer_protocol};
-use crate::tunnels::topology::{DEFAULT_VLAN, TunnelEnd, attachment_host_bridge_vlan};
+use crate::tunnels::topology::{
+    DEFAULT_VLAN, TunnelEnd, TunnelTopology, attachment_host_bridge_vlan,
+};
 use crate::tunnels::{find_vlan_cut_off_by_stp, probe_for_loop};
 use netpipe_base::Result;
-use netpipe_host::bridge::loop_detection::LiveBridge;
+use netpipe_host::bridge::loop_detection::{LiveBridge, PortWithVlansAndIsolation};
 use netpipe_host::firewall_check::FirewallBlockerCollector;
 use netpipe_host::tunnel;
 use netpipe_spec::{BridgeOrPortFlag, IfName, LinkKind, VlanId};
 
-impl PathWalker<'_> {
+/// Keeps only the preferred probers, unless there are none.
+fn retain_if_any(
+    probers: &mut Vec<TunnelProber<'_>>,
+    is_preferred: impl Fn(&TunnelProber<'_>) -> bool,
+) {
+    if probers.iter().any(&is_preferred) {
+        probers.retain(&is_preferred);
+    }
+}
+
+impl<'a> PathWalker<'a> {
     /// Follows the path from a bridge to another host, within the VLAN of the ingress port.
     pub(super) fn walk_through_tunnels(
         &mut self,
         source_port: &TracedBridgePort,
     ) -> Result<Option<Blockage>> {
-        let ctx = self.ctx;
-        let snapshot = self.topology.tunnels();
         let vlan = source_port.segment.pvid().map_or(DEFAULT_VLAN, VlanId::get);
-        let mut probers = snapshot.local_tunnels_per_remote(ctx);
-        let bridge = source_port.bridge.name.parse::<IfName>().ok();
-        probers.retain(|prober| bridge.is_some() && prober.local_end.record.bridge == bridge);
-
-        let is_on_destination_host = |end: &TunnelEnd| {
-            self.remote_attachment
-                .is_some_and(|remote| remote.owner.host == end.record.host)
-        };
-        let is_direct = |prober: &TunnelProber<'_>| {
-            snapshot
-                .topology
-                .ends_at_address(prober.remote)
-                .any(is_on_destination_host)
-        };
-        // Prefer tunnels that carry the VLAN and end at the destination's host. If there is no
-        // direct tunnel, any other tunnel may lead there through an intermediate host.
-        let rank =
-            |prober: &TunnelProber<'_>| (prober.local_end.carries_vlan(vlan), is_direct(prober));
-        let best = probers.iter().map(rank).max();
-        probers.retain(|prober| Some(rank(prober)) == best);
-
-        // Check that the tunnels match their records, and that the bridge forwards the VLAN to an
-        // uplink.
-        let drift = probers
+        let probers = self.select_likely_tunnels(source_port, vlan);
+        if let Some(blockage) = probers
             .iter()
-            .find_map(|prober| self.check_tunnel_drift(prober));
-        if drift.is_some() {
-            return Ok(drift);
+            .find_map(|prober| self.check_tunnel_drift(prober))
+        {
+            return Ok(Some(blockage));
         }
 
+        // A bridge needs no uplink if the destination may be on the bridge itself.
         let uplink_blockage = self.check_bridge_uplinks(source_port, probers.first());
         let leaves_host = self.remote_attachment.is_some() || !probers.is_empty();
         if leaves_host && uplink_blockage.is_some() {
             return Ok(uplink_blockage);
         }
 
-        let Some(first_prober) = probers.first() else {
+        let Some(&first_prober) = probers.first() else {
             return Ok(None);
         };
         if !first_prober.local_end.carries_vlan(vlan) {
             return Ok(None);
         }
-
-        // Simulate a broadcast on the recorded topology. If it does not reach the destination, look
-        // for a mismatch between the tunnels' records.
-        let reached = snapshot
-            .topology
-            .simulate_broadcast(first_prober.local_end.host_bridge_vlan(vlan));
-        let reaches_destination = self
-            .remote_attachment
-            .is_some_and(|remote| reached.contains(&attachment_host_bridge_vlan(remote)));
-        if !reaches_destination {
-            let compare = |prober: &TunnelProber<'_>| {
-                snapshot
-                    .topology
-                    .find_config_mismatches(prober.local_end, prober.remote)
-            };
-            let mut faults = Vec::from_iter(probers.iter().flat_map(compare));
-            faults.retain(|fault| fault.vlan.is_none_or(|id| id == vlan));
-            // Drop the faults that are only warnings, unless the destination's attachment is known.
-            // Only then is it clear that the destination should have been reached.
-            faults.retain(|fault| !fault.is_risk || self.remote_attachment.is_some());
-            let remote_end = self
-                .destination_tunnel_end()
-                .filter(|end| !is_direct(first_prober) && end.local_address().is_some());
-            if let Some(end) = remote_end {
-                faults.push(missing_peer_fault(first_prober.local_end, end));
-            }
-            if let Some(fault) = faults.into_iter().min_by_key(|fault| fault.is_risk) {
-                return Ok(Some(self.tunnel_fault_to_blockage(fault)));
-            }
+        if let Some(fault) = self.find_record_mismatch(&first_prober, &probers, vlan) {
+            return Ok(Some(self.tunnel_fault_to_blockage(fault)));
         }
 
         if self.remote_attachment.is_some() {
             let detail = format!("tunnel to {}", first_prober.remote);
             self.add_hop(
-                &ctx.host,
+                &self.ctx.host,
                 first_prober.local_end.record.name.as_str(),
                 detail,
             );
         }
-        let blockage = probers
-            .iter()
-            .find_map(|prober| self.check_underlay_firewall(prober).transpose());
+        let firewall_result = self.check_underlay_firewalls(&probers);
+        self.prepare_for_unanswered_probes(&first_prober, probers);
+        firewall_result
+    }
 
-        // Prepare the explanation to report if the probes get no reply. A remote tunnel end without
-        // a record is not reported at once, because it may still exist: ends created by hand, or by
-        // netpipe 0.4.0 in Open vSwitch, have no record.
-        let unpaired_destination = self.remote_attachment.filter(|remote| {
-            remote.kind == LinkKind::Bridge && self.destination_tunnel_end().is_none()
+    /// Returns the recorded tunnels of all hosts.
+    fn tunnel_topology(&self) -> &'a TunnelTopology {
+        &self.topology.tunnels().topology
+    }
+
+    /// Returns the probers of the bridge's tunnels that the path most likely takes.
+    fn select_likely_tunnels(
+        &self,
+        source_port: &TracedBridgePort,
+        vlan: u16,
+    ) -> Vec<TunnelProber<'a>> {
+        let mut probers = self.topology.tunnels().local_tunnels_per_remote(self.ctx);
+        let Ok(bridge) = source_port.bridge.name.parse::<IfName>() else {
+            return Vec::new();
+        };
+        probers.retain(|prober| prober.local_end.record.bridge.as_ref() == Some(&bridge));
+
+        // Prefer the tunnels that carry the VLAN, and among those the direct ones. If there is no
+        // direct tunnel, any other tunnel may lead there through an intermediate host.
+        retain_if_any(&mut probers, |prober| prober.local_end.carries_vlan(vlan));
+        retain_if_any(&mut probers, |prober| {
+            self.leads_to_destination_host(prober)
         });
-        let likely_fault = unpaired_destination.map(|remote| {
+        probers
+    }
+
+    fn leads_to_destination_host(&self, prober: &TunnelProber<'_>) -> bool {
+        let Some(remote) = self.remote_attachment else {
+            return false;
+        };
+        self.tunnel_topology()
+            .ends_at_address(prober.remote)
+            .any(|end| end.record.host == remote.owner.host)
+    }
+
+    /// Returns the most severe mismatch between the tunnels' records, unless a broadcast that is simulated
+    /// on those records reaches the destination.
+    fn find_record_mismatch(
+        &self,
+        first_prober: &TunnelProber<'_>,
+        probers: &[TunnelProber<'_>],
+        vlan: u16,
+    ) -> Option<TunnelFault> {
+        let topology = self.tunnel_topology();
+        let reached = topology.simulate_broadcast(first_prober.local_end.host_bridge_vlan(vlan));
+        if let Some(remote) = self.remote_attachment
+            && reached.contains(&attachment_host_bridge_vlan(remote))
+        {
+            return None;
+        }
+
+        let mut faults = Vec::new();
+        for prober in probers {
+            faults.extend(topology.find_config_mismatches(prober.local_end, prober.remote));
+        }
+        faults.retain(|fault| fault.vlan.is_none_or(|id| id == vlan));
+        // Drop the faults that are only warnings, unless the destination's attachment is known.
+        // Only then is it clear that the destination should have been reached.
+        faults.retain(|fault| !fault.is_risk || self.remote_attachment.is_some());
+
+        if let Some(remote_end) = self.destination_tunnel_end()
+            && !self.leads_to_destination_host(first_prober)
+            && remote_end.local_address().is_some()
+        {
+            faults.push(missing_peer_fault(first_prober.local_end, remote_end));
+        }
+        faults.into_iter().min_by_key(|fault| fault.is_risk)
+    }
+
+    /// Returns the first blockage of a tunnel's outer packets by this host's firewall.
+    fn check_underlay_firewalls(&self, probers: &[TunnelProber<'_>]) -> Result<Option<Blockage>> {
+        for prober in probers {
+            if let Some(blockage) = self.check_underlay_firewall(prober)? {
+                return Ok(Some(blockage));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Saves the explanation to report if the probes get no reply, and the tunnels to probe in that case.
+    fn prepare_for_unanswered_probes(
+        &mut self,
+        first_prober: &TunnelProber<'_>,
+        probers: Vec<TunnelProber<'a>>,
+    ) {
+        // A remote tunnel end without a record is not reported at once, because it may still exist:
+        // ends created by hand, or by netpipe 0.4.0 in Open vSwitch, have no record.
+        let fault = if let Some(remote) = self.remote_attachment
+            && remote.kind == LinkKind::Bridge
+            && self.destination_tunnel_end().is_none()
+        {
             missing_remote_end_fault(
                 first_prober.local_end,
                 &remote.owner.host,
                 Some(&remote.link),
             )
-        });
-        self.if_unanswered = Some(self.tunnel_fault_to_blockage(
-            likely_fault.unwrap_or_else(|| self.no_answer_fault(first_prober)),
-        ));
-        if unpaired_destination.is_none() {
+        } else {
             self.tunnel_probers.extend(probers);
-        }
-        blockage.transpose()
+            self.no_answer_fault(first_prober)
+        };
+        self.if_unanswered = Some(self.tunnel_fault_to_blockage(fault));
     }
 
     /// Detects a tunnel that differs from its record.
@@ -150,7 +195,7 @@ impl PathWalker<'_> {
     fn tunnel_fault_to_blockage(&self, fault: TunnelFault) -> Blockage {
         Blockage {
             is_certain: true,
-            ..Blockage::new(&self.ctx.host, fault.detail, fault.hint).without_drift_repair_hint()
+            ..Blockage::new(&self.ctx.host, fault.detail, fault.hint).with_final_hint()
         }
     }
 
@@ -158,14 +203,15 @@ impl PathWalker<'_> {
     /// destination's VLAN.
     fn destination_tunnel_end(&self) -> Option<&TunnelEnd> {
         let (host, bridge, vlan) = attachment_host_bridge_vlan(self.remote_attachment?);
-        self.topology
-            .tunnels()
-            .topology
+        // An end without a recorded bridge may have been added to the destination's bridge by hand.
+        let may_be_on_bridge = |end: &&TunnelEnd| {
+            let (end_host, end_bridge, _) = end.host_bridge_vlan(vlan);
+            end_host == host && (end_bridge == bridge || end_bridge.is_none())
+        };
+        self.tunnel_topology()
             .ends
             .iter()
-            .filter(|end| {
-                [(host, bridge, vlan), (host, None, vlan)].contains(&end.host_bridge_vlan(vlan))
-            })
+            .filter(may_be_on_bridge)
             .max_by_key(|end| (end.record.bridge.is_some(), end.carries_vlan(vlan)))
     }
 
@@ -230,22 +276,27 @@ impl PathWalker<'_> {
         let egress = egress.filter(|egress| egress.gateway.is_none())?;
         let source = self.topology.attachment_of_link(self.from, &egress.link)?;
 
-        let tunnel_topology = &self.topology.tunnels().topology;
+        let tunnel_topology = self.tunnel_topology();
         let reached = tunnel_topology.simulate_broadcast(attachment_host_bridge_vlan(source));
-        // Check whether the tunnels lead somewhere other than the destination: to the source's own
-        // network on the destination's host, or to another container that has the same address.
+        let may_be_connected = attachments_likely_share_network(source, remote)
+            || reached.contains(&attachment_host_bridge_vlan(remote));
+        if may_be_connected || !tunnel_topology.attachments.contains(remote) {
+            return None;
+        }
+
+        // The separation is intended only if the tunnels lead somewhere else: to another container
+        // that has the same address, or to the source's own network on the destination's host.
         let mut reachable = reached
             .iter()
             .flat_map(|segment| tunnel_topology.attachments_in_vlan(*segment));
-        let reaches_other_network = reachable.any(|record| {
-            attachment_has_address(record, ip)
-                || record.owner.host == remote.owner.host
-                    && attachments_likely_share_network(source, record)
+        let leads_elsewhere = reachable.any(|record| {
+            let is_own_network_there = record.owner.host == remote.owner.host
+                && attachments_likely_share_network(source, record);
+            attachment_has_address(record, ip) || is_own_network_there
         });
-        let is_separate = reaches_other_network
-            && !attachments_likely_share_network(source, remote)
-            && !reached.contains(&attachment_host_bridge_vlan(remote))
-            && tunnel_topology.attachments.contains(remote);
+        if !leads_elsewhere {
+            return None;
+        }
 
         let source_network = format_network_bridge_and_vlan(source);
         let remote_network = format_network_bridge_and_vlan(remote);
@@ -253,7 +304,7 @@ impl PathWalker<'_> {
             "`{from}` and `{name}` are in separate networks: {source_network}, and {remote_network}"
         );
         let hint = "this is by design; if they should communicate, attach both to one more network";
-        is_separate.then(|| Blockage::new(from, reason, hint).without_drift_repair_hint())
+        Some(Blockage::new(from, reason, hint).with_final_hint())
     }
 
     /// Checks whether this host's firewall blocks a tunnel's outer packets.
@@ -287,59 +338,89 @@ impl PathWalker<'_> {
         let name = &source_port.bridge.name;
         let vlan = source_port.segment.pvid();
         let live_bridge = LiveBridge::read(self.ctx, name)?;
-        let from = &self.from.name;
-        let end = &source_port.host_end.name;
 
-        let likely_port = likely.and_then(|prober| Some(prober.port?.1));
+        let likely_port = likely
+            .and_then(|prober| prober.port)
+            .map(|(_bridge, port)| port);
         let Some(uplink) = likely_port.or_else(|| live_bridge.uplinks().next()) else {
             return self.explain_no_uplink(&name.parse().ok()?);
         };
+        let uplink_name = match likely {
+            Some(prober) => prober.local_end.record.name.as_str(),
+            None => uplink.name.as_str(),
+        };
 
-        let port = likely.map_or(uplink.name.as_str(), |prober| {
-            prober.local_end.record.name.as_str()
-        });
-        // Frames are lost if no uplink carries the VLAN, if none is forwarding, or if all are
-        // isolated from the port.
-        let (detail, hint) = if !live_bridge
+        if !live_bridge
             .uplinks()
             .any(|uplink| uplink.carries_vlan(vlan))
         {
-            let uplink_vlans = uplink.vlans.as_ref()?;
-            let lost_traffic =
-                vlan.map_or_else(|| "frames without a VLAN".into(), |id| format!("VLAN {id}"));
-            let hint = match vlan.filter(|id| id.get() != DEFAULT_VLAN) {
-                Some(id) => format!("at both ends: netpipe vlan add {name} {port} {id}"),
-                None => format!("repeat the `attach` command of `{from}` with --vlan and --exact"),
-            };
-            let detail = format!(
-                "no tunnel or uplink of `{name}` carries {lost_traffic}: `{port}` has \
-                 {uplink_vlans}"
-            );
-            (detail, hint)
-        } else if live_bridge.uplinks_forwarding_vlan(vlan).next().is_none() {
-            let blocked = vlan.and_then(|id| find_vlan_cut_off_by_stp(&live_bridge, id.get()));
-            let port = TracedBridgePort {
-                host_end: uplink.link.clone()?,
-                ..source_port.clone()
-            };
-            return blocked
-                .map(|fault| self.tunnel_fault_to_blockage(fault))
-                .or_else(|| self.check_port_forwards(&port));
-        } else if source_port
+            return self.explain_vlan_not_carried(source_port, uplink, uplink_name);
+        }
+        if live_bridge.uplinks_forwarding_vlan(vlan).next().is_none() {
+            return self.explain_uplink_not_forwarding(source_port, &live_bridge, uplink);
+        }
+
+        let is_source_isolated = source_port
             .host_end
             .flags
-            .contains(&BridgeOrPortFlag::Isolated)
-            && live_bridge
-                .uplinks_forwarding_vlan(vlan)
-                .all(|uplink| uplink.is_isolated)
-        {
-            let detail = format!("the ports `{end}` and `{port}` are both isolated");
-            let hint = format!("connect `{from}` again, without port isolation");
-            (detail, hint)
-        } else {
+            .contains(&BridgeOrPortFlag::Isolated);
+        let are_uplinks_isolated = live_bridge
+            .uplinks_forwarding_vlan(vlan)
+            .all(|uplink| uplink.is_isolated);
+        if !is_source_isolated || !are_uplinks_isolated {
             return None;
+        }
+        let source_name = &source_port.host_end.name;
+        let from = &self.from.name;
+        let detail = format!("the ports `{source_name}` and `{uplink_name}` are both isolated");
+        let hint = format!("connect `{from}` again, without port isolation");
+        Some(self.tunnel_fault_to_blockage(TunnelFault::new(detail, hint)))
+    }
+
+    /// Explains that no uplink carries the source's VLAN, with `uplink` as the example.
+    fn explain_vlan_not_carried(
+        &self,
+        source_port: &TracedBridgePort,
+        uplink: &PortWithVlansAndIsolation,
+        uplink_name: &str,
+    ) -> Option<Blockage> {
+        let name = &source_port.bridge.name;
+        let vlan = source_port.segment.pvid();
+        let from = &self.from.name;
+        let uplink_vlans = uplink.vlans.as_ref()?;
+
+        let lost_traffic =
+            vlan.map_or_else(|| "frames without a VLAN".into(), |id| format!("VLAN {id}"));
+        let detail = format!(
+            "no tunnel or uplink of `{name}` carries {lost_traffic}: `{uplink_name}` has {uplink_vlans}"
+        );
+        let hint = match vlan.filter(|id| id.get() != DEFAULT_VLAN) {
+            Some(id) => format!("at both ends: netpipe vlan add {name} {uplink_name} {id}"),
+            None => format!("repeat the `attach` command of `{from}` with --vlan and --exact"),
         };
         Some(self.tunnel_fault_to_blockage(TunnelFault::new(detail, hint)))
+    }
+
+    /// Explains that no uplink forwards the source's VLAN: by the spanning tree, or by the state of `uplink`.
+    fn explain_uplink_not_forwarding(
+        &self,
+        source_port: &TracedBridgePort,
+        live_bridge: &LiveBridge,
+        uplink: &PortWithVlansAndIsolation,
+    ) -> Option<Blockage> {
+        let uplink_link = uplink.link.clone()?;
+        if let Some(vlan) = source_port.segment.pvid()
+            && let Some(fault) = find_vlan_cut_off_by_stp(live_bridge, vlan.get())
+        {
+            return Some(self.tunnel_fault_to_blockage(fault));
+        }
+
+        // Check the uplink like a container's port of the same bridge.
+        let uplink_port = TracedBridgePort {
+            host_end: uplink_link,
+            ..source_port.clone()
+        };
+        self.check_port_forwards(&uplink_port)
     }
 
     /// Explains a bridge that has neither a tunnel nor a NIC as a port.

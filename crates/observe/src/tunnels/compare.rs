@@ -1,5 +1,8 @@
 //! Compares the records of a tunnel's two ends. An end is the tunnel as one host has recorded it,
-//! and a segment is one VLAN of a bridge on one host.
+//! and a segment is one VLAN of a bridge on one host. Start reading at `find_config_mismatches`.
+//!
+//! A fault has two independent flags. A risk is reported only as a warning. A doubtful fault is
+//! dropped if a probe gets a reply through the tunnel.
 
 use std::net::IpAddr;
 
@@ -10,6 +13,16 @@ use netpipe_spec::{IfName, LinkKind, NetworkName, TunnelEncapParams, TunnelKind,
 
 /// The length of an IEEE 802.1Q VLAN tag, in bytes.
 const VLAN_TAG_LEN: u32 = 4;
+
+/// The maximum number of VLANs that are checked only because just one end carries them.
+const MAX_ONE_SIDED_VLANS: usize = 8;
+
+/// How strongly the records suggest that a tunnel joins two different networks.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Evidence {
+    Weak,
+    Proof,
+}
 
 /// A problem with a tunnel, with a hint on how to fix it.
 #[derive(Debug, Default, PartialEq)]
@@ -47,8 +60,13 @@ impl TunnelFault {
         Self { is_risk, ..self }
     }
 
-    fn unconfirmed_if(mut self, is_doubtful: bool) -> Self {
+    fn doubtful_if(mut self, is_doubtful: bool) -> Self {
         self.is_doubtful = is_doubtful;
+        self
+    }
+
+    fn doubtful(mut self) -> Self {
+        self.is_doubtful = true;
         self
     }
 
@@ -68,50 +86,23 @@ impl TunnelTopology {
         remote: IpAddr,
     ) -> Vec<TunnelFault> {
         let Some(remote_end) = self.find_remote_end(local_end, remote) else {
-            // No matching remote end is recorded. Do not report that if the remote host uses Open
-            // vSwitch and has no Open vSwitch tunnel record, because netpipe 0.4.0 did not record
-            // such tunnels.
-            let uses_ovs = |host: &str| {
-                self.attachments
-                    .iter()
-                    .any(|record| record.kind == LinkKind::Ovs && record.owner.host == host)
-            };
-            let Some(record) = self
-                .ends_at_address(remote)
-                .map(|end| &end.record)
-                .find(|record| !remote.is_multicast() && (record.ovs || !uses_ovs(&record.host)))
-            else {
-                return Vec::new();
-            };
-
-            // The records may be incomplete, so a reply through the tunnel disproves this fault.
-            let mut fault =
-                missing_remote_end_fault(local_end, &record.host, None).unconfirmed_if(true);
-            let other_remotes = local_end.record.remotes().filter(|ip| *ip != remote);
-            fault
-                .hint
-                .extend(other_remotes.map(|ip| format!(" --remote {ip}")));
-            return vec![fault];
+            return Vec::from_iter(self.explain_missing_remote_end(local_end, remote));
         };
-
         if local_end.kind_key_and_port() != remote_end.kind_key_and_port() {
-            return vec![
-                self.explain_mismatch(local_end, remote_end)
-                    .unconfirmed_if(true),
-            ];
+            return vec![self.explain_mismatch(local_end, remote_end).doubtful()];
         }
         if !remote_end.has_as_remote(local_end) {
             let is_unknown = |ip| self.ends_at_address(ip).next().is_none();
             let may_be_nat = remote_end.record.remotes().any(is_unknown);
-            return vec![missing_peer_fault(remote_end, local_end).unconfirmed_if(may_be_nat)];
+            return vec![missing_peer_fault(remote_end, local_end).doubtful_if(may_be_nat)];
         }
 
-        // The ends match, so check the VLANs in use, and up to eight that only one end carries.
+        // The ends match, so check the VLANs in use, and some of those that only one end carries.
         let mut vlans = &self.used_vlans(local_end) | &self.used_vlans(remote_end);
         let listed = local_end.vlan_ids().chain(remote_end.vlan_ids());
         let one_sided =
             listed.filter(|id| local_end.carries_vlan(*id) != remote_end.carries_vlan(*id));
-        vlans.extend(one_sided.take(8));
+        vlans.extend(one_sided.take(MAX_ONE_SIDED_VLANS));
 
         let vlan_ids = || vlans.iter().copied();
         let cross_connected = vlan_ids()
@@ -121,15 +112,53 @@ impl TunnelTopology {
         cross_connected.chain(not_carried).collect()
     }
 
+    /// Returns the fault that the host at `remote` has no record of the tunnel's other end, if that is
+    /// meaningful.
+    fn explain_missing_remote_end(
+        &self,
+        local_end: &TunnelEnd,
+        remote: IpAddr,
+    ) -> Option<TunnelFault> {
+        if remote.is_multicast() {
+            return None;
+        }
+        // Any other tunnel at that address identifies the host. Skip a host that uses Open vSwitch
+        // but has no Open vSwitch tunnel record, because netpipe 0.4.0 did not record such tunnels.
+        let record = self
+            .ends_at_address(remote)
+            .map(|end| &end.record)
+            .find(|record| record.ovs || !self.has_ovs_attachment(&record.host))?;
+
+        // The records may be incomplete, so a reply through the tunnel disproves this fault.
+        let same_bridge = None;
+        let mut fault = missing_remote_end_fault(local_end, &record.host, same_bridge).doubtful();
+        let other_remotes = local_end.record.remotes().filter(|ip| *ip != remote);
+        fault
+            .hint
+            .extend(other_remotes.map(|ip| format!(" --remote {ip}")));
+        Some(fault)
+    }
+
+    fn has_ovs_attachment(&self, host: &str) -> bool {
+        self.attachments
+            .iter()
+            .any(|record| record.kind == LinkKind::Ovs && record.owner.host == host)
+    }
+
     /// Builds the fault for two ends that differ in kind, key or UDP port.
     fn explain_mismatch(&self, local_end: &TunnelEnd, remote_end: &TunnelEnd) -> TunnelFault {
-        let (setting, local_value, remote_value) = match (
-            local_end.kind_key_and_port(),
-            remote_end.kind_key_and_port(),
-        ) {
-            ((a, ..), (b, ..)) if a != b => ("kind", a.to_string(), b.to_string()),
-            ((_, a, _), (_, b, _)) if a != b => ("key", format_or_none(a), format_or_none(b)),
-            ((.., a), (.., b)) => ("UDP port", format_or_none(a), format_or_none(b)),
+        let (local_kind, local_key, local_port) = local_end.kind_key_and_port();
+        let (remote_kind, remote_key, remote_port) = remote_end.kind_key_and_port();
+        let (setting, local_value, remote_value) = if local_kind != remote_kind {
+            ("kind", local_kind.to_string(), remote_kind.to_string())
+        } else if local_key != remote_key {
+            ("key", format_or_none(local_key), format_or_none(remote_key))
+        } else {
+            (
+                "UDP port",
+                format_or_none(local_port),
+                format_or_none(remote_port),
+            )
         };
 
         let name = &local_end.record.name;
@@ -142,18 +171,19 @@ impl TunnelTopology {
         // another host, decide by host name, so that both hosts advise the same change.
         let has_partner =
             |end: &TunnelEnd| self.ends.iter().any(|other_end| end.pairs_with(other_end));
-        let keep_local = has_partner(local_end)
-            || !has_partner(remote_end) && local_end.record.host > remote_end.record.host;
-        let hint = match (keep_local, has_partner(remote_end)) {
-            (false, _) => readd_tunnel_with_option_hint(
-                &local_end.record,
-                &format!("{setting} {remote_value}"),
-            ),
-            (true, false) => readd_tunnel_with_option_hint(
-                &remote_end.record,
-                &format!("{setting} {local_value}"),
-            ),
-            (true, true) => format!("use the same {setting} on all hosts of both tunnels"),
+        let local_works = has_partner(local_end);
+        let remote_works = has_partner(remote_end);
+        let hint = if local_works && remote_works {
+            format!("use the same {setting} on all hosts of both tunnels")
+        } else {
+            let change_remote =
+                local_works || (!remote_works && local_end.record.host > remote_end.record.host);
+            let (end_to_change, value) = if change_remote {
+                (remote_end, local_value)
+            } else {
+                (local_end, remote_value)
+            };
+            readd_tunnel_with_option_hint(&end_to_change.record, &format!("{setting} {value}"))
         };
         TunnelFault::new(detail, hint)
     }
@@ -174,29 +204,15 @@ impl TunnelTopology {
         let remote_attachments = self.attachments_in_vlan(remote_segment);
         let local = *local_attachments.first()?;
         let remote = *remote_attachments.first()?;
-        if local_attachments.iter().any(|a| {
+        let shares_network = |a: &&AttachmentRecord| {
             remote_attachments
                 .iter()
                 .any(|b| attachments_likely_share_network(a, b))
-        }) {
+        };
+        if local_attachments.iter().any(shares_network) {
             return None;
         }
-
-        // Look for each end's network on the opposite host. A match yields `true` if it proves the
-        // fault. A matching bridge name alone yields `false`, because unrelated bridges often have
-        // the same name.
-        let evidence = self.attachments.iter().filter_map(|record| {
-            let pairs = [(remote_segment.0, local), (local_segment.0, remote)];
-            let (_, counterpart) = pairs.into_iter().find(|pair| pair.0 == record.owner.host)?;
-            attachments_likely_share_network(record, counterpart).then(|| {
-                attachment_non_default_network_name(counterpart).is_some()
-                    || counterpart.vlan.is_some() && local.vlan != remote.vlan
-            })
-        });
-        let names = attachment_non_default_network_name(local)
-            .zip(attachment_non_default_network_name(remote));
-        let names_differ = names.is_some_and(|(local_name, remote_name)| local_name != remote_name);
-        let is_certain = evidence.max().or(names_differ.then_some(false))?;
+        let evidence = self.find_evidence_of_separate_networks(local, remote)?;
 
         let name = &local_end.record.name;
         let remote_label = remote_end.label();
@@ -210,9 +226,49 @@ impl TunnelTopology {
              tunnel list` on both";
         Some(
             TunnelFault::new(detail, hint)
-                .warning_only_if(!is_certain)
+                .warning_only_if(evidence == Evidence::Weak)
                 .limited_to_vlan(vlan),
         )
+    }
+
+    /// Returns the strongest evidence that two attachments at the ends of a tunnel are meant to be in
+    /// different networks, or `None` if there is none.
+    fn find_evidence_of_separate_networks(
+        &self,
+        local: &AttachmentRecord,
+        remote: &AttachmentRecord,
+    ) -> Option<Evidence> {
+        let mut strongest = None;
+        if let Some(local_name) = attachment_non_default_network_name(local)
+            && let Some(remote_name) = attachment_non_default_network_name(remote)
+            && local_name != remote_name
+        {
+            strongest = Some(Evidence::Weak);
+        }
+
+        // Look for each attachment's network on the opposite host.
+        for record in &self.attachments {
+            let counterpart = if record.owner.host == remote.owner.host {
+                local
+            } else if record.owner.host == local.owner.host {
+                remote
+            } else {
+                continue;
+            };
+            if !attachments_likely_share_network(record, counterpart) {
+                continue;
+            }
+
+            // A matching bridge name alone is weak, because unrelated bridges often have the same
+            // name.
+            let matches_by_name = attachment_non_default_network_name(counterpart).is_some();
+            let matches_by_vlan = counterpart.vlan.is_some() && local.vlan != remote.vlan;
+            if matches_by_name || matches_by_vlan {
+                return Some(Evidence::Proof);
+            }
+            strongest = Some(Evidence::Weak);
+        }
+        strongest
     }
 
     /// Detects a VLAN that one tunnel end carries and the other does not accept. If an end has
@@ -226,15 +282,21 @@ impl TunnelTopology {
     ) -> Option<TunnelFault> {
         let local_segment = local_end.host_bridge_vlan(vlan);
         let remote_segment = remote_end.host_bridge_vlan(vlan);
-        let has_vlan = |end: &TunnelEnd| end.vlan_ids().any(|id| id == vlan);
+
+        // Ignore the default VLAN, which every port is in without being configured for it.
+        if vlan == DEFAULT_VLAN || !(lists_vlan(local_end, vlan) || lists_vlan(remote_end, vlan)) {
+            return None;
+        }
         let is_used = |segment| !self.attachments_in_vlan(segment).is_empty();
         let is_needed = is_used(local_segment) && is_used(remote_segment);
-        let is_lone_trunk = |end: &TunnelEnd| end.record.remotes().count() == 1 && end.is_trunk();
-        let matters = is_needed || is_lone_trunk(local_end) && is_lone_trunk(remote_end);
-        // Ignore the default VLAN, which every port is in without being configured for it.
-        let is_configured = vlan != DEFAULT_VLAN && (has_vlan(local_end) || has_vlan(remote_end));
-        if !(matters && is_configured)
-            || local_end.arrival_vlan_at(remote_end, vlan) == Some(remote_segment)
+        let is_trunk_between_two_hosts =
+            is_trunk_with_one_remote(local_end) && is_trunk_with_one_remote(remote_end);
+        if !is_needed && !is_trunk_between_two_hosts {
+            return None;
+        }
+
+        // The VLAN may get there through this tunnel, or by any other way.
+        if local_end.arrival_vlan_at(remote_end, vlan) == Some(remote_segment)
             || self
                 .simulate_broadcast(local_segment)
                 .contains(&remote_segment)
@@ -251,29 +313,12 @@ impl TunnelTopology {
              of {remote_label} are {remote_vlans}"
         );
 
-        let id = VlanId::new(vlan)?;
-        let lacking_end = if has_vlan(local_end) {
-            remote_end
-        } else {
-            local_end
-        };
-        let host = &lacking_end.record.host;
-        let port = &lacking_end.record.name;
-        // Suggest `vlan add` only if no end has the VLAN untagged: tagging it at one end would cut
-        // off the peers that expect it untagged.
-        let mut port_vlans = local_end.vlans.iter().chain(&remote_end.vlans);
-        let hint = match (
-            &lacking_end.record.bridge,
-            port_vlans.any(|vlans| vlans.untagged.contains(id)),
-        ) {
-            (Some(bridge), false) => format!("on `{host}`: netpipe vlan add {bridge} {port} {id}"),
-            _ => "use the same --vlan or --trunk at all ends".into(),
-        };
+        let hint = add_vlan_hint(local_end, remote_end, VlanId::new(vlan)?);
         let fault = TunnelFault::new(detail, hint);
         Some(
             fault
                 .warning_only_if(!is_needed)
-                .unconfirmed_if(true)
+                .doubtful()
                 .limited_to_vlan(vlan),
         )
     }
@@ -290,19 +335,27 @@ impl TunnelTopology {
             end.record.host != local_end.record.host && !local_end.has_as_remote(end)
         };
         let members = self.ends.iter().filter(|end| remote_end.pairs_with(end));
-        let missing = members.filter(is_unlisted).find(|member| {
-            let is_cut = |id| {
-                Some(
-                    !self
-                        .simulate_broadcast(local_end.host_bridge_vlan(id))
-                        .contains(&local_end.arrival_vlan_at(member, id)?),
-                )
-            };
-            self.used_vlans(local_end)
-                .iter()
-                .any(|id| is_cut(*id) == Some(true))
-        })?;
+        let missing = members
+            .filter(is_unlisted)
+            .find(|member| self.is_any_used_vlan_cut_off(local_end, member))?;
         Some(missing_peer_fault(local_end, missing).warning_only_if(!remote_end.record.is_mesh()))
+    }
+
+    /// Returns whether some VLAN with containers would arrive at `other_end` through a direct tunnel, but
+    /// does not get there now.
+    fn is_any_used_vlan_cut_off(&self, local_end: &TunnelEnd, other_end: &TunnelEnd) -> bool {
+        for vlan in self.used_vlans(local_end) {
+            let Some(arrival) = local_end.arrival_vlan_at(other_end, vlan) else {
+                continue;
+            };
+            if !self
+                .simulate_broadcast(local_end.host_bridge_vlan(vlan))
+                .contains(&arrival)
+            {
+                return true;
+            }
+        }
+        false
     }
 
     /// Detects tunnel ends whose MTUs differ by more than four bytes, the room that a link allows
@@ -335,6 +388,37 @@ impl TunnelTopology {
         let is_harmless = fits && larger_end.record.ovs;
         (differs_by_more_than_tag && !is_harmless).then_some(fault)
     }
+}
+
+/// Returns whether the VLAN is configured on the end's bridge port.
+fn lists_vlan(end: &TunnelEnd, vlan: u16) -> bool {
+    end.vlan_ids().any(|id| id == vlan)
+}
+
+fn is_trunk_with_one_remote(end: &TunnelEnd) -> bool {
+    end.record.remotes().count() == 1 && end.is_trunk()
+}
+
+/// Returns a hint on how to add the VLAN `id` to the end that lacks it.
+fn add_vlan_hint(local_end: &TunnelEnd, remote_end: &TunnelEnd, id: VlanId) -> String {
+    let lacking_end = if lists_vlan(local_end, id.get()) {
+        remote_end
+    } else {
+        local_end
+    };
+    let host = &lacking_end.record.host;
+    let port = &lacking_end.record.name;
+
+    // Suggest `vlan add` only if no end has the VLAN untagged: tagging it at one end would cut off
+    // the peers that expect it untagged.
+    let mut port_vlans = local_end.vlans.iter().chain(&remote_end.vlans);
+    let is_untagged_somewhere = port_vlans.any(|vlans| vlans.untagged.contains(id));
+    if let Some(bridge) = &lacking_end.record.bridge
+        && !is_untagged_somewhere
+    {
+        return format!("on `{host}`: netpipe vlan add {bridge} {port} {id}");
+    }
+    "use the same --vlan or --trunk at all ends".into()
 }
 
 fn format_or_none(value: Option<impl ToString>) -> String {

@@ -1,4 +1,8 @@
 //! Diagnoses the tunnels that `netpipe tunnel add` creates. `status` and `trace` share this code.
+//!
+//! An end is a tunnel as one host has recorded it. A remote is an address that an end sends to, and
+//! a prober tests one end towards one remote. A bridge's uplink is a port that leads off the host:
+//! a tunnel or a NIC. The underlay is the network that carries a tunnel's outer packets.
 
 pub mod compare;
 pub mod probe;
@@ -14,8 +18,10 @@ use netpipe_host::bridge::loop_detection::{
 };
 use netpipe_host::tunnel;
 use netpipe_lookup::underlay::resolve_for_tunnel_peer;
+use netpipe_registry::record::AttachmentRecord;
 use netpipe_registry::tunnel::TunnelRecord;
 use netpipe_spec::{IfName, LinkKind, TunnelKind, VlanId};
+use netpipe_sys::netlink::NetlinkSocket;
 use netpipe_sys::signal::Interrupt;
 use netpipe_sys::{fdb, link};
 use probe::TunnelProber;
@@ -36,36 +42,8 @@ impl TunnelAndBridgeSnapshot {
         let mut netlink = ctx.open_host_netlink()?;
         let mut local_records = tunnel::list_recorded_and_unrecorded_ovs(ctx)?;
         local_records.retain(|record| !record.is_unfinished());
-
-        // Add each local tunnel's bridge and peers from the kernel. The record lacks them if they
-        // were configured by hand.
         for record in &mut local_records {
-            let Ok(Some(link)) = link::find(&mut netlink, record.name.as_str()) else {
-                continue;
-            };
-            let master = link
-                .master
-                .and_then(|index| link::get_by_index(&mut netlink, index).ok()?);
-            record.bridge = record.bridge.take().or_else(|| master?.name.parse().ok());
-
-            // Mark a UDP tunnel as fragmenting if its MTU is too large for the host's underlay
-            // link. Its outer packets are then fragmented even if the user did not ask for that.
-            let remote = record.remotes().next();
-            let path = remote.and_then(|ip| resolve_for_tunnel_peer(&mut netlink, record, ip).ok());
-            let underlay = path.and_then(|path| link::find(&mut netlink, &path.link).ok()?);
-            let exceeds_underlay_mtu = !record.encap.kind.is_gre()
-                && underlay
-                    .is_some_and(|link| record.mtu > record.encap.mtu_over_underlay(link.mtu));
-            if exceeds_underlay_mtu {
-                record.fragments = true;
-            }
-
-            if record.encap.kind == TunnelKind::Vxlan {
-                let mut flood_remotes =
-                    fdb::list_flood_remotes(&mut netlink, link.index).unwrap_or_default();
-                flood_remotes.retain(|ip| !record.has_remote(*ip));
-                record.peers.extend(flood_remotes);
-            }
+            complete_record_from_kernel(&mut netlink, record);
         }
 
         let names = BTreeSet::from_iter(
@@ -77,45 +55,41 @@ impl TunnelAndBridgeSnapshot {
             |name: &IfName| Some((name.clone(), LiveBridge::read(ctx, name.as_str())?));
         snapshot.bridges = names.into_iter().filter_map(read_bridge).collect();
 
-        // Add the tunnel ends of all hosts. For this host's ends, take the VLANs from the live
-        // port.
         let all_records = ctx.registry()?.read_all_hosts_records()?;
         let remote_records = all_records
             .tunnels
             .into_iter()
             .filter(|record| record.host != ctx.host);
         for record in local_records.into_iter().chain(remote_records) {
-            let port = if record.host == ctx.host {
-                snapshot.find_bridge_port(&record)
+            // For this host's ends, take the VLANs from the live port.
+            let vlans = if record.host == ctx.host
+                && let Some((_bridge, live_port)) = snapshot.find_bridge_port(&record)
+            {
+                live_port.vlans.clone()
             } else {
-                None
-            };
-            let vlans = match port {
-                Some((_bridge, live_port)) => live_port.vlans.clone(),
-                None => record.port_vlans(),
+                record.port_vlans()
             };
             snapshot.topology.ends.push(TunnelEnd { record, vlans });
         }
 
-        // Keep the attachments on bridges, except those with a VLAN trunk.
         snapshot.topology.attachments = all_records.attachments.records;
-        snapshot.topology.attachments.retain(|record| {
-            matches!(record.kind, LinkKind::Bridge | LinkKind::Ovs)
-                && record.vlan.is_some() == record.access_vlan().is_some()
-        });
+        snapshot
+            .topology
+            .attachments
+            .retain(is_on_bridge_without_trunk);
         Ok(snapshot)
     }
 
+    /// Returns the live bridge of a tunnel of this host, and the tunnel's port there.
     fn find_bridge_port(
         &self,
-        link: &TunnelRecord,
+        record: &TunnelRecord,
     ) -> Option<(&LiveBridge, &PortWithVlansAndIsolation)> {
-        let bridge = self.bridges.get(link.bridge.as_ref()?)?;
-        Some(bridge).zip(
-            bridge
-                .uplinks()
-                .find(|port| port.name == link.name.as_str()),
-        )
+        let bridge = self.bridges.get(record.bridge.as_ref()?)?;
+        let port = bridge
+            .uplinks()
+            .find(|port| port.name == record.name.as_str())?;
+        Some((bridge, port))
     }
 
     /// Returns a prober for each remote address of each of this host's tunnels.
@@ -127,19 +101,64 @@ impl TunnelAndBridgeSnapshot {
             .iter()
             .filter(|end| end.record.host == ctx.host)
         {
-            for link in local_end.record.per_link_records() {
-                probers.extend(link.remotes().map(|remote| TunnelProber {
+            // A tunnel may consist of one link for each remote, and each link is a bridge port.
+            for link_record in local_end.record.per_link_records() {
+                probers.extend(link_record.remotes().map(|remote| TunnelProber {
                     topology,
                     local_end,
                     remote,
                     remote_end: topology.find_remote_end(local_end, remote),
-                    port: self.find_bridge_port(&link),
+                    port: self.find_bridge_port(&link_record),
                     interrupt: &ctx.interrupt,
                 }));
             }
         }
         probers
     }
+}
+
+/// Adds what a local tunnel's record lacks if it was configured by hand: its bridge and its peers. Also
+/// notes whether the tunnel fragments its packets.
+fn complete_record_from_kernel(netlink: &mut NetlinkSocket, record: &mut TunnelRecord) {
+    let Ok(Some(link)) = link::find(netlink, record.name.as_str()) else {
+        return;
+    };
+    if let Some(index) = link.master
+        && let Ok(Some(master)) = link::get_by_index(netlink, index)
+        && record.bridge.is_none()
+    {
+        record.bridge = master.name.parse().ok();
+    }
+
+    // The outer packets of a UDP tunnel whose MTU is too large for the underlay are fragmented,
+    // even if the user did not ask for that.
+    if let Some(underlay_mtu) = read_underlay_mtu(netlink, record)
+        && !record.encap.kind.is_gre()
+        && record.mtu > record.encap.mtu_over_underlay(underlay_mtu)
+    {
+        record.fragments = true;
+    }
+
+    if record.encap.kind == TunnelKind::Vxlan {
+        let mut flood_remotes = fdb::list_flood_remotes(netlink, link.index).unwrap_or_default();
+        flood_remotes.retain(|ip| !record.has_remote(*ip));
+        record.peers.extend(flood_remotes);
+    }
+}
+
+/// Returns the MTU of the host's link that leads to the tunnel's first remote.
+fn read_underlay_mtu(netlink: &mut NetlinkSocket, record: &TunnelRecord) -> Option<u32> {
+    let remote = record.remotes().next()?;
+    let path = resolve_for_tunnel_peer(netlink, record, remote).ok()?;
+    let Ok(Some(underlay)) = link::find(netlink, &path.link) else {
+        return None;
+    };
+    Some(underlay.mtu)
+}
+
+fn is_on_bridge_without_trunk(record: &AttachmentRecord) -> bool {
+    let is_trunk = record.vlan.is_some() && record.access_vlan().is_none();
+    matches!(record.kind, LinkKind::Bridge | LinkKind::Ovs) && !is_trunk
 }
 
 pub fn probe_for_loop(bridge: &LiveBridge, interrupt: &Interrupt) -> Option<TunnelFault> {
@@ -158,21 +177,24 @@ pub fn find_vlan_cut_off_by_stp(bridge: &LiveBridge, vlan: u16) -> Option<Tunnel
     const BR_STATE_BLOCKING: u8 = 4;
     let is_blocked = |port: &PortWithVlansAndIsolation| {
         port.link
-            .iter()
-            .any(|link| link.port_state == Some(BR_STATE_BLOCKING))
+            .as_ref()
+            .is_some_and(|link| link.port_state == Some(BR_STATE_BLOCKING))
     };
 
-    let mut ports = bridge
+    let ports: Vec<_> = bridge
         .uplinks()
-        .filter(|port| port.carries_vlan(VlanId::new(vlan)));
+        .filter(|port| port.carries_vlan(VlanId::new(vlan)))
+        .collect();
+    let port = &ports.first()?.name;
+    if !ports.iter().all(|port| is_blocked(port)) {
+        return None;
+    }
+
     let name = &bridge.link.name;
-    let port = &ports.clone().next()?.name;
     let detail = format!(
         "the spanning tree (STP) of `{name}` blocks `{port}`, the only tunnel or uplink of VLAN \
-         {vlan}"
+             {vlan}"
     );
     let hint = "carry all VLANs in one tunnel, with --trunk";
-    ports
-        .all(is_blocked)
-        .then(|| TunnelFault::new(detail, hint))
+    Some(TunnelFault::new(detail, hint))
 }

@@ -1,5 +1,9 @@
 //! Probes the path to one remote of a tunnel. A missing reply proves little: Open vSwitch, other
 //! vendors' routers and hosts with `arp_ignore` do not answer ARP for their own addresses.
+//!
+//! A remote is an address that a tunnel sends to, and an end is the tunnel as one host has recorded
+//! it. A fault that is a risk is only a warning. A doubtful fault is derived from the records, and
+//! a reply through the tunnel disproves it. Start reading at `TunnelProber::find_fault`.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -19,6 +23,20 @@ const MIN_IPV4_PACKET_BYTES: u32 = 576;
 
 /// The length of an IEEE 802.1Q VLAN tag, in bytes.
 const VLAN_TAG_BYTES: u32 = 4;
+
+/// The number of ICMP probes after ARP probes have gone unanswered.
+const ICMP_TRIES_AFTER_SILENCE: u32 = 6;
+/// The number of ICMP probes if no ARP probe could be sent.
+const ICMP_TRIES_WITHOUT_ARP: u32 = 2;
+
+/// The result of sending ARP probes through a tunnel.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ArpOutcome {
+    Answered,
+    Unanswered,
+    /// The tunnel has no bridge port, or there is no address to probe.
+    NotProbed,
+}
 
 /// Probes a tunnel of this host toward one of its remotes.
 #[derive(Clone, Copy)]
@@ -49,7 +67,9 @@ impl TunnelProber<'_> {
 
         faults.sort_by_key(|fault| fault.is_risk);
         let is_confirmed = |fault: &TunnelFault| {
-            !fault.is_doubtful || self.probe_for_any_reply(fault.vlan) != Some(true)
+            let is_disproved =
+                fault.is_doubtful && self.probe_for_any_reply(fault.vlan) == ArpOutcome::Answered;
+            !is_disproved
         };
         let recorded_fault = faults.into_iter().find(is_confirmed);
         if recorded_fault.as_ref().is_some_and(|fault| !fault.is_risk) {
@@ -60,11 +80,10 @@ impl TunnelProber<'_> {
         // host's findings.
         std::thread::scope(|scope| {
             let mtu_probe = scope.spawn(|| self.probe_mtu());
-            let faults = [
-                self.probe_delivery(),
-                recorded_fault,
-                mtu_probe.join().ok()?,
-            ];
+            let delivery_fault = self.probe_delivery();
+            let mtu_fault = mtu_probe.join().ok()?;
+            let faults = [delivery_fault, recorded_fault, mtu_fault];
+            // Problems sort before risks.
             faults
                 .into_iter()
                 .flatten()
@@ -114,106 +133,153 @@ impl TunnelProber<'_> {
         targets
     }
 
-    /// Returns whether any machine replies through the tunnel, optionally only in the VLAN
-    /// `only_vlan`. Returns `None` if there is no bridge port or no address to probe.
-    fn probe_for_any_reply(&self, only_vlan: Option<u16>) -> Option<bool> {
-        let (bridge, port) = self.port?;
+    /// Finds out whether any machine replies through the tunnel, optionally only in the VLAN `only_vlan`.
+    fn probe_for_any_reply(&self, only_vlan: Option<u16>) -> ArpOutcome {
+        let Some((bridge, port)) = self.port else {
+            return ArpOutcome::NotProbed;
+        };
         let egress_for =
             |id| bridge.probe_egress(port, VlanId::new(id).filter(|_| id != DEFAULT_VLAN));
-        let is_selected = |id| only_vlan.is_none_or(|vlan| vlan == id);
-        let attachments = self
-            .remote_container_addresses()
-            .into_iter()
-            .filter(|(vlan, _)| is_selected(*vlan));
 
-        let mut probes: Vec<(ProbeLinkAndVlanTag<'_>, _)> =
-            attachments.map(|(id, ip)| (egress_for(id), ip)).collect();
-        let host = if only_vlan.is_none() {
+        let mut probes: Vec<(ProbeLinkAndVlanTag<'_>, _)> = Vec::new();
+        for (vlan, ip) in self.remote_container_addresses() {
+            if only_vlan.is_none_or(|selected| selected == vlan) {
+                probes.push((egress_for(vlan), ip));
+            }
+        }
+        let remote_host_ip = if only_vlan.is_none() {
             self.remote_host_probe_address()
         } else {
             None
         };
-        if let Some(ip) = host {
+        if let Some(ip) = remote_host_ip {
             probes.push((egress_for(DEFAULT_VLAN), ip));
         }
-        probe_for_arp_reply(&probes, host, self.interrupt)
+
+        match probe_for_arp_reply(&probes, remote_host_ip, self.interrupt) {
+            Some(true) => ArpOutcome::Answered,
+            Some(false) => ArpOutcome::Unanswered,
+            None => ArpOutcome::NotProbed,
+        }
     }
 
     /// Detects a tunnel that carries nothing.
     pub fn probe_delivery(&self) -> Option<TunnelFault> {
-        let record = &self.local_end.record;
-        let remote = self.remote;
-        if remote.is_multicast() {
+        if self.remote.is_multicast() {
             return None;
         }
-        let has_reply = self.probe_for_any_reply(None);
-        if has_reply == Some(true) {
+        let any_vlan = None;
+        let arp_outcome = self.probe_for_any_reply(any_vlan);
+        if arp_outcome == ArpOutcome::Answered {
             return None;
         }
 
-        let name = &record.name;
-        let outer_protocol = describe_outer_protocol(&record.encap);
-        // Skip the ICMP probe with Open vSwitch's userspace datapath: the kernel may reject packets
-        // that the switch accepts.
-        let bridge = self.port.map(|(bridge, _)| &bridge.link);
-        let is_userspace = bridge.is_some_and(|link| link.kind.as_deref() == Some("tun"));
-        let tries = if has_reply.is_some() { 6 } else { 2 };
-        let rejection = if is_userspace {
-            None
+        if let Some(icmp_error) = self.probe_for_icmp_error(arp_outcome) {
+            return Some(self.explain_icmp_error(&icmp_error));
+        }
+        if arp_outcome == ArpOutcome::NotProbed || !self.is_silence_meaningful() {
+            return None;
+        }
+        // The remote host counts as lost only now that no ICMP error has come back either.
+        let lost_host = self.remote_end.map(|end| end.record.host.clone());
+        Some(TunnelFault {
+            lost_host,
+            ..self.explain_silence()
+        })
+    }
+
+    /// Sends tunnel packets to the remote, and returns the ICMP error that they cause, if any.
+    fn probe_for_icmp_error(&self, arp_outcome: ArpOutcome) -> Option<TunnelProbeIcmpError> {
+        // Skip the probe with Open vSwitch's userspace datapath: the kernel may reject packets that
+        // the switch accepts.
+        let is_userspace = self
+            .port
+            .is_some_and(|(bridge, _)| bridge.link.kind.as_deref() == Some("tun"));
+        if is_userspace {
+            return None;
+        }
+        let tries = if arp_outcome == ArpOutcome::NotProbed {
+            ICMP_TRIES_WITHOUT_ARP
         } else {
-            reachability::probe_tunnel_for_icmp_error(&record.encap, remote, tries)
+            ICMP_TRIES_AFTER_SILENCE
         };
+        reachability::probe_tunnel_for_icmp_error(&self.local_end.record.encap, self.remote, tries)
+    }
 
-        let mut hint = format!("on {remote}: netpipe tunnel list; netpipe doctor");
-        let mut is_risk = false;
-        // The remote host counts as lost only if no ICMP error came back.
-        let lost_host = match rejection {
-            Some(_) => None,
-            None => self.remote_end.map(|end| end.record.host.clone()),
-        };
-        let detail = match rejection {
-            Some(TunnelProbeIcmpError::Prohibited) => {
+    fn explain_icmp_error(&self, icmp_error: &TunnelProbeIcmpError) -> TunnelFault {
+        let record = &self.local_end.record;
+        let name = &record.name;
+        let remote = self.remote;
+        let outer_protocol = describe_outer_protocol(&record.encap);
+        let detail = match icmp_error {
+            TunnelProbeIcmpError::Prohibited => {
                 format!("a firewall rejects {outer_protocol} of tunnel `{name}` to {remote}")
             }
-            Some(TunnelProbeIcmpError::Unexpected) => format!(
-                "{remote} refuses the packets of tunnel `{name}`: it has no tunnel with {}, or \
-                 a firewall rejects {outer_protocol}",
+            TunnelProbeIcmpError::Unexpected => format!(
+                "{remote} refuses the packets of tunnel `{name}`: it has no tunnel with {}, or a \
+                     firewall rejects {outer_protocol}",
                 record.encap.describe_key_or_vni()
             ),
-            None if has_reply.is_none() || self.remote_container_addresses().is_empty() => {
-                return None;
-            }
-            // Report no fault if only containers could be probed and the bridge runs STP. The
-            // containers may be silent merely because the spanning tree blocks a port on the way.
-            None if self.remote_host_probe_address().is_none()
-                && bridge.is_some_and(|link| link.stp) =>
-            {
-                return None;
-            }
-            None if reachability::measure_unfragmented_rtt(remote, MIN_IPV4_PACKET_BYTES)
-                .is_none() =>
-            {
-                is_risk = self.remote_host_probe_address().is_none();
-                hint = format!(
-                    "check that it is running, and allows inbound {outer_protocol}: ping {remote}"
-                );
-                format!("the other end of tunnel `{name}`, {remote}, does not respond")
-            }
-            None => {
-                is_risk = true;
-                hint = format!(
-                    "allow {outer_protocol} between the hosts, also in your provider's firewall"
-                );
-                format!(
-                    "{remote} replies, but nothing comes back through tunnel `{name}`: \
-                     {outer_protocol} may be blocked there or on the path, unless its \
-                     containers are stopped"
-                )
-            }
         };
+        TunnelFault::new(
+            detail,
+            format!("on {remote}: netpipe tunnel list; netpipe doctor"),
+        )
+    }
 
-        let fault = TunnelFault::new(detail, hint).warning_only_if(is_risk);
-        Some(TunnelFault { lost_host, ..fault })
+    /// Returns whether unanswered ARP probes indicate a fault. That needs containers behind the tunnel.
+    /// If only those could be probed, the bridge must not run STP, which may block a port on the way.
+    fn is_silence_meaningful(&self) -> bool {
+        if self.remote_container_addresses().is_empty() {
+            return false;
+        }
+        let has_stp = self.port.is_some_and(|(bridge, _)| bridge.link.stp);
+        self.remote_host_probe_address().is_some() || !has_stp
+    }
+
+    /// Pings the remote outside the tunnel, to explain why nothing comes back through the tunnel.
+    fn explain_silence(&self) -> TunnelFault {
+        let name = &self.local_end.record.name;
+        let remote = self.remote;
+        let outer_protocol = describe_outer_protocol(&self.local_end.record.encap);
+
+        if reachability::measure_unfragmented_rtt(remote, MIN_IPV4_PACKET_BYTES).is_none() {
+            let detail = format!("the other end of tunnel `{name}`, {remote}, does not respond");
+            let hint = format!(
+                "check that it is running, and allows inbound {outer_protocol}: ping {remote}"
+            );
+            let only_containers_were_probed = self.remote_host_probe_address().is_none();
+            return TunnelFault::new(detail, hint).warning_only_if(only_containers_were_probed);
+        }
+
+        let detail = format!(
+            "{remote} replies, but nothing comes back through tunnel `{name}`: {outer_protocol} \
+                 may be blocked there or on the path, unless its containers are stopped"
+        );
+        let hint =
+            format!("allow {outer_protocol} between the hosts, also in your provider's firewall");
+        TunnelFault {
+            is_risk: true,
+            ..TunnelFault::new(detail, hint)
+        }
+    }
+
+    /// Returns how many bytes the tunnel adds to a container's packet, including any VLAN tag.
+    fn overhead_bytes(&self) -> u32 {
+        let local_end = self.local_end;
+        let has_vlans = self
+            .topology
+            .used_vlans(local_end)
+            .iter()
+            .any(|id| *id != DEFAULT_VLAN);
+        let has_tags = local_end.is_trunk() || (local_end.vlans.is_none() && has_vlans);
+        let tag_overhead = if has_tags { VLAN_TAG_BYTES } else { 0 };
+
+        // The headers' size is the difference between any underlay MTU and the tunnel MTU that it
+        // allows.
+        let underlay_mtu = MIN_IPV4_PACKET_BYTES;
+        let encap_overhead = underlay_mtu - local_end.record.encap.mtu_over_underlay(underlay_mtu);
+        encap_overhead + tag_overhead
     }
 
     /// Detects a path whose MTU is too small for the tunnel's largest packets.
@@ -227,27 +293,17 @@ impl TunnelProber<'_> {
             record.mtu
         };
 
-        // Compute the size of the largest outer packet.
-        let has_vlans = self
-            .topology
-            .used_vlans(local_end)
-            .iter()
-            .any(|id| *id != DEFAULT_VLAN);
-        let has_tags = local_end.is_trunk() || (local_end.vlans.is_none() && has_vlans);
-        let encap_overhead =
-            MIN_IPV4_PACKET_BYTES - record.encap.mtu_over_underlay(MIN_IPV4_PACKET_BYTES);
-        let tag_overhead = if has_tags { VLAN_TAG_BYTES } else { 0 };
-        let overhead = encap_overhead + tag_overhead;
+        let overhead = self.overhead_bytes();
+        if record.fragments || remote.is_multicast() {
+            return None;
+        }
 
-        // Probe with that size. Nothing can be concluded if even a small packet gets no reply.
+        // Probe with the size of the largest outer packet. Nothing can be concluded if even a small
+        // packet gets no reply.
         let name = &record.name;
         let needed_bytes = mtu + overhead;
         let passes = |size| reachability::measure_unfragmented_rtt(remote, size).is_some();
-        if record.fragments
-            || remote.is_multicast()
-            || !passes(MIN_IPV4_PACKET_BYTES)
-            || passes(needed_bytes)
-        {
+        if !passes(MIN_IPV4_PACKET_BYTES) || passes(needed_bytes) {
             return None;
         }
 
@@ -265,10 +321,8 @@ impl TunnelProber<'_> {
         }
         // Linux lets routers fragment the packets of its UDP tunnels. Fragmenting is slow but
         // works, so the fault is only a warning for those tunnels.
-        Some(
-            TunnelFault::new(detail, hint)
-                .warning_only_if(can_fragment && record.encap.port.is_some()),
-        )
+        let is_udp = record.encap.port.is_some();
+        Some(TunnelFault::new(detail, hint).warning_only_if(can_fragment && is_udp))
     }
 }
 

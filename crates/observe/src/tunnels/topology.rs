@@ -1,5 +1,8 @@
 //! The tunnels and attachments of all hosts in the store, and a simulation of where a broadcast
 //! spreads among them.
+//!
+//! An attachment is a container's interface on a bridge. An end is a tunnel as one host has
+//! recorded it. A segment is one VLAN of one bridge of a host, and has the type `HostBridgeVlan`.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -11,7 +14,8 @@ use netpipe_spec::{IfName, PortVlans, TunnelKind, VlanId};
 /// The VLAN of frames that belong to no other VLAN.
 pub const DEFAULT_VLAN: u16 = 1;
 
-/// A layer 2 segment: a host, one of its bridges, and a VLAN on that bridge.
+/// A segment: a host, one of its bridges, and a VLAN on that bridge. The bridge is `None` for a
+/// tunnel whose record names no bridge.
 pub type HostBridgeVlan<'a> = (&'a str, Option<&'a IfName>, u16);
 
 pub fn attachment_host_bridge_vlan(record: &AttachmentRecord) -> HostBridgeVlan<'_> {
@@ -53,8 +57,8 @@ impl TunnelEnd {
     /// Returns whether this end receives packets sent to `ip`, a unicast address or a multicast
     /// group.
     pub fn receives_on(&self, ip: IpAddr) -> bool {
-        self.local_address() == Some(ip)
-            || ip.is_multicast() && self.record.encap.remote == Some(ip)
+        let is_own_group = ip.is_multicast() && self.record.encap.remote == Some(ip);
+        self.local_address() == Some(ip) || is_own_group
     }
 
     /// Returns whether `other` is on another host, and receives at one of this end's remote
@@ -85,10 +89,10 @@ impl TunnelEnd {
     /// Returns whether the tunnel's port passes frames of `vlan`. A port without VLAN settings
     /// passes all.
     pub fn carries_vlan(&self, vlan: u16) -> bool {
-        self.vlans
-            .as_ref()
-            .zip(VlanId::new(vlan))
-            .is_none_or(|(vlans, id)| vlans.contains(id))
+        match (&self.vlans, VlanId::new(vlan)) {
+            (Some(vlans), Some(id)) => vlans.contains(id),
+            _ => true,
+        }
     }
 
     /// Returns the segment in which a VLAN's frames arrive at the tunnel end `other`, or `None` if
@@ -103,14 +107,29 @@ impl TunnelEnd {
             .vlans
             .as_ref()
             .map_or(vlan != DEFAULT_VLAN, |vlans| vlans.tagged.contains(id));
-        match &other.vlans {
-            _ if is_tagged => other
+        if is_tagged {
+            return other
                 .carries_vlan(vlan)
-                .then(|| other.host_bridge_vlan(vlan)),
-            Some(other_vlans) => Some(other.host_bridge_vlan(other_vlans.pvid?.get())),
-            None => Some(other.host_bridge_vlan(DEFAULT_VLAN)),
+                .then(|| other.host_bridge_vlan(vlan));
         }
+
+        // Untagged frames enter the other port's PVID.
+        let arrival_vlan = match &other.vlans {
+            Some(other_vlans) => other_vlans.pvid?.get(),
+            None => DEFAULT_VLAN,
+        };
+        Some(other.host_bridge_vlan(arrival_vlan))
     }
+}
+
+/// How well a tunnel end matches a local end. The greatest value is the best, and earlier fields count
+/// more.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct MatchQuality {
+    is_paired: bool,
+    sends_to_local_end: bool,
+    has_same_name: bool,
+    has_same_vlans: bool,
 }
 
 #[derive(Default)]
@@ -131,12 +150,14 @@ impl TunnelTopology {
 
     /// Returns the VLANs that have containers on a tunnel's bridge.
     pub fn used_vlans(&self, end: &TunnelEnd) -> BTreeSet<u16> {
-        self.attachments
-            .iter()
-            .map(attachment_host_bridge_vlan)
-            .filter(|&(host, bridge, vlan)| (host, bridge, vlan) == end.host_bridge_vlan(vlan))
-            .map(|(.., vlan)| vlan)
-            .collect()
+        let mut vlans = BTreeSet::new();
+        for record in &self.attachments {
+            let (host, bridge, vlan) = attachment_host_bridge_vlan(record);
+            if host == end.record.host && bridge == end.record.bridge.as_ref() {
+                vlans.insert(vlan);
+            }
+        }
+        vlans
     }
 
     /// Returns the largest MTU of the containers whose frames a tunnel carries.
@@ -157,36 +178,36 @@ impl TunnelTopology {
     /// settings counts only if it sends to `local_end`, and no other tunnel of the local host pairs
     /// with it.
     pub fn find_remote_end(&self, local_end: &TunnelEnd, remote: IpAddr) -> Option<&TunnelEnd> {
-        let is_local = |end: &&TunnelEnd| end.record.host == local_end.record.host;
-        let is_unpaired = |end: &TunnelEnd| {
-            !self
-                .ends
-                .iter()
-                .filter(is_local)
-                .any(|local| local.pairs_with(end))
-        };
-        let has_same_name = |end: &TunnelEnd| end.record.name == local_end.record.name;
-        // Decide whether an end with different settings may still be the intended counterpart. For
-        // a multicast remote it must have the same tunnel name, because unrelated tunnels may share
-        // the group.
-        let may_be_intended =
-            |end| is_unpaired(end) && (!remote.is_multicast() || has_same_name(end));
-
         self.ends_at_address(remote)
-            .filter(|end| !is_local(end))
-            .filter(|&end| {
-                end.kind_key_and_port() == local_end.kind_key_and_port()
-                    || end.has_as_remote(local_end) && may_be_intended(end)
+            .filter(|end| self.may_be_counterpart(local_end, end, remote))
+            .max_by_key(|end| MatchQuality {
+                is_paired: local_end.pairs_with(end),
+                sends_to_local_end: end.has_as_remote(local_end),
+                has_same_name: end.record.name == local_end.record.name,
+                has_same_vlans: end.vlans == local_end.vlans,
             })
-            .max_by_key(|end| {
-                let has_same_vlans = end.vlans == local_end.vlans;
-                (
-                    local_end.pairs_with(end),
-                    end.has_as_remote(local_end),
-                    has_same_name(end),
-                    has_same_vlans,
-                )
-            })
+    }
+
+    /// Returns whether `end`, which receives at `remote`, may be meant as the other end of `local_end`.
+    fn may_be_counterpart(&self, local_end: &TunnelEnd, end: &TunnelEnd, remote: IpAddr) -> bool {
+        let local_host = &local_end.record.host;
+        if end.record.host == *local_host {
+            return false;
+        }
+        if end.kind_key_and_port() == local_end.kind_key_and_port() {
+            return true;
+        }
+
+        // The settings differ, which may be a mistake. For a multicast remote, the names must be
+        // equal too, because unrelated tunnels may share the group.
+        if remote.is_multicast() && end.record.name != local_end.record.name {
+            return false;
+        }
+        let has_local_partner = self
+            .ends
+            .iter()
+            .any(|other| other.record.host == *local_host && other.pairs_with(end));
+        end.has_as_remote(local_end) && !has_local_partner
     }
 
     /// Returns the segments that a broadcast from `start` reaches. The result includes `start` only
@@ -206,9 +227,11 @@ impl TunnelTopology {
             // A bridge never forwards a frame back out of its ingress port, or between two isolated
             // ports. The tunnel ports of a full mesh are isolated.
             let is_blocked = |record: &TunnelRecord| {
-                ingress.is_some_and(|ingress| {
-                    ingress.name == record.name || ingress.is_mesh() && record.is_mesh()
-                })
+                let Some(ingress) = ingress else {
+                    return false;
+                };
+                let are_both_isolated = ingress.is_mesh() && record.is_mesh();
+                ingress.name == record.name || are_both_isolated
             };
             let egress_ends = self
                 .ends
@@ -253,6 +276,7 @@ mod tests {
         }
     }
 
+    /// Returns the concatenated names of the hosts that a broadcast from the first tunnel reaches.
     fn hosts_reached_by_broadcast(tunnels: &[(u8, u32, &[u8])]) -> String {
         let topology = build_topology(tunnels);
         topology
@@ -264,18 +288,22 @@ mod tests {
 
     #[test]
     fn a_hub_passes_broadcasts_on_and_a_member_of_a_mesh_does_not() {
+        // h2 is a hub with a separate tunnel to each of h1 and h3.
         assert_eq!(
             hosts_reached_by_broadcast(&[(1, 7, &[2]), (2, 7, &[1]), (2, 7, &[3]), (3, 7, &[2])]),
             "h2h3"
         );
+        // h2 has one mesh tunnel to both, and does not forward between its peers.
         assert_eq!(
             hosts_reached_by_broadcast(&[(1, 7, &[2]), (2, 7, &[1, 3]), (3, 7, &[2])]),
             "h2"
         );
+        // In a full mesh, h1 reaches both hosts directly.
         assert_eq!(
             hosts_reached_by_broadcast(&[(1, 7, &[2, 3]), (2, 7, &[1, 3]), (3, 7, &[1, 2])]),
             "h2h3"
         );
+        // Two parallel tunnels form a loop back to h1.
         assert_eq!(
             hosts_reached_by_broadcast(&[(1, 7, &[2]), (2, 7, &[1]), (1, 8, &[2]), (2, 8, &[1])]),
             "h1h2"

@@ -1,4 +1,5 @@
 //! The `container_fs_…` metrics: the host's file systems and disks, and each container's disk I/O.
+//! Their names and values follow cAdvisor's.
 
 use procfs::DiskStat;
 
@@ -24,32 +25,40 @@ const FS_SPACE_METRICS: [IntegerMetricDef<FilesystemStats>; 4] = [
     ("inodes_free", "Number of free inodes.", |fs| fs.free_inodes),
 ];
 
-/// A metric's name suffix, its help text, its value for a whole disk (`None` if only cgroups have
-/// the metric), and its value for a cgroup.
-type IoMetricDef = (
-    &'static str,
-    &'static str,
-    Option<fn(&DiskStat) -> f64>,
-    fn(&BlockDeviceIo) -> u64,
-);
+/// An I/O metric that cgroups have, and possibly whole disks too.
+struct IoMetricDef {
+    suffix: &'static str,
+    help: &'static str,
+    /// `None` if only cgroups have the metric.
+    disk_value: Option<fn(&DiskStat) -> f64>,
+    cgroup_value: fn(&BlockDeviceIo) -> u64,
+}
 
 const IO_METRICS: [IoMetricDef; 4] = [
-    ("reads_bytes_total", "Bytes read.", None, |io| io.read),
-    ("writes_bytes_total", "Bytes written.", None, |io| {
-        io.written
-    }),
-    (
-        "reads_total",
-        "Reads completed.",
-        Some(|io| io.reads as f64),
-        |io| io.reads,
-    ),
-    (
-        "writes_total",
-        "Writes completed.",
-        Some(|io| io.writes as f64),
-        |io| io.writes,
-    ),
+    IoMetricDef {
+        suffix: "reads_bytes_total",
+        help: "Bytes read.",
+        disk_value: None,
+        cgroup_value: |io| io.read,
+    },
+    IoMetricDef {
+        suffix: "writes_bytes_total",
+        help: "Bytes written.",
+        disk_value: None,
+        cgroup_value: |io| io.written,
+    },
+    IoMetricDef {
+        suffix: "reads_total",
+        help: "Reads completed.",
+        disk_value: Some(|disk| disk.reads as f64),
+        cgroup_value: |io| io.reads,
+    },
+    IoMetricDef {
+        suffix: "writes_total",
+        help: "Writes completed.",
+        disk_value: Some(|disk| disk.writes as f64),
+        cgroup_value: |io| io.writes,
+    },
 ];
 
 /// A metric that only whole disks have: its name suffix, its help text, and its value.
@@ -101,73 +110,104 @@ pub(super) fn append_space_and_io_metrics(
     cgroups: &[(MetricLabels, CgroupMeasurements<'_>)],
     text: &mut MetricsTextBuilder,
 ) {
-    let mounted = host.iter().flat_map(|host| &host.disks).map(|disk| {
-        let device = match disk.kind.as_str() {
-            "tmpfs" => &disk.mount,
-            _ => &disk.device,
+    let mut mounted = Vec::new();
+    for fs in host.iter().flat_map(|host| &host.disks) {
+        let device = match fs.kind.as_str() {
+            "tmpfs" => &fs.mount,
+            _ => &fs.device,
         };
-        (
+        mounted.push((
             MetricLabels::from_pairs(&[("device", device), ("id", "/")]),
-            disk,
-        )
-    });
-    let mounted: Vec<_> = mounted.collect();
+            fs,
+        ));
+    }
 
     for (suffix, help, value) in FS_SPACE_METRICS {
         let name = format!("container_fs_{suffix}");
-        text.write_metric_family(MetricKind::Gauge, &name, help, &mounted, |disk| {
-            Some(value(disk))
+        text.write_metric_family(MetricKind::Gauge, &name, help, &mounted, |fs| {
+            Some(value(fs))
         });
     }
-    append_io_metrics(&mounted, cgroups, text);
+
+    let host_disks = HostDisks {
+        mounted,
+        stats: procfs::diskstats().unwrap_or_default(),
+    };
+    for metric in &IO_METRICS {
+        append_io_metric(metric, &host_disks, cgroups, text);
+    }
+    for (suffix, help, value) in WHOLE_DISK_METRICS {
+        let name = format!("container_fs_{suffix}");
+        text.write_header(metric_kind_from_name(&name), &name, help);
+        host_disks.append_samples(&name, value, text);
+    }
 }
 
-/// Appends the I/O metrics of the mounted disks, and of each cgroup on each block device.
-fn append_io_metrics(
-    mounted: &[(MetricLabels, &FilesystemStats)],
+/// Appends one I/O metric for the mounted disks, and for each cgroup on each block device.
+fn append_io_metric(
+    metric: &IoMetricDef,
+    host_disks: &HostDisks<'_>,
     cgroups: &[(MetricLabels, CgroupMeasurements<'_>)],
     text: &mut MetricsTextBuilder,
 ) {
-    let disks = procfs::diskstats().unwrap_or_default();
-    let find_disk = |number| disks.iter().find(|disk| (disk.major, disk.minor) == number);
-    let is_mounted = |number| mounted.iter().any(|(_, disk)| disk.number == number);
+    let suffix = metric.suffix;
+    let name = format!("container_fs_{suffix}");
+    text.write_header(metric_kind_from_name(&name), &name, metric.help);
+    if let Some(disk_value) = metric.disk_value {
+        host_disks.append_samples(&name, disk_value, text);
+    }
 
-    for (suffix, help, disk_value, cgroup_value) in IO_METRICS {
-        let name = format!("container_fs_{suffix}");
-        text.write_metric_family(metric_kind_from_name(&name), &name, help, mounted, |disk| {
-            Some(find_disk(disk.number).map_or(0.0, disk_value?))
-        });
-        // Add each cgroup's own I/O. For the host, skip the disks that were just reported.
-        for (labels, cgroup) in cgroups {
-            let is_already_reported = |io: &BlockDeviceIo| {
-                cgroup.is_host && disk_value.is_some() && is_mounted(io.number)
-            };
-            for io in cgroup
-                .detail
-                .devices
-                .iter()
-                .filter(|io| !is_already_reported(io))
-            {
-                let device = match find_disk(io.number) {
-                    Some(disk) => format!("/dev/{}", disk.name),
-                    None => {
-                        let (major, minor) = io.number;
-                        format!("{major}:{minor}")
-                    }
-                };
-                text.write_sample(
-                    &name,
-                    &labels.with_label("device", &device),
-                    cgroup_value(io),
-                );
+    for (labels, cgroup) in cgroups {
+        // The samples of the mounted disks already stand for the host's cgroup.
+        let skips_mounted_disks = cgroup.is_host && metric.disk_value.is_some();
+        for io in &cgroup.detail.devices {
+            if skips_mounted_disks && host_disks.is_mounted(io.number) {
+                continue;
             }
+            let labels = labels.with_label("device", &host_disks.device_label(io.number));
+            text.write_sample(&name, &labels, (metric.cgroup_value)(io));
+        }
+    }
+}
+
+/// The major and minor number of a block device.
+type DeviceNumber = (i32, i32);
+
+/// The host's mounted file systems with their labels, and the kernel's counters of all block devices.
+struct HostDisks<'h> {
+    mounted: Vec<(MetricLabels, &'h FilesystemStats)>,
+    stats: Vec<DiskStat>,
+}
+
+impl HostDisks<'_> {
+    fn find_stats(&self, number: DeviceNumber) -> Option<&DiskStat> {
+        self.stats
+            .iter()
+            .find(|disk| (disk.major, disk.minor) == number)
+    }
+
+    fn is_mounted(&self, number: DeviceNumber) -> bool {
+        self.mounted.iter().any(|(_, fs)| fs.number == number)
+    }
+
+    /// Returns the device's path or, if its name is unknown, its number.
+    fn device_label(&self, number: DeviceNumber) -> String {
+        let (major, minor) = number;
+        match self.find_stats(number) {
+            Some(disk) => format!("/dev/{}", disk.name),
+            None => format!("{major}:{minor}"),
         }
     }
 
-    for (suffix, help, value) in WHOLE_DISK_METRICS {
-        let name = format!("container_fs_{suffix}");
-        text.write_metric_family(metric_kind_from_name(&name), &name, help, mounted, |disk| {
-            Some(find_disk(disk.number).map_or(0.0, value))
-        });
+    /// Appends a sample for each mounted file system. It is zero for one without a block device.
+    fn append_samples(
+        &self,
+        name: &str,
+        value: fn(&DiskStat) -> f64,
+        text: &mut MetricsTextBuilder,
+    ) {
+        for (labels, fs) in &self.mounted {
+            text.write_sample(name, labels, self.find_stats(fs.number).map_or(0.0, value));
+        }
     }
 }

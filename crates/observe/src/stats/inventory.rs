@@ -1,0 +1,243 @@
+//! Combines the list of running containers with two samples of their counters into statistics.
+//! Start reading at `ContainerInventory::build_container_stats`.
+//!
+//! A listing is one container engine's list of containers. A source is the cgroup and network
+//! namespace from which a container's counters are read, and its key is normally the container's
+//! ID. An attachment is an interface that netpipe has given to a container.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+
+use super::attachments::AttachmentsByTarget;
+use super::counter_sources::{ContainerCounterSource, CounterSourcesByContainer};
+use super::engines::EngineContainersAndImages;
+use super::snapshot::{ContainerCounterSample, CounterSnapshot};
+use super::{ContainerResourceUsage, ContainerStats, InterfaceStats};
+use crate::list::attach_point_name;
+use netpipe_containers::ListedContainer;
+
+/// The running containers, the sources of their counters, and their attachments.
+pub(super) struct ContainerInventory {
+    pub listings: Vec<EngineContainersAndImages>,
+    /// Container names by id.
+    names: HashMap<String, String>,
+    attachments: AttachmentsByTarget,
+    pub sources: CounterSourcesByContainer,
+}
+
+impl ContainerInventory {
+    pub fn new(
+        listings: Vec<EngineContainersAndImages>,
+        attachments: AttachmentsByTarget,
+        sources: CounterSourcesByContainer,
+    ) -> Self {
+        let names = listings
+            .iter()
+            .flat_map(|listing| &listing.containers)
+            .map(|container| (container.id.clone(), container.name.clone()))
+            .collect();
+        Self {
+            listings,
+            names,
+            attachments,
+            sources,
+        }
+    }
+
+    /// Returns the name of the container or namespace with this source key.
+    pub fn container_name(&self, key: &str) -> Option<&String> {
+        let unlisted_name = || self.sources.get(key)?.target.as_ref();
+        self.names.get(key).or_else(unlisted_name)
+    }
+
+    /// Builds the statistics of all containers, sorted by name, including namespaces and containers
+    /// that no engine lists.
+    pub fn build_container_stats(
+        &self,
+        before: &CounterSnapshot,
+        snapshot: &CounterSnapshot,
+        seconds: f64,
+    ) -> Vec<ContainerStats> {
+        let samples_of = |key: &str| UsageSamplePair {
+            now: snapshot.containers.get(key),
+            before: before.containers.get(key),
+            seconds,
+        };
+
+        let mut containers = Vec::new();
+        let mut listed_ids = HashSet::new();
+        for listing in &self.listings {
+            for listed in &listing.containers {
+                listed_ids.insert(&listed.id);
+                let samples = samples_of(&listed.id);
+                let mut container = ContainerStats::from_engine_listing(
+                    &listing.engine,
+                    listed.clone(),
+                    &samples,
+                    &self.attachments,
+                );
+                let source = self.sources.get(&listed.id);
+                container.cgroup = source.and_then(|source| source.cgroup.clone());
+                containers.push(container);
+            }
+        }
+
+        let unlisted = self
+            .sources
+            .values()
+            .filter(|source| !listed_ids.contains(&source.key));
+        containers.extend(unlisted.filter_map(|source| {
+            ContainerStats::from_unlisted_target(
+                source,
+                &samples_of(&source.key),
+                &self.attachments,
+            )
+        }));
+        containers.sort_by(|a, b| a.target.cmp(&b.target));
+        containers
+    }
+}
+
+/// Two samples of one container or namespace. A sample is `None` if the container did not exist at
+/// that time.
+struct UsageSamplePair<'a> {
+    now: Option<&'a ContainerCounterSample>,
+    before: Option<&'a ContainerCounterSample>,
+    seconds: f64,
+}
+
+impl UsageSamplePair<'_> {
+    /// Returns whether the earlier counters other than CPU time were carried over from an older
+    /// sample, and so give no rate.
+    fn is_previous_stale(&self) -> bool {
+        self.before.is_some_and(|before| !before.is_detailed)
+    }
+
+    /// Returns the container's CPU, memory and disk usage, or `None` if its cgroup was not read.
+    fn compute_load(&self) -> Option<ContainerResourceUsage> {
+        let now = self.now?.usage?;
+        let mut before = self.before.and_then(|before| before.usage);
+        if let Some(before) = &mut before
+            && self.is_previous_stale()
+        {
+            // The earlier disk counters are too old for a rate, so let the rate be zero.
+            before.disk = now.disk;
+        }
+        Some(ContainerResourceUsage::new(
+            &now,
+            before.as_ref(),
+            self.seconds,
+        ))
+    }
+
+    fn interface_stats(
+        &self,
+        target: &str,
+        attachments: &AttachmentsByTarget,
+    ) -> Vec<InterfaceStats> {
+        let before = match self.before {
+            Some(before) if !self.is_previous_stale() => &before.counters[..],
+            _ => &[],
+        };
+        let now = self.now.map_or(&[][..], |now| &now.counters);
+
+        let interfaces = now.iter().map(|counters| {
+            let before = before.iter().find(|before| before.name == counters.name);
+            let stats = InterfaceStats::new(counters, before, self.seconds);
+            let Some(record) = attachments.find_attachment(target, &counters.name) else {
+                return stats;
+            };
+            InterfaceStats {
+                link: Some(attach_point_name(record)),
+                vlan: record.vlan.as_ref().map(ToString::to_string),
+                network: record.network.as_ref().map(ToString::to_string),
+                tenant: record.tenant.as_ref().map(ToString::to_string),
+                addresses: record
+                    .static_and_leased_addresses()
+                    .iter()
+                    .map(|address| address.ip())
+                    .collect(),
+                ..stats
+            }
+        });
+        interfaces.collect()
+    }
+}
+
+impl ContainerStats {
+    fn from_engine_listing(
+        engine: &str,
+        listed: ListedContainer,
+        samples: &UsageSamplePair<'_>,
+        attachments: &AttachmentsByTarget,
+    ) -> Self {
+        let mut labels = BTreeMap::clone(&listed.labels);
+        labels.retain(|name, _| !listed.labels.is_annotation(name));
+        let engine_networks = Vec::from_iter(
+            listed
+                .endpoints
+                .into_iter()
+                .map(|endpoint| endpoint.network),
+        );
+        let mut other_networks = engine_networks.clone();
+        other_networks
+            .retain(|network| !attachments.is_attached_to_engine_network(&listed.name, network));
+
+        Self {
+            other_networks,
+            interfaces: samples.interface_stats(&listed.name, attachments),
+            ports: attachments.merge_published_ports(&listed.name, listed.ports),
+            target: listed.name,
+            id: Some(listed.id),
+            engine: Some(engine.to_owned()),
+            state: listed.state,
+            image: listed.image,
+            command: listed.command,
+            created: listed.created,
+            engine_networks,
+            labels,
+            usage: samples.compute_load(),
+            cgroup_usage: samples.now.and_then(|now| now.usage),
+            cgroup: None,
+        }
+        .with_inferred_network()
+    }
+
+    /// Infers the network of an interface that netpipe did not create. This is possible if the
+    /// container has exactly one such interface, and exactly one entry in `other_networks`.
+    fn with_inferred_network(mut self) -> Self {
+        let mut foreign: Vec<_> = self
+            .interfaces
+            .iter_mut()
+            .filter(|interface| interface.link.is_none())
+            .collect();
+        if let [interface] = &mut foreign[..]
+            && let [network] = &self.other_networks[..]
+        {
+            interface.network = Some(network.clone());
+        }
+        self
+    }
+
+    /// Builds the statistics of a namespace, or of a container that no engine lists.
+    fn from_unlisted_target(
+        source: &ContainerCounterSource,
+        samples: &UsageSamplePair<'_>,
+        attachments: &AttachmentsByTarget,
+    ) -> Option<Self> {
+        let target = source.target.clone()?;
+        Some(Self {
+            interfaces: samples.interface_stats(&target, attachments),
+            ports: attachments.merge_published_ports(&target, Vec::new()),
+            target,
+            state: "running".into(),
+            usage: samples.compute_load(),
+            cgroup_usage: samples.now.and_then(|now| now.usage),
+            cgroup: source.cgroup.clone(),
+            ..Self::default()
+        })
+    }
+
+    pub(super) fn has_id_prefix(&self, prefix: &str) -> bool {
+        self.id.as_ref().is_some_and(|id| id.starts_with(prefix))
+    }
+}
